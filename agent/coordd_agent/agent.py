@@ -30,7 +30,7 @@ from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
-from coordd_agent.catalog.locality import here_of, inherited
+from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.client import first_servers
@@ -44,14 +44,14 @@ from coordd_agent.dns.names import names_of_node
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind
 from coordd_agent.httpserver.audit import Audit, Audited
-from coordd_agent.httpserver.cross_origin import Browsers
-from coordd_agent.httpserver.protocol import Answers
-from coordd_agent.httpserver.rate_limit import Rates
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
+from coordd_agent.httpserver.protocol import Handler
+from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.httpserver.server import bind as bind_http
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.info import Metrics
-from coordd_agent.internal_errors import contained
+from coordd_agent.internal_errors import log_exceptions
 from coordd_agent.log_monitor import RecentLog
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.control import Control
@@ -71,7 +71,7 @@ from coordd_agent.settings_file import SettingsFile
 log = logging.getLogger(__name__)
 
 _LIST_SERVERS_S = 30.0
-_RESERVE_S = 10.0
+_FALLBACK_DELAY_S = 10.0
 _SWEEP_S = 30.0
 LAG_S = 0.5
 _FIRST_HEARTBEAT_S = 2.0
@@ -101,61 +101,68 @@ class Agent:
             [bind_http(address) for address in (tls.address, *tls.more_addresses)] if tls.address else []
         )
         self._etcd_socket = etcd.listen(settings.etcd)
-        self._etcd_certificates = Certificates(tls, ("h2", "http/1.1"), let_all_in=True) if settings.etcd.tls else None
+        self._etcd_certificates = (
+            Certificates(tls, ("h2", "http/1.1"), defer_client_check=True) if settings.etcd.tls else None
+        )
         self._audit_file = open_audit(settings.audit)
-        self._keeper = Persistence(settings.data_dir)
-        self._registry = Registry(self._registry_changed, self._keeper.save_results_soon, inherited(settings))
-        name = settings.node or self._keeper.node_name(socket.gethostname())
-        self._given = first_servers(settings)
-        remembered, self._reserve = self._keeper.servers_beside(self._given)
-        self._host = Host(replace(settings, node=name), self._keeper.node_id(), (*self._given, *remembered))
+        self._persistence = Persistence(settings.data_dir)
+        self._registry = Registry(self._registry_changed, self._persistence.save_results_soon, inherited(settings))
+        name = settings.node or self._persistence.node_name(socket.gethostname())
+        self._configured_servers = first_servers(settings)
+        remembered, self._fallback_servers = self._persistence.learned_servers(self._configured_servers)
+        self._host = Host(
+            replace(settings, node=name), self._persistence.node_id(), (*self._configured_servers, *remembered)
+        )
         node = self._host.node
-        run = self._run = self._keeper.new_run()
+        run = self._run = self._persistence.new_run()
         self._client = self._make_client(remembered)
         self._permissions = OwnToken(self._client, on_answer=lambda: self._cache.renew())
-        self._syncer = AntiEntropy(
+        self._anti_entropy = AntiEntropy(
             node,
             self._registry,
             self._client,
             settings.sync,
             run,
-            on_held=lambda: self._node_held(run),
+            on_claimed=lambda: self._node_claimed(run),
             describe=self._describe_host,
         )
-        self._overlay = LocalOverlay(self._registry, self._syncer, self._client, self._own_state_changed)
-        self._syncer.on_stall_change = self._overlay.stall_changed
+        self._overlay = LocalOverlay(self._registry, self._anti_entropy, self._client, self._own_state_changed)
+        self._anti_entropy.on_stall_change = self._overlay.stall_changed
         self._authorizers = Authorizers(self._client)
         self._open_cache()
         self._heartbeats = Heartbeats(
             AgentBeat(node.name, node.node_id, run.id),
             self._client,
-            on_taken=self._contact,
-            on_unknown=self._syncer.node_unknown,
+            on_accepted=self._contact,
+            on_unknown=self._anti_entropy.node_unknown,
             on_denied=self._permissions.ask_again,
-            on_conflict=self._syncer.node_lost,
-            on_resumed=self._syncer.changed,
+            on_conflict=self._anti_entropy.node_lost,
+            on_resumed=self._anti_entropy.changed,
         )
-        self._here = here = here_of(node.name, settings, settings.dns.zone_key)
+        self._here = here = local_location(node.name, settings, settings.dns.zone_key)
         self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state)
         self._settings_file = SettingsFile(settings, read or (lambda: settings), here.node, self._resolver)
         self._runner = CheckRunner(self._registry, settings.checks, self._spawn, self._client, node.name)
-        if results := self._keeper.results:
+        if results := self._persistence.results:
             self._registry.restore_results(results, time.time())
-        self._registrar = Registrar(self._registry, self._keeper, settings.services_dir, files)
+        self._registrar = Registrar(self._registry, self._persistence, settings.services_dir, files)
         self._critical = CriticalServices(self._registry, self._registrar)
-        self._open_ways_in(run)
-        self._keeper.begin_run(run)
+        self._create_request_handlers(run)
+        self._persistence.begin_run(run)
 
     def _make_client(self, remembered: Mapping[str, str]) -> AsyncClient:
         client = AsyncClient(
-            self._given.items(),
+            self._configured_servers.items(),
             token=self._tokens.agent,
             name=f"agent {self._host.node.name}",
             on_servers=self._servers_learned,
-            other_keys={**remembered, **self._reserve},  # the configuration may still have a server's former key
+            other_keys={
+                **remembered,
+                **self._fallback_servers,
+            },  # the configuration may still have a server's former key
         )
         client.also_ask(remembered)
-        self._remembers = bool(remembered or self._reserve)
+        self._has_saved_servers = bool(remembered or self._fallback_servers)
         return client
 
     def _open_cache(self) -> None:
@@ -166,31 +173,37 @@ class Agent:
             self._spawn,
             on_change=self._view_changed,
             trusted=self._dns_trusted,
-            own=lambda query: self._overlay.answer_alone(query, self._authorizers.known(self._dns_token)),
+            own=lambda query: self._overlay.answer_locally(query, self._authorizers.known(self._dns_token)),
             subscribe=lambda query, token: self._subscriptions.subscribe(query, token=token, own=True),
         )
         self._cache.token = self._tokens.dns
         self._last_known = LastKnown(
-            self._settings.data_dir, self._cache, self._authorizers, self._own_tokens, self._client, self._syncer
+            self._settings.data_dir, self._cache, self._authorizers, self._own_tokens, self._client, self._anti_entropy
         )
 
-    def _open_ways_in(self, run: AgentRun) -> None:
+    def _create_request_handlers(self, run: AgentRun) -> None:
         self._control = Control(
             self._host.node.name,
             run.id,
             self._tokens,
             self._settings_file,
             client=self._client,
-            rights=self._permissions,
+            permissions=self._permissions,
             registry=self._registry,
             registrar=self._registrar,
-            syncer=self._syncer,
-            beats=self._heartbeats,
+            anti_entropy=self._anti_entropy,
+            heartbeats=self._heartbeats,
             cache=self._cache,
             log=self._log,
         )
         self._local_requests = LocalRequests(
-            self._registry, self._registrar, self._runner, self._syncer, self._resolver, self._control, self._overlay
+            self._registry,
+            self._registrar,
+            self._runner,
+            self._anti_entropy,
+            self._resolver,
+            self._control,
+            self._overlay,
         )
         file, reads = self._audit_file, self._settings.audit.reads
         self._audit = (
@@ -204,10 +217,10 @@ class Agent:
             node=self._host.node.name,
             dns=self._settings.dns,
             client=self._client,
-            beats=self._heartbeats,
-            rights=self._permissions,
+            heartbeats=self._heartbeats,
+            permissions=self._permissions,
             registry=self._registry,
-            syncer=self._syncer,
+            anti_entropy=self._anti_entropy,
             cache=self._cache,
             resolver=self._resolver,
             requests=self._requests,
@@ -232,7 +245,7 @@ class Agent:
         finally:
             self._local.close()
             self._client.close()
-            self._keeper.close()
+            self._persistence.close()
             self._log.close()
 
     def reload(self) -> None:
@@ -248,32 +261,32 @@ class Agent:
         return self._dns_token, {self._dns_token, self._client.token, self._tokens.default}
 
     async def _serve(self, stop: asyncio.Event, ready: Callable[[], None]) -> None:
-        if self._remembers:
+        if self._has_saved_servers:
             self._last_known.restore()
         for forever in (
             self._last_known.run(),
-            self._keeper.run(self._registry.saved_results),
+            self._persistence.run(self._registry.saved_results),
             self._registrar.run(),
             self._critical.run(),
-            self._ask_reserve(),
+            self._try_fallback_servers(),
             self._list_servers(),
             self._follow_acl(),
             self._sweep(),
-            self._take_part(),
+            self._join(),
         ):
             self._start(forever)
         socket = self._settings.containers.socket
         self._spawn(ContainerEngine(socket, self._registrar, self._local_requests.require_for_http).run())
-        self._runner.follow(time.time())
+        self._runner.reconcile(time.time())
         if self._registry.services:
             # The agent's previous run put this host into maintenance mode. Until the catalog shows
             # it as alive, requests queue at the sockets, because they would otherwise find no local
             # services.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FIRST_ROUND_S):
-                    pushed = await self._syncer.push(_FIRST_ROUND_S)
+                    pushed = await self._anti_entropy.push(_FIRST_ROUND_S)
                     if self._client.connected:
-                        await self._found_alive(pushed.index)
+                        await self._wait_until_alive(pushed.index)
         self._start(self._local.run())
         async with contextlib.AsyncExitStack() as stack:
             for pair in self._dns_sockets:
@@ -303,11 +316,11 @@ class Agent:
             log.info("stopping")
             self._subscriptions.hold()  # the maintenance mode below is meant for other hosts; local clients keep the last results
             self._cache.hold()
-            await self._syncer.end()
+            await self._anti_entropy.shut_down()
             self._runner.close()
         raise _StopError
 
-    async def _found_alive(self, index: Index) -> None:
+    async def _wait_until_alive(self, index: Index) -> None:
         """Wait until the catalog shows the node as alive, at this index or later. After a few
         seconds of downtime, the node is marked as failed."""
         checks = self._client.subscribe(ListChecks(node=self._host.node.name))
@@ -320,7 +333,7 @@ class Agent:
                     }:
                         return
 
-    async def _take_part(self) -> None:
+    async def _join(self) -> None:
         """Register this node. An agent with a join token first obtains its own token."""
         if self._settings.join_token_file is not None and self._settings.token_file is None:
             enrolment = Enrolment(
@@ -339,14 +352,14 @@ class Agent:
         for forever in (
             self._send_heartbeats(),
             self._permissions.run(),
-            self._syncer.run(),
-            self._host.look_for_twins(self._client),
+            self._anti_entropy.run(),
+            self._host.watch_duplicates(self._client),
         ):
             self._start(forever)
 
     async def _send_heartbeats(self) -> None:
         """Update the catalog first: a heartbeat revives a failed node with the results from before the restart."""
-        await self._syncer.push(_FIRST_HEARTBEAT_S)
+        await self._anti_entropy.push(_FIRST_HEARTBEAT_S)
         await self._heartbeats.run()
 
     async def _keep_enrolled(self, enrolment: Enrolment) -> None:
@@ -378,12 +391,12 @@ class Agent:
             lambda: self._servers,
             self._metrics,
             here=self._here,
-            page_enabled=settings.ui,
+            ui_enabled=settings.ui,
             dashboard_url=settings.dashboard_url,
             datacenters=self._datacenters,
         )
-        rates = Rates(settings.requests_per_s, self._authorizers.is_known_management)
-        answers: Answers = Application(
+        rates = RateLimiter(settings.requests_per_s, self._authorizers.is_known_management)
+        answers: Handler = Application(
             about,
             self._requests,
             self._authorizers.of,
@@ -401,7 +414,7 @@ class Agent:
             answers, settings, listener, context, self._authorizers.is_management, accepted=self._authorizers.accepted
         )
 
-    def _browsers(self, settings: HttpSettings, tls: Certificates | None = None) -> Browsers:
+    def _browsers(self, settings: HttpSettings, tls: Certificates | None = None) -> CrossOriginGuard:
         dns = self._settings.dns
         domains, datacenter = dns.domains, dns.datacenter
 
@@ -410,7 +423,7 @@ class Agent:
             names = names_of_node(node.name, node.node_id, node.address, domains, datacenter)
             return names | tls.names if tls is not None else names
 
-        return Browsers((*settings.hosts, self._host.node.name, socket.gethostname()), current_names)
+        return CrossOriginGuard((*settings.hosts, self._host.node.name, socket.gethostname()), current_names)
 
     def _reload_certificates(self) -> None:
         """Reload the TLS certificates. Raises: ConfigError."""
@@ -446,15 +459,15 @@ class Agent:
     def _spawn(self, work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
         """Start a task that handles a request or external data. Its exceptions are logged instead
         of stopping the agent."""
-        task = self._start(contained(work))
+        task = self._start(log_exceptions(work))
         task.add_done_callback(lambda _: work.close())  # it may have been cancelled before it began
         return task
 
-    async def _ask_reserve(self) -> None:
-        await asyncio.sleep(_RESERVE_S)
-        if self._reserve and not self._client.connected:
+    async def _try_fallback_servers(self) -> None:
+        await asyncio.sleep(_FALLBACK_DELAY_S)
+        if self._fallback_servers and not self._client.connected:
             log.warning("no server in [[servers]] answers: those are asked that were learned before")
-            self._client.also_ask(self._reserve)
+            self._client.also_ask(self._fallback_servers)
 
     async def _list_servers(self) -> None:
         backoff = Backoff(0.5, _LIST_SERVERS_S)
@@ -465,7 +478,7 @@ class Agent:
                 await asyncio.sleep(backoff.next_with_jitter())
                 continue
             backoff.reset()
-            await self._show_servers()
+            await self._publish_servers()
             await asyncio.sleep(_LIST_SERVERS_S)
 
     async def _ask_for_servers(self) -> None:
@@ -489,10 +502,10 @@ class Agent:
                         # The next server to be queried may not have applied the change yet.
                         asyncio.get_running_loop().call_later(LAG_S, self._authorizers.forget)
                         self._permissions.look_soon()
-                        await self._show_servers()
+                        await self._publish_servers()
             await asyncio.sleep(backoff.next_with_jitter())
 
-    async def _show_servers(self) -> None:
+    async def _publish_servers(self) -> None:
         """Publish the servers that the DNS token may see as instances of `consul` in DNS."""
         try:
             authorizer = await self._authorizers.of(self._dns_token)
@@ -501,13 +514,13 @@ class Agent:
         visible = tuple(server for server in self._servers if may_see_server(authorizer, server_name(server.id)))
         if visible != self._cache.server_list:
             self._cache.server_list = visible
-            self._resolver.forget_answers()
+            self._resolver.clear_packet_cache()
 
     def _with_own_state(self, query: AnyQuery, cached: QueryResult) -> QueryResult:
         return self._overlay.apply(query, cached, self._authorizers.known(self._dns_token))
 
     def _own_state_changed(self) -> None:
-        self._resolver.forget_answers()
+        self._resolver.clear_packet_cache()
 
     def _dns_trusted(self) -> bool:
         """Return whether results hidden from DNS are hidden deliberately, and not by an invalid
@@ -520,19 +533,19 @@ class Agent:
             self._cache.sweep(self._resolver.used_queries())
 
     def _registry_changed(self, checks: frozenset[str]) -> None:
-        self._syncer.changed()
+        self._anti_entropy.changed()
         if self._tasks is None:
             return
         self._overlay.registry_changed(checks)
         if not checks:
-            self._runner.follow(time.time())
+            self._runner.reconcile(time.time())
         self._runner.checks_changed()
         self._critical.changed(checks, time.monotonic())
 
-    def _node_held(self, run: AgentRun) -> None:
-        self._start(self._keeper.save_run(run))
+    def _node_claimed(self, run: AgentRun) -> None:
+        self._start(self._persistence.save_run(run))
         self._last_known.changed()
-        self._host.look_for_twins_soon()
+        self._host.check_duplicates_soon()
         self._heartbeats.heartbeat_now()
 
     async def _describe_host(self) -> LocalNode:
@@ -542,11 +555,11 @@ class Agent:
         return self._host.node
 
     def _follow_address(self) -> bool:
-        return self._host.follow(self._client.connected, [server.client_address for server in self._servers])
+        return self._host.update_address(self._client.connected, [server.client_address for server in self._servers])
 
     def _contact(self, at: float) -> None:
         if self._servers and self._follow_address():
-            self._syncer.changed()
+            self._anti_entropy.changed()
         self._cache.contact(at, self._heartbeats.interval)
         self._subscriptions.contact(at)
 
@@ -555,11 +568,11 @@ class Agent:
         self._last_known.changed()
 
     def _servers_learned(self, servers: Mapping[str, str]) -> None:
-        for address, key in self._given.items():
+        for address, key in self._configured_servers.items():
             if servers.get(address, key) != key:
                 log.warning("%s has another key than the one in [[servers]]: write the new one there", address)
-        if self._tasks is not None and (self._client.connected or not self._reserve):
-            self._start(self._keeper.save_servers(servers))
+        if self._tasks is not None and (self._client.connected or not self._fallback_servers):
+            self._start(self._persistence.save_servers(servers))
 
 
 def _http_sockets(settings: HttpSettings | None) -> list[socket.socket]:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Generic, TypeVar, cast
 
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 
 T = TypeVar("T")
 
@@ -21,20 +21,20 @@ class Future(Generic[T]):
         self._result: T | None = None
         self._waiting: list[Callable[[T], None]] = []
 
-    def then(self, use: Callable[[T], None]) -> None:
+    def then(self, callback: Callable[[T], None]) -> None:
         if self.here:
-            use(cast(T, self._result))
+            callback(cast(T, self._result))
         else:
-            self._waiting.append(use)
+            self._waiting.append(callback)
 
-    def come(self, result: T) -> None:
+    def set_result(self, result: T) -> None:
         self.here, self._result = True, result
         waiting, self._waiting = self._waiting, []
         for callback in waiting:
             try:
                 callback(result)
             except Exception as error:  # the remaining callbacks must still run
-                answerable(error)
+                to_client_error(error)
 
     def future(self) -> "asyncio.Future[T]":
         """Return an asyncio future for one caller, which may cancel it."""

@@ -19,7 +19,7 @@ from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer
 from coordd_agent.httpserver.tls import Certificates
-from coordd_agent.internal_errors import FAULTS
+from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.limits import REFUSALS
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.services.registry import Registry
@@ -35,10 +35,10 @@ class Metrics:
     node: str
     dns: DnsSettings
     client: ClusterClient
-    beats: Heartbeats
-    rights: OwnToken
+    heartbeats: Heartbeats
+    permissions: OwnToken
     registry: Registry
-    syncer: AntiEntropy
+    anti_entropy: AntiEntropy
     cache: Cache
     resolver: Resolver
     requests: Requests
@@ -58,7 +58,7 @@ class Metrics:
         return self.dns_servers[0].address if self.dns_servers else ""
 
     @property
-    def _no_token(self) -> str:
+    def _enrolment_problem(self) -> str:
         """Return why the cluster does not admit this agent, or ""."""
         return self.enrolment.problem if self.enrolment is not None else ""
 
@@ -71,41 +71,41 @@ class Metrics:
             "node": self.node,
             "datacenter": self.dns.datacenter,
             "servers_connected": bool(self.client.connected),
-            "servers_contact_ms": _since(self.beats.taken_at, now),
+            "servers_contact_ms": _since(self.heartbeats.accepted_at, now),
             "token": self._token_state(),
-            **self._of_registry(now),
+            **self._registry_metrics(now),
             "cache_entries": len(self.cache),
             "cache_bytes": self.cache.bytes,
             "cache_oldest_ms": int(max(ages.values(), default=0.0) * 1000),
-            **self._of_dns(),
+            **self._dns_metrics(),
             "http_connections": sum(map(len, self.http_servers)),
             "waiting_reads": self.requests.waiting,
             "subscriptions": len(self.subscriptions),
-            "requests_failed": FAULTS.count,
+            "requests_failed": INTERNAL_ERRORS.count,
             **REFUSALS.metrics(),
             "memory_bytes": memory_bytes(),
             "uptime_ms": int((now - self.started_at) * 1000),
         }
-        if self.rights.acl_enabled is not None:
-            metrics["acl_enabled"] = self.rights.acl_enabled
+        if self.permissions.acl_enabled is not None:
+            metrics["acl_enabled"] = self.permissions.acl_enabled
         if self.is_etcd_ready is not None:
             metrics["etcd_ready"] = self.is_etcd_ready()
         if self.certificates is not None and (expires_at := self.certificates.expires_at) is not None:
             metrics["certificate_expires_ms"] = int(max(0.0, expires_at - time.time()) * 1000)
         return Info(metrics | dict(view_ages(ages)))
 
-    def _of_registry(self, now: float) -> dict[str, str | int]:
+    def _registry_metrics(self, now: float) -> dict[str, str | int]:
         statuses = [state.status for state in self.registry.checks.values()]
         return {
             "services": len(self.registry.services),
             "checks": len(statuses),
             "checks_critical": statuses.count("critical"),
-            "unsynced": self.syncer.unsynced,
-            "last_sync_ms": _since(self.syncer.synced_at, now),
-            "problem": self._no_token or self.syncer.problem,
+            "unsynced": self.anti_entropy.unsynced,
+            "last_sync_ms": _since(self.anti_entropy.synced_at, now),
+            "problem": self._enrolment_problem or self.anti_entropy.problem,
         }
 
-    def _of_dns(self) -> dict[str, str | int]:
+    def _dns_metrics(self) -> dict[str, str | int]:
         counters, packed = self.resolver.counters, self.resolver.packed.values()
         return {
             "dns_address": self.dns_address,
@@ -125,8 +125,8 @@ class Metrics:
 
     def _token_state(self) -> str:
         # A valid token may lack a permission. Then `problem` says which one.
-        refused = self.syncer.denied or self.cache.denied
-        return "denied" if refused and not self.rights.trusted() else self.rights.state
+        refused = self.anti_entropy.denied or self.cache.denied
+        return "denied" if refused and not self.permissions.trusted() else self.permissions.state
 
 
 def _since(at: float | None, now: float) -> int:

@@ -4,21 +4,21 @@ import logging
 from collections.abc import Coroutine
 
 from coordd.errors import CoorddError
-from coordd.internal_errors import Faults
+from coordd.internal_errors import InternalErrors
 
 log = logging.getLogger(__name__)
 
-FAULTS = Faults("agent", lambda facts: log.error("request failed", extra={"facts": facts}))
+INTERNAL_ERRORS = InternalErrors("agent", lambda facts: log.error("request failed", extra={"facts": facts}))
 
 
-def answerable(error: Exception) -> CoorddError:
+def to_client_error(error: Exception) -> CoorddError:
     """Convert an exception to the error to send to the client. Unexpected exceptions are logged."""
-    return error if isinstance(error, CoorddError) else FAULTS.answer(error)
+    return error if isinstance(error, CoorddError) else INTERNAL_ERRORS.answer(error)
 
 
-async def contained(work: Coroutine[None, None, None]) -> None:
+async def log_exceptions(work: Coroutine[None, None, None]) -> None:
     """Run a coroutine and log its exception instead of raising it."""
     try:
         await work
     except Exception as error:
-        answerable(error)
+        to_client_error(error)

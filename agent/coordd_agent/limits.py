@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coordd.errors import BusyError
-from coordd.quotas import Caller, Places
+from coordd.quotas import Caller, Quota
 
 log = logging.getLogger(__name__)
 
@@ -50,16 +50,16 @@ REFUSALS = Refusals()
 record_refusal = REFUSALS.record
 
 
-class Quota(Places):
+class LoggedQuota(Quota):
     """A `Quota` whose rejections are logged and counted under the name `limit`."""
 
     def __init__(self, limit: str, maximum: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
         super().__init__(maximum, what, trusts)
         self._limit = limit
 
-    def take(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
+    def acquire(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
         try:
-            super().take(caller, count, trusted=trusted)
+            super().acquire(caller, count, trusted=trusted)
         except BusyError as error:
             record_refusal(self._limit, f"{error.text} (limit: {self.maximum})")
             raise

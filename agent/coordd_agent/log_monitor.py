@@ -33,7 +33,7 @@ class _Line(NamedTuple):
     message: str
     facts: Mapping[str, object]
 
-    def shown(self, as_json: bool) -> str:
+    def render(self, as_json: bool) -> str:
         at = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(self.created)) + f".{int(self.created % 1 * 1000):03d}Z"
         name = logging.getLevelName(self.level)
         level = _NAMES.get(name, name)
@@ -84,7 +84,7 @@ class RecentLog(logging.Handler):
                 if line.number > after and size < MAX_CHARACTERS:
                     after = line.number
                     if line.level >= level:
-                        lines.append(line.shown(as_json))
+                        lines.append(line.render(as_json))
                         size += len(lines[-1])
             if lines:
                 return after, lines

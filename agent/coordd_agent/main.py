@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING
 
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError
 from coordd.processes.log_output import open_log, write_in_background
-from coordd.processes.process import begin, collect_seldom
+from coordd.processes.process import begin, tune_gc
 from coordd.processes.sd_notify import ServiceManager
-from coordd.settings.environment import AGENT, is_given, unknown_variables
+from coordd.settings.environment import AGENT, has_variables, unknown_variables
 from coordd.version import ShowVersion
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--no-files", action="store_true", help="with --check: skip the files, e.g. for another host")
     parser.add_argument("--log-format", choices=("text", "json"), default="text", help="log format (default: text)")
     options = parser.parse_args(arguments)
-    if options.config is None and options.check_definitions is None and not is_given(AGENT):
+    if options.config is None and options.check_definitions is None and not has_variables(AGENT):
         parser.error(f"--config FILE is required, unless variables such as {AGENT}ADDRESS provide the settings")
     if options.check or options.check_definitions:
         return _check(options.config, options.check_definitions, with_files=not options.no_files)
@@ -89,12 +89,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _check(config: Path | None, definitions: Path | None, *, with_files: bool) -> int:
     from coordd_agent.settings import AgentSettings
-    from coordd_agent.settings_file import faults_in_configuration, faults_in_definitions
+    from coordd_agent.settings_file import configuration_errors, definition_errors
 
     if definitions is None:
         for warning in unknown_variables(AgentSettings, AGENT):
             sys.stderr.write(f"note: {warning}\n")
-    errors = faults_in_configuration(config, with_files) if definitions is None else faults_in_definitions(definitions)
+    errors = configuration_errors(config, with_files) if definitions is None else definition_errors(definitions)
     for error in errors:
         sys.stderr.write(f"coordd-agent: {error}\n")
     return 2 if errors else 0
@@ -123,7 +123,7 @@ async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, shut_down)
     loop.add_signal_handler(signal.SIGHUP, agent.reload)
-    collect_seldom()
+    tune_gc()
     feeding = loop.create_task(_feed_watchdog(manager))
     try:
         await agent.run(stop, manager.ready)

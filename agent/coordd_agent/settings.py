@@ -20,7 +20,7 @@ from coordd.settings.config import (
     PUBLIC_KEY,
     SEED,
     SEED_ADDRESS,
-    Form,
+    Format,
     Setting,
     is_ip,
     make_table,
@@ -33,22 +33,22 @@ MIB = 1024 * KIB
 MAX_TTL_S = 2**31 - 1
 
 
-def _node_fault(text: str) -> str | None:
+def _node_error(text: str) -> str | None:
     labels = text.split(".")
     fits = all(re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", label) for label in labels)
     return None if fits and len(text) <= 200 else "invalid format"
 
 
-NODE_NAME = Form("dot-separated labels of letters, digits and hyphens, at most 200 characters", _node_fault)
-TTL_NAME = Form(
+NODE_NAME = Format("dot-separated labels of letters, digits and hyphens, at most 200 characters", _node_error)
+TTL_NAME = Format(
     "a service name, a prefix followed by *, or * for all",
     lambda text: None if re.fullmatch(r"[^*\s]+\*?|\*", text) else "invalid format",
 )
-OPTIONAL_ADDRESS = Form(f"{ADDRESS.text}, or empty", lambda text: ADDRESS.find_fault(text) if text else None)
+OPTIONAL_ADDRESS = Format(f"{ADDRESS.text}, or empty", lambda text: ADDRESS.find_error(text) if text else None)
 _DASHBOARD_PARTS = ("Service.Name", "Service.Namespace", "Service.Partition", "Datacenter")
 
 
-def _dashboard_fault(text: str) -> str | None:
+def _dashboard_error(text: str) -> str | None:
     parts = re.compile(r"\{\{(.*?)\}\}")
     if text and not re.fullmatch(r"https?://\S+", parts.sub("", text)):
         return "does not begin with http:// or https://, or contains spaces"
@@ -56,22 +56,22 @@ def _dashboard_fault(text: str) -> str | None:
     return f"unknown placeholder {{{{{unknown[0]}}}}}" if unknown else None
 
 
-DASHBOARD = Form(
+DASHBOARD = Format(
     f"an http or https URL, in which {', '.join(f'{{{{{part}}}}}' for part in _DASHBOARD_PARTS)} are replaced; or empty",
-    _dashboard_fault,
+    _dashboard_error,
 )
-OPTIONAL_SOCKET = Form(
+OPTIONAL_SOCKET = Format(
     "an absolute path such as /run/podman/podman.sock, or empty",
     lambda text: None if text[:1] in ("", "/") else "does not begin with /",
 )
-OPTIONAL_FQDN = Form(f"{FQDN.text}, or empty", lambda text: FQDN.find_fault(text) if text else None)
+OPTIONAL_FQDN = Format(f"{FQDN.text}, or empty", lambda text: FQDN.find_error(text) if text else None)
 
 
-def _recursor_fault(text: str) -> str | None:
-    return None if is_ip(text) else ADDRESS.find_fault(text)
+def _recursor_error(text: str) -> str | None:
+    return None if is_ip(text) else ADDRESS.find_error(text)
 
 
-def _network_fault(text: str) -> str | None:
+def _network_error(text: str) -> str | None:
     try:
         ipaddress.ip_network(text)
     except ValueError:
@@ -79,8 +79,8 @@ def _network_fault(text: str) -> str | None:
     return None
 
 
-RECURSOR = Form("a numeric address such as 9.9.9.9, with a port if it is not 53: 127.0.0.1:5353", _recursor_fault)
-NETWORK = Form("a network such as 10.0.0.0/8 or fd00::/8", _network_fault)
+RECURSOR = Format("a numeric address such as 9.9.9.9, with a port if it is not 53: 127.0.0.1:5353", _recursor_error)
+NETWORK = Format("a network such as 10.0.0.0/8 or fd00::/8", _network_error)
 
 
 @table
@@ -507,7 +507,7 @@ else:
     ServiceTable = make_table(
         "ServiceTable",
         [
-            *((field.name, field.kind, field.setting) for field in SERVICE if field.by_hand),
+            *((field.name, field.kind, field.setting) for field in SERVICE if field.is_native),
             (
                 "checks",
                 tuple[CheckTable, ...],

@@ -12,7 +12,7 @@ from coordd.processes.file_access import is_file
 from coordd.settings.config import differences
 from coordd.settings.environment import AGENT, load_settings
 from coordd_agent.access.tokens import Tokens
-from coordd_agent.catalog.locality import here_of
+from coordd_agent.catalog.locality import local_location
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.services.registrations import NO_REGISTRATIONS, apply_files
@@ -21,7 +21,7 @@ from coordd_agent.settings import AgentSettings, TlsSettings
 
 log = logging.getLogger(__name__)
 
-KEPT = ("address", "datacenter", "domain", "token_file")
+RESTART_ONLY = ("address", "datacenter", "domain", "token_file")
 """DNS settings that need a restart, because other components use them too."""
 _FILES = ("http.tls.cert_file", "http.tls.key_file", "http.tls.client_ca_file")
 
@@ -40,7 +40,7 @@ def require_startable(settings: AgentSettings) -> None:
     require_writable(settings.audit)
 
 
-def faults_in_configuration(file: Path | None, with_files: bool = True) -> list[str]:
+def configuration_errors(file: Path | None, with_files: bool = True) -> list[str]:
     """Return the errors in a configuration and its service definitions, each naming its file or
     variable. Without `with_files`, only the settings are validated."""
     try:
@@ -50,17 +50,17 @@ def faults_in_configuration(file: Path | None, with_files: bool = True) -> list[
         require_startable(settings)
     except (ConfigError, StorageError) as error:
         return [str(error)]
-    return faults_in_definitions(settings.services_dir)
+    return definition_errors(settings.services_dir)
 
 
-def faults_in_definitions(place: Path | None) -> list[str]:
+def definition_errors(path: Path | None) -> list[str]:
     """Return the errors in a file or directory of service definitions."""
     try:
-        files = read_all([place] if place is not None and is_file(place) else definition_files(place))
+        files = read_all([path] if path is not None and is_file(path) else definition_files(path))
     except ConfigError as error:
         return [str(error)]
-    _, refused = apply_files(NO_REGISTRATIONS, files.contents, files.faults)
-    return [f"{file}: {reason}" for file, reason in sorted({**files.faults, **refused}.items())]
+    _, refused = apply_files(NO_REGISTRATIONS, files.contents, files.errors)
+    return [f"{file}: {reason}" for file, reason in sorted({**files.errors, **refused}.items())]
 
 
 class SettingsFile:
@@ -80,21 +80,21 @@ class SettingsFile:
         http = self._last.http
         return http.tls if http is not None and http.tls.address else None
 
-    def use(self) -> None:
+    def reload(self) -> None:
         """Reread the file and apply its settings. Raises: ConfigError or StorageError if the agent
         would not start with it, in which case nothing has changed."""
         new = self._read()
         if new != self._started:
             require_startable(new)
         before, self._last = self._last, new
-        if [key for key in differences(before, new) if _is_used(key)]:
-            kept = {name: getattr(self._started.dns, name) for name in KEPT}
-            here = here_of(self._node, self._started, new.dns.zone_key)
-            self._resolver.use(dataclasses.replace(new.dns, **kept), here)
-        if unused := [key for key in differences(self._started, new) if not _is_used(key)]:
+        if [key for key in differences(before, new) if _is_reloadable(key)]:
+            kept = {name: getattr(self._started.dns, name) for name in RESTART_ONLY}
+            here = local_location(self._node, self._started, new.dns.zone_key)
+            self._resolver.reconfigure(dataclasses.replace(new.dns, **kept), here)
+        if unused := [key for key in differences(self._started, new) if not _is_reloadable(key)]:
             log.warning("changed in the file, but used only after a restart: %s", " ".join(unused))
 
 
-def _is_used(key: str) -> bool:
+def _is_reloadable(key: str) -> bool:
     table, _, name = key.partition(".")
-    return key in _FILES or (table == "dns" and name not in KEPT)
+    return key in _FILES or (table == "dns" and name not in RESTART_ONLY)

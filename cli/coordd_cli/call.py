@@ -168,7 +168,7 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
         except (CoorddError, UnicodeEncodeError, OSError) as error:
             if isinstance(error, OSError) and error.filename is None:
                 raise  # the output can't be written, which `main` reports
-            raise typer.Exit(_report(_as_told(error), render, call)) from error
+            raise typer.Exit(_report(_as_coordd_error(error), render, call)) from error
         finally:
             if call is not None:
                 call.close()
@@ -177,7 +177,7 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
     return run
 
 
-def _as_told(error: CoorddError | UnicodeEncodeError | OSError) -> CoorddError:
+def _as_coordd_error(error: CoorddError | UnicodeEncodeError | OSError) -> CoorddError:
     """Convert a file error, or an argument that is not UTF-8, to a coordd error."""
     if isinstance(error, OSError):
         return CoorddError(f"{error.filename} can't be used: {error.strerror}")

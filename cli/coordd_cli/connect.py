@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_ON_THE_WAY = 64
+_MAX_IN_FLIGHT = 64
 """Maximum number of writes in flight."""
-ASK_EACH_SECONDS = 1.5
+SERVER_TIMEOUT_SECONDS = 1.5
 """Timeout per server, so that unreachable servers don't delay `coordctl members` for long."""
 
 
@@ -88,7 +88,7 @@ class Link:
         """Pipeline several commands, with up to 64 in flight. Yield each command's result or error,
         in order."""
         rest = iter(commands)
-        while some := list(islice(rest, _ON_THE_WAY)):
+        while some := list(islice(rest, _MAX_IN_FLIGHT)):
             writes = [self.client.start(request_types.write(one)) for one in some]
             for one in writes:
                 try:
@@ -129,7 +129,7 @@ class Link:
         direct = Client(
             [(one.client_address, one.public_key) for one in servers],
             token=self._resolved.read_token(),
-            timeout=ASK_EACH_SECONDS,
+            timeout=SERVER_TIMEOUT_SECONDS,
         )
         try:
             asked: dict[str, Future[Info]] = {
@@ -249,7 +249,7 @@ def _require_http(resolved: Resolved, path: Path) -> None:
     listens there."""
     client = _client(resolved)
     try:
-        client.ask(replace(request_types.info(""), token="", timeout=ASK_EACH_SECONDS))
+        client.ask(replace(request_types.info(""), token="", timeout=SERVER_TIMEOUT_SECONDS))
     except TransportError as error:
         raise TransportError(
             f"only root and the agent's user may use {path}. To ask over HTTP, switch on [http] in the agent's file, "

@@ -121,7 +121,7 @@ def described_user(user: LockUser) -> str:
     return f"{who} ({user.purpose})" if user.purpose else who
 
 
-def where_places_are(semaphore: str) -> str:
+def semaphore_holders_hint(semaphore: str) -> str:
     """Return how to see the holders of a semaphore that is shared with Consul's clients."""
     return f"`coordctl kv get {semaphore}/.lock` shows the sessions that have a place"
 

@@ -33,8 +33,8 @@ def is_output(path: Path) -> bool:
 
 
 @contextmanager
-def aside_of(path: Path) -> Iterator[Path]:
-    """Create an empty, private temporary file for `take_place`, next to `path` if possible, and
+def temporary_for(path: Path) -> Iterator[Path]:
+    """Create an empty, private temporary file for `replace_with`, next to `path` if possible, and
     remove it on exit. Raises: OSError."""
     directory, name = None, path.name
     if is_replaceable(path):
@@ -50,7 +50,7 @@ def aside_of(path: Path) -> Iterator[Path]:
             os.unlink(aside)
 
 
-def take_place(aside: Path, path: Path) -> None:
+def replace_with(aside: Path, path: Path) -> None:
     """Replace `path` by the temporary file, which must be complete and synced. Raises: OSError."""
     if is_replaceable(path):
         try:
@@ -89,13 +89,13 @@ def require_writable(path: Path) -> None:
 def replace_file(path: Path, content: bytes) -> None:
     """Replace a file's content, and keep its mode and owner. Raises: CoorddError."""
     try:
-        with aside_of(path) as aside:
+        with temporary_for(path) as aside:
             with aside.open("wb") as file:
                 file.write(content)
                 _take_over_permissions(file.fileno(), path)
                 file.flush()
                 os.fsync(file.fileno())
-            take_place(aside, path)
+            replace_with(aside, path)
     except OSError as error:
         raise CoorddError(f"{path} can't be written: {error.strerror or error}") from error
 

@@ -6,14 +6,14 @@ from coordd.client import elections, semaphores
 from coordd.errors import ConflictError, RequestError
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Command, Done, KvPut
-from coordd.messages.keyspace import Choice, Chosen, Compare, KvChange, KvOutcome, Put
+from coordd.messages.keyspace import Choice, Compare, KvChange, KvOutcome, Put, TxnResult
 from coordd_cli.connect import Link
 
 _MAX_NAMED = 10
 """How many refused keys an error names."""
 
 
-def tells_holders(flags: int) -> bool:
+def records_holders(flags: int) -> bool:
     """Return whether a key with these flags records the holders of a lock, election or semaphore.
     Such a value would be wrong at another time or in another cluster."""
     return flags in (elections.FLAGS, semaphores.FLAGS)
@@ -49,5 +49,5 @@ def _command(write: KvPut) -> Command:
 
 def _has_changed(outcome: object) -> bool:
     if isinstance(outcome, KvOutcome):
-        return isinstance(outcome.result, Chosen) and outcome.result.succeeded
+        return isinstance(outcome.result, TxnResult) and outcome.result.succeeded
     return isinstance(outcome, Done) and outcome.ok

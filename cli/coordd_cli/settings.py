@@ -26,10 +26,10 @@ from coordd.settings.config import (
     ADDRESS,
     PUBLIC_KEY,
     SEED_ADDRESS,
-    Form,
+    Format,
     build,
     describe,
-    from_text,
+    from_string,
     load,
     read_toml,
     setting,
@@ -73,10 +73,10 @@ class Server:
 
 def _server_fault(text: str) -> str | None:
     server = Server.parse(text)
-    return SEED_ADDRESS.find_fault(server.address) or PUBLIC_KEY.find_fault(server.public_key)
+    return SEED_ADDRESS.find_error(server.address) or PUBLIC_KEY.find_error(server.public_key)
 
 
-SERVER = Form("ADDRESS@PUBLICKEY, such as 10.0.0.1:8311@ and the 40 characters of the server's key", _server_fault)
+SERVER = Format("ADDRESS@PUBLICKEY, such as 10.0.0.1:8311@ and the 40 characters of the server's key", _server_fault)
 
 
 @table
@@ -201,33 +201,33 @@ def resolve(options: Mapping[str, Any], environ: Mapping[str, str], user: Path, 
     return Resolved(CliSettings(**values), sources, ranks)
 
 
-_Place = dict[str, tuple[Any, str]]
+_Source = dict[str, tuple[Any, str]]
 """The validated value and a description of its source, by setting."""
 
 
-def _options(options: Mapping[str, Any]) -> _Place:
+def _options(options: Mapping[str, Any]) -> _Source:
     if agent := options.get("agent"):  # `coordctl dev` prints it as programs want it
         options = {**options, "agent": Path(str(agent).removeprefix("ipc:"))}
     return {key: _checked(key, value, f"option --{_option(key)}") for key, value in options.items()}
 
 
-def _environment(environ: Mapping[str, str]) -> _Place:
+def _environment(environ: Mapping[str, str]) -> _Source:
     kinds = {row.key: row.kind for row in describe(CliSettings)}
     strings = {key: without_quotes(environ.get(PREFIX + key.upper(), "")) for key in kinds}
     if agent := strings["agent"]:
         strings["agent"] = agent.removeprefix("ipc://")
     return {
-        key: _checked(key, from_text(kinds[key], text), PREFIX + key.upper()) for key, text in strings.items() if text
+        key: _checked(key, from_string(kinds[key], text), PREFIX + key.upper()) for key, text in strings.items() if text
     }
 
 
-def _of_consul(environ: Mapping[str, str]) -> _Place:
+def _of_consul(environ: Mapping[str, str]) -> _Source:
     kinds = {row.key: row.kind for row in describe(CliSettings)}
     given = {key: (name, text) for key, name in CONSUL.items() if (text := environ.get(name))}
-    is_https = from_text(bool, environ.get(_CONSUL_HTTPS, "")) is True
+    is_https = from_string(bool, environ.get(_CONSUL_HTTPS, "")) is True
     if is_https and "http" in given and "://" not in given["http"][1]:
         given["http"] = given["http"][0], f"https://{given['http'][1]}"
-    return {key: _checked(key, from_text(kinds[key], text), name) for key, (name, text) in given.items()}
+    return {key: _checked(key, from_string(kinds[key], text), name) for key, (name, text) in given.items()}
 
 
 def _checked(key: str, value: Any, source: str) -> tuple[Any, str]:
@@ -238,7 +238,7 @@ def _option(key: str) -> str:
     return {"servers": "server", "timeout_s": "timeout"}.get(key, key.replace("_", "-"))
 
 
-def _system(path: Path) -> _Place:
+def _system(path: Path) -> _Source:
     """Read the system's file. A user who may not read it has no settings from there."""
     try:
         path.open("rb").close()
@@ -249,7 +249,7 @@ def _system(path: Path) -> _Place:
     return _file(path)
 
 
-def _file(path: Path) -> _Place:
+def _file(path: Path) -> _Source:
     try:
         if not exists(path):
             return {}

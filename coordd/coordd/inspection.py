@@ -51,8 +51,8 @@ _ALLOWED = frozenset(
 )
 _UNREADABLE_TABLES = ("sqlite_dbpage", "dbstat")
 """These tables show the raw pages of the file."""
-_STEPS_BETWEEN_LOOKS = 10_000
-_COPIES = 5
+_STEPS_BETWEEN_CHECKS = 10_000
+_COPY_ATTEMPTS = 5
 _READER = f"log_{secrets.token_hex(16)}"
 """The only view that may read hidden columns. A subquery with the same name could read them too, so
 the name is random."""
@@ -93,7 +93,7 @@ class Inspection:
         """Run a query. Returns at most `rows` rows, and whether there are more. Raises:
         InvalidError, TimedOutError."""
         until = time.monotonic() + seconds
-        self._connection.set_progress_handler(lambda: time.monotonic() > until, _STEPS_BETWEEN_LOOKS)
+        self._connection.set_progress_handler(lambda: time.monotonic() > until, _STEPS_BETWEEN_CHECKS)
         try:
             cursor = self._database.query(sql)
             fetched = [row for _, row in zip(range(rows + 1), cursor, strict=False)]
@@ -123,28 +123,30 @@ def _authorize(action: int, first: str | None, second: str | None, database: str
 
 
 @contextmanager
-def open_state(place: Path) -> Iterator[Inspection]:
+def open_state(path: Path) -> Iterator[Inspection]:
     """Open the replicated state in a data directory or a file. Raises: NotFoundError,
     ConfigError."""
-    if is_directory(place):
+    if is_directory(path):
         files = sorted(
-            [*place.glob("state-*.db"), *(place / SERVER.folder).glob("state-*.db")],
+            [*path.glob("state-*.db"), *(path / SERVER.subdirectory).glob("state-*.db")],
             key=lambda file: file.stat().st_mtime,
         )
         if not files:
-            raise NotFoundError(f"{place} holds no replicated state: name a server's data directory or a state file")
-        place = files[-1]
-    with _opened(place) as connection:
+            raise NotFoundError(f"{path} holds no replicated state: name a server's data directory or a state file")
+        path = files[-1]
+    with _opened(path) as connection:
         yield Inspection(connection)
 
 
 @contextmanager
-def open_log(place: Path) -> Iterator[Inspection]:
+def open_log(location: Path) -> Iterator[Inspection]:
     """Open a copy of the log in a data directory or a file. The view `log` has its entries in
     readable form. Raises: NotFoundError, ConfigError, BusyError."""
-    path = place
-    if is_directory(place):
-        path = next((path for path in (place / LOG, place / SERVER.folder / LOG) if exists(path)), place / LOG)
+    path = location
+    if is_directory(location):
+        path = next(
+            (path for path in (location / LOG, location / SERVER.subdirectory / LOG) if exists(path)), location / LOG
+        )
     with (
         tempfile.TemporaryDirectory(prefix="coordctl-") as directory,
         _opened(_copy(path, Path(directory))) as connection,
@@ -159,7 +161,7 @@ def _copy(path: Path, directory: Path) -> Path:
     """Copy the log, which its server keeps locked while it runs. The file itself changes only when
     its write-ahead log is moved into it. Then the copy is repeated."""
     copied = directory / path.name
-    for _ in range(_COPIES):
+    for _ in range(_COPY_ATTEMPTS):
         try:
             before = path.stat()
             # The order matters: an entry that moves from the journal into the log meanwhile is in one of the copies.
@@ -193,15 +195,15 @@ def _opened(path: Path) -> Iterator[sqlite3.Connection]:
 
 def _connect(path: Path) -> sqlite3.Connection:
     try:
-        return _tried(path, "mode=ro")
+        return _connect_and_read(path, "mode=ro")
     except sqlite3.OperationalError:
         if exists(path.with_name(f"{path.name}-wal")):
             raise
         # A copy without its write-ahead log, in a directory where SQLite can't create one.
-        return _tried(path, "mode=ro&immutable=1")
+        return _connect_and_read(path, "mode=ro&immutable=1")
 
 
-def _tried(path: Path, options: str) -> sqlite3.Connection:
+def _connect_and_read(path: Path, options: str) -> sqlite3.Connection:
     """Return a connection after reading something over it, because SQLite opens a file only then."""
     connection = sqlite3.connect(f"{path.absolute().as_uri()}?{options}", uri=True, isolation_level=None)
     try:

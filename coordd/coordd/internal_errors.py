@@ -10,33 +10,33 @@ from pathlib import Path
 
 from coordd.errors import InternalError
 
-_MAX_PLACES = 100
+_MAX_LOCATIONS = 100
 _OWN = str(Path(__file__).parent.parent)
 """The directory of coordd's code. An exception's location is its last frame there, not one in a
 library."""
 
 
-class Faults:
+class InternalErrors:
     """Counts and logs the unexpected exceptions of one process."""
 
-    def __init__(self, program: str, tell: Callable[[dict[str, str]], None]) -> None:
+    def __init__(self, program: str, log: Callable[[dict[str, str]], None]) -> None:
         """`log` writes a log event with the given fields."""
         self.count = 0
         self._program = program
-        self._tell = tell
-        self._told: set[tuple[type, str, int]] = set()
+        self._log = log
+        self._logged: set[tuple[type, str, int]] = set()
 
     def answer(self, error: Exception) -> InternalError:
         """Count and log an exception, and return the error for the client."""
         self.count += 1
-        location = type(error), *_place(error)
-        if location not in self._told and len(self._told) < _MAX_PLACES:
-            self._told.add(location)
-            self._tell({"error": repr(error), "trace": "".join(traceback.format_exception(error))})
+        location = type(error), *_location(error)
+        if location not in self._logged and len(self._logged) < _MAX_LOCATIONS:
+            self._logged.add(location)
+            self._log({"error": repr(error), "trace": "".join(traceback.format_exception(error))})
         return InternalError(f"internal error: see the {self._program}'s log")
 
 
-def _place(error: Exception) -> tuple[str, int]:
+def _location(error: Exception) -> tuple[str, int]:
     """Return the file and line of an exception."""
     frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
     own = [frame for frame in frames if frame[0].startswith(_OWN) or "coordd_" in frame[0]]

@@ -60,7 +60,7 @@ class OverShareError(BusyError):
         """The party that has reached its share."""
 
 
-class Places:
+class Quota:
     def __init__(self, maximum: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
         """`what` names the slots in error messages. `trusts` gets the name of a caller's first
         party, and returns whether the caller is trusted."""
@@ -68,15 +68,15 @@ class Places:
         self.taken = 0
         self._what = what
         self._trusts = trusts
-        self._of: dict[tuple[Share, Hashable], int] = {}
+        self._used_by: dict[tuple[Share, Hashable], int] = {}
 
     def __len__(self) -> int:
         return self.taken
 
-    def take(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
+    def acquire(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
         """Acquire `count` slots, or none. A caller's first slot is exempt from its share. Raises:
         BusyError."""
-        used_by, maximum, total = self._of, self.maximum, self.taken + count
+        used_by, maximum, total = self._used_by, self.maximum, self.taken + count
         for party in caller:
             used = used_by.get(party, 0) + count
             if (
@@ -91,10 +91,10 @@ class Places:
         for party in caller:
             used_by[party] = used_by.get(party, 0) + count
 
-    def leave(self, caller: Caller, count: int = 1) -> None:
+    def release(self, caller: Caller, count: int = 1) -> None:
         """Release slots that this caller has acquired."""
         self.taken -= count
-        used_by = self._of
+        used_by = self._used_by
         for party in caller:
             if left := used_by[party] - count:
                 used_by[party] = left
@@ -102,13 +102,13 @@ class Places:
                 del used_by[party]
 
     @contextmanager
-    def one(self, caller: Caller) -> Iterator[None]:
+    def slot(self, caller: Caller) -> Iterator[None]:
         """Hold one slot during the block. Raises: BusyError."""
-        self.take(caller)
+        self.acquire(caller)
         try:
             yield
         finally:
-            self.leave(caller)
+            self.release(caller)
 
 
 def token_key(token: str) -> str | bytes:
@@ -118,7 +118,7 @@ def token_key(token: str) -> str | bytes:
     return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
 
 
-class Accepted:
+class AcceptedTokens:
     """The most recently accepted tokens. Only these have their own shares. The anonymous token
     never has one, because any client can use it."""
 
@@ -144,24 +144,24 @@ class Accepted:
 class Held:
     """The slots that one request holds."""
 
-    __slots__ = ("_caller", "_places", "count")
+    __slots__ = ("_caller", "_quota", "count")
 
-    def __init__(self, places: Places, caller: Caller) -> None:
-        self._places, self._caller = places, caller
+    def __init__(self, quota: Quota, caller: Caller) -> None:
+        self._quota, self._caller = quota, caller
         self.count = 0
 
     @property
     def load(self) -> float:
         """Return the fraction of the quota that all callers together use."""
-        return self._places.taken / self._places.maximum
+        return self._quota.taken / self._quota.maximum
 
-    def take(self, count: int) -> None:
+    def acquire(self, count: int) -> None:
         """Acquire more slots. Raises: BusyError."""
-        self._places.take(self._caller, count)
+        self._quota.acquire(self._caller, count)
         self.count += count
 
-    def leave(self, count: int) -> None:
+    def release(self, count: int) -> None:
         """Release `count` slots, or all held slots if there are fewer."""
         if count := min(count, self.count):
-            self._places.leave(self._caller, count)
+            self._quota.release(self._caller, count)
             self.count -= count

@@ -35,7 +35,17 @@ from coordd.messages.client import (
 )
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.command import Done, command_decoder
-from coordd.messages.keyspace import Chosen, GetHistory, HistoryInfo, KvChange, KvOutcome, KvRead, Put, PutDone, Range
+from coordd.messages.keyspace import (
+    GetHistory,
+    HistoryInfo,
+    KvChange,
+    KvOutcome,
+    KvRead,
+    Put,
+    PutDone,
+    Range,
+    TxnResult,
+)
 from coordd.messages.query import KvGet, KvPair, KvPairs
 from coordd.transport.security import generate
 from coordd.types import make_server_id
@@ -105,7 +115,7 @@ def _body(body: object) -> ReplyBody:
             if not isinstance(change, KvChange):
                 return Written(Done(9))
             is_put = isinstance(change.operation, Put)
-            return Written(KvOutcome(9, 9, PutDone() if is_put else Chosen(True, (PutDone(),))))
+            return Written(KvOutcome(9, 9, PutDone() if is_put else TxnResult(True, (PutDone(),))))
         case Read(query=KvRead(operation)):
             pairs = (_PAIR,) * (LISTED if getattr(operation, "end", None) else 1)
             return ReadResult(9, KvOutcome(9, 9, Range(pairs, len(pairs))))

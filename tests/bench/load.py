@@ -15,7 +15,7 @@ from coordd.messages.client import PROTOCOL_VERSION, Consistency, Error, Read, R
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.command import Command, Done, KvPut, RegisterClient, encode
 from coordd.messages.keyspace import (
-    BEHIND_ALL,
+    AFTER_ALL_REVISIONS,
     Choice,
     Compare,
     KvChange,
@@ -90,17 +90,17 @@ class Updater(Writer):
     """One client that changes keys as Kubernetes' API server does: unless another one has changed them."""
 
     def _command(self, key: str, value: bytes) -> Command:
-        unchanged = Compare(key, "modify", "<", BEHIND_ALL)
+        unchanged = Compare(key, "modify", "<", AFTER_ALL_REVISIONS)
         return KvChange(Choice((unchanged,), (Put(key, value),), (ReadRange(key),)))
 
 
 class Watcher(Writer):
     """One client that waits for the next change of any key."""
 
-    _position = BEHIND_ALL
+    _position = AFTER_ALL_REVISIONS
 
     def send(self) -> None:
-        known = self._position != BEHIND_ALL
+        known = self._position != AFTER_ALL_REVISIONS
         query = ListKvEvents("bench/", "bench0", self._position)
         body = Read(query, index=self._position if known else 0, wait_ms=BUDGET_MS)
         self.number += 1

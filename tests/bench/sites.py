@@ -75,7 +75,7 @@ class Lines:
         for number in range(1, 4):
             run("ip", "-n", self.name, "link", "set", f"far{number}", "nomaster")
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         for number in range(1, 4):
             run("ip", "-n", self.name, "link", "set", f"far{number}", "master", "between")
 
@@ -281,7 +281,7 @@ def _trial(options: argparse.Namespace, directory: Path, lines: Lines, *sites: S
         site.kill_one()
         _say(f"{site.name}: a server was killed and started; copy: {site.copy(FOLLOWED[site.name])}")
     time.sleep(max(0.0, cut + 60 * options.minutes - time.time()))
-    lines.mend()
+    lines.reconnect()
     mended = time.time()
     _say(f"mended at {time.strftime('%H:%M:%S')}")
     for site in sites:

@@ -62,7 +62,7 @@ class Result(NamedTuple):
 
 class Model:
     def __init__(self, way: Way, window: Window) -> None:
-        self.way = way
+        self.route = way
         self.window = window
         self.now = 0.0
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
@@ -80,7 +80,7 @@ class Model:
         self.heartbeats: list[float] = []
 
     def run(self) -> Result:
-        for _ in range(self.way.clients):
+        for _ in range(self.route.clients):
             self._pause()
         self._at(TURN, self._turn)
         self._at(HEARTBEAT, self._heartbeat)
@@ -100,7 +100,7 @@ class Model:
         heapq.heappush(self._agenda, (when, self._order, action))
 
     def _pause(self) -> None:
-        when = self.now + self._chance.expovariate(1 / self.way.pause)
+        when = self.now + self._chance.expovariate(1 / self.route.pause)
         self._at(when, lambda: self._waiting.append(when))
 
     def _turn(self) -> None:
@@ -113,18 +113,18 @@ class Model:
             if self.window.full:
                 self.window.hold()
                 return
-            count = min(len(self._waiting), APPEND_ENTRIES, max(1, APPEND_BYTES // self.way.size))
+            count = min(len(self._waiting), APPEND_ENTRIES, max(1, APPEND_BYTES // self.route.size))
             made = [self._waiting.popleft() for _ in range(count)]
             self._last += count
-            size = count * self.way.size
+            size = count * self.route.size
             self.window.sent(self._last, size, self.now)
             self._sent.append((self._last, made))
             last = self._last
             self._at(self._through_link(size), lambda last=last, size=size: self._arrived(last, size))  # type: ignore[misc]
 
     def _through_link(self, size: int) -> float:
-        self._link_free = max(self._link_free, self.now) + size / self.way.bandwidth
-        return self._link_free + self.way.latency
+        self._link_free = max(self._link_free, self.now) + size / self.route.bandwidth
+        return self._link_free + self.route.latency
 
     def _heartbeat(self) -> None:
         sent = self.now
@@ -137,7 +137,7 @@ class Model:
         self._at(self.now + HEARTBEAT, self._heartbeat)
 
     def _arrived(self, last: int, size: int) -> None:
-        self._follower_free = max(self._follower_free, self.now) + self.way.message
+        self._follower_free = max(self._follower_free, self.now) + self.route.message
         self._at(self._follower_free, lambda: self._taken(last, size))
 
     def _taken(self, last: int, size: int) -> None:
@@ -149,12 +149,12 @@ class Model:
         group, self._to_disk = self._to_disk, []
         self._writing = bool(group)
         if group:
-            took = self.way.sync + sum(size for _, size in group) / self.way.disk
+            took = self.route.sync + sum(size for _, size in group) / self.route.disk
             self._at(self.now + took, lambda: self._written(group))
 
     def _written(self, group: list[tuple[int, int]]) -> None:
         for last, _ in group:
-            self._at(self.now + self.way.latency, lambda last=last: self._acknowledged(last))  # type: ignore[misc]
+            self._at(self.now + self.route.latency, lambda last=last: self._acknowledged(last))  # type: ignore[misc]
         self._write()
 
     def _acknowledged(self, last: int) -> None:

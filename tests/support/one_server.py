@@ -14,7 +14,7 @@ from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.errors import DeniedError, InvalidError, NotFoundError
 from coordd.messages import levels
 from coordd.messages.acl_query import Login
-from coordd.messages.archive import FollowLog, LogPiece, SaveRequest, StatePortion
+from coordd.messages.archive import FollowLog, LogPiece, SaveRequest, StateChunk
 from coordd.messages.client import (
     Body,
     BootstrapRequest,
@@ -112,7 +112,7 @@ class OneServer:
                 if not body.save:
                     self._export = export_of(machine, whole=body.whole)
                 info = msgspec.structs.replace(self._export.info, cluster=self.cluster_name)
-                return StatePortion("s", self._export.next(), info, self._export.other, self.cluster_id)
+                return StateChunk("s", self._export.next(), info, self._export.other, self.cluster_id)
             case FollowLog(after=after):
                 return LogPiece(self.cluster_id, tuple(self.world.log[after:]), 0)
             case HealthRequest():

@@ -1,4 +1,4 @@
-"""Limited places, in random orders: nobody has more than his share, no place is lost, and whoever has few is not kept out by those
+"""Limited quota, in random orders: nobody has more than his share, no place is lost, and whoever has few is not kept out by those
 who have many."""
 
 from collections import Counter
@@ -18,7 +18,7 @@ from coordd.quotas import (
     Caller,
     Held,
     OverShareError,
-    Places,
+    Quota,
 )
 
 CALLERS: list[tuple[Caller, bool]] = [
@@ -33,11 +33,11 @@ STEPS = st.lists(st.tuples(st.sampled_from(CALLERS), st.integers(-6, 6)), max_si
 
 @given(STEPS, st.integers(1, 64))
 def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller, bool], int]], most: int) -> None:
-    places, taken = Places(most, "reads"), Counter[Caller]()
+    quota, taken = Quota(most, "reads"), Counter[Caller]()
     for (caller, trusted), count in steps:
         if count < 0:
             if left := min(-count, taken[caller]):
-                places.leave(caller, left)
+                quota.release(caller, left)
                 taken[caller] -= left
             continue
         count += 1
@@ -48,7 +48,7 @@ def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller,
         over = [party for party in over if party[0].binds_trusted or not trusted]
         fits = taken.total() + count <= most - (0 if trusted else most // RESERVED)
         try:
-            places.take(caller, count, trusted=trusted)
+            quota.acquire(caller, count, trusted=trusted)
         except OverShareError:
             assert over
         except BusyError:
@@ -58,42 +58,42 @@ def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller,
             assert fits
             assert not over
             taken[caller] += count
-        assert len(places) == taken.total()
+        assert len(quota) == taken.total()
     for caller in taken.elements():
-        places.leave(caller)
-    assert (len(places), places._of) == (0, {})
+        quota.release(caller)
+    assert (len(quota), quota._used_by) == (0, {})
 
 
-def filled(places: Places, caller: Caller) -> int:
-    """How many places this caller gets when he takes all that he can."""
-    before = len(places)
+def filled(quota: Quota, caller: Caller) -> int:
+    """How many quota this caller gets when he takes all that he can."""
+    before = len(quota)
     with suppress(OverShareError):
         while True:
-            places.take(caller)
-    return len(places) - before
+            quota.acquire(caller)
+    return len(quota) - before
 
 
 def test_one_client_without_a_token_blocks_no_other() -> None:
-    places = Places(64, "reads")
-    assert [filled(places, ((UNAUTHENTICATED, ""), (OF_CONNECTION, number))) for number in range(3)] == [16, 0, 0]
-    assert [filled(places, ((OF_TOKEN, "a"), (OF_CONNECTION, number))) for number in (7, 8)] == [16, 16]
-    places.take(((OF_TOKEN, "c"),), 10)
-    places.take(((OF_TOKEN, "d"),), 2)
+    quota = Quota(64, "reads")
+    assert [filled(quota, ((UNAUTHENTICATED, ""), (OF_CONNECTION, number))) for number in range(3)] == [16, 0, 0]
+    assert [filled(quota, ((OF_TOKEN, "a"), (OF_CONNECTION, number))) for number in (7, 8)] == [16, 16]
+    quota.acquire(((OF_TOKEN, "c"),), 10)
+    quota.acquire(((OF_TOKEN, "d"),), 2)
     with pytest.raises(BusyError):
-        places.take(((OF_TOKEN, "d"),))
-    places.take(((OF_TOKEN, "root"),), 4, trusted=True)
+        quota.acquire(((OF_TOKEN, "d"),))
+    quota.acquire(((OF_TOKEN, "root"),), 4, trusted=True)
 
 
 def test_a_place_is_held_for_a_block_or_a_request() -> None:
-    places = Places(4, "bytes")
-    with places.one(((OF_TOKEN, "a"),)):
-        assert len(places) == 1
-    held = Held(places, ((OF_TOKEN, "a"),))
-    held.take(2)
-    held.take(1)
+    quota = Quota(4, "bytes")
+    with quota.slot(((OF_TOKEN, "a"),)):
+        assert len(quota) == 1
+    held = Held(quota, ((OF_TOKEN, "a"),))
+    held.acquire(2)
+    held.acquire(1)
     with pytest.raises(OverShareError):
-        held.take(1)
-    held.leave(1)
-    held.leave(9)
-    held.leave(9)
-    assert (held.count, len(places)) == (0, 0)
+        held.acquire(1)
+    held.release(1)
+    held.release(9)
+    held.release(9)
+    assert (held.count, len(quota)) == (0, 0)

@@ -22,12 +22,12 @@ from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.quotas import Accepted, token_key
+from coordd.quotas import AcceptedTokens, token_key
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 
-KEPT_S = 5.0
+CACHE_TTL_S = 5.0
 HELD_S = 24 * 3600.0
 """How long a token stays valid while no server is reachable. It may have been deleted meanwhile."""
 REFRESH_WAIT_S = 0.05
@@ -40,18 +40,18 @@ _MAX_TOKENS = 1024
 _MAX_RULES_BYTES = 16 * 1024 * 1024
 _MAX_TOKEN_LENGTH = 4096
 """Servers refuse longer tokens, so the agent does not send them."""
-_ASK_S = 5.0
-MAX_ASKED = 4
+_LOOKUP_TIMEOUT_S = 5.0
+MAX_MANAGEMENT_CHECKS = 4
 
 _Key = str | bytes
 
 
-class _Known(NamedTuple):
+class _CacheEntry(NamedTuple):
     at: float
     """When the entry was last refreshed, or -inf if the permissions may have changed since."""
     authorizer: Authorizer | None
     """None if there is no such token."""
-    told_at: float
+    resolved_at: float
     rules: TokenRules | None = None
 
     @property
@@ -60,7 +60,7 @@ class _Known(NamedTuple):
 
 
 class _Lookup(NamedTuple):
-    task: "asyncio.Task[_Known | CoorddError]"
+    task: "asyncio.Task[_CacheEntry | CoorddError]"
     started_at: float
 
 
@@ -68,10 +68,10 @@ class _TokenCache:
     """An LRU cache, bounded by the number of tokens and the size of their rules."""
 
     def __init__(self) -> None:
-        self.entries: OrderedDict[_Key, _Known] = OrderedDict()
+        self.entries: OrderedDict[_Key, _CacheEntry] = OrderedDict()
         self._bytes = 0
 
-    def put(self, key: _Key, known: _Known) -> None:
+    def put(self, key: _Key, known: _CacheEntry) -> None:
         self.remove(key)
         while self.entries and (len(self.entries) >= _MAX_TOKENS or self._bytes + known.size > _MAX_RULES_BYTES):
             self.remove(next(iter(self.entries)))
@@ -91,7 +91,7 @@ class Authorizers:
         """`remote` is for another datacenter, where `forget` is not called after changes."""
         self.enabled: bool | None = None
         """Whether access control is on. None if no server has answered yet."""
-        self.accepted = Accepted()
+        self.accepted = AcceptedTokens()
         """Tokens that a server has accepted. Each has its own share of the agent's quotas."""
         self._cluster = cluster
         self._remote = remote
@@ -100,11 +100,11 @@ class Authorizers:
         """Tokens that don't exist, or that were looked up while access control was off."""
         self._lookups: dict[_Key, _Lookup] = {}
         """The running lookups that began after the last change."""
-        self._tasks: set[asyncio.Task[_Known | CoorddError]] = set()
+        self._tasks: set[asyncio.Task[_CacheEntry | CoorddError]] = set()
         self._changes = 0
         self._changed_at = -math.inf
         self._asking = 0
-        self._connects_until = time.monotonic() + _ASK_S
+        self._connects_until = time.monotonic() + _LOOKUP_TIMEOUT_S
         """A newly started agent is not connected yet, so lookups wait for a connection until this
         time."""
 
@@ -112,7 +112,7 @@ class Authorizers:
         """Return the authorizer of a token. Raises: DeniedError if the token does not exist;
         RequestError if it is not cached and no server is reachable."""
         known = self._cached(token)
-        if known is None or time.monotonic() - known.at > KEPT_S:
+        if known is None or time.monotonic() - known.at > CACHE_TTL_S:
             authorizer = await self._refresh(token, known)
         else:
             authorizer = known.authorizer
@@ -135,7 +135,7 @@ class Authorizers:
         """Return whether this is a management token, querying a server if necessary. At most
         `MAX_MANAGEMENT_CHECKS` run at once, so that a flood of invalid tokens does not reach the
         servers."""
-        if not token or self.enabled is False or self._asking >= MAX_ASKED:
+        if not token or self.enabled is False or self._asking >= MAX_MANAGEMENT_CHECKS:
             return False
         self._asking += 1
         try:
@@ -160,7 +160,7 @@ class Authorizers:
         self.enabled = enabled
         for token, token_rules in rules.items():
             if token_rules is not None:
-                self._store(token, _Known(-math.inf, authorizer_of(token_rules), time.monotonic(), token_rules))
+                self._store(token, _CacheEntry(-math.inf, authorizer_of(token_rules), time.monotonic(), token_rules))
 
     def known(self, token: str) -> Authorizer | None:
         known = self._cached(token)
@@ -177,7 +177,7 @@ class Authorizers:
         self._valid.invalidate()
         self._unverified.invalidate()
 
-    def _cached(self, token: str) -> _Known | None:
+    def _cached(self, token: str) -> _CacheEntry | None:
         key = token_key(token)
         if (known := self._valid.entries.get(key)) is not None:
             return known
@@ -186,16 +186,16 @@ class Authorizers:
             return None  # the entry allows everything, and is from before access control was turned on
         return known
 
-    def _fallback(self, known: _Known | None) -> _Known | None:
+    def _fallback(self, known: _CacheEntry | None) -> _CacheEntry | None:
         """Return the permissions that apply if no server answers, or None if there are none."""
         now = time.monotonic()
         if self.enabled is False:
-            return _Known(
+            return _CacheEntry(
                 now, ALLOW_ALL, now, known.rules if known and known.rules and not known.rules.enabled else None
             )
-        return known._replace(at=now) if known is not None and now - known.told_at < HELD_S else None
+        return known._replace(at=now) if known is not None and now - known.resolved_at < HELD_S else None
 
-    async def _refresh(self, token: str, known: _Known | None) -> Authorizer | None:
+    async def _refresh(self, token: str, known: _CacheEntry | None) -> Authorizer | None:
         """Look a token up, and wait only briefly if there is a fallback. Raises: RequestError."""
         if len(token) > _MAX_TOKEN_LENGTH:
             return ALLOW_ALL if self.enabled is False else None
@@ -218,7 +218,7 @@ class Authorizers:
             raise result.with_traceback(None)
         return result.authorizer
 
-    def _wait_s(self, known: _Known | None) -> float:
+    def _wait_s(self, known: _CacheEntry | None) -> float:
         is_invalidated = self.enabled is not False and known is not None and known.at == -math.inf
         may_have_changed = self._remote or is_invalidated or time.monotonic() - self._changed_at < CHANGED_WAIT_S
         return CHANGED_WAIT_S if may_have_changed else REFRESH_WAIT_S
@@ -230,12 +230,12 @@ class Authorizers:
         lookup = self._lookups[token_key(token)] = _Lookup(task, time.monotonic())
         return lookup
 
-    async def _look_up(self, token: str, changes: int) -> _Known | CoorddError:
+    async def _look_up(self, token: str, changes: int) -> _CacheEntry | CoorddError:
         """Fetch and cache the permissions. Errors are returned, because all callers may have left."""
         try:
             known = await self._fetch(token)
         except Exception as error:
-            return answerable(error)
+            return to_client_error(error)
         finally:
             if changes == self._changes:
                 del self._lookups[token_key(token)]
@@ -245,13 +245,13 @@ class Authorizers:
             self._store(token, known._replace(at=-math.inf))  # the answer may be from before the change
         return known
 
-    async def _fetch(self, token: str) -> _Known:
+    async def _fetch(self, token: str) -> _CacheEntry:
         try:
             if not self._cluster.connected and time.monotonic() > self._connects_until:
                 raise NoLeaderError("no server can be reached")
             rules = await self._rules(token)
         except DeniedError:
-            return _Known(time.monotonic(), None, time.monotonic())
+            return _CacheEntry(time.monotonic(), None, time.monotonic())
         except CoorddError as error:
             # This is cached like an answer. Otherwise each request would wait for servers that
             # can't be reached.
@@ -259,7 +259,7 @@ class Authorizers:
                 return fallback
             raise NoLeaderError("no server can be asked what this token may do") from error
         self.enabled = rules.enabled
-        return _Known(time.monotonic(), authorizer_of(rules), time.monotonic(), rules)
+        return _CacheEntry(time.monotonic(), authorizer_of(rules), time.monotonic(), rules)
 
     async def _rules(self, token: str) -> TokenRules:
         """Ask any server for the rules of a token. If it does not know the token, ask the leader:
@@ -274,10 +274,12 @@ class Authorizers:
                 raise unknown from None
 
     async def _resolved(self, token: str, consistency: Consistency) -> TokenRules:
-        reply = await self._cluster.ask(request_types.relay(Read(ResolveToken(), consistency), token, _ASK_S))
+        reply = await self._cluster.ask(
+            request_types.relay(Read(ResolveToken(), consistency), token, _LOOKUP_TIMEOUT_S)
+        )
         return request_types.expect(request_types.expect(reply, ReadResult).value, TokenRules)
 
-    def _store(self, token: str, known: _Known) -> None:
+    def _store(self, token: str, known: _CacheEntry) -> None:
         key = token_key(token)
         if known.rules is not None and known.rules.enabled:
             self._unverified.remove(key)

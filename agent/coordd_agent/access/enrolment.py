@@ -22,7 +22,7 @@ from coordd.messages.acl import AclEnrol
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.processes.file_access import exposure
-from coordd_agent.cluster.client import ClusterClient, understood
+from coordd_agent.cluster.client import ClusterClient, send_with_downgrade
 from coordd_agent.services.store import read_small, write_durably
 
 log = logging.getLogger(__name__)
@@ -124,4 +124,4 @@ class Enrolment:
             ask = request_types.write(command, numbered=False)
             return ask.result(await self._cluster.ask(request_types.relay(ask.body, join, _ASK_S)))
 
-        await understood(send, AclEnrol(accessor, hashed, self._node, self._datacenter, proofs=self._proofs))
+        await send_with_downgrade(send, AclEnrol(accessor, hashed, self._node, self._datacenter, proofs=self._proofs))

@@ -25,19 +25,19 @@ from coordd.services.server_instances import SERVERS
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import MAX_CHECKS, MAX_SERVICES, Registrations, unknown_check, unknown_service
 
-Judge: TypeAlias = Callable[[Registrations], None]
+PermissionCheck: TypeAlias = Callable[[Registrations], None]
 """Raises an error if the caller may not change these registrations."""
 
 
 # --- changes ----------------------------------------------------------------------------------------------------------
 
 
-def judged(judge: Judge, change: Change) -> Change:
+def authorized(authorize: PermissionCheck, change: Change) -> Change:
     """Wrap a change in a permission check. The check runs when the change is applied, because other
     changes may come first."""
 
     def apply(known: Registrations) -> Registrations:
-        judge(known)
+        authorize(known)
         return change(known)
 
     return apply
@@ -96,7 +96,7 @@ def require_registration(
     if (before := known.services.get(service.id or service.name)) is not None:
         authorizer.require("service", before.definition.name, "write", told=("service", service.id or service.name))
     else:
-        _require_room(authorizer, known, node, known.services, MAX_SERVICES, "services")
+        _require_quota(authorizer, known, node, known.services, MAX_SERVICES, "services")
     require_check_ids(authorizer, known, node, check_ids)
 
 
@@ -109,7 +109,7 @@ def require_check_ids(authorizer: Authorizer, known: Registrations, node: str, c
         else:
             is_new = True
     if is_new:
-        _require_room(
+        _require_quota(
             authorizer,
             known,
             node,
@@ -119,7 +119,7 @@ def require_check_ids(authorizer: Authorizer, known: Registrations, node: str, c
         )
 
 
-def _require_room(
+def _require_quota(
     authorizer: Authorizer, known: Registrations, node: str, owners: Collection[str], maximum: int, what: str
 ) -> None:
     """Raise BusyError if the remaining quota on this host is reserved for others. Everything that a

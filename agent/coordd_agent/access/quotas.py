@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Container, Hashable
 
 from coordd.errors import BusyError, TimedOutError
-from coordd.quotas import OF_HOST, OF_TOKEN, Caller, Held, OverShareError, Places, Share
+from coordd.quotas import OF_HOST, OF_TOKEN, Caller, Held, OverShareError, Quota, Share
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.limits import record_refusal
 
@@ -32,27 +32,27 @@ class TokenQuota:
         """`limit` names the quota in metrics, and `what` in errors. A request takes one more slot
         for each `unit_bytes` of its size."""
         self._limit = limit
-        self._places = Places(maximum, what, authorizers.is_management)
+        self._quota = Quota(maximum, what, authorizers.is_management)
         self._authorizers = authorizers
         self._unit_bytes = unit_bytes
         self._queues: OrderedDict[tuple[Caller, Hashable], OrderedDict[asyncio.Future[Held], int]] = OrderedDict()
         """Waiting requests with their number of slots, in FIFO order for each caller and lane."""
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._quota)
 
     def acquire(self, token: str, size: int) -> Held:
         """Acquire slots for a request of `size` bytes. Raises: BusyError."""
-        held = Held(self._places, self._caller(token))
+        held = Held(self._quota, self._caller(token))
         try:
-            held.take(self._slots(token, size))
+            held.acquire(self._slots(token, size))
         except BusyError as error:
-            record_refusal(self._limit, f"{error.text} (limit: {self._places.maximum})")
+            record_refusal(self._limit, f"{error.text} (limit: {self._quota.maximum})")
             raise
         return held
 
     def release(self, held: Held) -> None:
-        held.leave(held.count)
+        held.release(held.count)
         if self._queues:
             self._admit_waiting()
 
@@ -61,7 +61,7 @@ class TokenQuota:
         if not token or self._authorizers.enabled is False or token in self._authorizers.accepted:
             return False
         if (held := self._try_take(self._caller(token), self._slots(token, size))) is not None:
-            held.leave(held.count)
+            held.release(held.count)
         return held is None
 
     async def authenticate(self, token: str, size: int) -> None:
@@ -95,14 +95,14 @@ class TokenQuota:
             else:
                 self.release(granted.result())
             if isinstance(error, TimeoutError):
-                record_refusal(self._limit, f"timed out behind {self._places.maximum} concurrent requests")
+                record_refusal(self._limit, f"timed out behind {self._quota.maximum} concurrent requests")
                 raise TimedOutError("deadline exceeded while waiting for earlier requests") from None
             raise
 
     def _try_take(self, caller: Caller, slots: int) -> Held | None:
-        held = Held(self._places, caller)
+        held = Held(self._quota, caller)
         try:
-            held.take(slots)
+            held.acquire(slots)
         except BusyError:
             return None
         return held
@@ -114,9 +114,9 @@ class TokenQuota:
             key, queue = next(iter(self._queues.items()))
             granted, slots = next(iter(queue.items()))
             if not granted.cancelled():
-                held = Held(self._places, key[0])
+                held = Held(self._quota, key[0])
                 try:
-                    held.take(slots)
+                    held.acquire(slots)
                 except OverShareError:
                     self._queues.move_to_end(key)
                     skipped += 1

@@ -74,21 +74,21 @@ class OwnToken:
         while True:
             self._ask.clear()
             pause = backoff.next_with_jitter()
-            if await self._look():
+            if await self._validate():
                 backoff.reset()
                 pause = _ASK_EVERY_S
-                self._tell()
+                self._notify()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await self._ask.wait()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         # Not if `ask_again` was called meanwhile: the answer may be about the previous token.
         if self._asked and not self._ask.is_set():
             self._asked = False
             self._on_answer()
 
-    async def _look(self) -> bool:
+    async def _validate(self) -> bool:
         """Resolve the token once, and return whether the cluster responded."""
         try:
             rules = (await self._cluster.read(ResolveToken())).value

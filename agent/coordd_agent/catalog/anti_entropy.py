@@ -41,32 +41,32 @@ from coordd_agent.catalog.diff import (
     LocalNode,
     Refusals,
     SyncCommand,
-    apart,
+    apply_command,
     batch_of,
     catalog_copy,
     claim,
     conflict_report,
     difference,
     item_of,
-    misled_by,
-    take_over,
+    misleading_service,
+    split_command,
 )
-from coordd_agent.cluster.client import ClusterClient, understood
+from coordd_agent.cluster.client import ClusterClient, send_with_downgrade
 from coordd_agent.services.registry import Registry, maintenance_check
 from coordd_agent.settings import SyncSettings
 
 log = logging.getLogger(__name__)
 
-FOLD_S = 0.02
+DEBOUNCE_S = 0.02
 """Changes within this time are batched, unless a caller is waiting for them."""
 _RETRY_S, _MAX_RETRY_S = 0.5, 15.0
 _CALL_S = 10.0
-_UNCONNECTED_PATIENCE_S = 1.0
-_END_S = 2.0
+_DISCONNECTED_TIMEOUT_S = 1.0
+_SHUTDOWN_TIMEOUT_S = 2.0
 STALL_S = 0.5
 """A round that takes longer counts as stalled: a server may hang, or the cluster has no leader."""
 _REFUSALS = (DeniedError, InvalidError)
-_REPLACED_S = 10.0
+_CONFLICT_GRACE_S = 10.0
 """How long to wait before reporting that another agent owns the node. A replaced agent still counts
 as alive for a few seconds."""
 _MAX_CLAIM_S = 10.0
@@ -87,16 +87,16 @@ class AntiEntropy:
         cluster: ClusterClient,
         settings: SyncSettings,
         run: AgentRun,
-        on_held: Callable[[], None] = lambda: None,
+        on_claimed: Callable[[], None] = lambda: None,
         describe: Callable[[], Awaitable[LocalNode]] | None = None,
     ) -> None:
         """`on_claimed` is called when the catalog accepts this agent as the node's owner.
         `describe` returns the host's current description, since its address may change."""
         self.problem = "the agent has not reached a server yet"
         """Why the catalog is not up to date, or "" if it is."""
-        self.was_held = False
+        self.was_claimed = False
         """Whether this run has ever owned the node in the catalog."""
-        self.was_held_before = False
+        self.was_claimed_before = False
         """Whether an earlier run owned the node. This only counts while no server is reachable."""
         self.denied = False
         self.is_stalled = False
@@ -106,19 +106,19 @@ class AntiEntropy:
         self.node = node
         self._describe = describe
         self._run = run
-        self._is_held = False
+        self._is_claimed = False
         """Whether the catalog has accepted a command from this run."""
-        self._on_held = on_held
+        self._on_claimed = on_claimed
         self._conflict_seen = ""
         self._conflict_since: float | None = None
-        self._told = self.problem
+        self._logged_problem = self.problem
         self._reported = ""
         self._registry = registry
         self._cluster = cluster
         self._settings = settings
         self._copy: CatalogCopy | None = None
-        self._doubted = False
-        self._compare_at = 0.0
+        self._copy_invalidated = False
+        self._full_sync_at = 0.0
         self._refusals = Refusals()
         self._tokens: dict[str, str] = {}
         """The token that registered each service, by id. It is kept until the service has left the
@@ -134,14 +134,14 @@ class AntiEntropy:
         self._changed = asyncio.Event()
         self._awaited = asyncio.Event()
         """Set when a caller is waiting for a change to be synced."""
-        self._wanted = 0
+        self._generation = 0
         self._rounds = asyncio.Condition()
-        self._tried = -1
+        self._attempted_generation = -1
         self._stopped = False
 
     @property
-    def is_taken_in(self) -> bool:
-        return self.was_held or (self.was_held_before and not self._cluster.connected)
+    def is_admitted(self) -> bool:
+        return self.was_claimed or (self.was_claimed_before and not self._cluster.connected)
 
     @property
     def has_conflict(self) -> bool:
@@ -182,28 +182,28 @@ class AntiEntropy:
 
     def changed(self) -> None:
         """Start a round."""
-        self._wanted += 1
+        self._generation += 1
         self._changed.set()
 
-    def look_again(self) -> None:
+    def request_full_sync(self) -> None:
         """Reread the catalog and forget all rejections. Call this after a token change, or if the
         catalog has lost the node."""
         self._copy = None
-        self._doubted = True
+        self._copy_invalidated = True
         self._refusals.clear()
         self.changed()
 
     def node_unknown(self) -> None:
         """Register again after a server reported that the node is missing or not owned by this
         agent."""
-        self._is_held = False
-        self.look_again()
+        self._is_claimed = False
+        self.request_full_sync()
 
     def node_lost(self) -> None:
         """Claim the node again, because a server says that it belongs to another agent."""
-        if self._is_held:
+        if self._is_claimed:
             log.warning("another agent has taken node %s; it is claimed again", self.node.name)
-            self._is_held = False
+            self._is_claimed = False
             self._run = msgspec.structs.replace(self._run, insists=True)
             self._copy = None
             self.changed()
@@ -213,44 +213,44 @@ class AntiEntropy:
         self._stopped = True
         self._changed.set()
 
-    async def end(self) -> None:
+    async def shut_down(self) -> None:
         """Put this host into maintenance mode on shutdown, because its services are no longer
         checked. The next run's first round clears it. The node stays in the catalog, so that its
         sessions and locks survive an agent restart."""
         left, self._stopped = self._stopped, True
         hidden = not self._registry.services or "" in self._registry.registered.maintenance
-        if left or hidden or not self._is_held or not self._cluster.connected:
+        if left or hidden or not self._is_claimed or not self._cluster.connected:
             return
         check = maintenance_check("", "coordd-agent was stopped")
         node = self.node
         command = Register(node.name, node.address, node.node_id, checks=(check,), skip_node_update=True)
         try:
-            async with asyncio.timeout(_END_S):
+            async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
                 await self._write(command)
         except (CoorddError, TimeoutError) as error:
             reason = str(error) or "timed out"
             log.warning("services of this host are found until its node counts as failed: %s", reason)
 
-    async def push(self, patience_s: float, service_id: str = "") -> Pushed:
+    async def push(self, timeout_s: float, service_id: str = "") -> Pushed:
         """Wait until the current registrations are synced or rejected, for up to `timeout_s`, or
         one second if no server is connected. With `service_id`, rejections of other services are
         ignored."""
-        wanted = self._wanted
+        wanted = self._generation
         self._awaited.set()
-        first = min(patience_s, _UNCONNECTED_PATIENCE_S)
-        tried = await self._is_tried(wanted, first)
+        first = min(timeout_s, _DISCONNECTED_TIMEOUT_S)
+        tried = await self._wait_for_round(wanted, first)
         if not tried and self._cluster.connected:
-            tried = await self._is_tried(wanted, patience_s - first)
+            tried = await self._wait_for_round(wanted, timeout_s - first)
         if not tried:
             return Pushed(0, self.problem or "no server answered in time; the agent keeps retrying")
         problem = self.refusal_of(service_id) if service_id and self._refusals.errors else self.problem
         return Pushed(0 if problem else self._index, problem)
 
-    async def _is_tried(self, wanted: int, patience_s: float) -> bool:
+    async def _wait_for_round(self, generation: int, timeout_s: float) -> bool:
         """Wait for a round that covers this generation of changes. Return False on timeout."""
         try:
-            async with asyncio.timeout(patience_s), self._rounds:
-                await self._rounds.wait_for(lambda: self._tried >= wanted)
+            async with asyncio.timeout(timeout_s), self._rounds:
+                await self._rounds.wait_for(lambda: self._attempted_generation >= generation)
         except TimeoutError:
             return False
         return True
@@ -258,7 +258,7 @@ class AntiEntropy:
     async def run(self) -> None:
         backoff = Backoff(_RETRY_S, _MAX_RETRY_S)
         while not self._stopped:
-            wanted = self._wanted
+            wanted = self._generation
             self._changed.clear()
             self._awaited.clear()
             overdue = asyncio.get_running_loop().call_later(STALL_S, self._set_stalled, True)
@@ -268,12 +268,12 @@ class AntiEntropy:
                 overdue.cancel()
             self._set_stalled(not reached)
             async with self._rounds:
-                self._tried = wanted
+                self._attempted_generation = wanted
                 self._rounds.notify_all()
             if reached:
                 backoff.reset()
-                if await _wait(self._changed, min(self._compare_at, self._refusals.next_attempt) - time.monotonic()):
-                    await _wait(self._awaited, FOLD_S)
+                if await _wait(self._changed, min(self._full_sync_at, self._refusals.next_attempt) - time.monotonic()):
+                    await _wait(self._awaited, DEBOUNCE_S)
             else:
                 self._copy = None
                 await _wait(self._changed, backoff.next_with_jitter())
@@ -290,25 +290,25 @@ class AntiEntropy:
             # A round uses one copy throughout. After a concurrent `request_full_sync`, the next
             # round reads a new one.
             copy = self._copy
-            if copy is None or now >= self._compare_at:
-                self._doubted = False
+            if copy is None or now >= self._full_sync_at:
+                self._copy_invalidated = False
                 copy = await self._read()
-                if not self.was_held:
-                    self._registry.take_last_results(copy.checks)
-                self._copy = None if self._doubted else copy
-                self._compare_at = now + self._settings.interval_s * random.uniform(0.9, 1.1)  # noqa: S311
+                if not self.was_claimed:
+                    self._registry.recover_results(copy.checks)
+                self._copy = None if self._copy_invalidated else copy
+                self._full_sync_at = now + self._settings.interval_s * random.uniform(0.9, 1.1)  # noqa: S311
             if self._describe is not None:
                 self.node = await self._describe()
             self._tokens = {key: value for key, value in self._tokens.items() if key in copy.services} | {
                 key: service.token for key, service in self._registry.services.items() if service.token
             }
             skipped = self._refusals.begin_round(self._definition_of, now)
-            if not self._is_held and self._node_item not in skipped:
+            if not self._is_claimed and self._node_item not in skipped:
                 await self._send(claim(self.node, copy.node), copy)
             registered = {key: service.definition for key, service in self._registry.services.items()}
             renewed = {key for key, definition in registered.items() if self._sent.get(key, definition) != definition}
             self._round_checks, self._unconfirmed = self._registry.catalog_checks(), set()
-            for command in difference(self.node, self._registry, copy, self._held(now), skipped, renewed):
+            for command in difference(self.node, self._registry, copy, self._throttled_checks(now), skipped, renewed):
                 if self._stopped:
                     return True
                 await self._send(command, copy)
@@ -322,11 +322,11 @@ class AntiEntropy:
                 for key, definition in registered.items()
             }
         except ConflictError as error:
-            await self._refused_node(error)
+            await self._handle_conflict(error)
         except CoorddError as error:
-            self._note([error])
+            self._record_errors([error])
             return False
-        self._note(list(self._refusals.errors.values()))
+        self._record_errors(list(self._refusals.errors.values()))
         return True
 
     async def _send(self, command: SyncCommand, copy: CatalogCopy) -> None:
@@ -337,29 +337,29 @@ class AntiEntropy:
         try:
             done = await self._write(command)
         except _REFUSALS as error:
-            if not (isinstance(error, DeniedError) and await self._write_for_owner(command, copy)):
+            if not (isinstance(error, DeniedError) and await self._write_with_service_token(command, copy)):
                 await self._send_parts(command, copy, error)
             return
-        if not self._is_held:
-            self._is_held = self.was_held = True
+        if not self._is_claimed:
+            self._is_claimed = self.was_claimed = True
             self._conflict_since = None
-            self._on_held()
+            self._on_claimed()
         self._written(command, copy, done.index)
 
     async def _send_parts(self, command: SyncCommand, copy: CatalogCopy, error: CoorddError) -> None:
         """Send the parts of a rejected command, and record a rejection for any that can't be split
         further."""
-        parts = apart(command, copy.checks)
+        parts = split_command(command, copy.checks)
         for part in parts:
             batch = batch_of(part)
             if not batch.services and any(
                 check.service_id and check.service_id not in copy.services for check in batch.checks
             ):
                 continue  # the service was withdrawn when an earlier part was refused
-            if part == command and apart(part, copy.checks) == parts:
+            if part == command and split_command(part, copy.checks) == parts:
                 item = item_of(command)
-                if isinstance(error, DeniedError) and self._refusals.lasts(item):
-                    await self._withdraw(misled_by(command, copy), copy)
+                if isinstance(error, DeniedError) and self._refusals.is_persistent(item):
+                    await self._withdraw(misleading_service(command, copy), copy)
                 self._refusals.add(item, self._definition_of(item), error, time.monotonic())
             elif batch.overstates_health(copy.checks, self._round_checks):
                 await self._send_parts(part, copy, error)
@@ -379,12 +379,12 @@ class AntiEntropy:
 
     def _written(self, command: SyncCommand, copy: CatalogCopy, index: Index) -> None:
         self._index = index
-        take_over(copy, command)
+        apply_command(copy, command)
         self._unconfirmed.update(getattr(command, "removed_checks", ()))
         now = time.monotonic()
         self._output_sent |= {check.id: now for check in getattr(command, "checks", ())}
 
-    async def _write_for_owner(self, command: SyncCommand, copy: CatalogCopy) -> bool:
+    async def _write_with_service_token(self, command: SyncCommand, copy: CatalogCopy) -> bool:
         """Send the command again with the token that registered the service, as Consul does.
         Returns False if that is denied too."""
         tokens = {self._tokens.get(owner, "") for owner in _owners(command, copy)}
@@ -424,16 +424,16 @@ class AntiEntropy:
             return await self._cluster.ask(dataclasses.replace(request, token=token))
 
         run = self._run if isinstance(command, Register) else self._run.id
-        return await understood(send, msgspec.structs.replace(command, run=run))
+        return await send_with_downgrade(send, msgspec.structs.replace(command, run=run))
 
-    async def _refused_node(self, error: ConflictError) -> None:
+    async def _handle_conflict(self, error: ConflictError) -> None:
         """Report in the catalog that the node belongs to another agent, and change nothing else."""
-        if self._is_held:
+        if self._is_claimed:
             self.node_lost()
             return
         self._conflict_since = self._conflict_since or time.monotonic()
         self._refusals.add(self._node_item, None, error, time.monotonic(), _MAX_CLAIM_S)
-        if self._may_be_replaced:
+        if self._in_conflict_grace:
             self._copy = None
             return
         report = conflict_report(self.node, error.text)
@@ -448,9 +448,9 @@ class AntiEntropy:
         self._copy = None
 
     @property
-    def _may_be_replaced(self) -> bool:
+    def _in_conflict_grace(self) -> bool:
         """Whether the node's other agent may simply have just exited."""
-        return self._conflict_since is not None and time.monotonic() - self._conflict_since < _REPLACED_S
+        return self._conflict_since is not None and time.monotonic() - self._conflict_since < _CONFLICT_GRACE_S
 
     def _keep_report(self, copy: CatalogCopy) -> None:
         """Log another agent's claim to this node. A new conflict report is hidden from the copy, so
@@ -488,20 +488,20 @@ class AntiEntropy:
         self._keep_report(copy)
         return copy
 
-    def _held(self, now: float) -> frozenset[str]:
+    def _throttled_checks(self, now: float) -> frozenset[str]:
         self._output_sent = {key: at for key, at in self._output_sent.items() if key in self._registry.checks}
         interval = self._settings.output_interval_s
         return frozenset(key for key, at in self._output_sent.items() if now - at < interval)
 
-    def _note(self, errors: list[CoorddError]) -> None:
+    def _record_errors(self, errors: list[CoorddError]) -> None:
         problem = "; ".join(sorted({str(error) for error in errors}))
         self.denied = any(isinstance(error, DeniedError) for error in errors)
-        if problem and problem != self._told and not self._may_be_replaced:
+        if problem and problem != self._logged_problem and not self._in_conflict_grace:
             log.warning("catalog not up to date: %s", problem)
-            self._told = problem
-        elif self._told and not problem:
+            self._logged_problem = problem
+        elif self._logged_problem and not problem:
             log.info("catalog up to date")
-            self._told = ""
+            self._logged_problem = ""
         self.problem = problem
         if not problem:
             self.synced_at = time.monotonic()

@@ -27,9 +27,9 @@ from coordd.services.check_kinds import CONFLICT_CHECK, RESERVED_CHECKS
 from coordd_agent.catalog.batches import Batch, atomic_groups, by_owner, pack, single_items
 from coordd_agent.services.registry import Registry
 
-MIN_S, MAX_S = 1.0, 60.0
+MIN_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
 """Range of the exponential backoff for rejected items."""
-_LASTING = 4
+_PERSISTENT_FACTOR = 4
 """A rejection is persistent once its backoff reaches this multiple of the minimum, which takes
 seven seconds."""
 
@@ -78,7 +78,7 @@ def difference(
     node: LocalNode,
     registry: Registry,
     catalog: CatalogCopy,
-    held: Collection[str] = frozenset(),
+    throttled: Collection[str] = frozenset(),
     refused: Collection[Item] = frozenset(),
     renewed: Collection[str] = frozenset(),
 ) -> list[SyncCommand]:
@@ -118,7 +118,9 @@ def difference(
     def is_due(key: str, check: CheckDefinition) -> bool:
         if check.service_id in services:  # the catalog may have lost the service since it was read
             return True
-        differs = _differs(check, remaining.get(key), key in held) or details.get(key) != catalog.check_details.get(key)
+        differs = _differs(check, remaining.get(key), key in throttled) or details.get(
+            key
+        ) != catalog.check_details.get(key)
         return differs and ("check", key) not in refused and check.service_id not in absent
 
     changes = Batch(
@@ -217,7 +219,7 @@ def _command(template: Register, batch: Batch) -> SyncCommand:
     )
 
 
-def apart(command: SyncCommand, catalog: Mapping[str, CheckDefinition] = {}) -> list[SyncCommand]:
+def split_command(command: SyncCommand, catalog: Mapping[str, CheckDefinition] = {}) -> list[SyncCommand]:
     """Split a rejected command one level, to isolate the rejected part. An indivisible command is
     returned unchanged. `catalog` holds the catalog's checks. The node comes first, since the
     catalog accepts nothing else without it."""
@@ -234,7 +236,7 @@ def apart(command: SyncCommand, catalog: Mapping[str, CheckDefinition] = {}) -> 
     return [_command(rest, part) for part in parts] if len(parts) > 1 else [command]
 
 
-def misled_by(command: SyncCommand, catalog: CatalogCopy) -> str:
+def misleading_service(command: SyncCommand, catalog: CatalogCopy) -> str:
     """Return the id of a service whose catalog entry is misleading without this command, or "".
     Such an entry shows a critical service as healthy, or has the wrong address or port."""
     if not isinstance(command, Register):
@@ -251,7 +253,7 @@ def misled_by(command: SyncCommand, catalog: CatalogCopy) -> str:
     return ""
 
 
-def take_over(catalog: CatalogCopy, command: SyncCommand) -> None:
+def apply_command(catalog: CatalogCopy, command: SyncCommand) -> None:
     if isinstance(command, Register):
         later = {(item.thing, item.id): item.values for item in command.later_fields}
         if not command.skip_node_update:
@@ -286,9 +288,9 @@ def conflict_report(node: LocalNode, text: str) -> Register:
 
 class _Refusal(NamedTuple):
     error: CoorddError
-    what: object
+    definition: object
     until: float
-    pause: float
+    backoff: float
 
 
 class Refusals:
@@ -297,40 +299,40 @@ class Refusals:
 
     def __init__(self) -> None:
         self._known: dict[Item, _Refusal] = {}
-        self._tried_again: dict[Item, _Refusal] = {}
+        self._retrying: dict[Item, _Refusal] = {}
 
-    def begin_round(self, what_of: Callable[[Item], object], now: float) -> frozenset[Item]:
+    def begin_round(self, definition_of: Callable[[Item], object], now: float) -> frozenset[Item]:
         """Return the items to skip in this round. All others are retried, and `end_round` forgets
         those that succeed."""
-        self._tried_again |= {item: refusal for item, refusal in self._known.items() if refusal.until <= now}
+        self._retrying |= {item: refusal for item, refusal in self._known.items() if refusal.until <= now}
         self._known = {
             item: refusal
             for item, refusal in self._known.items()
-            if refusal.until > now and refusal.what == what_of(item)
+            if refusal.until > now and refusal.definition == definition_of(item)
         }
         return frozenset(self._known)
 
-    def add(self, item: Item, what: object, error: CoorddError, now: float, max_s: float = MAX_S) -> None:
-        before = self._tried_again.get(item)
-        backoff = doubled(before.pause, max_s) if before is not None else MIN_S
-        self._known[item] = _Refusal(error, what, now + backoff, backoff)
+    def add(self, item: Item, definition: object, error: CoorddError, now: float, max_s: float = MAX_BACKOFF_S) -> None:
+        before = self._retrying.get(item)
+        backoff = doubled(before.backoff, max_s) if before is not None else MIN_BACKOFF_S
+        self._known[item] = _Refusal(error, definition, now + backoff, backoff)
 
-    def lasts(self, item: Item) -> bool:
+    def is_persistent(self, item: Item) -> bool:
         """Return whether an item being retried has already been rejected for several seconds."""
-        before = self._tried_again.get(item)
-        return before is not None and before.pause >= _LASTING * MIN_S
+        before = self._retrying.get(item)
+        return before is not None and before.backoff >= _PERSISTENT_FACTOR * MIN_BACKOFF_S
 
     def end_round(self) -> None:
-        self._tried_again = {}
+        self._retrying = {}
 
     def clear(self) -> None:
         self._known.clear()
-        self._tried_again.clear()
+        self._retrying.clear()
 
     def error_of(self, item: Item) -> CoorddError | None:
         """Return an item's last error, or None. The error is kept while the item is being
         retried."""
-        refusal = self._known.get(item) or self._tried_again.get(item)
+        refusal = self._known.get(item) or self._retrying.get(item)
         return refusal.error if refusal is not None else None
 
     @property

@@ -12,25 +12,25 @@ from collections.abc import Callable
 import msgspec
 
 from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError
-from coordd.messages.client import AgentBeat, BeatTaken
+from coordd.messages.client import AgentBeat, HeartbeatAck
 from coordd.messages.coordinate import ORIGIN, UpdateCoordinates, moved, round_trip
 from coordd_agent.cluster.client import ClusterClient
 
 log = logging.getLogger(__name__)
 
 _FIRST_INTERVAL_S = 1.0
-MIN_S, MAX_S = 0.1, 60.0
+MIN_INTERVAL_S, MAX_INTERVAL_S = 0.1, 60.0
 LAG_S = 0.2
 """Delay before retrying a rejected heartbeat. The server may not have applied the node's
 registration yet."""
-PATIENCE_S = 2.0
+TIMEOUT_S = 2.0
 """Heartbeat timeout. A later response would be stale."""
-MIN_PAUSE_S = 15.0
+MIN_REPORT_INTERVAL_S = 15.0
 _HEARTBEATS_PER_REPORT = 15
 _SAMPLES = 5
 """Round-trip samples kept per server. The minimum is used, because busy hosts inflate samples."""
 _SERVERS = 16
-_MIN_MOVE_S, _MIN_MOVE_SHARE = 0.001, 0.2
+_MIN_MOVE_S, _MIN_MOVE_FRACTION = 0.001, 0.2
 
 
 class Position:
@@ -49,8 +49,8 @@ class Position:
         self.coordinate = ORIGIN
         self._samples: OrderedDict[str, deque[float]] = OrderedDict()
         self._measured = ("", 0.0)
-        self._told = ORIGIN
-        self._next_report = clock() + MIN_PAUSE_S  # the first measurements are not precise enough
+        self._reported = ORIGIN
+        self._next_report = clock() + MIN_REPORT_INTERVAL_S  # the first measurements are not precise enough
 
     def added_to(self, heartbeat: AgentBeat) -> AgentBeat:
         server, seconds = self._measured
@@ -58,7 +58,7 @@ class Position:
             heartbeat, coordinate=self.coordinate, measured_server=server, round_trip_us=int(seconds * 1e6)
         )
 
-    def answered(self, reply: BeatTaken, seconds: float) -> None:
+    def answered(self, reply: HeartbeatAck, seconds: float) -> None:
         if reply.coordinate is None:
             return
         samples = self._samples.setdefault(reply.server, deque(maxlen=_SAMPLES))
@@ -76,20 +76,20 @@ class Position:
         now = self._clock()
         if now < self._next_report or not self._has_moved():
             return
-        self._next_report = now + max(MIN_PAUSE_S, _HEARTBEATS_PER_REPORT * interval)
+        self._next_report = now + max(MIN_REPORT_INTERVAL_S, _HEARTBEATS_PER_REPORT * interval)
         coordinate = self.coordinate
         try:
             await self._cluster.write(UpdateCoordinates(((self._node, coordinate),)), numbered=False)
         except CoorddError:
             return  # nothing depends on the coordinate, and older servers don't know this command
-        self._told = coordinate
+        self._reported = coordinate
 
     def _has_moved(self) -> bool:
-        if self._told is ORIGIN:
+        if self._reported is ORIGIN:
             return self.coordinate is not ORIGIN
-        distance = round_trip(self._told, self.coordinate) - self._told.height - self.coordinate.height
-        size = round_trip(self._told, ORIGIN)
-        return distance + abs(self._told.height - self.coordinate.height) > _MIN_MOVE_S + _MIN_MOVE_SHARE * size
+        distance = round_trip(self._reported, self.coordinate) - self._reported.height - self.coordinate.height
+        size = round_trip(self._reported, ORIGIN)
+        return distance + abs(self._reported.height - self.coordinate.height) > _MIN_MOVE_S + _MIN_MOVE_FRACTION * size
 
 
 class Heartbeats:
@@ -98,7 +98,7 @@ class Heartbeats:
         heartbeat: AgentBeat,
         cluster: ClusterClient,
         *,
-        on_taken: Callable[[float], None],
+        on_accepted: Callable[[float], None],
         on_unknown: Callable[[], None],
         on_denied: Callable[[], None],
         on_conflict: Callable[[], None],
@@ -113,13 +113,13 @@ class Heartbeats:
         - `on_conflict`: the node belongs to another agent.
         - `on_resumed`: a heartbeat was accepted after failures.
         """
-        self.taken_at: float | None = None
+        self.accepted_at: float | None = None
         """Monotonic time at which a server last accepted a heartbeat."""
-        self._said = heartbeat
+        self._template = heartbeat
         self._cluster = cluster
         self.position = Position(heartbeat.node, cluster)
         self._report: asyncio.Task[None] | None = None
-        self._on_taken = on_taken
+        self._on_accepted = on_accepted
         self._on_unknown = on_unknown
         self._on_denied = on_denied
         self._on_conflict = on_conflict
@@ -169,16 +169,16 @@ class Heartbeats:
     async def _heartbeat(self) -> str:
         try:
             began = time.monotonic()
-            reply = await self._cluster.request(self.position.added_to(self._said), timeout=PATIENCE_S)
+            reply = await self._cluster.request(self.position.added_to(self._template), timeout=TIMEOUT_S)
         except NotFoundError as error:
             self._on_unknown()
-            return self._if_again(error)
+            return self._problem_if_repeated(error)
         except ConflictError as error:
             if self._refused:
                 self._on_conflict()
             else:
                 asyncio.get_running_loop().call_later(LAG_S, self._wanted.set)
-            return self._if_again(error)
+            return self._problem_if_repeated(error)
         except DeniedError as error:
             if not self._denied:
                 self._on_denied()
@@ -186,20 +186,20 @@ class Heartbeats:
             return str(error)
         except CoorddError as error:
             return str(error)
-        if not isinstance(reply, BeatTaken):
+        if not isinstance(reply, HeartbeatAck):
             return f"the server answered a heartbeat with {type(reply).__name__}"
-        self.interval = min(max(reply.interval_ms / 1000, MIN_S), MAX_S)
+        self.interval = min(max(reply.interval_ms / 1000, MIN_INTERVAL_S), MAX_INTERVAL_S)
         self._denied = self._refused = False
-        self.taken_at = time.monotonic()
-        self._on_taken(self.taken_at)
-        self.position.answered(reply, self.taken_at - began)
+        self.accepted_at = time.monotonic()
+        self._on_accepted(self.accepted_at)
+        self.position.answered(reply, self.accepted_at - began)
         if self._report is None or self._report.done():  # does not delay the next heartbeat
             self._report = asyncio.create_task(self.position.report(self.interval))
         return ""
 
-    def _if_again(self, error: CoorddError) -> str:
+    def _problem_if_repeated(self, error: CoorddError) -> str:
         """Return the error only on a second consecutive rejection, since the first one triggers
         registration. Errors before the first accepted heartbeat are ignored, because an earlier run
         of this agent may still own the node."""
         again, self._refused = self._refused, True
-        return str(error) if again and self.taken_at is not None else ""
+        return str(error) if again and self.accepted_at is not None else ""

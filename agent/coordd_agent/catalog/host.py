@@ -19,7 +19,7 @@ from coordd.errors import CoorddError
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
 from coordd.messages.validation import is_unspecified
 from coordd.services.check_kinds import NODE_CHECK
-from coordd.settings.host_address import is_reachable, present_host_address, source_towards
+from coordd.settings.host_address import current_host_address, is_reachable, source_towards
 from coordd.version import version
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
@@ -29,8 +29,8 @@ from coordd_agent.settings import AgentSettings
 
 log = logging.getLogger(__name__)
 
-_TWINS_S = 600.0
-_MAX_TWINS = 4
+_DUPLICATE_CHECK_S = 600.0
+_MAX_DUPLICATES = 4
 SAME_ADDRESS = (
     "%s has the address %s too, so others reach only one of these hosts: "
     "set `address` in the agents' files to what each host alone has"
@@ -44,11 +44,11 @@ class Host:
         self._settings = settings
         self._node_id = node_id
         self._marks = " ".join(map(mark_of, proofs_of_host()))
-        self.node = self._described(settings.address or present_host_address())
+        self.node = self._described(settings.address or current_host_address())
         self._look_now = asyncio.Event()
-        self.follow((), servers)
+        self.update_address((), servers)
 
-    def follow(self, connected: Collection[str], listed: Iterable[str]) -> bool:
+    def update_address(self, connected: Collection[str], listed: Iterable[str]) -> bool:
         """Update the advertise address, and return whether it changed. `connected` and `listed` are
         the numeric addresses of the connected servers and of all servers."""
         if self._settings.address:
@@ -58,26 +58,26 @@ class Host:
             return False
         log.info("others reach this host at %s", address)
         self.node = self._described(address)
-        self.look_for_twins_soon()
+        self.check_duplicates_soon()
         return True
 
     def _described(self, address: str) -> LocalNode:
         node = describe_node(self._settings, address, self._node_id)
         return msgspec.structs.replace(node, later={**node.later, FIELD: self._marks}) if self._marks else node
 
-    def look_for_twins_soon(self) -> None:
+    def check_duplicates_soon(self) -> None:
         self._look_now.set()
 
-    async def look_for_twins(self, cluster: ClusterClient) -> None:
+    async def watch_duplicates(self, cluster: ClusterClient) -> None:
         """Log a warning whenever another host advertises the same address, until cancelled."""
         duplicates: list[str] = []
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_TWINS_S):
+                async with asyncio.timeout(_DUPLICATE_CHECK_S):
                     await self._look_now.wait()
             self._look_now.clear()
             with contextlib.suppress(CoorddError):
-                before, duplicates = duplicates, await _twins(cluster, self.node)
+                before, duplicates = duplicates, await _duplicates(cluster, self.node)
                 if duplicates and duplicates != before:
                     log.warning(SAME_ADDRESS, " and ".join(duplicates), self.node.address)
 
@@ -89,17 +89,17 @@ def _address_now(before: str, connected: Iterable[str], listed: Iterable[str]) -
     ]
     if outside:
         return before if before in outside else outside[0]
-    return present_host_address() if sources else before
+    return current_host_address() if sources else before
 
 
-async def _twins(cluster: ClusterClient, node: LocalNode) -> list[str]:
+async def _duplicates(cluster: ClusterClient, node: LocalNode) -> list[str]:
     """Return a few other nodes that have a live agent and the same address. Raises: CoorddError."""
     if not is_reachable(node.address):
         return []
     value = (await cluster.read(ListNodes(address=node.address))).value
     nodes = value.nodes if isinstance(value, Nodes) else ()
     same = [other.node for other in nodes if other.node_id not in ("", node.node_id) and other.address == node.address]
-    return [name for name in same[:_MAX_TWINS] if await _is_alive(cluster, name)]
+    return [name for name in same[:_MAX_DUPLICATES] if await _is_alive(cluster, name)]
 
 
 async def _is_alive(cluster: ClusterClient, node: str) -> bool:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from coordd.messages.command import FieldValue
 from coordd.messages.coordinate import Coordinate, round_trip
-from coordd.services.service import LATER
+from coordd.services.service import EXTENSION_FIELDS
 from coordd_agent.settings import AgentSettings
 
 
@@ -19,7 +19,7 @@ class Location(NamedTuple):
 UNKNOWN = Location()
 
 
-def here_of(node: str, settings: AgentSettings, zone_key: str) -> Location:
+def local_location(node: str, settings: AgentSettings, zone_key: str) -> Location:
     """Return this host's location. If no zone is configured, it comes from the metadata key
     `zone_key`."""
     return Location(node, settings.zone or settings.meta.get(zone_key, ""), settings.region)
@@ -35,16 +35,16 @@ def distance(here: Location, later: Mapping[str, FieldValue], node_zone: str = "
     return 1 if here.region and region == here.region else 2
 
 
-def seconds_from(node: str, places: Mapping[str, Coordinate], *, itself_first: bool = True) -> Callable[[str], float]:
+def rtt_from(node: str, coordinates: Mapping[str, Coordinate], *, itself_first: bool = True) -> Callable[[str], float]:
     """Return a function that estimates the round-trip time in seconds from `node` to another node,
     or infinity if a coordinate is unknown. `coordinates` is keyed by lowercase node name. With
     `itself_first`, `node` sorts before all others, even without a coordinate."""
-    here = places.get(node.lower())
+    here = coordinates.get(node.lower())
 
     def seconds(other: str) -> float:
         if itself_first and other.lower() == node.lower():
             return -1.0
-        coordinate = places.get(other.lower())
+        coordinate = coordinates.get(other.lower())
         return math.inf if here is None or coordinate is None else round_trip(here, coordinate)
 
     return seconds
@@ -53,5 +53,5 @@ def seconds_from(node: str, places: Mapping[str, Coordinate], *, itself_first: b
 def inherited(settings: AgentSettings) -> dict[str, FieldValue]:
     """Return this host's region and zone, for services that set neither. A service that sets one
     inherits nothing, because another region has none of this host's zones."""
-    values = {field.name: getattr(settings, field.name) for field in LATER if field.of_host}
+    values = {field.name: getattr(settings, field.name) for field in EXTENSION_FIELDS if field.from_agent}
     return {name: value for name, value in values.items() if value}

@@ -15,10 +15,10 @@ def is_id(text: str) -> bool:
     return _ID.fullmatch(text) is not None
 
 
-def is_part_of_id(text: str) -> bool:
+def is_id_prefix(text: str) -> bool:
     return _PART.fullmatch(text) is not None
 
 
-def of_id(nodes: Iterable[_T], part: str, id_of: Callable[[_T], str]) -> _T | None:
-    matches = [node for node in nodes if id_of(node).startswith(part.lower())]
+def find_by_id(nodes: Iterable[_T], prefix: str, id_of: Callable[[_T], str]) -> _T | None:
+    matches = [node for node in nodes if id_of(node).startswith(prefix.lower())]
     return matches[0] if len(matches) == 1 else None

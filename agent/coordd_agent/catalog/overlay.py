@@ -147,11 +147,11 @@ def _selects(query: ListChecks, info: CheckInfo) -> bool:
 
 class LocalOverlay:
     def __init__(
-        self, registry: Registry, syncer: AntiEntropy, cluster: ClusterClient, on_change: Callable[[], None]
+        self, registry: Registry, anti_entropy: AntiEntropy, cluster: ClusterClient, on_change: Callable[[], None]
     ) -> None:
         """`on_change` is called when the results of `apply` may have changed."""
         self._registry = registry
-        self._syncer = syncer
+        self._anti_entropy = anti_entropy
         self._cluster = cluster
         self._on_change = on_change
         self._cached_snapshot: _Snapshot | None = None
@@ -160,7 +160,7 @@ class LocalOverlay:
     def apply(self, query: object, cached: QueryResult, authorizer: Authorizer | None) -> QueryResult:
         """Overlay this host's current state on a cached result. Rows are added only if `authorizer`
         may read them."""
-        if not self._is_active or self._syncer.has_conflict:
+        if not self._is_active or self._anti_entropy.has_conflict:
             return cached
         if isinstance(query, ServiceHealth) and isinstance(cached, Health) and not query.mesh:
             return self._snapshot.health(query, cached, authorizer)
@@ -168,9 +168,9 @@ class LocalOverlay:
             return self._snapshot.check_list(query, cached, authorizer)
         return cached
 
-    def answer_alone(self, query: object, authorizer: Authorizer | None) -> QueryResult | None:
+    def answer_locally(self, query: object, authorizer: Authorizer | None) -> QueryResult | None:
         """Answer a query without a cached result, or return None if this host has nothing to show."""
-        node = self._syncer.node.name
+        node = self._anti_entropy.node.name
         if isinstance(query, NodeCatalog) and query.node.lower() == node.lower():
             return Catalog((self._snapshot.entry,)) if authorizer is not None and authorizer.sees(node) else None
         if not isinstance(query, ServiceHealth) or query != ServiceHealth(query.service):
@@ -192,7 +192,7 @@ class LocalOverlay:
         if self._linger is not None:
             self._linger.cancel()
         loop = asyncio.get_running_loop()
-        self._linger = None if self._syncer.is_stalled else loop.call_later(LINGER_S, self._end_linger)
+        self._linger = None if self._anti_entropy.is_stalled else loop.call_later(LINGER_S, self._end_linger)
         self._cached_snapshot = None
         self._on_change()
 
@@ -202,10 +202,12 @@ class LocalOverlay:
 
     @property
     def _is_active(self) -> bool:
-        return self._syncer.is_stalled or self._linger is not None or not self._cluster.connected
+        return self._anti_entropy.is_stalled or self._linger is not None or not self._cluster.connected
 
     @property
     def _snapshot(self) -> _Snapshot:
         if self._cached_snapshot is None:
-            self._cached_snapshot = _Snapshot(self._syncer.node, self._registry, self._syncer.refused_services)
+            self._cached_snapshot = _Snapshot(
+                self._anti_entropy.node, self._registry, self._anti_entropy.refused_services
+            )
         return self._cached_snapshot

@@ -16,7 +16,7 @@ from coordd_agent.checks.schedule import Outcome
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.services.registry import Registry
 
-FOLD_S = 0.1
+DEBOUNCE_S = 0.1
 """Changes within this time are coalesced. With hundreds of checks, some are always changing."""
 _RETRY_S, _MAX_RETRY_S = 0.5, 15.0
 
@@ -38,7 +38,7 @@ async def follow_registry(
         else:
             report(_worst(_checks_here(registry, spec.alias, check_id)))
         await changed.wait()
-        await asyncio.sleep(FOLD_S)
+        await asyncio.sleep(DEBOUNCE_S)
 
 
 async def follow_catalog(spec: CheckSpec, cluster: ClusterClient, report: Callable[[Outcome], None]) -> None:

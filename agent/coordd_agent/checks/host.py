@@ -18,7 +18,7 @@ _LISTENING = {"tcp": "0A", "udp": "07"}
 """The state of a listening socket in the kernel's tables."""
 
 
-def judge(spec: CheckSpec, percent: float, text: str) -> Outcome:
+def apply_thresholds(spec: CheckSpec, percent: float, text: str) -> Outcome:
     """Compare a measured percentage with the check's warning and critical thresholds."""
     warning_above, critical_above = limits_of(spec)
     if percent > critical_above:
@@ -32,19 +32,21 @@ async def disk(spec: CheckSpec, network: Network) -> Outcome:
     """Check the usage of the file system that contains this path. Space reserved for root counts as
     used."""
     usage = await network.threads.call(psutil.disk_usage, spec.disk)
-    return judge(spec, usage.percent, f"{spec.disk}: {usage.percent:g} % used, {usage.free / 2**30:.1f} GiB free")
+    return apply_thresholds(
+        spec, usage.percent, f"{spec.disk}: {usage.percent:g} % used, {usage.free / 2**30:.1f} GiB free"
+    )
 
 
 async def load(spec: CheckSpec, network: Network) -> Outcome:
     """Check the five-minute load average per CPU."""
     average, available = psutil.getloadavg()[1], cpus()
-    return judge(spec, 100 * average / available, f"load: {average:.2f} on {available:g} processors")
+    return apply_thresholds(spec, 100 * average / available, f"load: {average:.2f} on {available:g} processors")
 
 
 async def memory(spec: CheckSpec, network: Network) -> Outcome:
     """Check the memory usage of the host, or of the agent's container."""
     percent = memory_usage().percent
-    return judge(spec, percent, f"memory: {percent:g} % used")
+    return apply_thresholds(spec, percent, f"memory: {percent:g} % used")
 
 
 async def process(spec: CheckSpec, network: Network) -> Outcome:

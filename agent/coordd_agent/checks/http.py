@@ -33,8 +33,8 @@ _BRACKETED_HOST = re.compile(r"\A((?:[A-Za-z][A-Za-z0-9+.-]*:)?//(?:[^/?#]*@)?)\
 _STATUS_LINE = re.compile(rb"HTTP/\d(?:\.\d)? (\d{3})(?: (.*?))?\s*")
 _METHOD = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 """A token as defined in RFC 9110."""
-_UNWRITTEN = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
-_IN_URLS = "/%:@!$&'()*+,;=~?"
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+_URL_SAFE = "/%:@!$&'()*+,;=~?"
 """Characters besides letters and digits that need no percent-encoding."""
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
@@ -79,20 +79,20 @@ def _without_brackets(url: str) -> str:
     return _BRACKETED_HOST.sub(r"\1\2", url)
 
 
-def _redirected(request: _Request, answer: _HttpResponse) -> _Request:
-    url = urljoin(request.url, _without_brackets(answer.location))
+def _redirected(request: _Request, response: _HttpResponse) -> _Request:
+    url = urljoin(request.url, _without_brackets(response.location))
     headers = request.headers
     if urlsplit(url).netloc != urlsplit(request.url).netloc:
         # These headers were meant only for the first host.
         headers = {
             name: value for name, value in headers.items() if name.lower() not in ("authorization", "cookie", "host")
         }
-    if answer.status in (307, 308):
+    if response.status in (307, 308):
         return request._replace(url=url, headers=headers)
     return _Request("HEAD" if request.method == "HEAD" else "GET", url, headers, b"")
 
 
-async def _exchange(request: _Request, spec: CheckSpec, network: Network, ends: float) -> _HttpResponse:
+async def _exchange(request: _Request, spec: CheckSpec, network: Network, run_deadline: float) -> _HttpResponse:
     """Send one request. `run_deadline` is the deadline of the whole run, in event loop time."""
     url = urlsplit(request.url)
     # As in programs written in Go, `http://:80/` means this host.
@@ -108,7 +108,7 @@ async def _exchange(request: _Request, spec: CheckSpec, network: Network, ends: 
         headers: dict[bytes, bytes] = {}
         body = bytearray()
         now = asyncio.get_running_loop().time()
-        deadline = (now + ends) / 2
+        deadline = (now + run_deadline) / 2
         try:
             async with asyncio.timeout_at(min(now + BODY_S, deadline)) as timeout:
                 await read_headers(stream.reader, headers)
@@ -137,9 +137,9 @@ def _to_bytes(request: _Request, url: SplitResult) -> bytes:
     own = {name.lower() for name in request.headers}
     headers = {name: value for name, value in headers.items() if name.lower() not in own} | dict(request.headers)
     for name, value in headers.items():
-        if _UNWRITTEN.search(name + value) or not name.strip() or ":" in name:
+        if _CONTROL_CHARACTERS.search(name + value) or not name.strip() or ":" in name:
             raise ValueError(f"the header {name!r} can't be sent")
-    target = quote(url.path or "/", safe=_IN_URLS) + ("?" + quote(url.query, safe=_IN_URLS) if url.query else "")
+    target = quote(url.path or "/", safe=_URL_SAFE) + ("?" + quote(url.query, safe=_URL_SAFE) if url.query else "")
     lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items()), "", ""]
     return "\r\n".join(lines).encode() + request.body
 

@@ -30,7 +30,7 @@ _MAX_LOOKUPS = 256
 _MAX_THREADS = 32
 _MAX_LINE_BYTES = 256 * 1024
 _DAY_S = 24 * 3600
-_HOLD_IPV4 = [ipaddress.IPv6Network(cidr) for cidr in ("::ffff:0:0/96", "::/96", "64:ff9b::/96")]
+_EMBEDDING_IPV4 = [ipaddress.IPv6Network(cidr) for cidr in ("::ffff:0:0/96", "::/96", "64:ff9b::/96")]
 """IPv6 networks whose addresses end with an IPv4 address (RFC 4291, RFC 6052)."""
 _MAX_CA_BYTES = 4 * 1024 * 1024
 _REFUSED_WITHIN_S = 1.0
@@ -72,11 +72,13 @@ class Threads:
         except Exception as error:
             outcome = _raiser(error)
         try:
-            running.get_loop().call_soon_threadsafe(self._end, key, running, outcome)
+            running.get_loop().call_soon_threadsafe(self._complete, key, running, outcome)
         except RuntimeError:
             return  # the event loop is closed, so nobody waits for the result
 
-    def _end(self, key: Hashable, running: "asyncio.Future[Callable[[], Any]]", outcome: Callable[[], Any]) -> None:
+    def _complete(
+        self, key: Hashable, running: "asyncio.Future[Callable[[], Any]]", outcome: Callable[[], Any]
+    ) -> None:
         del self._running[key]
         running.set_result(outcome)
 
@@ -133,7 +135,7 @@ class Network:
         addresses = await self.addresses(host, port)
         if public_only:
             addresses = without_link_local(host, addresses)
-        connected = await _first(addresses, spec.timeout_ms / 1000 / len(addresses))
+        connected = await _connect_first(addresses, spec.timeout_ms / 1000 / len(addresses))
         secured: Mapping[str, Any] = {}
         if tls:
             secured = {
@@ -187,14 +189,14 @@ def is_link_local(address: Address) -> bool:
     would convert to such an IPv4 address."""
     ip = ipaddress.ip_address(address.to[0].partition("%")[0])
     if isinstance(ip, ipaddress.IPv6Address):
-        if any(ip in network for network in _HOLD_IPV4):
+        if any(ip in network for network in _EMBEDDING_IPV4):
             ip = ipaddress.IPv4Address(ip.packed[-4:])
         elif ip.sixtofour is not None:
             ip = ip.sixtofour
     return ip.is_link_local
 
 
-async def _first(addresses: Sequence[Address], each_s: float) -> socket.socket:
+async def _connect_first(addresses: Sequence[Address], each_s: float) -> socket.socket:
     """Connect to the first address that accepts, giving each `each_s` seconds. Error messages match
     Consul's."""
     errors = []

@@ -15,7 +15,7 @@ from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome
 
 _MAX_WRITTEN_BYTES = 16 * 1024 * 1024
 """A program that writes more is killed, because reading its output costs the agent time."""
-_LAST_S = 1.0
+_KILL_WAIT_S = 1.0
 """How long to wait for a killed program to exit and close its output."""
 
 _STATUSES: dict[int, CheckStatus] = {0: "passing", 1: "warning"}
@@ -31,12 +31,12 @@ async def script(spec: CheckSpec, network: Network) -> Outcome:
     container = spec.script[2] if spec.script[:2] == IN_CONTAINER and len(spec.script) > 2 else ""
     # An option in this position means a hand-written command, with the container's name in an
     # unknown position.
-    if status == "warning" and container and not container.startswith("-") and not await _runs(container):
+    if status == "warning" and container and not container.startswith("-") and not await _is_running(container):
         status = "critical"
     return Outcome(status, result.output or ended)
 
 
-async def _runs(container: str) -> bool:
+async def _is_running(container: str) -> bool:
     result = await run_program(("docker", "inspect", "--format", "{{.State.Running}}", container))
     return result.code == 0 and result.output.strip() == "true"
 
@@ -78,9 +78,9 @@ async def run_program(arguments: Sequence[str]) -> Result:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(transport.get_pid(), signal.SIGKILL)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_LAST_S):
+            async with asyncio.timeout(_KILL_WAIT_S):
                 await program.exited.wait()
-                await program.silent.wait()
+                await program.output_closed.wait()
         transport.close()
     code = transport.get_returncode()
     return Result(-signal.SIGKILL if code is None else code, program.output())
@@ -91,7 +91,7 @@ class _Program(asyncio.SubprocessProtocol):
         self.done = asyncio.Event()
         """Set when the program has exited or has written too much."""
         self.exited = asyncio.Event()
-        self.silent = asyncio.Event()
+        self.output_closed = asyncio.Event()
         """Set once every process has closed the output pipe."""
         self._kept = bytearray()
         self._written = 0
@@ -104,7 +104,7 @@ class _Program(asyncio.SubprocessProtocol):
             self.done.set()
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        self.silent.set()
+        self.output_closed.set()
 
     def process_exited(self) -> None:
         self.exited.set()

@@ -48,7 +48,7 @@ class Thresholds:
         self._success = True
         self._in_a_row = 0
 
-    def judge(self, result: CheckStatus) -> CheckStatus:
+    def update(self, result: CheckStatus) -> CheckStatus:
         success = result != "critical"
         self._in_a_row = self._in_a_row + 1 if success == self._success else 1
         self._success = success
@@ -79,7 +79,7 @@ async def run_check(
         outcome = await _try(spec, probe)
         if current is not None:
             thresholds.status = current()
-        report(check_id, thresholds.judge(outcome.status), shorten(outcome.output))
+        report(check_id, thresholds.update(outcome.status), shorten(outcome.output))
 
     due = loop.time() + random.uniform(0, interval)  # noqa: S311  spreads load, guards nothing
     if soon and (first := loop.time() + random.uniform(0, FIRST_RESULT_S)) < due:  # noqa: S311

@@ -27,13 +27,13 @@ from coordd_agent.access.authorizers import HELD_S
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import AnyQuery, follow
 from coordd_agent.cluster.subscriptions import StartTask, is_empty
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 from coordd_agent.settings import CacheSettings
 
 log = logging.getLogger(__name__)
 
 RETRY_S, MAX_RETRY_S = 0.5, 15.0
-PLACES_S = 30.0
+COORDINATES_INTERVAL_S = 30.0
 """How often the coordinates of all nodes are fetched. They change all the time, but only a little."""
 
 _size = msgspec.msgpack.Encoder()
@@ -137,7 +137,7 @@ class Cache:
                 self.bytes += entry.size
                 entry.settled.set()
                 entry.task = self._start_task(self._follow(entry))
-        self._make_room()
+        self._enforce_limits()
 
     def ages(self) -> dict[AnyQuery, float]:
         """Return for each result how many seconds ago it was last known to be up to date."""
@@ -165,7 +165,7 @@ class Cache:
             return
         limit = time.monotonic() - self._settings.idle_s
         for entry in [entry for entry in self._entries() if entry.used_at < limit]:
-            self._end(entry)
+            self._evict(entry)
 
     def renew(self) -> None:
         """Resubscribe to every query with the current token, keeping the results meanwhile."""
@@ -195,7 +195,7 @@ class Cache:
         if entry is None:
             entry = self._absent[query] = _Entry(query)
             entry.task = self._start_task(self._follow(entry))
-            self._make_room()
+            self._enforce_limits()
         return entry
 
     async def _follow(self, entry: _Entry) -> None:
@@ -209,16 +209,16 @@ class Cache:
                         if isinstance(entry.query, ListCoordinates):
                             break
             except Exception as error:
-                answerable(error)
+                to_client_error(error)
                 if isinstance(error, DeniedError):
                     self._note_denied(str(error))
                     entry.refused_at = entry.refused_at or time.monotonic()
                     if time.monotonic() - entry.refused_at >= HELD_S:
-                        self._end(entry)
+                        self._evict(entry)
                         return
                 entry.settled.set()
             is_coordinates = isinstance(entry.value, Coordinates)
-            await asyncio.sleep(PLACES_S if is_coordinates else backoff.next_with_jitter())
+            await asyncio.sleep(COORDINATES_INTERVAL_S if is_coordinates else backoff.next_with_jitter())
 
     def _take(self, entry: _Entry, view: View) -> None:
         if self._held:
@@ -242,22 +242,22 @@ class Cache:
                 target[entry.query] = entry
             self._on_change(entry.query)
         entry.settled.set()
-        self._make_room()
+        self._enforce_limits()
 
     def _note_denied(self, reason: str) -> None:
         if not self.denied:
             log.warning("subscription denied; answers continue from the cache: %s", reason)
         self.denied = True
 
-    def _make_room(self) -> None:
+    def _enforce_limits(self) -> None:
         while len(self._absent) > self._settings.max_absent:
-            self._end(next(iter(self._absent.values())))
+            self._evict(next(iter(self._absent.values())))
         while self._present and (
             len(self._present) > self._settings.max_entries or self.bytes > self._settings.max_bytes
         ):
-            self._end(next(iter(self._present.values())))
+            self._evict(next(iter(self._present.values())))
 
-    def _end(self, entry: _Entry) -> None:
+    def _evict(self, entry: _Entry) -> None:
         self._present.pop(entry.query, None)
         self._absent.pop(entry.query, None)
         self.bytes -= entry.size

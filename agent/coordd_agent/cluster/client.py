@@ -63,7 +63,7 @@ def first_servers(settings: AgentSettings) -> dict[str, str]:
     return seeds | {server.address: server.public_key for server in settings.servers}
 
 
-async def understood(send: Callable[[C], Awaitable[R]], command: C) -> R:
+async def send_with_downgrade(send: Callable[[C], Awaitable[R]], command: C) -> R:
     """Send a command. If older servers can't decode it, retry without its newest optional fields.
     Raises: as `send`."""
     while True:

@@ -76,8 +76,8 @@ class Member(Protocol):
 class Claimant(Protocol):
     """The anti-entropy syncer, which claims the agent's node."""
 
-    was_held: bool
-    was_held_before: bool
+    was_claimed: bool
+    was_claimed_before: bool
 
 
 class LastKnown:
@@ -113,7 +113,7 @@ class LastKnown:
         if saved is None:
             return
         self._client.cluster_id = saved.cluster
-        self._claimant.was_held_before = saved.held
+        self._claimant.was_claimed_before = saved.held
         of_dns, own = self._tokens()
         self._authorizers.restore(saved.enabled, {entry: saved.rules.get(_name(entry)) for entry in own})
         if saved.enabled is False or saved.token == _name(of_dns):
@@ -140,7 +140,7 @@ class LastKnown:
             if (known := self._authorizers.rules_of(token)) is not None
         }
         at = time.time() - self._cache.silence_s
-        held = self._claimant.was_held or self._claimant.was_held_before
+        held = self._claimant.was_claimed or self._claimant.was_claimed_before
         head = _File(at, self._authorizers.enabled, _name(of_dns), rules, self._client.cluster_id, held)
         return head, self._cache.recent()
 

@@ -1,8 +1,8 @@
 """Executes prepared queries, for the HTTP API and for DNS. The caller sends the requests:
 
 1. `FindPreparedQuery(name)` returns the query with its template filled in, or none.
-2. `instances_query(found)` is the next request. Its answer is a `Health`.
-3. `coordd.services.query_selection.chosen(found.query, health)` returns the chosen instances. The
+2. `instances_query(prepared)` is the next request. Its answer is a `Health`.
+3. `coordd.services.query_selection.select_instances(prepared.query, health)` returns the chosen instances. The
 caller shuffles them, or sorts them by distance if the query has a `near`.
 """
 
@@ -14,11 +14,11 @@ from coordd_agent.services.consul_json import JsonError, parse_duration
 from coordd_agent.settings import MAX_TTL_S
 
 
-def instances_query(found: PreparedQueryInfo, *, is_known: bool = True) -> ServiceHealth:
+def instances_query(prepared: PreparedQueryInfo, *, is_known: bool = True) -> ServiceHealth:
     """Return the query for the instances. `is_known` is whether the local cluster has the prepared
     query, and so can apply the permissions of its token."""
-    lends = is_known and found.query.token
-    return ServiceHealth(found.query.service, found.query.mesh, prepared=found.id if lends else "")
+    lends = is_known and prepared.query.token
+    return ServiceHealth(prepared.query.service, prepared.query.mesh, prepared=prepared.id if lends else "")
 
 
 def ttl_seconds(query: PreparedQuery) -> int | None:

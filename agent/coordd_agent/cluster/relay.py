@@ -15,8 +15,8 @@ from coordd.errors import BusyError, CoorddError, NotFoundError, RequestError
 from coordd.messages.client import Credit, Error, Ok, ReplyBody, Subscribe, Unsubscribe, View
 from coordd.quotas import Share
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
-from coordd_agent.internal_errors import answerable
-from coordd_agent.limits import Quota
+from coordd_agent.internal_errors import to_client_error
+from coordd_agent.limits import LoggedQuota
 
 MAX_SUBSCRIPTIONS = 1024
 """Limit for all programs together."""
@@ -48,7 +48,7 @@ class _Relayed:
         self._sent = 0
         self._held: View | Error | None = None
         """The latest result or the final error, while it waits for credit or buffer space."""
-        self.told = asyncio.Event()
+        self.error_sent = asyncio.Event()
         """Set when the program has received the final error."""
         self.task: asyncio.Task[None] | None = None
 
@@ -76,7 +76,7 @@ class _Relayed:
             case Error() as error:
                 if self._send(error):
                     self._held = None
-                    self.told.set()
+                    self.error_sent.set()
 
 
 class Relay:
@@ -84,7 +84,7 @@ class Relay:
         self._cluster = cluster
         self._start_task = start_task
         self._subscriptions: dict[Key, _Relayed] = {}
-        self._places = Quota("local_subscriptions", MAX_SUBSCRIPTIONS, "subscriptions")
+        self._quota = LoggedQuota("local_subscriptions", MAX_SUBSCRIPTIONS, "subscriptions")
 
     @property
     def programs(self) -> set[bytes]:
@@ -104,7 +104,7 @@ class Relay:
     def subscribe(self, connection: bytes, body: Subscribe, token: str, send: Send) -> None:
         self._end((connection, body.subscription))
         try:
-            self._places.take(((_OF_PROGRAM, connection),), trusted=True)
+            self._quota.acquire(((_OF_PROGRAM, connection),), trusted=True)
         except BusyError as error:
             send(error_reply(error))
             return
@@ -133,8 +133,8 @@ class Relay:
                 async for view in views:
                     relayed.view(view)
         except Exception as error:
-            relayed.fail(answerable(error))
-            await relayed.told.wait()
+            relayed.fail(to_client_error(error))
+            await relayed.error_sent.wait()
         if self._subscriptions.get(key) is relayed:
             self._forget(key)
 
@@ -143,5 +143,5 @@ class Relay:
             task.cancel()
 
     def _forget(self, key: Key) -> _Relayed:
-        self._places.leave(((_OF_PROGRAM, key[0]),))
+        self._quota.release(((_OF_PROGRAM, key[0]),))
         return self._subscriptions.pop(key)

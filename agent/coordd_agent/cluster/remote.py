@@ -84,7 +84,7 @@ class Remote:
                     ask = replace(ask, body=msgspec.structs.replace(body, query=query))
                 case _:
                     ask = replace(ask, token="")
-        return await self._cluster.ask(request_types.remote(self.datacenter, ask, service, prepared))
+        return await self._cluster.ask(request_types.forward_to_datacenter(self.datacenter, ask, service, prepared))
 
     async def write(
         self,
@@ -102,7 +102,7 @@ class Remote:
         return await self.ask(request_types.request(body, timeout))
 
     def post(self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float) -> None:
-        self._cluster.post(codec.elsewhere(self.datacenter, body), then, token=token, timeout=timeout)
+        self._cluster.post(codec.wrap_for_forwarding(self.datacenter, body), then, token=token, timeout=timeout)
 
     async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109  it travels with the request
         await self._cluster.keepalive(timeout)

@@ -18,9 +18,9 @@ from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
 from coordd.messages.query import Query
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.future import Future
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 
-PATIENCE_S = 0.001
+COALESCE_WAIT_S = 0.001
 """How long a read waits for the previous one before it is sent anyway. On a busy machine, most of
 that time is spent waiting for a CPU."""
 LONGER_S = 0.02
@@ -60,7 +60,7 @@ class SharedReads:
         """Reads that are not sent yet."""
         self._sent: dict[_Key, _SharedRead] = {}
         """The last read of each kind that was sent and is not answered yet."""
-        self._under_way: Counter[_Key] = Counter()
+        self._in_flight: Counter[_Key] = Counter()
         self._all = 0
         """How many reads of all kinds are sent and not answered yet."""
         self._woken = 0
@@ -89,7 +89,7 @@ class SharedReads:
         if (before := self._sent.get(read.key)) is None:
             loop.call_soon(self._send, read)
         else:
-            loop.call_later(PATIENCE_S if self._under_way[read.key] < 2 else LONGER_S, self._send, read)
+            loop.call_later(COALESCE_WAIT_S if self._in_flight[read.key] < 2 else LONGER_S, self._send, read)
             before.answer.then(lambda _: self._send(read))
 
     def _send(self, read: _SharedRead) -> None:
@@ -97,7 +97,7 @@ class SharedReads:
             return  # it was sent already
         del self._next[read.key]
         self._sent[read.key] = read
-        self._under_way[read.key] += 1
+        self._in_flight[read.key] += 1
         self._all += 1
         self._ask(read)
 
@@ -108,7 +108,7 @@ class SharedReads:
         try:
             self._cluster.post(body, partial(self._answered, read), token=read.key.token, timeout=read.budget_s)
         except Exception as error:
-            self._end(read, answerable(error))
+            self._end(read, to_client_error(error))
 
     def _answered(self, read: _SharedRead, reply: ReplyBody | CoorddError) -> None:
         pages = read.pages
@@ -128,14 +128,14 @@ class SharedReads:
                     return
                 result = pages.result
         except Exception as error:
-            result = answerable(error)
+            result = to_client_error(error)
         self._end(read, result)
 
     def _end(self, read: _SharedRead, found: ReadResult | CoorddError) -> None:
         self._all -= 1
-        self._under_way[read.key] -= 1
-        if not self._under_way[read.key]:
-            del self._under_way[read.key]
+        self._in_flight[read.key] -= 1
+        if not self._in_flight[read.key]:
+            del self._in_flight[read.key]
         if self._sent.get(read.key) is read:
             del self._sent[read.key]
         if read.woken and self._turns:
@@ -144,4 +144,4 @@ class SharedReads:
             self._send_soon(following)
         else:
             self._woken -= read.woken
-        read.answer.come(found)
+        read.answer.set_result(found)

@@ -42,7 +42,7 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import AnyQuery, follow
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 
 StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
 
@@ -178,7 +178,7 @@ class Subscriptions:
             (MAX_REMOTE, MAX_REMOTE) if remote else (MAX_FOR_CALLERS, MAX_FOR_CALLERS + MAX_UNUSED)
         )
         what = "different reads that wait for a change"
-        self.places = TokenQuota("subscriptions", followed, what, self._authorizers, QUERY_BYTES)
+        self.quota = TokenQuota("subscriptions", followed, what, self._authorizers, QUERY_BYTES)
         self._cluster = cluster
         self._start_task = start_task
         self._shared: dict[_Key, _Shared] = {}
@@ -253,13 +253,13 @@ class Subscriptions:
 
     async def _authenticate(self, key: _Key) -> None:
         if key not in self._shared:
-            await self.places.authenticate(key.token, encoded_size(key.query))
+            await self.quota.authenticate(key.token, encoded_size(key.query))
 
     @contextlib.contextmanager
     def _following(self, key: _Key, own: bool = False) -> Iterator[_Shared]:
         shared = self._shared.get(key) or _Shared()
         if not own and shared.held is None:
-            shared.held = self.places.acquire(key.token, encoded_size(key.query))
+            shared.held = self.quota.acquire(key.token, encoded_size(key.query))
         if shared.task is None:
             self._shared[key] = shared
             self._evict()
@@ -273,7 +273,7 @@ class Subscriptions:
             shared.followers -= 1
             shared.callers -= not own
             if not shared.callers and shared.held is not None:
-                self.places.release(shared.held)
+                self.quota.release(shared.held)
                 shared.held = None
             if not shared.followers and self._shared.get(key) is shared:
                 if own and not shared.is_kept:
@@ -295,7 +295,7 @@ class Subscriptions:
             self._sweep()
 
     def _evict(self) -> None:
-        while self._unused.slots > min(MAX_UNUSED, self._capacity - len(self.places)):
+        while self._unused.slots > min(MAX_UNUSED, self._capacity - len(self.quota)):
             self._end(self._unused.victim())
 
     def _sweep(self) -> None:
@@ -324,7 +324,7 @@ class Subscriptions:
                     del view  # the value may be large, and the next result far away
             shared.error = TransportError("the subscription ended")
         except Exception as error:
-            shared.error = answerable(error)
+            shared.error = to_client_error(error)
         finally:
             # The next caller begins a new subscription.
             if self._shared.get(key) is shared:

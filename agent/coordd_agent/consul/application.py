@@ -37,26 +37,26 @@ from coordd_agent.consul.routes import Route, Routes, answer_to_absent
 from coordd_agent.consul.services.plans import Plan, Plans
 from coordd_agent.future import Future
 from coordd_agent.httpserver import reply
-from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import clean, decode, is_unclean
 from coordd_agent.httpserver.query import parse_query
-from coordd_agent.httpserver.rate_limit import Rates, other_host
-from coordd_agent.httpserver.reply import Promised, Reply, settled
+from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
+from coordd_agent.httpserver.reply import PendingReply, Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.internal_errors import FAULTS
+from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import Requests
 
-BODY_OF_NOTHING = 64 * 1024
+UNROUTED_BODY_LIMIT = 64 * 1024
 """Body limit in bytes for a request that matches no endpoint."""
 _GZIP = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
 """Finds `gzip` in `Accept-Encoding`, unless `q=0` rules it out."""
-_TOO_OFTEN = "rate limit exceeded, try again later or against a different server"
-_ABOUT_TOKENS = ("/v1/acl/", "/v1/agent/token/")
+_RATE_LIMITED = "rate limit exceeded, try again later or against a different server"
+_ACL_PATHS = ("/v1/acl/", "/v1/agent/token/")
 """Path prefixes that are rejected when ACLs are disabled."""
-_FAULTS_WITHOUT_INDEX = tuple(
+_ERRORS_WITHOUT_INDEX = tuple(
     f"/v1/{prefix}"
     for prefix in (
         "event/",
@@ -82,8 +82,8 @@ class Application:
         proves_management: Callable[[str], Awaitable[bool]],
         routes: Routes,
         default_token: Callable[[], str] = lambda: "",
-        browsers: Browsers | None = None,
-        rates: Rates | None = None,
+        browsers: CrossOriginGuard | None = None,
+        rates: RateLimiter | None = None,
         datacenters: Datacenters | None = None,
     ) -> None:
         """`authorizer` returns a token's permissions, and raises DeniedError for an unknown token.
@@ -94,32 +94,32 @@ class Application:
         self._proves_management = proves_management
         self._routes = routes
         self._default_token = default_token
-        self._browsers = browsers or Browsers(())
-        self._rates = rates or Rates(0, lambda token: False)
+        self._browsers = browsers or CrossOriginGuard(())
+        self._rates = rates or RateLimiter(0, lambda token: False)
         self._datacenters = datacenters
         self._plans = Plans()
         self._yes_or_no: dict[tuple[bool, str], Reply] = {}
         """The replies `true` and `false`, which most writes get, by value and default ACL policy."""
 
-    def answer(self, incoming: Incoming) -> Promised:
-        if reason := self._browsers.fault(incoming.headers):
+    def answer(self, incoming: Incoming) -> PendingReply:
+        if reason := self._browsers.rejection_reason(incoming.headers):
             return reply.plain(403, reason)
         if incoming.crowded is not None:
             return self._only_management(incoming, incoming.crowded)
         if self._rates.per_second:
             token = incoming.token or self._default_token()
             if not self._rates.allow(token, other_host(incoming.address)):
-                return self._only_management(incoming, reply.plain(429, _TOO_OFTEN))
+                return self._only_management(incoming, reply.plain(429, _RATE_LIMITED))
         return self._admitted(incoming)
 
     async def _only_management(self, incoming: Incoming, refusal: Reply) -> Reply:
         """Answer the request if it has a management token, and return the refusal otherwise."""
         if self._agent.acl_enabled and await self._proves_management(incoming.token):
-            return await settled(self._admitted(incoming))
+            return await await_reply(self._admitted(incoming))
         incoming.keep_alive = incoming.keep_alive and incoming.crowded is None
         return refusal
 
-    def _admitted(self, incoming: Incoming) -> Promised:
+    def _admitted(self, incoming: Incoming) -> PendingReply:
         if incoming.method == "GET" and (plan := self._plans.get(self._key(incoming))) is not None:
             try:
                 return plan.answer()
@@ -140,59 +140,61 @@ class Application:
         )
         return incoming.path, incoming.query, token, *varying
 
-    def _place(self, incoming: Incoming) -> tuple[str, Route | None]:
-        if incoming.place is None:
+    def _lookup_route(self, incoming: Incoming) -> tuple[str, Route | None]:
+        if incoming.route_cache is None:
             path = decode(incoming.path)
-            incoming.place = path, self._routes.find(path)
-        match: tuple[str, Route | None] = incoming.place
+            incoming.route_cache = path, self._routes.find(path)
+        match: tuple[str, Route | None] = incoming.route_cache
         return match
 
-    def _route(self, incoming: Incoming) -> Promised:
+    def _route(self, incoming: Incoming) -> PendingReply:
         try:
-            path, route = self._place(incoming)
+            path, route = self._lookup_route(incoming)
         except HttpError as error:
-            return reply.of_error(error)
+            return reply.error_response(error)
         moved = _moved(incoming) if is_unclean(incoming.path) else None
         if moved is not None and (route is None or not route.takes_unclean(incoming.method)):
-            return replies.of_answer(moved, {})
+            return replies.from_answer(moved, {})
         if route is None:
             if self._routes.has_below(path):
-                return replies.of_answer(_moved(incoming, b"/"), {})
+                return replies.from_answer(_moved(incoming, b"/"), {})
             return reply.plain(*answer_to_absent(path))
         try:
             parameters = parse_query(incoming.query) if incoming.query else {}
         except HttpError as error:
-            return self._shared(reply.of_error(error))
+            return self._with_common_headers(reply.error_response(error))
         endpoint = route.methods.get(incoming.method)
         if endpoint is not None:
             run = partial(self._run, endpoint, route.arguments(endpoint), path, parameters, incoming, moved)
             remote = self._remote(endpoint, parameters)
-            return self._run_there(remote, endpoint, run) if remote else run()
+            return self._run_remote(remote, endpoint, run) if remote else run()
         if incoming.method == "OPTIONS":
-            return self._shared(replies.of_answer(route.options or Answer(), {"Allow": route.allow}))
-        answer = reply.of_error(HttpError(405, f"method {incoming.method} not allowed"))
+            return self._with_common_headers(replies.from_answer(route.options or Answer(), {"Allow": route.allow}))
+        answer = reply.error_response(HttpError(405, f"method {incoming.method} not allowed"))
         answer.headers["Allow"] = route.allow if route.options is None else route.allow.removeprefix("OPTIONS,")
-        return self._shared(answer)
+        return self._with_common_headers(answer)
 
     def body_limit(self, incoming: Incoming) -> int:
         endpoint = self._endpoint(incoming)
-        return endpoint.body_limit if endpoint else BODY_OF_NOTHING
+        return endpoint.body_limit if endpoint else UNROUTED_BODY_LIMIT
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
         """Return the 413 reply. `size` is the number of bytes received or announced."""
         endpoint = self._endpoint(incoming)
         hint = f" See {endpoint.limit_help}." if endpoint and endpoint.limit_help else ""
         limit = self.body_limit(incoming)
-        return self._shared(reply.plain(413, f"Request body({size} bytes) too large, max size: {limit} bytes.{hint}"))
+        return self._with_common_headers(
+            reply.plain(413, f"Request body({size} bytes) too large, max size: {limit} bytes.{hint}")
+        )
 
     def _endpoint(self, incoming: Incoming) -> Endpoint | None:
         try:
-            _, route = self._place(incoming)
+            _, route = self._lookup_route(incoming)
         except HttpError:
             return None
         return route.methods.get(incoming.method) if route else None
 
-    def _shared(self, answer: Reply) -> Reply:
+    def _with_common_headers(self, answer: Reply) -> Reply:
         answer.headers["Vary"] = "Accept-Encoding"
         answer.headers["X-Consul-Default-ACL-Policy"] = self._agent.default_policy
         return answer
@@ -206,7 +208,7 @@ class Application:
         incoming: Incoming,
         moved: Answer | None,
         there: Datacenter | None = None,
-    ) -> Promised:
+    ) -> PendingReply:
         """Check the request, and call the endpoint's function. If that returns a `Write` or a
         simple `Read` at once, the answer needs no task of its own."""
         try:
@@ -214,14 +216,14 @@ class Application:
             agent = self._agent
             caller = Caller(self._requests, incoming.token, self._authorizer, self._default_token())
             if there is not None:
-                agent, caller = agent.seen_in(there), caller.at(there)
+                agent, caller = agent.for_datacenter(there), caller.at(there)
             if endpoint.reads:
                 caller.options = read_options(parameters, headers.get("cache-control", ""))
             context = caller.token, caller, agent
             request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *context, moved)
             if parameters or "x-consul-namespace" in headers or "x-consul-partition" in headers:
                 tenancy.check_request(endpoint.path, parameters, headers)
-            if endpoint.path.startswith(_ABOUT_TOKENS) and not agent.acl_enabled:
+            if endpoint.path.startswith(_ACL_PATHS) and not agent.acl_enabled:
                 raise HttpError(401, "ACL support disabled")
             if endpoint.access.resource:
                 return self._finish(endpoint, _run_if_allowed(endpoint, request), request, incoming)
@@ -232,7 +234,7 @@ class Application:
                 return self._planned(endpoint, outcome, request, incoming)
             return self._finish(endpoint, outcome, request, incoming)
         except Exception as error:
-            return self._shared(_fault(endpoint, error))
+            return self._with_common_headers(_error_reply(endpoint, error))
 
     def _remote(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
         """Return the remote datacenter that the request names, or ""."""
@@ -241,7 +243,7 @@ class Application:
             return ""
         return named[0]
 
-    async def _run_there(self, name: str, endpoint: Endpoint, run: Callable[[Datacenter], Promised]) -> Reply:
+    async def _run_remote(self, name: str, endpoint: Endpoint, run: Callable[[Datacenter], PendingReply]) -> Reply:
         """Forward a request to the datacenter `name`. `run` is `_run` with all other arguments
         bound."""
         try:
@@ -249,8 +251,8 @@ class Application:
                 raise NoPathError("there is no other datacenter")
             datacenter = await self._datacenters.find(name)
         except Exception as error:
-            return self._shared(_fault(endpoint, error))
-        return await settled(run(datacenter))
+            return self._with_common_headers(_error_reply(endpoint, error))
+        return await await_reply(run(datacenter))
 
     async def _finish(
         self, endpoint: Endpoint, outcome: Outcome | Awaitable[Outcome], request: Request, incoming: Incoming
@@ -259,7 +261,7 @@ class Application:
             if not isinstance(outcome, Outcome):
                 outcome = await outcome
             if isinstance(outcome, Write):
-                return await settled(self._write(endpoint, outcome, request))
+                return await await_reply(self._write(endpoint, outcome, request))
             if isinstance(outcome, Read):
                 return await self._read(endpoint, outcome, request, incoming)
             unauthorized = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
@@ -269,9 +271,9 @@ class Application:
                 slow = filtering.is_slow(request)
                 body = await self._plans.aside.run(fitting, outcome.body) if slow else fitting(outcome.body)
                 outcome = msgspec.structs.replace(outcome, body=body)
-            return self._shared(_packed(outcome, {}, request))
+            return self._with_common_headers(_packed(outcome, {}, request))
         except Exception as error:
-            return self._shared(_fault(endpoint, error))
+            return self._with_common_headers(_error_reply(endpoint, error))
 
     def _write(self, endpoint: Endpoint, outcome: Write, request: Request) -> Future[Reply]:
         """Send the command, and return its reply. Raises: CoorddError if the command can't be sent."""
@@ -281,22 +283,24 @@ class Application:
             try:
                 if isinstance(done, CoorddError):
                     raise done.with_traceback(None)
-                answer = self._told(outcome.show(request_types.written(done)), request)
+                answer = self._write_reply(outcome.show(request_types.written(done)), request)
             except Exception as error:
-                answer = self._shared(_fault(endpoint, error))
+                answer = self._with_common_headers(_error_reply(endpoint, error))
             finally:
                 del done  # an exception refers to this frame: without `del` both would stay in memory
-            later.come(answer)
+            later.set_result(answer)
 
         request.cluster.post(outcome.command, answered)
         return later
 
-    def _told(self, shown: Json | Answer, request: Request) -> Reply:
+    def _write_reply(self, shown: Json | Answer, request: Request) -> Reply:
         if not isinstance(shown, bool):
-            return self._shared(_packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request))
+            return self._with_common_headers(
+                _packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request)
+            )
         key = shown, self._agent.default_policy
         if key not in self._yes_or_no:
-            self._yes_or_no[key] = self._shared(_packed(Answer(shown), {}, request))
+            self._yes_or_no[key] = self._with_common_headers(_packed(Answer(shown), {}, request))
         return self._yes_or_no[key]
 
     async def _read(self, endpoint: Endpoint, outcome: Read, request: Request, incoming: Incoming) -> Reply:
@@ -307,17 +311,17 @@ class Application:
         try:
             keep = await filtering.of_request(outcome.filter, request, self._plans.aside) if outcome.filter else None
             if simple and not slow:
-                return await settled(self._planned(endpoint, outcome, request, incoming, keep))
+                return await await_reply(self._planned(endpoint, outcome, request, incoming, keep))
             outcome, result = await _read_with_inputs(endpoint, outcome, request)
-            show = partial(_shown_or_fault, endpoint, outcome, request, keep)
+            show = partial(_render_read, endpoint, outcome, request, keep)
             if slow:
                 about = (_woken_key(request), *caller.about_cache.items())
-                return self._shared(await self._plans.written_aside(about, result, show))
+                return self._with_common_headers(await self._plans.written_aside(about, result, show))
             if options.index and not options.cached and not judged:
-                return self._shared(self._plans.written(_woken_key(request), result, show))
-            return self._shared(show(result))
+                return self._with_common_headers(self._plans.written(_woken_key(request), result, show))
+            return self._with_common_headers(show(result))
         except Exception as error:
-            return self._shared(_fault(endpoint, error, reading=True))
+            return self._with_common_headers(_error_reply(endpoint, error, reading=True))
 
     def _planned(
         self,
@@ -326,12 +330,12 @@ class Application:
         request: Request,
         incoming: Incoming,
         keep: Callable[[Json], Json] | None = None,
-    ) -> Promised:
+    ) -> PendingReply:
         caller = request.cluster
         body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
 
         def show(found: ReadResult | CoorddError) -> Reply:
-            return self._shared(_shown_or_fault(endpoint, outcome, request, keep, found))
+            return self._with_common_headers(_render_read(endpoint, outcome, request, keep, found))
 
         plan = Plan(caller.requests, body, caller.token, show)
         self._plans.put(self._key(incoming), plan)
@@ -367,28 +371,31 @@ def _is_simple(outcome: Read, caller: Caller) -> bool:
     return not (caller.judged or options.index or options.cached)
 
 
-def _shown_or_fault(
+def _render_read(
     endpoint: Endpoint,
     outcome: Read,
     request: Request,
     keep: Callable[[Json], Json] | None,
-    found: ReadResult | CoorddError,
+    result: ReadResult | CoorddError,
 ) -> Reply:
     options = request.cluster.options
     try:
-        if isinstance(found, CoorddError):
-            raise found.with_traceback(None)
-        about = {**replies.about_read(found, options.consistency, request.token), **request.cluster.about_cache}
+        if isinstance(result, CoorddError):
+            raise result.with_traceback(None)
+        about = {
+            **replies.query_meta_headers(result, options.consistency, request.token),
+            **request.cluster.about_cache,
+        }
         if not outcome.waits:
             about[replies.INDEX] = "1"
         if outcome.streamed and (options.index or options.cached):
             about["X-Consul-Query-Backend"] = "streaming"
-        shown = outcome.show(found.value)
+        shown = outcome.show(result.value)
         if isinstance(shown, Answer):
-            return _packed(shown, about if shown.tells_read else {}, request)
+            return _packed(shown, about if shown.has_query_meta else {}, request)
         return _packed(Answer(shown if keep is None else keep(shown)), about, request)
     except Exception as error:
-        return _fault(endpoint, error, reading=True)
+        return _error_reply(endpoint, error, reading=True)
 
 
 async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
@@ -418,10 +425,10 @@ async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request)
 
 def _packed(answer: Answer, about: Mapping[str, str], request: Request) -> Reply:
     takes_gzip = bool(_GZIP.search(request.headers.get("accept-encoding", "")))
-    return replies.of_answer(answer, about, pretty=request.has("pretty"), gzip=takes_gzip)
+    return replies.from_answer(answer, about, pretty=request.has("pretty"), gzip=takes_gzip)
 
 
-def _fault(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Reply:
+def _error_reply(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Reply:
     """Return the reply for an error. `reading` means that the error occurred during or after a
     cluster read, so the reply may carry query metadata headers."""
     if isinstance(error, CoorddError):
@@ -429,7 +436,7 @@ def _fault(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Re
         error = from_request_error(error)
     if isinstance(error, HttpError):
         with_metadata = endpoint.method == "GET" and (
-            reading and not endpoint.path.startswith(_FAULTS_WITHOUT_INDEX) if error.read is None else error.read
+            reading and not endpoint.path.startswith(_ERRORS_WITHOUT_INDEX) if error.read is None else error.read
         )
-        return reply.of_error(error, replies.ABOUT_NO_READ if with_metadata else {})
-    return reply.of_error(HttpError(500, FAULTS.answer(error).text))
+        return reply.error_response(error, replies.FAILED_READ_HEADERS if with_metadata else {})
+    return reply.error_response(HttpError(500, INTERNAL_ERRORS.answer(error).text))

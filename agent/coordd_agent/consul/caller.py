@@ -16,7 +16,7 @@ from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import ListCoordinates, Query
 from coordd.types import Index
-from coordd_agent.cluster.client import understood
+from coordd_agent.cluster.client import send_with_downgrade
 from coordd_agent.consul.parameters import DEFAULT_READ, ReadOptions
 from coordd_agent.requests.datacenters import Datacenter
 from coordd_agent.requests.dispatch import AnyBody, Requests, time_left
@@ -106,7 +106,7 @@ class Caller:
             return await self._read_cached(query)
         inputs = self.indexed_inputs
         if not inputs.keys() - {query}:
-            return await (self.read_behind(query, options.index) if options.index else self.read(query))
+            return await (self.read_after(query, options.index) if options.index else self.read(query))
         index = max(inputs.values())
         if index <= options.index:
             index = max(index, (await self.first_change({query, *inputs})).index)
@@ -116,7 +116,7 @@ class Caller:
     async def first_change(self, queries: Iterable[Query]) -> ReadResult:
         """Return the result of the first query to pass the request's `index`, or of any query when
         `wait` expires."""
-        reads = [asyncio.ensure_future(self.read_behind(query, self.options.index)) for query in queries]
+        reads = [asyncio.ensure_future(self.read_after(query, self.options.index)) for query in queries]
         try:
             done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
             return max((read.result() for read in done), key=lambda result: result.index)
@@ -125,7 +125,7 @@ class Caller:
                 one.cancel()
             await asyncio.gather(*reads, return_exceptions=True)
 
-    async def read_behind(self, query: Query, index: int) -> ReadResult:
+    async def read_after(self, query: Query, index: int) -> ReadResult:
         """Return the result after the first change past `index`, or when `wait` expires."""
         self.judged = True
         options = self.options
@@ -158,7 +158,7 @@ class Caller:
         async def send(attempt: Command) -> Done | LockGrant:
             return request_types.written(await self.send(attempt))
 
-        return await understood(send, command)
+        return await send_with_downgrade(send, command)
 
     async def send(self, command: Command) -> ReplyBody:
         """Send a command, and return its answer as it is. Raises: CoorddError."""

@@ -9,7 +9,7 @@ import time
 
 from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest
 from coordd.messages.groups import Groups, ListGroups
-from coordd.messages.mirror import Copies, CopyInfo, ListCopies
+from coordd.messages.mirror import ListCopies, MirrorInfo, Mirrors
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Request
 
 
@@ -18,7 +18,7 @@ async def _datacenters(request: Request) -> Answer:
     if not joined:
         return Answer({"Datacenters": [], "Copies": []})
     groups = {group.name for group in (await request.cluster.find(ListGroups(), Groups)).groups}
-    copies = (await request.cluster.find(ListCopies(), Copies)).copies
+    copies = (await request.cluster.find(ListCopies(), Mirrors)).copies
     is_operator = (await request.cluster.authorizer()).allows("operator", "", "read")
     return Answer(
         {
@@ -40,7 +40,7 @@ def _datacenter(one: DatacenterInfo, is_operator: bool) -> dict[str, Json]:
     }
 
 
-def _copy(one: CopyInfo) -> Json:
+def _copy(one: MirrorInfo) -> Json:
     return {
         "Prefix": one.prefix,
         "Datacenter": one.datacenter,

@@ -68,11 +68,11 @@ class Answer(msgspec.Struct, Generic[T], frozen=True):
     headers: Mapping[str, str] = {}
     filter: str = ""
     """The item type of the body if `filter=` applies, as in `Read`."""
-    tells_read: bool = True
+    has_query_meta: bool = True
     """Whether the reply carries the query metadata headers, such as `X-Consul-Index`."""
 
 
-ABSENT = Answer(status=404, content_type="", tells_read=False)
+ABSENT = Answer(status=404, content_type="", has_query_meta=False)
 """The 404 reply. As with most of Consul's endpoints, it has no query metadata headers."""
 
 
@@ -147,7 +147,7 @@ class Request(msgspec.Struct, frozen=True):
         if datacenter in ("", self.agent.datacenter):
             return self
         there = await self.agent.datacenters.find(datacenter)
-        return msgspec.structs.replace(self, cluster=self.cluster.at(there), agent=self.agent.seen_in(there))
+        return msgspec.structs.replace(self, cluster=self.cluster.at(there), agent=self.agent.for_datacenter(there))
 
     def has(self, name: str) -> bool:
         return name in self.parameters
@@ -222,7 +222,7 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     about_host: bool = False
     """Whether the answer is about this host, and so never comes from another datacenter."""
-    looks_first: bool = False
+    handles_unclean_path: bool = False
     """Whether the function itself checks if a path with empty segments names something. If the path
     names nothing, the function returns `Request.moved`."""
 

@@ -28,7 +28,7 @@ MAX_SECONDS = 1.0
 """CPU time limit for one document."""
 
 
-class Aside:
+class SerialWorker:
     """Runs slow jobs in a thread, one at a time, so that clients can't occupy more than one CPU."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ def is_slow(request: Request) -> bool:
     return len(expression) > _SHORT or "matches" in expression
 
 
-async def of_request(kind: str, request: Request, aside: Aside) -> Callable[[Json], Json]:
+async def of_request(kind: str, request: Request, aside: SerialWorker) -> Callable[[Json], Json]:
     """Return a function that applies the request's `filter=` to a document. Raises: HttpError."""
     if expression := request.first("filter"):
         await load_parser()

@@ -38,7 +38,7 @@ fail."""
 Metrics = Mapping[str, str | int | float | bool]
 
 
-_ALSO = {"oldest_entry_age_s": ("oldest_entry_age_seconds", 1), "tick_late_ms_max": ("tick_late_max_seconds", 1000)}
+_ALIASES = {"oldest_entry_age_s": ("oldest_entry_age_seconds", 1), "tick_late_ms_max": ("tick_late_max_seconds", 1000)}
 """Additional metric names, each with its divisor. The original name or unit does not follow
 Prometheus conventions, and is kept for compatibility."""
 _NO_LABELS = frozenset(("state_digest",))
@@ -52,8 +52,8 @@ def _gauges(name: str, value: int | float | bool) -> Iterator[tuple[str, float]]
         yield name.removesuffix("_ms") + "_seconds", value / 1000 if value >= 0 else float("nan")
         return
     yield name, float(value)
-    if name in _ALSO:
-        other, divisor = _ALSO[name]
+    if name in _ALIASES:
+        other, divisor = _ALIASES[name]
         yield other, value / divisor
 
 

@@ -12,19 +12,19 @@ from coordd_agent.httpserver.reply import Reply
 MIN_GZIP_BYTES = 1400
 """Bodies that are smaller are not compressed: they would not get much smaller."""
 INDEX = "X-Consul-Index"
-ABOUT_NO_READ = {INDEX: "1", "X-Consul-KnownLeader": "false", "X-Consul-LastContact": "0"}
+FAILED_READ_HEADERS = {INDEX: "1", "X-Consul-KnownLeader": "false", "X-Consul-LastContact": "0"}
 """Headers of a read that has failed."""
 LEVELS: dict[Consistency, str] = {"default": "leader", "consistent": "consistent", "stale": "stale"}
 """Consul's name of each consistency level."""
 
 
-def of_answer(answer: Answer, about: Mapping[str, str], *, pretty: bool = False, gzip: bool = False) -> Reply:
+def from_answer(answer: Answer, extra_headers: Mapping[str, str], *, pretty: bool = False, gzip: bool = False) -> Reply:
     body = answer.body
     if not isinstance(body, bytes | AsyncIterable):
         body = msgspec.json.encode(body)
         if pretty:
             body = msgspec.json.format(body, indent=4) + b"\n"
-    headers = {**about, **answer.headers}
+    headers = {**extra_headers, **answer.headers}
     if answer.content_type and (body or answer.content_type != "application/json"):
         headers["Content-Type"] = answer.content_type
         headers["X-Content-Type-Options"] = "nosniff"
@@ -34,18 +34,18 @@ def of_answer(answer: Answer, about: Mapping[str, str], *, pretty: bool = False,
     return Reply(answer.status, body, headers)
 
 
-def about_read(found: ReadResult, consistency: Consistency, token: str) -> dict[str, str]:
+def query_meta_headers(result: ReadResult, consistency: Consistency, token: str) -> dict[str, str]:
     headers = {
-        INDEX: str(max(1, found.index)),
-        "X-Consul-KnownLeader": "true" if found.known_leader else "false",
-        "X-Consul-LastContact": str(max(0, found.age_ms)),
+        INDEX: str(max(1, result.index)),
+        "X-Consul-KnownLeader": "true" if result.known_leader else "false",
+        "X-Consul-LastContact": str(max(0, result.age_ms)),
         "X-Consul-Effective-Consistency": LEVELS[consistency],
         "X-Consul-Query-Backend": "blocking-query",
     }
-    return headers | about_permissions(found.filtered, token)
+    return headers | acl_filter_headers(result.filtered, token)
 
 
-def about_permissions(filtered: bool, token: str) -> dict[str, str]:
+def acl_filter_headers(filtered: bool, token: str) -> dict[str, str]:
     """Return the header that reports ACL-filtered results. Only clients that sent a token get
     it."""
     return {"X-Consul-Results-Filtered-By-ACLs": "true"} if filtered and token else {}

@@ -66,7 +66,7 @@ class Route(NamedTuple):
         redirected, as in Consul, unless its function decides for itself
         (`Endpoint.handles_unclean_path`)."""
         endpoint = self.methods.get(method)
-        return endpoint is not None and (method != "GET" or endpoint.looks_first)
+        return endpoint is not None and (method != "GET" or endpoint.handles_unclean_path)
 
     @property
     def options(self) -> Answer | None:

@@ -33,12 +33,12 @@ _OPEN = Access("anybody", why="the web UI holds no data; its requests are author
 
 def _file(request: Request) -> Answer:
     made = _MADE.get(request.arguments["file"])
-    if made is not None and request.agent.page_enabled:
+    if made is not None and request.agent.ui_enabled:
         return Answer(made(request.agent), headers=_HEADERS)
     asset = _FILES.get(request.arguments["file"] or _START)
-    if asset is None or not request.agent.page_enabled:
+    if asset is None or not request.agent.ui_enabled:
         raise HttpError(
-            404, "" if request.agent.page_enabled else "the web page is off: set http.ui = true at this agent"
+            404, "" if request.agent.ui_enabled else "the web page is off: set http.ui = true at this agent"
         )
     content_type, content = asset
     return Answer(content, content_type=content_type, headers=_HEADERS)
@@ -53,7 +53,7 @@ def _notices(metrics: Mapping[str, str | int | float | bool]) -> list[str]:
 
 def _root(request: Request) -> Answer:
     """Redirect to the web UI, or identify the agent: programs probe `/` to detect it."""
-    if request.agent.page_enabled:
+    if request.agent.ui_enabled:
         return Answer(status=301, content_type="", headers={"Location": "/ui/"})
     return Answer(b"coordd agent", content_type=TEXT)
 

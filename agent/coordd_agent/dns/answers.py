@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd_agent.catalog.locality import UNKNOWN, Location
-from coordd_agent.catalog.node_ids import is_id, is_part_of_id, of_id
+from coordd_agent.catalog.node_ids import find_by_id, is_id, is_id_prefix
 from coordd_agent.cluster.prepared_queries import failover_order, ttl_seconds
 from coordd_agent.dns import records as make
 from coordd_agent.dns.names import (
@@ -48,12 +48,12 @@ from coordd_agent.dns.selection import has_longer_tag, in_order, nearest_first, 
 from coordd_agent.dns.views import Instance, NodeView, Views, node_address, service_address, service_port
 from coordd_agent.settings import DnsSettings
 
-_MAX_ALIASES = 3
+_MAX_CNAME_DEPTH = 3
 """Maximum length of a CNAME chain that is followed."""
 _MAX_NAME_SERVERS = 3
 
 
-class _Chosen(NamedTuple):
+class _Selection(NamedTuple):
     instances: list[Instance]
     ttl: int
 
@@ -79,7 +79,7 @@ class Resolution:
         """The name's domain in lower case. `suffix` is its encoded form, in the client's case."""
         self.datacenter = self.settings.datacenter
         self.zone = make.domain_name(self.domain) or b"\0"
-        self.ending = self.zone if isinstance(self.lookup, ReverseLookup) else self.owner[-len(self.zone) :]
+        self.suffix = self.zone if isinstance(self.lookup, ReverseLookup) else self.owner[-len(self.zone) :]
 
     def answer(self) -> DnsAnswer:
         answer = self._answer()
@@ -89,14 +89,14 @@ class Resolution:
     def _answer(self) -> DnsAnswer:
         lookup = self.lookup
         if isinstance(lookup, Outside):
-            return DnsAnswer(REFUSED, authoritative=False, elsewhere=True)
+            return DnsAnswer(REFUSED, authoritative=False, forwardable=True)
         if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup) and lookup.datacenter:
             joined = self.views.datacenters()
             if joined is None:
                 return DnsAnswer(SERVFAIL)
             if lookup.datacenter not in joined:
-                return self._no_such_name()
-            self._look_at(lookup.datacenter)
+                return self._nxdomain()
+            self._switch_datacenter(lookup.datacenter)
         if isinstance(lookup, ReverseLookup):
             return self._reverse(lookup)
         if self.qtype == AXFR:
@@ -110,7 +110,7 @@ class Resolution:
             return DnsAnswer(authority=[self._soa()])
         if self.qtype == NS:
             records, glue = self._name_servers()
-            return DnsAnswer(records=[Record(rr) for rr in records], additional=glue, choice=True)
+            return DnsAnswer(records=[Record(rr) for rr in records], additional=glue, subset_ok=True)
         if isinstance(lookup, ServiceLookup):
             return self._service(lookup)
         if isinstance(lookup, QueryLookup):
@@ -120,8 +120,8 @@ class Resolution:
         if isinstance(lookup, AddressLookup):
             return self._address(lookup)
         if isinstance(lookup, InnerName):
-            return self._no_records_here()
-        return self._no_such_name()
+            return self._nodata()
+        return self._nxdomain()
 
     # --- kinds of names -----------------------------------------------------------------------------------------------
 
@@ -131,16 +131,16 @@ class Resolution:
             return DnsAnswer(SERVFAIL)
         if not instances:
             has_subdomains = has_longer_tag(self.views.service(lookup.service, lookup.mesh) or (), lookup.tag)
-            return self._no_records_here() if lookup.tag and has_subdomains else self._no_such_name()
-        return self._of_instances(instances, self.settings.service_ttl_of(lookup.service))
+            return self._nodata() if lookup.tag and has_subdomains else self._nxdomain()
+        return self._answer_from_instances(instances, self.settings.service_ttl_of(lookup.service))
 
     def _prepared(self, lookup: QueryLookup) -> DnsAnswer:
-        selection = self._chosen(lookup)
+        selection = self._execute_prepared(lookup)
         if selection is None:
             return DnsAnswer(SERVFAIL)
         if not selection.instances:
-            return self._no_such_name()
-        answer = self._of_instances(selection.instances, selection.ttl)
+            return self._nxdomain()
+        answer = self._answer_from_instances(selection.instances, selection.ttl)
         answer.local_subnet = True
         return answer
 
@@ -154,19 +154,19 @@ class Resolution:
             client_ip = _first_address(edns.subnet)
         else:
             client_ip = make.numeric_address(self.client or "127.0.0.1")
-            self.views.lasting &= not self.client
+            self.views.cacheable &= not self.client
             if client_ip.is_loopback:
                 return self.here.node
         nodes = self.views.nodes() or ()
         return next((node.name for node in nodes if make.ip_of(node.address) == client_ip), "")
 
-    def _of_instances(self, instances: list[Instance], ttl: int) -> DnsAnswer:
+    def _answer_from_instances(self, instances: list[Instance], ttl: int) -> DnsAnswer:
         if self.qtype == SRV:
-            return DnsAnswer(records=self._srv_records(instances, ttl), choice=True)
+            return DnsAnswer(records=self._srv_records(instances, ttl), subset_ok=True)
         records = self._address_records(self.owner, instances, self.qtype, ttl, depth=0)
         if not records:
             return DnsAnswer(authority=[self._soa()])
-        return DnsAnswer(records=records, choice=True)
+        return DnsAnswer(records=records, subset_ok=True)
 
     def _node(self, lookup: NodeLookup) -> DnsAnswer:
         if self.qtype not in (A, AAAA, ANY, TXT):
@@ -175,7 +175,7 @@ class Resolution:
         if node is None:
             return DnsAnswer(SERVFAIL)
         if not node:
-            return self._no_such_name()
+            return self._nxdomain()
         ttl = self.settings.node_ttl_s
         txt_records = list(make.txt_records(self.owner, node[0].meta, ttl))
         if self.qtype == TXT:
@@ -195,7 +195,7 @@ class Resolution:
 
     def _reverse(self, lookup: ReverseLookup) -> DnsAnswer:
         if lookup.address is None:
-            return self._nobody()
+            return self._unknown_address()
         nodes = self.views.nodes()
         if nodes is None:
             return DnsAnswer(SERVFAIL)
@@ -204,26 +204,26 @@ class Resolution:
             (self._node_name(node) for node in candidates if make.ip_of(node.address) == lookup.address), None
         )
         if target is None:
-            services = self.views.at(str(lookup.address))
+            services = self.views.instances_at(str(lookup.address))
             if services is None:
                 return DnsAnswer(SERVFAIL)
-            target = next((self._name_here(f"{instance.service}.service") for instance in services), None)
+            target = next((self._qualified_name(f"{instance.service}.service") for instance in services), None)
         if target is None:
-            return self._nobody()
+            return self._unknown_address()
         # Consul returns the PTR record for every type of question.
         authority = [self._soa()] if self.qtype == SOA else []
         return DnsAnswer(records=[Record(make.ptr_record(self.owner, target))], authority=authority)
 
-    def _nobody(self) -> DnsAnswer:
-        return DnsAnswer(NXDOMAIN, authority=[self._soa()], elsewhere=True)
+    def _unknown_address(self) -> DnsAnswer:
+        return DnsAnswer(NXDOMAIN, authority=[self._soa()], forwardable=True)
 
-    def _no_such_name(self) -> DnsAnswer:
+    def _nxdomain(self) -> DnsAnswer:
         return DnsAnswer(NXDOMAIN, authority=[self._soa()])
 
-    def _no_records_here(self) -> DnsAnswer:
+    def _nodata(self) -> DnsAnswer:
         """Answer NODATA. NXDOMAIN would also deny the names below this one."""
         if self.domain in (domain.lower().rstrip(".") for domain in self.settings.nxdomain_above_names):
-            return self._no_such_name()
+            return self._nxdomain()
         return DnsAnswer(authority=[self._soa()])
 
     # --- catalog lookups ----------------------------------------------------------------------------------------------
@@ -233,7 +233,7 @@ class Resolution:
         """Whether to use WAN addresses. A remote datacenter always uses them."""
         return self.settings.wan_addresses or bool(self.views.datacenter)
 
-    def _look_at(self, datacenter: str) -> None:
+    def _switch_datacenter(self, datacenter: str) -> None:
         """Switch to the catalog of this datacenter; "" is the local one."""
         self.views.datacenter = datacenter
         self.datacenter = datacenter or self.settings.datacenter
@@ -246,30 +246,30 @@ class Resolution:
         chosen = [instance for instance, reason in select(registered, lookup.tag, self.settings) if not reason]
         if not chosen and not lookup.datacenter:
             for target in dict.fromkeys(target for instance in registered for target in instance.failover):
-                instances = self._backup(lookup, target)
+                instances = self._failover_instances(lookup, target)
                 if instances is None or instances:
                     return instances
-            self._look_at("")
+            self._switch_datacenter("")
         return self._in_order(chosen)
 
-    def _backup(self, lookup: ServiceLookup, place: str) -> list[Instance] | None:
+    def _failover_instances(self, lookup: ServiceLookup, target: str) -> list[Instance] | None:
         """Return the instances of one of a service's failover targets, or None if a view is missing."""
-        names, _, datacenter = place.lower().rpartition("@")
+        names, _, datacenter = target.lower().rpartition("@")
         tag, _, service = names.rpartition(".")
         if datacenter not in (self.views.datacenters() or ()):
             return None if self.views.missing else []
-        self._look_at(datacenter)
+        self._switch_datacenter(datacenter)
         tag = tag or ("" if service else lookup.tag)
         target_lookup = lookup._replace(service=service or lookup.service, tag=tag, datacenter=datacenter)
         instances = self._instances(target_lookup)
         return instances if instances or self.views.missing else []
 
-    def _chosen(self, lookup: QueryLookup) -> _Chosen | None:
+    def _execute_prepared(self, lookup: QueryLookup) -> _Selection | None:
         """Return the instances that a prepared query chooses, or None if a view is missing."""
         prepared = self.views.prepared(lookup.query)
         if not prepared:
-            return None if prepared is None else _Chosen([], 0)
-        verdicts = self.views.judged(prepared[0], lookup.datacenter)
+            return None if prepared is None else _Selection([], 0)
+        verdicts = self.views.verdicts(prepared[0], lookup.datacenter)
         if verdicts is None:
             return None
         query = prepared[0].query
@@ -281,26 +281,26 @@ class Resolution:
             chosen = remote
         instances = self._in_order(chosen)
         if instances and query.near and (node := self._near(query.near)):
-            instances = nearest_first(instances, self.views.places(), node)
+            instances = nearest_first(instances, self.views.coordinates(), node)
         ttl = ttl_seconds(query)
-        return _Chosen(instances, self.settings.service_ttl_of(query.service.lower()) if ttl is None else ttl)
+        return _Selection(instances, self.settings.service_ttl_of(query.service.lower()) if ttl is None else ttl)
 
-    def _fail_over(self, found: PreparedQueryInfo, home: str) -> list[Instance] | None:
+    def _fail_over(self, prepared: PreparedQueryInfo, origin: str) -> list[Instance] | None:
         """Return the usable instances of the first failover datacenter that has any, or None if a view is missing.
 
         Switches to that datacenter's catalog, and skips unreachable datacenters. `origin` is the
         datacenter that defines the query, or "" for the local one.
         """
         joined, local = self.views.datacenters() or (), self.settings.datacenter
-        names = (local, *(name for name in joined if name != home)) if home else joined
-        for name in failover_order(found.query, names):
-            self._look_at(name if name in joined else "")
-            verdicts = self.views.judged(found, home)
+        names = (local, *(name for name in joined if name != origin)) if origin else joined
+        for name in failover_order(prepared.query, names):
+            self._switch_datacenter(name if name in joined else "")
+            verdicts = self.views.verdicts(prepared, origin)
             if self.views.missing:
                 return None
             if chosen := [instance for instance, reason in verdicts or () if not reason]:
                 return chosen
-        self._look_at(home)
+        self._switch_datacenter(origin)
         return None if self.views.missing else []
 
     def _in_order(self, instances: list[Instance]) -> list[Instance]:
@@ -313,9 +313,9 @@ class Resolution:
         NS records point to servers, and a server that runs no agent has no node in the catalog.
         """
         node = self.views.node(name)
-        if not node and is_part_of_id(name):
+        if not node and is_id_prefix(name):
             listed = self.views.nodes(name if is_id(name) else "") or ()
-            matched = of_id(listed, name, lambda candidate: candidate.id)
+            matched = find_by_id(listed, name, lambda candidate: candidate.id)
             node = (matched,) if matched else node
         if not node:
             servers = (server.node for server in self.views.servers())
@@ -337,7 +337,7 @@ class Resolution:
             if ip is not None:
                 additional = [make.address_record(target, ip, ttl)]
             else:
-                _, *target_records = self._alias(target, address, ttl, depth=0)
+                _, *target_records = self._cname_chain(target, address, ttl, depth=0)
                 additional = [rr for rr in target_records if rr.type != TXT]
             node_name = self._node_name(instance.node)
             if self.settings.node_meta_txt and node_name is not None:
@@ -348,29 +348,29 @@ class Resolution:
                 break
         return records
 
-    def _srv_target(self, one: Instance) -> tuple[Name | None, str]:
+    def _srv_target(self, instance: Instance) -> tuple[Name | None, str]:
         """Return the target name of an SRV record, and the address or host name that it resolves to."""
         wan = self._wan
-        own_address = self._own_address(self.owner, one, SRV)
-        address = own_address or node_address(one.node, SRV, wan)
+        own_address = self._own_address(self.owner, instance, SRV)
+        address = own_address or node_address(instance.node, SRV, wan)
         ip = make.ip_of(address)
         if ip is None:
             return make.host_name(address), address
         # The node's name resolves to its main address, so it can't be the target if a tagged address is meant.
-        target = self._node_name(one.node) if not own_address and address == one.node.address else None
+        target = self._node_name(instance.node) if not own_address and address == instance.node.address else None
         if target is None:
-            target = self._name_here(f"{ip.packed.hex()}.addr")
+            target = self._qualified_name(f"{ip.packed.hex()}.addr")
         return target, address
 
-    def _own_address(self, owner: Name, one: Instance, qtype: int) -> str:
+    def _own_address(self, owner: Name, instance: Instance, qtype: int) -> str:
         """Return the instance's own address, or "" to use the node's address.
 
         The node's IP address is also used if the instance's address is the queried name, which would be a CNAME loop.
         """
         wan = self._wan
-        address = service_address(one, qtype, wan)
+        address = service_address(instance, qtype, wan)
         is_cname_loop = make.ip_of(address) is None and make.domain_name(address) == owner
-        return "" if is_cname_loop and make.ip_of(node_address(one.node, qtype, wan)) else address
+        return "" if is_cname_loop and make.ip_of(node_address(instance.node, qtype, wan)) else address
 
     def _address_records(
         self, owner: Name, instances: list[Instance], qtype: int, ttl: int, depth: int
@@ -384,28 +384,28 @@ class Resolution:
             ip = make.ip_of(address)
             if ip is None:
                 hosts += [(address, instance)] if make.host_name(address) else []
-            elif _fits(ip, qtype):
+            elif _matches_qtype(ip, qtype):
                 record = make.address_record(owner, ip, ttl)
                 records.setdefault(record.data, Record(record, instance=instance))
         if records or not hosts:
             return list(records.values())[: self.settings.a_record_limit or None]
         host, first = hosts[0]
-        return [Record(rr, instance=first) for rr in self._alias(owner, host, ttl, depth) if rr.type != TXT]
+        return [Record(rr, instance=first) for rr in self._cname_chain(owner, host, ttl, depth) if rr.type != TXT]
 
     def _node_address(self, owner: Name, node: NodeView, qtype: int, ttl: int, depth: int) -> list[Record]:
         address = node_address(node, qtype, self._wan)
         ip = make.ip_of(address)
         if ip is not None:
-            return [Record(make.address_record(owner, ip, ttl))] if _fits(ip, qtype) else []
-        return [Record(rr) for rr in self._alias(owner, address, ttl, depth)]
+            return [Record(make.address_record(owner, ip, ttl))] if _matches_qtype(ip, qtype) else []
+        return [Record(rr) for rr in self._cname_chain(owner, address, ttl, depth)]
 
-    def _alias(self, owner: Name, host: str, ttl: int, depth: int) -> list[ResourceRecord]:
+    def _cname_chain(self, owner: Name, host: str, ttl: int, depth: int) -> list[ResourceRecord]:
         """Return a CNAME record for `host`, followed by the known records of that host."""
         target = make.host_name(host)
         if target is None:
             return []
         chain = [make.cname_record(owner, target, ttl)]
-        if depth == _MAX_ALIASES:
+        if depth == _MAX_CNAME_DEPTH:
             return chain
         lookup = self._parse_text(host)
         if isinstance(lookup, Outside):
@@ -413,28 +413,28 @@ class Resolution:
         # Consul adds addresses of any family. Prefer the requested family if the target has such
         # addresses.
         if self.qtype in (A, AAAA):
-            wanted = self._behind(target, lookup, self.qtype, ttl, depth + 1)
+            wanted = self._resolve_target(target, lookup, self.qtype, ttl, depth + 1)
             if any(rr.type == self.qtype for rr in wanted):
                 return chain + wanted
-        return chain + self._behind(target, lookup, ANY, ttl, depth + 1)
+        return chain + self._resolve_target(target, lookup, ANY, ttl, depth + 1)
 
-    def _behind(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
+    def _resolve_target(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
         """Return the addresses of a CNAME target in our own domains."""
         previous_datacenter = self.views.datacenter
         if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup):
             if lookup.datacenter and lookup.datacenter not in (self.views.datacenters() or ()):
                 return []
-            self._look_at(lookup.datacenter)
+            self._switch_datacenter(lookup.datacenter)
         try:
-            return self._known_behind(name, lookup, qtype, ttl, depth)
+            return self._target_records(name, lookup, qtype, ttl, depth)
         finally:
-            self._look_at(previous_datacenter)
+            self._switch_datacenter(previous_datacenter)
 
-    def _known_behind(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
+    def _target_records(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
         instances: list[Instance] = []
         if isinstance(lookup, ServiceLookup):
             instances = self._instances(lookup) or []
-        if isinstance(lookup, QueryLookup) and (chosen := self._chosen(lookup)):
+        if isinstance(lookup, QueryLookup) and (chosen := self._execute_prepared(lookup)):
             instances = chosen.instances
         if instances:
             return [record.rr for record in self._address_records(name, instances, qtype, ttl, depth)]
@@ -451,7 +451,7 @@ class Resolution:
 
         As in Consul, the servers are always local, even if the name is in a remote datacenter.
         """
-        self._look_at("")
+        self._switch_datacenter("")
         servers = [server.node for server in self.views.servers()]
         self.rng.shuffle(servers)
         self.shuffled |= len(servers) > 1
@@ -460,7 +460,7 @@ class Resolution:
         for server in servers[:_MAX_NAME_SERVERS]:
             name, ip = self._node_name(server), make.ip_of(server.address)
             if name is not None and ip is not None:
-                records.append(make.ns_record(self.ending, name.lower(), ttl))
+                records.append(make.ns_record(self.suffix, name.lower(), ttl))
                 glue.append(make.address_record(name.lower(), ip, ttl))
         return records, glue
 
@@ -469,13 +469,13 @@ class Resolution:
 
     # --- names --------------------------------------------------------------------------------------------------------
 
-    def _name_here(self, begin: str) -> Name | None:
+    def _qualified_name(self, prefix: str) -> Name | None:
         """Append the current datacenter and domain to `prefix`. Return None if DNS can't represent the result."""
-        name = make.domain_name(f"{begin}.{self.datacenter}")
-        return None if name is None or len(name) + len(self.ending) - 1 > make.MAX_NAME else name[:-1] + self.ending
+        name = make.domain_name(f"{prefix}.{self.datacenter}")
+        return None if name is None or len(name) + len(self.suffix) - 1 > make.MAX_NAME else name[:-1] + self.suffix
 
     def _node_name(self, node: NodeView) -> Name | None:
-        return self._name_here(f"{node.name}.node")
+        return self._qualified_name(f"{node.name}.node")
 
     def _parse(self, name: tuple[bytes, ...], qtype: int) -> Lookup:
         return parse(name, qtype, self.settings.domains, self.settings.datacenter)
@@ -490,6 +490,6 @@ def _first_address(subnet: bytes) -> IPv4Address | IPv6Address | None:
     return None if length is None else ip_address(subnet[4:].ljust(length, b"\0"))
 
 
-def _fits(ip: IPv4Address | IPv6Address, qtype: int) -> bool:
+def _matches_qtype(ip: IPv4Address | IPv6Address, qtype: int) -> bool:
     # Consul answers a TXT question for a service with the service's addresses.
     return qtype in (ANY, TXT) or qtype == (A if ip.version == 4 else AAAA)

@@ -9,11 +9,11 @@ import socket
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-BATCH = 64
+BATCH_SIZE = 64
 """Maximum datagrams per batch, so that a flood does not starve the event loop."""
 MAX_BYTES = 4_096
 """Longer datagrams are truncated and then fail to parse. No real query is nearly as long."""
-ID = 2
+ID_BYTES = 2
 _IP_PKTINFO = getattr(socket, "IP_PKTINFO", 8)  # Python has this name since 3.14
 _CONTROL_BYTES = socket.CMSG_SPACE(20)
 _LOOPBACK = ("127.", "::ffff:127.")
@@ -43,16 +43,16 @@ class Datagrams:
             udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
 
     def receive(self) -> list[bytes]:
-        """Return up to `BATCH` pending datagrams, without their ids."""
+        """Return up to `BATCH_SIZE` pending datagrams, without their ids."""
         batch = self._batch = []
         try:
-            for _ in range(BATCH):
+            for _ in range(BATCH_SIZE):
                 batch.append(self._udp.recvmsg(MAX_BYTES, _CONTROL_BYTES, _DONTWAIT))
         except OSError:
             pass  # the queue is empty, or an ICMP error reports an earlier response as undeliverable
-        return [datagram[0][ID:] for datagram in batch]
+        return [datagram[0][ID_BYTES:] for datagram in batch]
 
-    def near(self, count: int) -> list[bool]:
+    def from_loopback(self, count: int) -> list[bool]:
         """Return for each of the first `count` datagrams whether it came from a loopback address."""
         if self._loopback_only:
             return [True] * count
@@ -76,7 +76,7 @@ class Datagrams:
         dropped = 0
         for (packet, control, _, address), reply in zip(self._batch, replies, strict=False):
             if reply:
-                dropped += self._send(packet[:ID] + reply, control, address)
+                dropped += self._send(packet[:ID_BYTES] + reply, control, address)
         return dropped
 
     def send(self, message: bytes, sender: Sender) -> int:

@@ -26,7 +26,7 @@ from coordd_agent.dns.records import SRV
 # `virtual` is a keyword although such names are not answered. As in Consul, `web.service.virtual.coord` is not the
 # service `web` in a datacenter called `virtual`.
 _KINDS = frozenset({"service", "connect", "virtual", "ingress", "node", "query", "addr"})
-_NOT_ANSWERED = frozenset({"virtual", "ingress"})
+_UNSUPPORTED_KINDS = frozenset({"virtual", "ingress"})
 
 
 class ServiceLookup(NamedTuple):
@@ -103,7 +103,7 @@ def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter:
         return ReverseLookup(_reverse_address(labels), domains[0])
     for domain, suffix in _suffixes(tuple(domains)):
         if labels[-len(suffix) :] == suffix:
-            return _inside(labels[: -len(suffix)], qtype, domain, datacenter.lower())
+            return _parse_in_domain(labels[: -len(suffix)], qtype, domain, datacenter.lower())
     return Outside()
 
 
@@ -123,22 +123,22 @@ def _suffixes(domains: tuple[str, ...]) -> list[tuple[str, tuple[str, ...]]]:
     return [(domain, split_name(domain)) for domain in sorted(domains, key=len, reverse=True)]
 
 
-def _inside(labels: tuple[str, ...], qtype: int, domain: str, datacenter: str) -> Lookup:
+def _parse_in_domain(labels: tuple[str, ...], qtype: int, domain: str, datacenter: str) -> Lookup:
     if not all(label.isascii() and label.isprintable() and "." not in label for label in labels):
         return Unknown(domain)
     if labels in ((), (datacenter,), ("dc",), (datacenter, "dc")):
         return InnerName(domain)
     for index in range(len(labels) - 1, -1, -1):
         if labels[index] in _KINDS:
-            return _of_kind(labels[index], labels[:index], labels[index + 1 :], domain, datacenter)
+            return _parse_kind(labels[index], labels[:index], labels[index + 1 :], domain, datacenter)
         if qtype == SRV and labels[index].startswith("_") and index:
             # SRV questions may omit the keyword: `_web._tcp.coord`.
-            return _of_kind("service", labels[: index + 1], labels[index + 1 :], domain, datacenter)
+            return _parse_kind("service", labels[: index + 1], labels[index + 1 :], domain, datacenter)
     return Unknown(domain)
 
 
-def _of_kind(kind: str, left: tuple[str, ...], right: tuple[str, ...], domain: str, datacenter: str) -> Lookup:
-    if kind in _NOT_ANSWERED:
+def _parse_kind(kind: str, left: tuple[str, ...], right: tuple[str, ...], domain: str, datacenter: str) -> Lookup:
+    if kind in _UNSUPPORTED_KINDS:
         return Unknown(domain)
     if kind == "addr" and left:
         return _address(left, domain)

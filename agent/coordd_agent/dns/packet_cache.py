@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable
 from coordd_agent.cluster.remote import AnyQuery
 
 VARIANTS = 8
-NOTHING = (b"",) * VARIANTS
-_MAX_DRAWN_AT_ONCE = 1_500
+MISS = (b"",) * VARIANTS
+_MAX_EAGER_BYTES = 1_500
 """Largest response whose variants are all built at once. Larger ones are slow to build, so each query adds one."""
 _MAX_KEY_BYTES = 300
 """Longest cacheable query. Ordinary queries are shorter."""
@@ -33,24 +33,24 @@ class _Entry:
         self.varies = False
         self.size = 0
 
-    def add(self, message: bytes, draw: Callable[[], bytes] | None) -> None:
+    def add(self, message: bytes, build_variant: Callable[[], bytes] | None) -> None:
         """Add a variant. See `PacketCache.put` for `build_variant`."""
         variants = [*self.variants, message][-VARIANTS:]
-        if draw is None:
+        if build_variant is None:
             variants = [message] * VARIANTS
-        elif len(variants) > 1 and len(message) <= _MAX_DRAWN_AT_ONCE:
+        elif len(variants) > 1 and len(message) <= _MAX_EAGER_BYTES:
             # This is a repeated query. Building the other variants is cheap now, because the data
             # is still in the CPU cache.
-            variants += [draw() for _ in range(VARIANTS - len(variants))]
+            variants += [build_variant() for _ in range(VARIANTS - len(variants))]
         unique: dict[bytes, bytes] = {}
         # Use a list: a tuple built from a generator is reallocated as it grows, and is then slower
         # to read.
         self.variants = tuple([unique.setdefault(variant, variant) for variant in variants])
-        self.varies = draw is not None
+        self.varies = build_variant is not None
         self.size = sum(map(len, unique))
 
 
-class PackedAnswers:
+class PacketCache:
     """Cached responses for one transport.
 
     Invariants: `ready` is a subset of `_entries`, and `_keys_by_query` lists each key under every
@@ -61,7 +61,7 @@ class PackedAnswers:
         self.ready: dict[bytes, tuple[bytes, ...]] = {}
         self.bytes = 0
         self._entries: dict[bytes, _Entry] = {}
-        self._made_from: dict[AnyQuery, set[bytes]] = {}
+        self._keys_by_query: dict[AnyQuery, set[bytes]] = {}
         self._seen_once: set[int] = set()
         """Hashes of NXDOMAIN questions that were seen once and are not cached yet."""
         self._max_entries = max_entries
@@ -72,8 +72,8 @@ class PackedAnswers:
         key: bytes,
         message: bytes,
         queries: Iterable[AnyQuery],
-        draw: Callable[[], bytes] | None = None,
-        absent: bool = False,
+        build_variant: Callable[[], bytes] | None = None,
+        negative: bool = False,
     ) -> None:
         """Cache `message` as a response to the question `key`. The response depends on the views of `queries`.
 
@@ -84,22 +84,22 @@ class PackedAnswers:
             return
         entry = self._entries.get(key)
         if entry is None:
-            if absent and self._is_first(key):
+            if negative and self._is_first_miss(key):
                 return
             entry = self._entries[key] = _Entry()
             self.bytes += len(key)
         self._link(key, entry, frozenset(queries))
         self.bytes -= entry.size
-        entry.add(message, draw)
+        entry.add(message, build_variant)
         self.bytes += entry.size
         self.take(key)
-        self._make_room()
+        self._enforce_limits()
 
     def take(self, key: bytes) -> tuple[bytes, ...]:
         """Return a response's variants and add them to `ready`, or return `MISS`."""
         entry = self._entries.get(key)
         if entry is None or len(entry.variants) < VARIANTS:
-            return NOTHING
+            return MISS
         self.ready[key] = entry.variants
         return entry.variants
 
@@ -113,9 +113,9 @@ class PackedAnswers:
         self.ready.clear()
         return used
 
-    def drop(self, query: AnyQuery) -> None:
+    def invalidate(self, query: AnyQuery) -> None:
         """Invalidate all answers that were built from the view of `query`."""
-        for key in self._made_from.pop(query, ()):
+        for key in self._keys_by_query.pop(query, ()):
             self._remove(key)
 
     def clear(self) -> None:
@@ -125,7 +125,7 @@ class PackedAnswers:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def _is_first(self, key: bytes) -> bool:
+    def _is_first_miss(self, key: bytes) -> bool:
         key_hash = hash(key)
         if key_hash in self._seen_once:
             self._seen_once.remove(key_hash)
@@ -139,15 +139,15 @@ class PackedAnswers:
         for query in entry.queries - queries:
             self._unlink(key, query)
         for query in queries - entry.queries:
-            self._made_from.setdefault(query, set()).add(key)
+            self._keys_by_query.setdefault(query, set()).add(key)
         entry.queries = queries
 
     def _unlink(self, key: bytes, query: AnyQuery) -> None:
-        keys = self._made_from.get(query)
+        keys = self._keys_by_query.get(query)
         if keys is not None:
             keys.discard(key)
             if not keys:
-                del self._made_from[query]
+                del self._keys_by_query[query]
 
     def _remove(self, key: bytes) -> None:
         entry = self._entries.pop(key, None)
@@ -158,6 +158,6 @@ class PackedAnswers:
         for query in entry.queries:
             self._unlink(key, query)
 
-    def _make_room(self) -> None:
+    def _enforce_limits(self) -> None:
         while len(self._entries) > self._max_entries or self.bytes > self._max_bytes:
             self._remove(next(iter(self._entries)))

@@ -35,7 +35,7 @@ from coordd_agent.settings import DnsSettings
 
 _MIN_UDP, _MAX_UDP, _UDP_HEADER = 512, 65_467, 8
 _MAX_TCP = 65_523
-_LITTLE = 100 + _UDP_HEADER
+_SMALL_EXCESS_BYTES = 100 + _UDP_HEADER
 """If an answer exceeds the limit by at most this many bytes, Consul first drops one record."""
 MAX_TCP_ANSWERS, MAX_TCP_SRV_ANSWERS = 4_096, 1_024
 _MAX_POINTER = 0x3FFF
@@ -62,12 +62,12 @@ class Record(msgspec.Struct):
 class DnsAnswer(msgspec.Struct):
     rcode: int = NOERROR
     authoritative: bool = True
-    elsewhere: bool = False
+    forwardable: bool = False
     """Whether a recursor may know the name: it is outside our domains, or the reverse name of an unknown address."""
     records: list[Record] = []
     authority: list[ResourceRecord] = []
     additional: list[ResourceRecord] = []
-    choice: bool = False
+    subset_ok: bool = False
     """Whether the client needs only one of the records, so that a subset is a complete answer."""
     shuffled: bool = False
     """Whether the records are in random order, so that the next answer may differ."""
@@ -81,7 +81,7 @@ class _Message:
     def __init__(self, question: Question, compress: bool) -> None:
         self.data = bytearray(12)
         self._compress = compress
-        self._written: dict[Name, int] = {}
+        self._offsets: dict[Name, int] = {}
         self._name(question.owner)
         self.data += question.section[-4:]
 
@@ -93,11 +93,11 @@ class _Message:
             data += RECORD_FIELDS.pack(kind, 1, ttl, len(fixed))
             data += fixed
             if target:
-                self._name(target, whole=kind == SRV)  # RFC 2782 forbids compression here
+                self._name(target, uncompressed=kind == SRV)  # RFC 2782 forbids compression here
                 _POINTER.pack_into(data, start + 8, len(data) - start - 10)
 
-    def _name(self, name: Name, *, whole: bool = False) -> None:
-        data, offsets = self.data, self._written
+    def _name(self, name: Name, *, uncompressed: bool = False) -> None:
+        data, offsets = self.data, self._offsets
         position = 0
         while length := name[position]:
             suffix = name[position:]
@@ -105,7 +105,7 @@ class _Message:
             if pointer is None:
                 if len(data) <= _MAX_POINTER:
                     offsets[suffix] = len(data)
-            elif self._compress and not whole:
+            elif self._compress and not uncompressed:
                 data += _POINTER.pack(0xC000 | pointer)
                 return
             data += name[position : position + 1 + length]
@@ -123,17 +123,17 @@ def pack(question: Question, answer: DnsAnswer, settings: DnsSettings, transport
     else:
         size = udp_size(question, settings, transport)
         max_bytes = size - max(_UDP_HEADER, len(opt))
-        if size == _MIN_UDP and answer.choice and len(records) > settings.udp_answer_limit:
+        if size == _MIN_UDP and answer.subset_ok and len(records) > settings.udp_answer_limit:
             # As in Consul, an answer that is trimmed anyway must still fit if another server
             # forwards it uncompressed.
             uncompressed = True
             first_address = next((count for count, record in enumerate(records, 1) if record.rr.type != CNAME), 0)
-            records = _with_addresses_alone(records[: max(settings.udp_answer_limit, first_address)])
+            records = _keep_only_glue(records[: max(settings.udp_answer_limit, first_address)])
     body, kept = _fit(
         lambda: _Message(question, settings.compression), answer, records, max_bytes, uncompressed, bool(opt)
     )
     omitted = kept < len(answer.records) and transport is not Transport.TCP
-    truncated = omitted and (settings.enable_truncate or not answer.choice or not kept)
+    truncated = omitted and (settings.enable_truncate or not answer.subset_ok or not kept)
     return _flags(question, answer, truncated, bool(settings.recursors)) + body + opt
 
 
@@ -143,7 +143,12 @@ def udp_size(question: Question, settings: DnsSettings, transport: Transport) ->
 
 
 def _fit(
-    begin: Callable[[], _Message], answer: DnsAnswer, records: list[Record], room: int, plain: bool, with_opt: bool
+    new_message: Callable[[], _Message],
+    answer: DnsAnswer,
+    records: list[Record],
+    max_bytes: int,
+    uncompressed: bool,
+    with_opt: bool,
 ) -> tuple[bytes, int]:
     """Encode as much of the answer as fits. Return the message without id and flags, and its number of answer records.
 
@@ -152,42 +157,44 @@ def _fit(
 
     def write(records: list[Record], authority: list[ResourceRecord], rest: list[ResourceRecord]) -> tuple[bytes, int]:
         extra = [rr for record in records for rr in record.additional] + rest
-        message = begin()
+        message = new_message()
         base_size = len(message.data)
         message.add(record.rr for record in records)
         message.add(authority)
         message.add(extra)
         counts = _COUNTS.pack(1, len(records), len(authority), len(extra) + with_opt)
         size = len(message.data)
-        if plain:
-            size = base_size + sum(map(_plain_size, [*(r.rr for r in records), *authority, *extra]))
+        if uncompressed:
+            size = base_size + sum(map(_uncompressed_size, [*(r.rr for r in records), *authority, *extra]))
         return counts + message.data[12:], size
 
     body, size = write(records, answer.authority, answer.additional)
-    if size > room:
+    if size > max_bytes:
         body, size = write(records, [], answer.additional)
-    if size > room and answer.additional:
+    if size > max_bytes and answer.additional:
         body, size = write(records, [], [])
-    if size > room and records:
+    if size > max_bytes and records:
         if any(record.additional for record in records):
-            records = _with_addresses_alone(records[:-1] if size - room <= _LITTLE and len(records) > 1 else records)
-        records = records[: _fitting(begin(), records, room, plain)]
+            records = _keep_only_glue(
+                records[:-1] if size - max_bytes <= _SMALL_EXCESS_BYTES and len(records) > 1 else records
+            )
+        records = records[: _count_fitting(new_message(), records, max_bytes, uncompressed)]
         body, size = write(records, [], [])
-    while size > room and len(records) > 1:
+    while size > max_bytes and len(records) > 1:
         # Compression pointers reach only the first 16 KiB. After that, names may take more space
         # than was measured.
-        records = records[: min(len(records) - 1, len(records) * room // size)]
+        records = records[: min(len(records) - 1, len(records) * max_bytes // size)]
         body, size = write(records, [], [])
-    if size > room and records:
+    if size > max_bytes and records:
         records = [Record(records[0].rr)]
         body, size = write(records, [], [])
-    if size > room:
+    if size > max_bytes:
         records = []
         body, size = write(records, [], [])
     return body, len(records)
 
 
-def _with_addresses_alone(records: list[Record]) -> list[Record]:
+def _keep_only_glue(records: list[Record]) -> list[Record]:
     """Reduce the additional section to one address per target, as Consul does when it trims an answer."""
     kept, seen = [], set()
     for record in records:
@@ -201,7 +208,7 @@ def _with_addresses_alone(records: list[Record]) -> list[Record]:
     return kept
 
 
-def _fitting(message: _Message, records: list[Record], room: int, plain: bool) -> int:
+def _count_fitting(message: _Message, records: list[Record], max_bytes: int, uncompressed: bool) -> int:
     """Return how many records fit, at least 1.
 
     The records are appended to `message` to measure them. Their size does not depend on their section.
@@ -209,24 +216,24 @@ def _fitting(message: _Message, records: list[Record], room: int, plain: bool) -
     size = len(message.data)
     for index, record in enumerate(records):
         group = (record.rr, *record.additional)
-        if plain:
-            size += sum(map(_plain_size, group))
+        if uncompressed:
+            size += sum(map(_uncompressed_size, group))
         else:
             message.add(group)
             size = len(message.data)
-        if size > room:
+        if size > max_bytes:
             return max(1, index)
     return len(records)
 
 
-def _plain_size(rr: ResourceRecord) -> int:
+def _uncompressed_size(rr: ResourceRecord) -> int:
     return len(rr.owner) + RECORD_FIELDS.size + len(rr.data) + len(rr.target)
 
 
-def _flags(question: Question, answer: DnsAnswer, cut: bool, recursion: bool) -> bytes:
+def _flags(question: Question, answer: DnsAnswer, truncated: bool, recursion: bool) -> bytes:
     # Copy the client's flags RD and CD. As in Consul, RD is not copied from a NOTIFY.
     echoed_flags = question.flags & (0x0010 if question.opcode == NOTIFY else 0x0110)
-    server_flags = 0x8000 | answer.authoritative << 10 | cut << 9 | recursion << 7
+    server_flags = 0x8000 | answer.authoritative << 10 | truncated << 9 | recursion << 7
     return (server_flags | question.opcode << 11 | echoed_flags | answer.rcode).to_bytes(2, "big")
 
 

@@ -14,7 +14,7 @@ from coordd_agent.dns.records import CLIENT_SUBNET, FORMERR, NOTIFY, NOTIMP, OPT
 
 BADVERS = 16
 """An extended RCODE. Its upper eight bits are in the OPT record."""
-_OWN_SIZE = 1232
+_ADVERTISED_UDP_SIZE = 1232
 """The UDP payload size that this server advertises in EDNS."""
 
 _HEADER = Struct("!HHHHHH")
@@ -22,7 +22,7 @@ _TYPE_CLASS = Struct("!HH")
 _OPT_RECORD = Struct("!BHHIH")
 
 
-class Unreadable(Exception):  # noqa: N818  a fact about the packet, not about this program
+class MalformedQuery(Exception):  # noqa: N818  a fact about the packet, not about this program
     """The packet has no answerable question. `reply` is the error response, or None if the packet
     is itself a response or is not a DNS message."""
 
@@ -62,15 +62,15 @@ class Question(NamedTuple):
 def read_question(packet: bytes) -> Question:
     """Decode a question. Raises: only Unreadable, for any input."""
     if len(packet) < 12:
-        raise Unreadable(None)
+        raise MalformedQuery(None)
     _, flags, questions, answers, authorities, additionals = _HEADER.unpack_from(packet)
     if flags & 0x8000:
-        raise Unreadable(None)
+        raise MalformedQuery(None)
     opcode = flags >> 11 & 15
     if opcode not in (QUERY, NOTIFY):
-        raise Unreadable(_bare_header(packet, opcode, NOTIMP))
+        raise MalformedQuery(_bare_header(packet, opcode, NOTIMP))
     if questions != 1 or answers > 1 or authorities > 1 or additionals > 2:
-        raise Unreadable(_bare_header(packet, QUERY, FORMERR))
+        raise MalformedQuery(_bare_header(packet, QUERY, FORMERR))
     section = b""
     try:
         name, offset = _name(packet)
@@ -78,11 +78,11 @@ def read_question(packet: bytes) -> Question:
         section = packet[12 : offset + 4]
         edns, canonical, version = _edns(packet, offset + 4, answers + authorities + additionals)
     except _OptionsError as error:
-        raise Unreadable(_about_edns(packet, section, FORMERR)) from error
+        raise MalformedQuery(_edns_error(packet, section, FORMERR)) from error
     except (IndexError, ValueError, OverflowError, _StructError) as error:
-        raise Unreadable(None) from error
+        raise MalformedQuery(None) from error
     if version:
-        raise Unreadable(_about_edns(packet, section, BADVERS))
+        raise MalformedQuery(_edns_error(packet, section, BADVERS))
     key = b""
     if canonical is not None and not answers and not authorities and not (edns and edns.subnet):
         key = packet[2:12] + section + canonical
@@ -111,14 +111,14 @@ def _edns(packet: bytes, offset: int, records: int) -> tuple[Edns | None, bytes 
     edns, canonical, version = None, b"", 0
     for _ in range(records):
         owner_is_root = packet[offset] == 0
-        offset = _behind_name(packet, offset)
+        offset = _skip_name(packet, offset)
         kind, size, flags, length = RECORD_FIELDS.unpack_from(packet, offset)
         data = packet[offset + 10 : offset + 10 + length]
         if len(data) != length:
             raise ValueError("record extends past the end")
         if kind == OPT and owner_is_root:
             if edns is not None:
-                raise Unreadable(_bare_header(packet, QUERY, FORMERR))
+                raise MalformedQuery(_bare_header(packet, QUERY, FORMERR))
             version = flags >> 16 & 0xFF
             # In an unknown version, the options may have another meaning.
             edns = Edns(size, b"" if version else _subnet(data))
@@ -127,7 +127,7 @@ def _edns(packet: bytes, offset: int, records: int) -> tuple[Edns | None, bytes 
     return edns, canonical if records == (edns is not None) else None, version
 
 
-def _behind_name(packet: bytes, offset: int) -> int:
+def _skip_name(packet: bytes, offset: int) -> int:
     while length := packet[offset]:
         if length >= 0xC0:
             return offset + 2
@@ -173,10 +173,10 @@ def _bare_header(packet: bytes, opcode: int, rcode: int) -> bytes:
     return packet[:2] + bytes([0x80 | opcode << 3 | recursion_desired, rcode]) + bytes(8)
 
 
-def _about_edns(packet: bytes, section: bytes, rcode: int) -> bytes:
+def _edns_error(packet: bytes, section: bytes, rcode: int) -> bytes:
     """Return an error with an OPT record, which shows the client that this server supports EDNS."""
     header = packet[:2] + bytes([0x80 | packet[2] & 0x79, rcode & 0xF]) + b"\0\1\0\0\0\0\0\1"
-    return header + section + opt_record(_OWN_SIZE, rcode >> 4)
+    return header + section + opt_record(_ADVERTISED_UDP_SIZE, rcode >> 4)
 
 
 def opt_record(size: int, high_rcode: int = 0, options: bytes = b"") -> bytes:

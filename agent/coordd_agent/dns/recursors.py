@@ -35,27 +35,27 @@ class Recursors:
         ]
         self._networks = [ipaddress.ip_network(network) for network in settings.recursion_networks]
         self.serves_other_hosts = not all(network.is_loopback for network in self._networks)
-        self._under_way: dict[tuple[bytes, bool], asyncio.Task[bytes | None]] = {}
+        self._in_flight: dict[tuple[bytes, bool], asyncio.Task[bytes | None]] = {}
         self._hosts: dict[HostLookup, tuple[float, float, tuple[ResourceRecord, ...]]] = {}
         """Cached records per host, with the times at which they were fetched and expire."""
 
-    def serve(self, client: str) -> bool:
+    def allows(self, client: str) -> bool:
         address = numeric_address(client.partition("%")[0])
         return any(address in network for network in self._networks)
 
-    async def pass_on(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
+    async def forward(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
         """Forward the packet, and return a recursor's response or None."""
         key = (packet[2:], over_tcp)
-        task = self._under_way.get(key)
+        task = self._in_flight.get(key)
         if task is None:
-            task = self._under_way[key] = asyncio.create_task(self._ask(packet, question, over_tcp))
-            task.add_done_callback(lambda _: self._under_way.pop(key))
+            task = self._in_flight[key] = asyncio.create_task(self._query_upstream(packet, question, over_tcp))
+            task.add_done_callback(lambda _: self._in_flight.pop(key))
         reply = await asyncio.shield(task)  # other clients may wait for the same answer
         return None if reply is None else packet[:2] + reply[2:]
 
     # --- hosts --------------------------------------------------------------------------------------------------------
 
-    def known(self, lookup: HostLookup) -> tuple[ResourceRecord, ...] | None:
+    def cached_records(self, lookup: HostLookup) -> tuple[ResourceRecord, ...] | None:
         """Return a host's unexpired records, () if it has none, or None on a cache miss."""
         now = time.monotonic()
         fetched_at, expires_at, records = self._hosts.get(lookup, (0.0, 0.0, ()))
@@ -65,12 +65,12 @@ class Recursors:
             else None
         )
 
-    async def learn(self, lookups: Iterable[HostLookup]) -> None:
-        await asyncio.gather(*map(self._learn, lookups))
+    async def resolve_hosts(self, lookups: Iterable[HostLookup]) -> None:
+        await asyncio.gather(*map(self._resolve_host, lookups))
 
-    async def _learn(self, lookup: HostLookup) -> None:
+    async def _resolve_host(self, lookup: HostLookup) -> None:
         question = lookup.host + lookup.qtype.to_bytes(2, "big") + b"\0\1"
-        reply = await self.pass_on(b"\0\0\1\0\0\1\0\0\0\0\0\0" + question, question, over_tcp=False)
+        reply = await self.forward(b"\0\0\1\0\0\1\0\0\0\0\0\0" + question, question, over_tcp=False)
         records = _addresses(reply, 12 + len(question))[:_MAX_HOST_RECORDS] if reply else []
         while len(self._hosts) >= _MAX_HOSTS:
             del self._hosts[next(iter(self._hosts))]
@@ -80,7 +80,7 @@ class Recursors:
 
     # --- upstream queries ---------------------------------------------------------------------------------------------
 
-    async def _ask(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
+    async def _query_upstream(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
         """Try each recursor, and return the first NOERROR or NXDOMAIN response, or None. The id is not restored."""
         servers = list(self._servers)
         if self._settings.recursor_strategy == "random":
@@ -104,7 +104,7 @@ async def _over_udp(server: tuple[str, int], packet: bytes, question: bytes) -> 
         sock.send(packet)
         while True:
             reply = await loop.sock_recv(sock, _MAX_REPLY)
-            if _answers(reply, packet, question):
+            if _is_response_to(reply, packet, question):
                 return reply
 
 
@@ -120,24 +120,24 @@ async def _over_tcp(server: tuple[str, int], packet: bytes, question: bytes) -> 
                 raise OSError("the connection ended early")
             data += chunk
     reply = data[2 : 2 + int.from_bytes(data[:2], "big")]
-    if not _answers(reply, packet, question):
+    if not _is_response_to(reply, packet, question):
         raise OSError("an answer to another question")
     return reply
 
 
-async def _connect(channel: socket.socket, server: tuple[str, int]) -> None:
+async def _connect(sock: socket.socket, server: tuple[str, int]) -> None:
     """Connect a socket. uvloop's `sock_connect` waits for a thread that resolves names, even for a numeric address."""
     loop = asyncio.get_running_loop()
     try:
-        channel.connect(server)
+        sock.connect(server)
     except BlockingIOError:
         connected = loop.create_future()
-        loop.add_writer(channel, _settle, connected)
+        loop.add_writer(sock, _settle, connected)
         try:
             await connected
         finally:
-            loop.remove_writer(channel)
-        if error := channel.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            loop.remove_writer(sock)
+        if error := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(error, "not connected") from None
 
 
@@ -152,7 +152,7 @@ def _socket(server: tuple[str, int], kind: int) -> socket.socket:
     return sock
 
 
-def _answers(reply: bytes, packet: bytes, question: bytes) -> bool:
+def _is_response_to(reply: bytes, packet: bytes, question: bytes) -> bool:
     return (
         len(reply) >= 12 + len(question)
         and reply[:2] == packet[:2]

@@ -20,20 +20,20 @@ from coordd_agent.catalog.locality import UNKNOWN, Location
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.dns.answers import Resolution
-from coordd_agent.dns.packet_cache import PackedAnswers
+from coordd_agent.dns.packet_cache import PacketCache
 from coordd_agent.dns.packets import DnsAnswer, Transport, pack, udp_size
-from coordd_agent.dns.question import Question, Unreadable, read_question
+from coordd_agent.dns.question import MalformedQuery, Question, read_question
 from coordd_agent.dns.records import NXDOMAIN, SERVFAIL
 from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.trace import trace
-from coordd_agent.dns.views import HostLookup, Overlay, Shapes, Views, list_of_names
+from coordd_agent.dns.views import ConversionCache, HostLookup, Overlay, Views, listing_query
 from coordd_agent.settings import DnsSettings
 
 log = logging.getLogger(__name__)
 
-USES = 16
+HITS_PER_VARIANT = 16
 """Number of packet cache hits between two builds of a new variant."""
-VARYING_SHARE = 0.01
+MAX_VARIANT_TIME_FRACTION = 0.01
 """Maximum fraction of time spent building variants."""
 _MAX_FAILURES_LOGGED = 10
 _MAX_ROUNDS = 4
@@ -56,14 +56,14 @@ class Counters:
         """Questions that caused an internal exception."""
 
 
-class Waiting(NamedTuple):
+class PendingQuery(NamedTuple):
     packet: bytes
     question: Question
     transport: Transport
     client: str
     missing: frozenset[AnyQuery] = frozenset()
     hosts: frozenset[HostLookup] = frozenset()
-    pass_on: bool = False
+    forward: bool = False
     """Whether the query must be forwarded to a recursor."""
 
 
@@ -78,7 +78,7 @@ class Resolver:
     ) -> None:
         self.counters = Counters()
         self.packed = {
-            transport: PackedAnswers(settings.packet_cache_entries, settings.packet_cache_bytes)
+            transport: PacketCache(settings.packet_cache_entries, settings.packet_cache_bytes)
             for transport in Transport
         }
         self._source = source
@@ -86,23 +86,23 @@ class Resolver:
         self.settings = settings
         self._here = here
         self._rng = rng or random.Random()  # noqa: S311  spreads load, guards nothing
-        self._shapes = Shapes()
+        self._conversions = ConversionCache()
         self._recursors = Recursors(settings) if settings.recursors else None
-        self._vary_from = 0.0
+        self._next_variant_at = 0.0
         """Earliest time at which another variant of a cached response is built."""
 
-    def use(self, settings: DnsSettings, here: Location) -> None:
+    def reconfigure(self, settings: DnsSettings, here: Location) -> None:
         """Apply new settings and clear the packet cache, whose size limits stay the same."""
         self.settings = settings
         self._here = here
         self._recursors = Recursors(settings) if settings.recursors else None
-        self.forget_answers()
+        self.clear_packet_cache()
 
     def view_changed(self, query: AnyQuery) -> None:
         """Invalidate all answers built from the view of `query`, which has changed or was evicted."""
-        self._shapes.forget(query)
+        self._conversions.forget(query)
         for packed in self.packed.values():
-            packed.drop(query)
+            packed.invalidate(query)
 
     def used_queries(self) -> set[AnyQuery]:
         """Return the catalog queries whose cached responses were sent since the last call.
@@ -111,7 +111,7 @@ class Resolver:
         """
         return set().union(*(packed.take_used() for packed in self.packed.values()))
 
-    def forget_answers(self) -> None:
+    def clear_packet_cache(self) -> None:
         """Clear the packet cache, after a change that no view covers, such as the server list."""
         for packed in self.packed.values():
             packed.clear()
@@ -121,46 +121,46 @@ class Resolver:
         caller reports hits with `record_hits`."""
         return self.packed[transport].ready if self._source.fresh() else {}
 
-    def gave(self, number: int, question: bytes, transport: Transport) -> None:
+    def record_hits(self, count: int, question: bytes, transport: Transport) -> None:
         """Count packet cache hits, and periodically build a new variant."""
         before = self.counters.packed
-        self.counters.packed += number
+        self.counters.packed += count
         start = time.monotonic()
-        if before // USES == self.counters.packed // USES or start < self._vary_from:
+        if before // HITS_PER_VARIANT == self.counters.packed // HITS_PER_VARIANT or start < self._next_variant_at:
             return
         if self.packed[transport].varies(question):
             parsed = read_question(bytes(2) + question)
             self._pack(parsed, *self._answer(parsed), transport)
             end = time.monotonic()
-            self._vary_from = end + (end - start) / VARYING_SHARE
+            self._next_variant_at = end + (end - start) / MAX_VARIANT_TIME_FRACTION
 
-    def reply(self, packet: bytes, transport: Transport, client: str) -> bytes | Waiting | None:
+    def reply(self, packet: bytes, transport: Transport, client: str) -> bytes | PendingQuery | None:
         """Return the response to a packet, a `PendingQuery` if data must be fetched first, or None to send nothing.
 
         `client` is the client's IP address.
         """
         try:
             question = read_question(packet)
-        except Unreadable as error:
+        except MalformedQuery as error:
             self.counters.unreadable += 1
             return error.reply
         # The server's fast path needs identical bytes. `key` also matches questions with other EDNS
         # options.
         if self._source.fresh() and (cached := self._rng.choice(self.packed[transport].take(question.key))):
-            self.gave(1, question.key, transport)
+            self.record_hits(1, question.key, transport)
             return packet[:2] + cached
-        answer, views = self._answer(question, _other_host(client, transport))
+        answer, views = self._answer(question, _remote_client(client, transport))
         if views.missing or views.missing_hosts:
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
-            return Waiting(packet, question, transport, client, missing, hosts)
-        if answer.elsewhere and self._recursors is not None and self._recursors.serve(client):
-            return Waiting(packet, question, transport, client, pass_on=True)
+            return PendingQuery(packet, question, transport, client, missing, hosts)
+        if answer.forwardable and self._recursors is not None and self._recursors.allows(client):
+            return PendingQuery(packet, question, transport, client, forward=True)
         return packet[:2] + self._finish(question, answer, views, transport)
 
-    async def complete(self, waiting: Waiting) -> bytes:
-        if waiting.pass_on and self._recursors is not None:
-            return await self._pass_on(waiting, self._recursors)
-        remote_client = _other_host(waiting.client, waiting.transport)
+    async def complete(self, waiting: PendingQuery) -> bytes:
+        if waiting.forward and self._recursors is not None:
+            return await self._forward(waiting, self._recursors)
+        remote_client = _remote_client(waiting.client, waiting.transport)
         answer, views = DnsAnswer(SERVFAIL), self._views()
         missing, hosts = waiting.missing, waiting.hosts
         # An answer names only the first instance with a host name, so each round must pick the same one.
@@ -168,7 +168,7 @@ class Resolver:
         if hosts:
             hosts = frozenset(self._answer(waiting.question, remote_client, seed)[1].missing_hosts)
         if self._source.crowded():
-            missing |= {listing for query in missing if (listing := list_of_names(query)) is not None}
+            missing |= {listing for query in missing if (listing := listing_query(query)) is not None}
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.settings.max_wait_ms / 1000
         for _ in range(_MAX_ROUNDS):
@@ -180,20 +180,20 @@ class Resolver:
                 in_time = False
             if hosts and self._recursors is not None:
                 start = loop.time()
-                await self._recursors.learn(hosts)
+                await self._recursors.resolve_hosts(hosts)
                 deadline += loop.time() - start
             answer, views = self._answer(waiting.question, remote_client, seed)
             if not ((in_time and views.missing - missing) or views.missing_hosts - hosts):
                 break
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
-        if answer.elsewhere and self._recursors is not None and self._recursors.serve(waiting.client):
-            return await self._pass_on(waiting, self._recursors)
+        if answer.forwardable and self._recursors is not None and self._recursors.allows(waiting.client):
+            return await self._forward(waiting, self._recursors)
         return waiting.packet[:2] + self._finish(waiting.question, answer, views, waiting.transport)
 
-    async def _pass_on(self, waiting: Waiting, recursors: Recursors) -> bytes:
+    async def _forward(self, waiting: PendingQuery, recursors: Recursors) -> bytes:
         self.counters.passed_on += 1
         packet, question, transport = waiting.packet, waiting.question, waiting.transport
-        reply = await recursors.pass_on(packet, question.section, transport is Transport.TCP)
+        reply = await recursors.forward(packet, question.section, transport is Transport.TCP)
         if reply is None:
             return packet[:2] + pack(question, DnsAnswer(SERVFAIL, authoritative=False), self.settings, transport)
         if transport is not Transport.TCP and len(reply) > udp_size(question, self.settings, transport):
@@ -204,16 +204,18 @@ class Resolver:
         """Explain the answer that a local client would get. Raises: InvalidError if the packet is not a DNS query."""
         try:
             question = read_question(packet)
-        except Unreadable as error:
+        except MalformedQuery as error:
             raise InvalidError("the packet is not a valid DNS query") from error
         reply = self.reply(packet, Transport.LOOPBACK, "127.0.0.1")
-        if isinstance(reply, Waiting) and not reply.pass_on:
+        if isinstance(reply, PendingQuery) and not reply.forward:
             await self.complete(reply)
         answer, views = self._answer(question)
         return trace(question, answer, views, self.settings, self._source.ages())
 
     def _views(self) -> Views:
-        return Views(self._source, self._shapes, self._recursors.known if self._recursors else None, self._overlay)
+        return Views(
+            self._source, self._conversions, self._recursors.cached_records if self._recursors else None, self._overlay
+        )
 
     def _answer(self, question: Question, client: str = "", seed: float | None = None) -> tuple[DnsAnswer, Views]:
         """Build the answer, and return it with the views that it used.
@@ -226,51 +228,51 @@ class Resolver:
             resolution = Resolution(question, views, self.settings, rng, time.time(), self._here, client)
             return resolution.answer(), views
         except Exception:
-            self._failed(question)
+            self._log_failure(question)
             views.missing.clear()
             views.missing_hosts.clear()
             return DnsAnswer(SERVFAIL), views
 
-    def _failed(self, question: Question) -> None:
+    def _log_failure(self, question: Question) -> None:
         """Count and log an exception. Queries are untrusted, so an error that one causes must not stop the agent."""
         self.counters.failed += 1
         if self.counters.failed <= _MAX_FAILURES_LOGGED:
             log.exception("question not answered", extra={"facts": {"question": question.section.hex()}})
 
-    def _finish(self, question: Question, made: DnsAnswer, views: Views, transport: Transport) -> bytes:
+    def _finish(self, question: Question, answer: DnsAnswer, views: Views, transport: Transport) -> bytes:
         self.counters.built += 1
-        self.counters.nxdomain += made.rcode == NXDOMAIN
-        self.counters.servfail += made.rcode == SERVFAIL
-        return self._pack(question, made, views, transport)
+        self.counters.nxdomain += answer.rcode == NXDOMAIN
+        self.counters.servfail += answer.rcode == SERVFAIL
+        return self._pack(question, answer, views, transport)
 
-    def _pack(self, question: Question, made: DnsAnswer, views: Views, transport: Transport) -> bytes:
+    def _pack(self, question: Question, answer: DnsAnswer, views: Views, transport: Transport) -> bytes:
         """Encode the answer, and cache it if it stays valid until a view changes."""
-        message = self._message(question, made, transport)
-        cacheable = views.lasting and not views.missing and message[1] & 15 != SERVFAIL
-        if cacheable and not (made.elsewhere and self._serves_some(transport)):
+        message = self._message(question, answer, transport)
+        cacheable = views.cacheable and not views.missing and message[1] & 15 != SERVFAIL
+        if cacheable and not (answer.forwardable and self._may_forward(transport)):
 
             def draw() -> bytes:
                 return self._message(question, self._answer(question)[0], transport)
 
-            variant_builder = draw if made.shuffled else None
-            self.packed[transport].put(question.key, message, views.used, variant_builder, made.rcode == NXDOMAIN)
+            variant_builder = draw if answer.shuffled else None
+            self.packed[transport].put(question.key, message, views.used, variant_builder, answer.rcode == NXDOMAIN)
         return message
 
-    def _serves_some(self, transport: Transport) -> bool:
+    def _may_forward(self, transport: Transport) -> bool:
         """Return whether any client of this transport may use the recursors.
 
         If so, the local answer must not be cached, because the cache serves all clients.
         """
         return self._recursors is not None and (transport is not Transport.UDP or self._recursors.serves_other_hosts)
 
-    def _message(self, question: Question, made: DnsAnswer, transport: Transport) -> bytes:
+    def _message(self, question: Question, answer: DnsAnswer, transport: Transport) -> bytes:
         try:
-            return pack(question, made, self.settings, transport)
+            return pack(question, answer, self.settings, transport)
         except Exception:
-            self._failed(question)
+            self._log_failure(question)
             return pack(question, DnsAnswer(SERVFAIL), self.settings, transport)
 
 
-def _other_host(client: str, transport: Transport) -> str:
+def _remote_client(client: str, transport: Transport) -> str:
     """Return the client's address, or "" if the question came from this host."""
     return "" if transport is Transport.LOOPBACK else client

@@ -5,25 +5,24 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from coordd.messages.coordinate import Coordinate
-from coordd_agent.catalog.locality import Location, distance, seconds_from
+from coordd_agent.catalog.locality import Location, distance, rtt_from
 from coordd_agent.dns.views import Instance
 from coordd_agent.settings import DnsSettings
 
 
-class JudgedInstance(NamedTuple):
+class Verdict(NamedTuple):
     instance: Instance
     reason: str
     """Why the instance is left out, or "" if it is in the answer."""
 
 
-def select(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> list[JudgedInstance]:
+def select(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> list[Verdict]:
     tags = _wanted_tags(instances, tag, settings)
     verdicts = [
-        JudgedInstance(instance, _tag_fault(instance, tags) or _health_fault(instance, settings))
-        for instance in instances
+        Verdict(instance, _tag_problem(instance, tags) or _health_problem(instance, settings)) for instance in instances
     ]
     if settings.min_answered_percent:
-        return _with_floor(verdicts, tags, settings)
+        return _apply_panic_threshold(verdicts, tags, settings)
     return verdicts
 
 
@@ -36,9 +35,9 @@ def in_order(instances: list[Instance], settings: DnsSettings, here: Location, r
     return instances
 
 
-def nearest_first(instances: list[Instance], places: Mapping[str, Coordinate], node: str) -> list[Instance]:
+def nearest_first(instances: list[Instance], coordinates: Mapping[str, Coordinate], node: str) -> list[Instance]:
     """Sort the instances by distance: those on `node` itself first, those with an unknown position last."""
-    seconds = seconds_from(node, places)
+    seconds = rtt_from(node, coordinates)
     return sorted(instances, key=lambda instance: seconds(instance.node.name))
 
 
@@ -58,28 +57,28 @@ def _wanted_tags(instances: Sequence[Instance], tag: str, settings: DnsSettings)
     return (tag,) if tag else ()
 
 
-def _tag_fault(one: Instance, tags: tuple[str, ...]) -> str:
-    missing = [tag for tag in tags if tag not in one.tags]
+def _tag_problem(instance: Instance, tags: tuple[str, ...]) -> str:
+    missing = [tag for tag in tags if tag not in instance.tags]
     return f"has no tag {missing[0]}" if missing else ""
 
 
-def _health_fault(one: Instance, settings: DnsSettings) -> str:
-    if one.status == "critical":
-        return f"critical: {one.worst_check}"
-    if one.status == "warning" and settings.only_passing:
-        return f"warning: {one.worst_check} (only_passing is set)"
+def _health_problem(instance: Instance, settings: DnsSettings) -> str:
+    if instance.status == "critical":
+        return f"critical: {instance.worst_check}"
+    if instance.status == "warning" and settings.only_passing:
+        return f"warning: {instance.worst_check} (only_passing is set)"
     return ""
 
 
-def _with_floor(verdicts: list[JudgedInstance], tags: tuple[str, ...], settings: DnsSettings) -> list[JudgedInstance]:
+def _apply_panic_threshold(verdicts: list[Verdict], tags: tuple[str, ...], settings: DnsSettings) -> list[Verdict]:
     """Ignore all checks if fewer than `min_answered_percent` of the instances would remain: the
     checks are then more likely broken than the instances. Instances in maintenance stay
     excluded."""
 
     def is_eligible(instance: Instance) -> bool:
-        return not instance.maintenance and not _tag_fault(instance, tags)
+        return not instance.maintenance and not _tag_problem(instance, tags)
 
     answered = sum(not reason for _, reason in verdicts)
     if answered * 100 >= settings.min_answered_percent * sum(is_eligible(instance) for instance, _ in verdicts):
         return verdicts
-    return [JudgedInstance(instance, "" if is_eligible(instance) else reason) for instance, reason in verdicts]
+    return [Verdict(instance, "" if is_eligible(instance) else reason) for instance, reason in verdicts]

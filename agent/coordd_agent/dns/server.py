@@ -17,9 +17,9 @@ from operator import itemgetter
 from coordd.errors import InUseError
 from coordd.settings.config import split_address
 from coordd_agent.dns.datagrams import Datagrams, Sender
-from coordd_agent.dns.packet_cache import NOTHING, VARIANTS
+from coordd_agent.dns.packet_cache import MISS, VARIANTS
 from coordd_agent.dns.packets import Transport
-from coordd_agent.dns.resolver import Resolver, Waiting
+from coordd_agent.dns.resolver import PendingQuery, Resolver
 
 _UDP_BUFFER_BYTES = 1 << 20
 _TCP_BACKLOG = 64
@@ -32,7 +32,7 @@ def bind(address: str) -> tuple[socket.socket, socket.socket]:
     return bind_pair(host, port, address)
 
 
-def bind_pair(host: str, port: int, shown: str) -> tuple[socket.socket, socket.socket]:
+def bind_pair(host: str, port: int, display_address: str) -> tuple[socket.socket, socket.socket]:
     """Return a UDP and a TCP socket bound to the same port, which must be free for both.
 
     Port 0 picks a free TCP port. Raises: InUseError, whose message quotes `display_address`.
@@ -48,15 +48,15 @@ def bind_pair(host: str, port: int, shown: str) -> tuple[socket.socket, socket.s
         udp.close()
         tcp.close()
         reason = error.strerror or str(error)
-        raise InUseError(f"dns.address {shown} can't be used: {reason.lower()}") from error
+        raise InUseError(f"dns.address {display_address} can't be used: {reason.lower()}") from error
     udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _UDP_BUFFER_BYTES)
     udp.setblocking(False)
     tcp.setblocking(False)
     return udp, tcp
 
 
-def _transport(is_near: bool) -> Transport:
-    return Transport.LOOPBACK if is_near else Transport.UDP
+def _transport(is_loopback: bool) -> Transport:
+    return Transport.LOOPBACK if is_loopback else Transport.UDP
 
 
 class DnsServer:
@@ -109,10 +109,10 @@ class DnsServer:
         questions = datagrams.receive()
         if not questions:
             return
-        from_loopback = datagrams.near(len(questions))
+        from_loopback = datagrams.from_loopback(len(questions))
         loopback_cache, udp_cache = resolver.ready(Transport.LOOPBACK), resolver.ready(Transport.UDP)
         tables = [loopback_cache if is_loopback else udp_cache for is_loopback in from_loopback]
-        cached = list(map(dict.get, tables, questions, repeat(NOTHING)))
+        cached = list(map(dict.get, tables, questions, repeat(MISS)))
         # A separate pass over all answers, so that the CPU can load several from memory at the same time.
         variant = int(VARIANTS * random.random())  # noqa: S311  spreads load, guards nothing
         replies = list(map(itemgetter(variant), cached))
@@ -120,11 +120,11 @@ class DnsServer:
         misses = [] if all(replies) else [slot for slot, reply in enumerate(replies) if not reply]
         for slot in misses:
             self._answer(datagrams.packet(slot), datagrams.sender(slot), _transport(from_loopback[slot]))
-        resolver.gave(len(replies) - len(misses), questions[0], _transport(from_loopback[0]))
+        resolver.record_hits(len(replies) - len(misses), questions[0], _transport(from_loopback[0]))
 
     def _answer(self, packet: bytes, sender: Sender, transport: Transport) -> None:
         reply = self._resolver.reply(packet, transport, self._datagrams.host(sender))
-        if isinstance(reply, Waiting):
+        if isinstance(reply, PendingQuery):
             if self._waiting >= self._resolver.settings.max_waiting:
                 self._resolver.counters.dropped += 1
                 return
@@ -133,7 +133,7 @@ class DnsServer:
         elif reply is not None:
             self._send(reply, sender)
 
-    async def _answer_later(self, waiting: Waiting, sender: Sender) -> None:
+    async def _answer_later(self, waiting: PendingQuery, sender: Sender) -> None:
         try:
             self._send(await self._resolver.complete(waiting), sender)
         finally:
@@ -174,4 +174,4 @@ class DnsServer:
 
     async def _tcp_reply(self, packet: bytes, client: str) -> bytes | None:
         reply = self._resolver.reply(packet, Transport.TCP, client)
-        return await self._resolver.complete(reply) if isinstance(reply, Waiting) else reply
+        return await self._resolver.complete(reply) if isinstance(reply, PendingQuery) else reply

@@ -56,19 +56,19 @@ def _verdicts(
         return ServiceHealth(lookup.service, lookup.mesh), select(instances, lookup.tag, settings)
     if not isinstance(lookup, QueryLookup) or not (prepared := views.prepared(lookup.query)):
         return None, ()
-    return instances_query(prepared[0]), views.judged(prepared[0], lookup.datacenter) or ()
+    return instances_query(prepared[0]), views.verdicts(prepared[0], lookup.datacenter) or ()
 
 
-def _not_in_packet(one: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:
+def _not_in_packet(instance: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:
     """Return why a usable instance is not among the first `kept` records, or "" if it is."""
-    position = next((index for index, record in enumerate(records) if record.instance == one), None)
+    position = next((index for index, record in enumerate(records) if record.instance == instance), None)
     if position is not None:
         return (
             ""
             if position < kept
             else f"{kept} of {len(records)} records fit into {maximum} bytes; they are drawn each time"
         )
-    address = one.address or one.node.address
+    address = instance.address or instance.node.address
     others = (record.instance for record in records if record.instance is not None)
     twin = next((other for other in others if (other.address or other.node.address) == address), None)
     if twin is not None:

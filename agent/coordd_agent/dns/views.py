@@ -31,7 +31,7 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceNames,
 )
-from coordd.services.query_selection import fault
+from coordd.services.query_selection import exclusion_reason
 from coordd.services.server_instances import SERVERS, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
@@ -84,106 +84,118 @@ class HostLookup(NamedTuple):
     qtype: int
 
 
-KnownHost: TypeAlias = Callable[[HostLookup], tuple[ResourceRecord, ...] | None]
+HostCacheLookup: TypeAlias = Callable[[HostLookup], tuple[ResourceRecord, ...] | None]
 """Returns a host's unexpired records, or None on a cache miss."""
 Overlay: TypeAlias = Callable[[AnyQuery, QueryResult], QueryResult]
 """Corrects a cached result with the state of this host; see `catalog/overlay.py`."""
 
 
-class Shapes:
+class ConversionCache:
     """Memoizes converted results while the cache holds the same result. Empty results are not
     memoized, because the cache does not report their eviction."""
 
     def __init__(self) -> None:
-        self._shapes: dict[AnyQuery, tuple[QueryResult, dict[str, object]]] = {}
+        self._entries: dict[AnyQuery, tuple[QueryResult, dict[str, object]]] = {}
 
-    def get(self, query: AnyQuery, result: QueryResult, turn: Callable[[], _T], shape: str = "rows") -> _T:
-        entry = self._shapes.get(query)
+    def get(self, query: AnyQuery, result: QueryResult, convert: Callable[[], _T], kind: str = "rows") -> _T:
+        entry = self._entries.get(query)
         if entry is None or entry[0] is not result:
-            entry = self._shapes[query] = (result, {})
-        if shape not in entry[1]:
-            entry[1][shape] = turn()
-        return entry[1][shape]  # type: ignore[return-value]
+            entry = self._entries[query] = (result, {})
+        if kind not in entry[1]:
+            entry[1][kind] = convert()
+        return entry[1][kind]  # type: ignore[return-value]
 
     def forget(self, query: AnyQuery) -> None:
-        self._shapes.pop(query, None)
+        self._entries.pop(query, None)
 
 
 class Views:
     def __init__(
-        self, source: Cache, shapes: Shapes, known_host: KnownHost | None = None, overlay: Overlay | None = None
+        self,
+        source: Cache,
+        conversions: ConversionCache,
+        cached_host: HostCacheLookup | None = None,
+        overlay: Overlay | None = None,
     ) -> None:
         """`cached_host` looks up a host in the recursors' cache. It is None if there are no recursors."""
         self.used: set[AnyQuery] = set()
         self.missing: set[AnyQuery] = set()
         self.missing_hosts: set[HostLookup] = set()
-        self.lasting = True
+        self.cacheable = True
         """Whether the answer is cacheable, that is, valid until a view changes."""
         self.datacenter = ""
         """The remote datacenter whose catalog is read, or "" for the local one."""
         self._source = source
-        self._shapes = shapes
-        self._known_host = known_host
+        self._conversions = conversions
+        self._cached_host = cached_host
         self._overlay = overlay
 
     def service(self, name: str, mesh: bool = False) -> tuple[Instance, ...] | None:
         """Return a service's instances, or with `mesh` those that represent it in a service mesh."""
-        query = self._there(ServiceHealth(name, mesh))
-        result = self._look(query)
+        query = self._in_datacenter(ServiceHealth(name, mesh))
+        result = self._lookup(query)
         if not isinstance(result, Health):
             return None
         if not result.entries:
             servers = self._servers_on_nodes() if name == SERVERS and not mesh else []
             return None if servers is None else tuple(map(_instance, servers))
-        return self._shapes.get(query, result, lambda: service_view(result, name if mesh else ""))
+        return self._conversions.get(query, result, lambda: service_view(result, name if mesh else ""))
 
     def node(self, name: str) -> tuple[NodeView, ...] | None:
-        query = self._there(NodeCatalog(name))
-        result = self._look(query)
+        query = self._in_datacenter(NodeCatalog(name))
+        result = self._lookup(query)
         if not isinstance(result, Catalog):
             return None
         if not result.entries:
             return ()
-        return self._shapes.get(query, result, lambda: tuple(_node(entry.node) for entry in result.entries))
+        return self._conversions.get(query, result, lambda: tuple(_node(entry.node) for entry in result.entries))
 
     def prepared(self, name: str) -> tuple[PreparedQueryInfo, ...] | None:
         """Return the prepared query with this name or id, or () if it does not exist."""
-        result = self._look(self._there(FindPreparedQuery(name)))
+        result = self._lookup(self._in_datacenter(FindPreparedQuery(name)))
         return result.queries if isinstance(result, PreparedQueries) else None
 
-    def judged(self, found: PreparedQueryInfo, home: str = "") -> list[tuple[Instance, str]] | None:
+    def verdicts(self, prepared: PreparedQueryInfo, origin: str = "") -> list[tuple[Instance, str]] | None:
         """Return each candidate instance of a prepared query, with the reason for excluding it or "".
 
         `origin` is the datacenter that defines the query, or "" for the local one.
         """
-        query = instances_query(found, is_known=not home)
-        result = self._look(self._there(query))
+        query = instances_query(prepared, is_known=not origin)
+        result = self._lookup(self._in_datacenter(query))
         if not isinstance(result, Health):
             return None
         are_servers = not result.entries and query.service.lower() == SERVERS and not query.mesh
         entries = self._servers_on_nodes() if are_servers else result.entries
-        return None if entries is None else [(_instance(entry), fault(found.query, entry)) for entry in entries]
+        return (
+            None
+            if entries is None
+            else [(_instance(entry), exclusion_reason(prepared.query, entry)) for entry in entries]
+        )
 
-    def at(self, address: str) -> tuple[Instance, ...] | None:
+    def instances_at(self, address: str) -> tuple[Instance, ...] | None:
         """Return the instances of any service whose service address is `address`."""
-        query = self._there(ServiceHealth("", address=address))
-        result = self._look(query)
-        return self._shapes.get(query, result, lambda: service_view(result)) if isinstance(result, Health) else None
+        query = self._in_datacenter(ServiceHealth("", address=address))
+        result = self._lookup(query)
+        return (
+            self._conversions.get(query, result, lambda: service_view(result)) if isinstance(result, Health) else None
+        )
 
     def nodes(self, node_id: str = "") -> tuple[NodeView, ...] | None:
         """Return all nodes, or at least the one with this id."""
-        query = self._there(ListNodes(node_id))
-        result = self._look(query)
+        query = self._in_datacenter(ListNodes(node_id))
+        result = self._lookup(query)
         if not isinstance(result, Nodes):
             return None
-        return self._shapes.get(query, result, lambda: tuple(_node(node) for node in result.nodes))
+        return self._conversions.get(query, result, lambda: tuple(_node(node) for node in result.nodes))
 
-    def places(self) -> dict[str, Coordinate]:
-        query = self._there(ListCoordinates())
-        result = self._look(query)
+    def coordinates(self) -> dict[str, Coordinate]:
+        query = self._in_datacenter(ListCoordinates())
+        result = self._lookup(query)
         if not isinstance(result, Coordinates):
             return {}
-        return self._shapes.get(query, result, lambda: {node.lower(): coordinate for node, coordinate in result.nodes})
+        return self._conversions.get(
+            query, result, lambda: {node.lower(): coordinate for node, coordinate in result.nodes}
+        )
 
     def servers(self) -> tuple[Instance, ...]:
         """Return the cluster's servers as instances, although they are not registered as a service."""
@@ -196,7 +208,7 @@ class Views:
             return None
         entries: list[HealthEntry] = []
         for server in servers:
-            node = self._look(self._there(NodeCatalog(server_name(server.id).lower())))
+            node = self._lookup(self._in_datacenter(NodeCatalog(server_name(server.id).lower())))
             node_entries = node.entries if isinstance(node, Catalog) else ()
             entries.append(server_entry(server, node_entries[0].node if node_entries else None))
         return entries
@@ -209,30 +221,30 @@ class Views:
         """
         if not self.datacenter:
             return self._source.server_list
-        if not isinstance(self._look(self._there(ServiceHealth(SERVERS))), Health):
+        if not isinstance(self._lookup(self._in_datacenter(ServiceHealth(SERVERS))), Health):
             return None
-        result: object = self._look(JoinedServers(self.datacenter))
+        result: object = self._lookup(JoinedServers(self.datacenter))
         return result if isinstance(result, tuple) else None
 
     def datacenters(self) -> tuple[str, ...] | None:
         """Return the names of the joined datacenters, the nearest first."""
-        names: object = self._look(JoinedNames())
+        names: object = self._lookup(JoinedNames())
         return names if isinstance(names, tuple) else None
 
     def host(self, name: Name, qtype: int) -> tuple[ResourceRecord, ...]:
-        if self._known_host is None:
+        if self._cached_host is None:
             return ()
-        self.lasting = False
+        self.cacheable = False
         lookup = HostLookup(name, qtype)
-        records = self._known_host(lookup)
+        records = self._cached_host(lookup)
         if records is None:
             self.missing_hosts.add(lookup)
         return records or ()
 
-    def _there(self, query: Query) -> AnyQuery:
+    def _in_datacenter(self, query: Query) -> AnyQuery:
         return RemoteQuery(self.datacenter, query) if self.datacenter else query
 
-    def _look(self, query: AnyQuery) -> QueryResult | None:
+    def _lookup(self, query: AnyQuery) -> QueryResult | None:
         self.used.add(query)
         result = self._source.peek(query)
         if result is None:
@@ -240,7 +252,7 @@ class Views:
         if result is not None and self._overlay is not None:
             result = self._overlay(query, result)
         if result is None and (result := self._source.of_this_host(query)) is not None:
-            self.lasting = False
+            self.cacheable = False
         if result is None:
             self.missing.add(query)
         return result
@@ -250,25 +262,27 @@ class Views:
 
         Such a name needs no view of its own.
         """
-        listing = list_of_names(query)
+        listing = listing_query(query)
         names = self._source.peek(listing) if listing is not None else None
         if listing is None or names is None:
             return None
         self.used.add(listing)
         if isinstance(query, ServiceHealth) and isinstance(names, ServiceNames):
             services = names.services
-            existing = self._shapes.get(
+            existing = self._conversions.get(
                 listing, names, lambda: frozenset(name.lower() for name, _ in services), "names"
             )
             return None if query.service in existing else Health(())
         if isinstance(query, NodeCatalog) and isinstance(names, Nodes):
             nodes = names.nodes
-            existing = self._shapes.get(listing, names, lambda: frozenset(node.node.lower() for node in nodes), "names")
+            existing = self._conversions.get(
+                listing, names, lambda: frozenset(node.node.lower() for node in nodes), "names"
+            )
             return None if query.node in existing else Catalog(())
         return None
 
 
-def list_of_names(query: AnyQuery) -> Query | None:
+def listing_query(query: AnyQuery) -> Query | None:
     """Return the query for the list of all names of this kind, or None if there is none."""
     if isinstance(query, ServiceHealth) and not query.mesh and not query.address:
         return ListServices()
@@ -313,7 +327,7 @@ def _node(node: NodeInfo) -> NodeView:
 # Nodes and services may have tagged addresses besides the main one. Only `wan` has its own port.
 # Agents default `wan_ipv4` to the main address, in which case `wan` takes precedence.
 _LAN, _WAN = ("lan_ipv6", "lan_ipv4"), ("wan_ipv6", "wan_ipv4", "wan")
-_OF_FAMILY = {
+_TAGS_BY_FAMILY = {
     (A, False): ("lan_ipv4",),
     (AAAA, False): ("lan_ipv6",),
     (A, True): ("wan_ipv4", "wan"),
@@ -321,15 +335,15 @@ _OF_FAMILY = {
 }
 
 
-def service_address(one: Instance, qtype: int, wan: bool) -> str:
+def service_address(instance: Instance, qtype: int, wan: bool) -> str:
     """Return the instance's own address, or "" if it uses the node's address."""
-    tagged = (one.tagged_addresses.get(tag, ("", 0))[0] for tag in _tags(qtype, wan))
-    return _first(tagged, one.address, wan)
+    tagged = (instance.tagged_addresses.get(tag, ("", 0))[0] for tag in _tags(qtype, wan))
+    return _first(tagged, instance.address, wan)
 
 
-def service_port(one: Instance, wan: bool) -> int:
-    port = one.tagged_addresses.get("wan", ("", 0))[1] if wan else 0
-    return port or one.port
+def service_port(instance: Instance, wan: bool) -> int:
+    port = instance.tagged_addresses.get("wan", ("", 0))[1] if wan else 0
+    return port or instance.port
 
 
 def node_address(node: NodeView, qtype: int, wan: bool) -> str:
@@ -342,4 +356,4 @@ def _first(tagged: Iterable[str], address: str, wan: bool) -> str:
 
 
 def _tags(qtype: int, wan: bool) -> tuple[str, ...]:
-    return _OF_FAMILY.get((qtype, wan), _WAN if wan else _LAN)
+    return _TAGS_BY_FAMILY.get((qtype, wan), _WAN if wan else _LAN)

@@ -17,7 +17,7 @@ from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EtcdError, http_status, is_denial
 from coordd_agent.httpserver.audit import failed
 
-READING = frozenset(
+READ_ONLY_METHODS = frozenset(
     f"{service}/{name}"
     for service, names in {
         "etcdserverpb.KV": "Range RangeStream",
@@ -31,16 +31,16 @@ READING = frozenset(
     }.items()
     for name in names.split()
 )
-_TOLD = frozenset(
+_LOGGED_FIELDS = frozenset(
     ("key", "range_end", "name", "user", "role", "lease", "ID", "TTL", "rev", "revision", "start_revision", "targetID")
 )
-_MAX_TOLD = 16
+_MAX_LOGGED_FIELDS = 16
 
 
-def told(method: str, address: str, request: Message | None, error: EtcdError | None) -> dict[str, Any]:
+def audit_fields(method: str, address: str, request: Message | None, error: EtcdError | None) -> dict[str, Any]:
     status = http_status(error) if error is not None else 200
     fields: dict[str, Any] = {"source": address, "request": method, "status": status}
-    if about := " ".join(islice(_fields(request), _MAX_TOLD)) if request is not None else "":
+    if about := " ".join(islice(_fields(request), _MAX_LOGGED_FIELDS)) if request is not None else "":
         fields["about"] = about
     if error is None:
         return {**fields, "outcome": "done"}
@@ -50,7 +50,7 @@ def told(method: str, address: str, request: Message | None, error: EtcdError | 
 def _fields(message: Message) -> Iterator[str]:
     """Return the loggable fields of a message, and of the messages in it."""
     for field, value in message.ListFields():
-        if field.name in _TOLD:
+        if field.name in _LOGGED_FIELDS:
             text = value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
             yield f"{field.name}={shortened(repr(text))}"
         elif field.message_type is not None:

@@ -62,7 +62,7 @@ ROOT = "root"
 _MANAGEMENT = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd root"))
 """Id of the coordd role that grants management permissions to users with etcd's role `root`. Unlike
 a token's management flag, it can be assigned before ACLs are enabled."""
-_FIRST = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd auth enable"))
+_BOOTSTRAP_ACCESSOR = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd auth enable"))
 """Accessor id of the ACL bootstrap token."""
 _ANY_SESSION = {"session": {"": "write"}}
 """Rules in every role, which allow its users to create leases."""
@@ -74,18 +74,18 @@ _passwords = Passwords()
 
 async def _secret(caller: Caller, user: str, password: str) -> str:
     """Return the secret of the token that a user with this password has. Raises: BusyError."""
-    return await _passwords.secret(await _salt(caller, await _access(caller)), user, password, caller.host)
+    return await _passwords.secret(await _salt(caller, await _acl_config(caller)), user, password, caller.host)
 
 
 async def _salt(caller: Caller, access: TokenRules) -> str:
-    await caller.cluster.look()
+    await caller.cluster.refresh()
     return access.salt or caller.cluster.id
 
 
 # --- enable and disable -------------------------------------------------------------------------------------------------
 
 
-async def _access(caller: Caller) -> TokenRules:
+async def _acl_config(caller: Caller) -> TokenRules:
     """Return whether access control is on, and the default policy.
 
     The query is anonymous, because the caller's token may be invalid: clients from 3.6 on attach their
@@ -98,8 +98,8 @@ async def _access(caller: Caller) -> TokenRules:
     return resolved
 
 
-async def _is_on(caller: Caller) -> bool:
-    return (await _access(caller)).enabled
+async def _is_enabled(caller: Caller) -> bool:
+    return (await _acl_config(caller)).enabled
 
 
 async def _enable(caller: Caller, request: Message) -> Message:
@@ -113,37 +113,37 @@ async def _enable(caller: Caller, request: Message) -> Message:
     for user in users.values():
         if policy_of(ROOT) in user.policies and _MANAGEMENT not in user.details.roles:
             await _grant_root(caller, user.description)
-    await _end_first(caller)  # left over if an earlier call was interrupted
+    await _delete_bootstrap_token(caller)  # left over if an earlier call was interrupted
     secret = secrets.token_urlsafe(32)
     try:
-        await caller.write(AclStart(_FIRST, hash_of(secret), "For a moment, to enable etcd's users"))
+        await caller.write(AclStart(_BOOTSTRAP_ACCESSOR, hash_of(secret), "For a moment, to enable etcd's users"))
     except DeniedError:  # ACLs were already bootstrapped
-        await caller.write(AclConfigure((await _access(caller)).default))
+        await caller.write(AclConfigure((await _acl_config(caller)).default))
     else:
-        await _end_first(Caller(caller.cluster, secret))
-    return await _done(caller)
+        await _delete_bootstrap_token(Caller(caller.cluster, secret))
+    return await _auth_response(caller)
 
 
-async def _end_first(caller: Caller) -> None:
+async def _delete_bootstrap_token(caller: Caller) -> None:
     """Delete the bootstrap token. The user `root` is marked as management first, because a cluster
     never deletes its last management token."""
-    if (await caller.read(ListTokens(_FIRST), Tokens)).tokens:
-        await _change_user(caller, ROOT, lambda root: replace(_kept(root), management=True))
-        await caller.write(AclDeleteToken(_FIRST))
+    if (await caller.read(ListTokens(_BOOTSTRAP_ACCESSOR), Tokens)).tokens:
+        await _change_user(caller, ROOT, lambda root: replace(_rewrite_command(root), management=True))
+        await caller.write(AclDeleteToken(_BOOTSTRAP_ACCESSOR))
 
 
 async def _disable(caller: Caller, request: Message) -> Message:
-    if (config := await _access(caller)).enabled:
+    if (config := await _acl_config(caller)).enabled:
         await caller.write(AclConfigure(config.default, disabled=True))
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
 async def _status(caller: Caller, request: Message) -> Message:
-    return wire.AuthStatusResponse(header=await caller.header(), enabled=await _is_on(caller))
+    return wire.AuthStatusResponse(header=await caller.header(), enabled=await _is_enabled(caller))
 
 
 async def _authenticate(caller: Caller, request: Message) -> Message:
-    access, name, password = await _access(caller), request.name, request.password
+    access, name, password = await _acl_config(caller), request.name, request.password
     if not access.enabled:
         raise EtcdError(PRECONDITION, "etcdserver: authentication is not enabled")
     if not password:
@@ -155,15 +155,15 @@ async def _authenticate(caller: Caller, request: Message) -> Message:
         except DeniedError:
             continue
         if secret != password:
-            _passwords.prove(salt, name, password, secret)
+            _passwords.remember(salt, name, password, secret)
         return wire.AuthenticateResponse(header=await caller.header(), token=secret)
     raise WRONG_PASSWORD()
 
 
-async def _done(caller: Caller) -> Message:
+async def _auth_response(caller: Caller) -> Message:
     """Invalidate the cached permissions, so that the next request sees the change, and return the
     response."""
-    await _is_on(caller)
+    await _is_enabled(caller)
     caller.cluster.authorizers.forget()
     return wire.AuthResponse(header=await caller.header())
 
@@ -190,7 +190,7 @@ async def _change_user(caller: Caller, name: str, change: Callable[[TokenInfo], 
         pass
 
 
-def _kept(user: TokenInfo) -> AclSetToken:
+def _rewrite_command(user: TokenInfo) -> AclSetToken:
     """Return a command that rewrites the user unchanged, including permissions granted outside
     etcd's API."""
     details = user.details
@@ -209,7 +209,7 @@ def _kept(user: TokenInfo) -> AclSetToken:
 
 
 def _with_policies(user: TokenInfo, policies: Iterable[str]) -> AclSetToken:
-    return replace(_kept(user), grants=replace(user.details.grants, policies=tuple(dict.fromkeys(policies))))
+    return replace(_rewrite_command(user), grants=replace(user.details.grants, policies=tuple(dict.fromkeys(policies))))
 
 
 async def _grant_root(caller: Caller, name: str) -> None:
@@ -229,9 +229,9 @@ def _without_root(user: TokenInfo) -> AclSetToken:
     return replace(command, roles=tuple(roles), management=False)
 
 
-async def _spare_root(caller: Caller, name: str) -> None:
+async def _protect_root(caller: Caller, name: str) -> None:
     """Refuse to remove the user `root` or its role while ACLs are enabled. Raises: EtcdError."""
-    if name == ROOT and await _is_on(caller):
+    if name == ROOT and await _is_enabled(caller):
         raise EtcdError(INVALID, "etcdserver: invalid auth management")
 
 
@@ -251,7 +251,7 @@ async def _add_user(caller: Caller, request: Message) -> Message:
         raise already_exists from error
     if not added.ok:
         raise already_exists
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
 async def _get_user(caller: Caller, request: Message) -> Message:
@@ -268,16 +268,16 @@ async def _list_users(caller: Caller, request: Message) -> Message:
 
 async def _delete_user(caller: Caller, request: Message) -> Message:
     await _user(caller, request.name)
-    await _spare_root(caller, request.name)
+    await _protect_root(caller, request.name)
     await _delete_tokens(caller, request.name)
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
-async def _delete_tokens(caller: Caller, name: str, but: str = "") -> None:
+async def _delete_tokens(caller: Caller, name: str, keep: str = "") -> None:
     """Delete the tokens of a user, except the accessor `keep`. A user has several tokens only if an
     older version was interrupted during a password change."""
     for token in (await caller.read(ListTokens(), Tokens)).tokens:
-        if token.details.method == USER and token.description == name and token.accessor != but:
+        if token.details.method == USER and token.description == name and token.accessor != keep:
             await caller.write(AclDeleteToken(token.accessor))
 
 
@@ -286,13 +286,15 @@ async def _change_password(caller: Caller, request: Message) -> Message:
     survive."""
     user = await _user(caller, request.name)
     secret = await _secret(caller, request.name, request.password)
-    await _delete_tokens(caller, request.name, but=user.accessor)
+    await _delete_tokens(caller, request.name, keep=user.accessor)
     try:
-        await _change_user(caller, request.name, lambda user: replace(_kept(user), secret_hash=hash_of(secret)))
+        await _change_user(
+            caller, request.name, lambda user: replace(_rewrite_command(user), secret_hash=hash_of(secret))
+        )
     except ConflictError as error:
         text = "coordd: passwords can be changed again once all servers have been upgraded"
         raise EtcdError(UNAVAILABLE, text) from error
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
 async def _grant_role(caller: Caller, request: Message) -> Message:
@@ -300,18 +302,18 @@ async def _grant_role(caller: Caller, request: Message) -> Message:
     await _user(caller, request.user)
     if request.role == ROOT:
         if ROOT not in await _roles(caller):
-            await _make_role(caller, ROOT)
+            await _create_role(caller, ROOT)
         await _grant_root(caller, request.user)
     else:
         role = await _role(caller, request.role)
         await _change_user(caller, request.user, lambda user: _with_policies(user, (*user.policies, role.name)))
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
 async def _revoke_role(caller: Caller, request: Message) -> Message:
     policy = policy_of(request.role)
     if request.name == ROOT:
-        await _spare_root(caller, request.role)
+        await _protect_root(caller, request.role)
 
     def revoked(user: TokenInfo) -> AclSetToken:
         if policy not in user.policies:
@@ -320,7 +322,7 @@ async def _revoke_role(caller: Caller, request: Message) -> Message:
         return _without_root(user) if request.role == ROOT else _with_policies(user, remaining)
 
     await _change_user(caller, request.name, revoked)
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
 # --- roles --------------------------------------------------------------------------------------------------------------
@@ -358,18 +360,18 @@ async def _change_ranges(caller: Caller, name: str, change: Callable[[dict[str, 
             cas=role.modify_index,
         )
         changed = (await caller.write(command)).ok
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
 async def _add_role(caller: Caller, request: Message) -> Message:
     if not request.name:
         raise EtcdError(INVALID, "etcdserver: role name is empty")
-    if request.name in await _roles(caller) or not await _make_role(caller, request.name):
+    if request.name in await _roles(caller) or not await _create_role(caller, request.name):
         raise EtcdError(PRECONDITION, "etcdserver: role name already exists")
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
-async def _make_role(caller: Caller, name: str) -> bool:
+async def _create_role(caller: Caller, name: str) -> bool:
     """Create a role. Return False if the name is already in use."""
     policy_id = str(uuid.uuid5(uuid.NAMESPACE_URL, f"etcd role {name}"))
     rules, description = json.dumps(_ANY_SESSION), "A role of etcd's API"
@@ -389,10 +391,10 @@ async def _get_role(caller: Caller, request: Message) -> Message:
     return wire.AuthRoleGetResponse(header=await caller.header(), perm=permissions)
 
 
-def _permission(one: KeyRange) -> Message:
-    end = b"" if one.end == f"{one.first}\0" else bytes_of(one.end) or ALL
-    level = value_of("PermissionType", _LEVELS[one.level])
-    return wire.Permission(permType=level, key=bytes_of(one.first) or ALL, range_end=end)
+def _permission(key_range: KeyRange) -> Message:
+    end = b"" if key_range.end == f"{key_range.first}\0" else bytes_of(key_range.end) or ALL
+    level = value_of("PermissionType", _LEVELS[key_range.level])
+    return wire.Permission(permType=level, key=bytes_of(key_range.first) or ALL, range_end=end)
 
 
 async def _list_roles(caller: Caller, request: Message) -> Message:
@@ -400,14 +402,14 @@ async def _list_roles(caller: Caller, request: Message) -> Message:
 
 
 async def _delete_role(caller: Caller, request: Message) -> Message:
-    await _spare_root(caller, request.role)
+    await _protect_root(caller, request.role)
     role = await _role(caller, request.role)
     if request.role == ROOT:
         for name in [holder.description for holder in (await _users(caller)).values() if role.name in holder.policies]:
             await _change_user(caller, name, _without_root)
         await caller.write(AclRemoveRole(_MANAGEMENT))
     await caller.write(AclRemovePolicy(role.id))
-    return await _done(caller)
+    return await _auth_response(caller)
 
 
 async def _grant(caller: Caller, request: Message) -> Message:
@@ -438,7 +440,7 @@ def _range_name(key: bytes, end: bytes) -> str:
     )
 
 
-_NAMES = (
+_METHOD_TABLE = (
     ("AuthEnable", "enable", "AuthRequest", _enable),
     ("AuthDisable", "disable", "AuthRequest", _disable),
     ("AuthStatus", "status", "AuthRequest", _status),
@@ -458,5 +460,5 @@ _NAMES = (
     ("RoleRevokePermission", "role/revoke", "AuthRoleRevokePermissionRequest", _revoke),
 )
 METHODS = tuple(
-    Method(f"etcdserverpb.Auth/{name}", f"auth/{path}", request, run) for name, path, request, run in _NAMES
+    Method(f"etcdserverpb.Auth/{name}", f"auth/{path}", request, run) for name, path, request, run in _METHOD_TABLE
 )

@@ -36,7 +36,6 @@ from coordd.messages.client import (
 from coordd.messages.command import Command, Done, Failure
 from coordd.messages.keyspace import (
     Choice,
-    Chosen,
     Deleted,
     DeleteRange,
     GetHistory,
@@ -49,34 +48,35 @@ from coordd.messages.keyspace import (
     Put,
     PutDone,
     ReadRange,
+    TxnResult,
 )
 from coordd.messages.query import Query
-from coordd.quotas import Accepted, Held, Places
+from coordd.quotas import AcceptedTokens, Held, Quota
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
-from coordd_agent.cluster.client import understood
+from coordd_agent.cluster.client import send_with_downgrade
 from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.endpoints import Endpoints
-from coordd_agent.etcd.errors import NO_USER, TOO_OFTEN, EtcdError, status_of
+from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, status_of
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
 from coordd_agent.httpserver.audit import Audit
-from coordd_agent.httpserver.rate_limit import Rates, other_host
-from coordd_agent.limits import Quota
+from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
+from coordd_agent.limits import LoggedQuota
 from coordd_agent.requests.dispatch import Requests, time_left
 
 REQUEST_S = 7.0
 """Timeout of a non-blocking request, as in etcd."""
 LEADER_TIMEOUT_S = 2.0
 """Timeout for the leader on a read that can fall back to another server."""
-KEPT_S = 5.0
+LEADER_CACHE_TTL_S = 5.0
 """How long the leader's identity is cached."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
 """Memory for incomplete or waiting requests, and for unsent replies, over all connections."""
-_EVENT_TURNS = 4
+_EVENT_LOOP_ITERATIONS = 4
 """Loop iterations that an event needs from its arrival to the client's connection. Write responses
 are delayed equally, to preserve the order of the servers and of etcd: events first."""
 
@@ -84,7 +84,7 @@ R = TypeVar("R")
 
 
 @lru_cache(64)
-def number_of(identity: str) -> int:
+def numeric_id(identity: str) -> int:
     """Map a coordd id to a number, because etcd's ids are numeric."""
     return int.from_bytes(hashlib.sha256(identity.encode()).digest()[:8], "big") >> 1 or 1
 
@@ -113,7 +113,7 @@ class Backend:
         `requests_per_s` and `progress_s` are the settings `http.requests_per_s` and
         `etcd.progress_s`.
         """
-        self.rates = Rates(requests_per_s, authorizers.is_known_management)
+        self.rates = RateLimiter(requests_per_s, authorizers.is_known_management)
         self.connected = connected
         self.audit = audit
         self.token_of = token_of
@@ -122,7 +122,7 @@ class Backend:
         self.authorizers = authorizers
         self.default_token = default_token
         self.own_token = own_token
-        self.memory: Places = Quota(
+        self.memory: Quota = LoggedQuota(
             "etcd_memory", MAX_HELD_BYTES, "bytes of requests and replies", authorizers.is_management
         )
         self.prepared = asyncio.Event()
@@ -139,29 +139,29 @@ class Backend:
         """Member id of the current or last known leader."""
         self.state = ServerState(0, 0, 0, disk_full=False)
         """The leader's state. It stays empty with servers of an earlier version."""
-        self._asked_at = float("-inf")
-        self._asking: asyncio.Task[None] | None = None
-        self.accepted = Accepted()
+        self._refreshed_at = float("-inf")
+        self._refresh_task: asyncio.Task[None] | None = None
+        self.accepted = AcceptedTokens()
 
     def hold(self, token: str, host: str) -> Held:
         """Return the memory account for a request. An already authenticated token has its own share
         of the quota. `host` is "" for the local host."""
         return Held(self.memory, memory_caller(token, host, self.accepted))
 
-    def saw(self, revision: Index) -> None:
+    def observe_revision(self, revision: Index) -> None:
         self.revision = max(self.revision, revision)
 
-    async def look(self, *, now: bool = False) -> None:
+    async def refresh(self, *, now: bool = False) -> None:
         """Refresh the leader and the latest revision. `now` bypasses the 5 s cache. Raises:
         CoorddError if neither is known."""
-        if now or time.monotonic() - self._asked_at > KEPT_S:
-            if self._asking is None or self._asking.done():
-                self._asking = asyncio.get_running_loop().create_task(self._ask())
+        if now or time.monotonic() - self._refreshed_at > LEADER_CACHE_TTL_S:
+            if self._refresh_task is None or self._refresh_task.done():
+                self._refresh_task = asyncio.get_running_loop().create_task(self._fetch_status())
             if now or not self.id:
-                await asyncio.shield(self._asking)
+                await asyncio.shield(self._refresh_task)
 
-    async def _ask(self) -> None:
-        self._asked_at = time.monotonic()
+    async def _fetch_status(self) -> None:
+        self._refreshed_at = time.monotonic()
         try:
             server_list = request_types.expect(
                 await self.requests.ask(ServersRequest(state=True), self.own_token(), REQUEST_S), Servers
@@ -172,13 +172,13 @@ class Backend:
             self.state = server_list.state or self.state
             leader = next((server for server in server_list.servers if server.leader), None)
             if leader is not None:
-                self.leader = number_of(leader.id)
+                self.leader = numeric_id(leader.id)
             history = request_types.read(GetHistory())
             reply = await self.requests.ask(history.body, self.own_token(), REQUEST_S)
-            self.saw(request_types.expect(history.result(reply).value, HistoryInfo).revision)
+            self.observe_revision(request_types.expect(history.result(reply).value, HistoryInfo).revision)
         except CoorddError:
             if not self.id:
-                self._asked_at = float("-inf")
+                self._refreshed_at = float("-inf")
                 raise
 
 
@@ -211,7 +211,7 @@ class Caller:
                     await self.cluster.prepared.wait()
         rates, authorizers = self.cluster.rates, self.cluster.authorizers
         if not rates.allow(self.token, self.host) and not await authorizers.proves_management(self.token):
-            raise TOO_OFTEN()
+            raise TOO_MANY_REQUESTS()
         self._is_admitted = True
 
     def status(self, error: Exception) -> EtcdError:
@@ -220,14 +220,14 @@ class Caller:
             return NO_USER()
         return status_of(error)
 
-    async def note(self, request: wire.Message | None = None, error: Exception | None = None) -> None:
+    async def audit(self, request: wire.Message | None = None, error: Exception | None = None) -> None:
         """Write the finished request to the audit log. `request` is None if it could not be
         parsed."""
         if self.cluster.audit is not None:
-            fields = audited.told(self._method, self._address, request, self.status(error) if error else None)
-            await self.cluster.audit.note(self.token, fields, changes=self._method not in audited.READING)
+            fields = audited.audit_fields(self._method, self._address, request, self.status(error) if error else None)
+            await self.cluster.audit.record(self.token, fields, changes=self._method not in audited.READ_ONLY_METHODS)
 
-    def allow_more(self) -> None:
+    def reset_deadline(self) -> None:
         """Reset the deadline for the next step of a blocking request."""
         self._deadline = time.monotonic() + REQUEST_S
 
@@ -236,7 +236,7 @@ class Caller:
 
     async def next_page(self, body: Read) -> Page:
         """Return the next changes as soon as there are any, or an empty page after the wait."""
-        self.allow_more()
+        self.reset_deadline()
         return await self.cluster.pages.next(body, self.token, body.wait_ms / 1000 + REQUEST_S)
 
     async def read(self, query: Query, kind: type[R], consistency: Consistency = "default") -> R:
@@ -248,28 +248,28 @@ class Caller:
         self.cluster.accepted.add(self.token)
         return read_result
 
-    async def look(self, operation: Operation, consistency: Consistency = "default") -> KvOutcome:
+    async def read_kv(self, operation: Operation, consistency: Consistency = "default") -> KvOutcome:
         """Run a read-only operation. A `stale` read falls back to the leader if its server has not
         applied a revision that this agent has already reported. After a restart that revision is
         unknown, so the agent tries the leader first."""
         query, reported = KvRead(operation), self.cluster.revision
         if consistency != "stale":
-            return self._seen(await self.read(query, KvOutcome, consistency))
+            return self._observe(await self.read(query, KvOutcome, consistency))
         if not reported:
             with suppress(TimeoutError, NoLeaderError, NotLeaderError, TimedOutError):
                 async with asyncio.timeout(min(LEADER_TIMEOUT_S, time_left(self._deadline) / 2)):
-                    return await self.look(operation)
+                    return await self.read_kv(operation)
         try:
             outcome = await self.read(query, KvOutcome, "stale")
             if outcome.revision >= reported:
-                return self._seen(outcome)
+                return self._observe(outcome)
         except FutureRevisionError:
             if isinstance(operation, ReadRange) and operation.revision > reported:
                 raise
-        return await self.look(operation)
+        return await self.read_kv(operation)
 
     async def change(self, operation: Operation) -> KvOutcome:
-        result = (await self._written(KvChange(operation))).result
+        result = (await self._send_write(KvChange(operation))).result
         if isinstance(result, Done):  # deduplicated retry: the first reply was lost, and servers store only its status
             if (
                 not result.ok
@@ -277,20 +277,20 @@ class Caller:
                 and all(isinstance(branch_op, ReadRange) for branch_op in operation.failure)
             ):
                 return await self.change(operation)  # the first attempt has changed nothing
-            inferred = _shown_by(operation) if result.ok else None
+            inferred = _infer_result(operation) if result.ok else None
             if inferred is None:
                 effect = "took effect" if result.ok else "found that its comparisons fail"
                 raise OutcomeUnknownError(f"the request {effect}, but what it showed was lost")
             result = KvOutcome(result.index, result.index, inferred)
         if self.cluster.pages.awaited:
-            for _ in range(_EVENT_TURNS):
+            for _ in range(_EVENT_LOOP_ITERATIONS):
                 await asyncio.sleep(0)
-        return self._seen(request_types.expect(result, KvOutcome))
+        return self._observe(request_types.expect(result, KvOutcome))
 
     async def write(self, command: Command) -> Done:
-        return request_types.expect((await understood(self._written, command)).result, Done)
+        return request_types.expect((await send_with_downgrade(self._send_write, command)).result, Done)
 
-    async def _written(self, command: Command) -> Written:
+    async def _send_write(self, command: Command) -> Written:
         reply = await self.cluster.requests.write(
             request_types.write_body(command), self.token, time_left(self._deadline)
         )
@@ -300,16 +300,16 @@ class Caller:
             raise request_error(written.result.code, written.result.text)
         return written
 
-    def _seen(self, outcome: KvOutcome) -> KvOutcome:
-        self.cluster.saw(outcome.revision)
+    def _observe(self, outcome: KvOutcome) -> KvOutcome:
+        self.cluster.observe_revision(outcome.revision)
         return outcome
 
     async def header(self, revision: Index | None = None) -> wire.Message:
         """Return a response header. `revision` defaults to the latest one; 0 omits it."""
         cluster = self.cluster
-        await cluster.look()
+        await cluster.refresh()
         return wire.ResponseHeader(
-            cluster_id=number_of(cluster.id),
+            cluster_id=numeric_id(cluster.id),
             member_id=cluster.leader,
             revision=cluster.revision if revision is None else revision,
             raft_term=cluster.state.term,
@@ -320,23 +320,25 @@ class Caller:
         return await self.cluster.authorizers.of(self.token)
 
 
-def _shown_by(operation: Operation) -> OperationResult | None:
+def _infer_result(operation: Operation) -> OperationResult | None:
     """Infer the result of an applied operation, or return None if it depends on the stored keys."""
     if not isinstance(operation, Choice):
-        return _shown_by_part(operation, ())
+        return _infer_simple_result(operation, ())
     existing_keys = {
         comparison.key
         for comparison in operation.compare
         if comparison.operator == "=" and comparison.number and comparison.end is None
     }
-    results = [result for part in operation.success if (result := _shown_by_part(part, existing_keys)) is not None]
-    return Chosen(True, tuple(results)) if results and len(results) == len(operation.success) else None
+    results = [
+        result for part in operation.success if (result := _infer_simple_result(part, existing_keys)) is not None
+    ]
+    return TxnResult(True, tuple(results)) if results and len(results) == len(operation.success) else None
 
 
-def _shown_by_part(operation: Operation, there: Container[str]) -> OperationResult | None:
+def _infer_simple_result(operation: Operation, existing_keys: Container[str]) -> OperationResult | None:
     """Infer the result of a put or delete, given that `existing_keys` existed before it."""
     if isinstance(operation, Put) and not operation.previous:
         return PutDone()
     if isinstance(operation, DeleteRange) and not operation.previous and operation.end is None:
-        return Deleted(1) if operation.key in there else None
+        return Deleted(1) if operation.key in existing_keys else None
     return None

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import NamedTuple
 
-from coordd.quotas import Held, Places
+from coordd.quotas import Held, Quota
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, EtcdError
 from coordd_agent.limits import record_refusal
@@ -34,7 +34,7 @@ async def messages(chunk: Chunk) -> AsyncGenerator[Message]:
         yield chunk.message
 
 
-async def encode(chunk: Chunk, held: Held, quota: Places) -> AsyncGenerator[bytes]:
+async def encode(chunk: Chunk, held: Held, quota: Quota) -> AsyncGenerator[bytes]:
     """Yield one gRPC message in pieces, starting with its length prefix.
 
     The length requires reading all chunks first. Chunks that do not fit the buffer are read a second
@@ -44,7 +44,7 @@ async def encode(chunk: Chunk, held: Held, quota: Places) -> AsyncGenerator[byte
     """
     buffered = deque([chunk.message.SerializeToString()])
     remaining, resume = len(buffered[0]), chunk.read_next
-    held.take(remaining)
+    held.acquire(remaining)
     while chunk.read_next is not None:
         is_contiguous = chunk.read_next is resume
         chunk = await chunk.read_next()
@@ -54,7 +54,7 @@ async def encode(chunk: Chunk, held: Held, quota: Places) -> AsyncGenerator[byte
             record_refusal("response_bytes", f"response exceeds {MAX_RESPONSE_BYTES} bytes")
             raise EtcdError(EXHAUSTED, "coordd: response exceeds 2 GiB; use a limit or RangeStream")
         if is_contiguous and quota.taken + len(piece) <= quota.maximum // _BUFFER_DIVISOR:
-            held.take(len(piece))
+            held.acquire(len(piece))
             buffered.append(piece)
             resume = chunk.read_next
     yield b"\0" + remaining.to_bytes(4, "big")
@@ -64,8 +64,8 @@ async def encode(chunk: Chunk, held: Held, quota: Places) -> AsyncGenerator[byte
         if remaining < 0 or (remaining and not buffered and resume is None):
             raise EtcdError(INTERNAL, "coordd: the range changed while it was sent; retry the request")
         yield piece
-        held.leave(len(piece))
+        held.release(len(piece))
         if not buffered and resume is not None:
             message, resume = await resume()
             buffered.append(message.SerializeToString())
-            held.take(len(buffered[0]))
+            held.acquire(len(buffered[0]))

@@ -14,7 +14,7 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 
 CANCELLED, UNKNOWN, INVALID, TIMED_OUT, NOT_FOUND, EXISTS, DENIED, EXHAUSTED, PRECONDITION = 1, 2, 3, 4, 5, 6, 7, 8, 9
@@ -46,7 +46,7 @@ class EtcdError(Exception):
         self.text = text
 
 
-class _Known(NamedTuple):
+class _ErrorTemplate(NamedTuple):
     """An error with a fixed text. Call it to get an exception: each one needs its own traceback."""
 
     code: int
@@ -56,26 +56,26 @@ class _Known(NamedTuple):
         return EtcdError(self.code, self.text)
 
 
-COMPACTED = _Known(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
-FUTURE = _Known(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
-EMPTY_KEY = _Known(INVALID, "etcdserver: key is not provided")
-LEASE_NOT_FOUND = _Known(NOT_FOUND, "etcdserver: requested lease not found")
-TTL_TOO_LARGE = _Known(OUT_OF_RANGE, "etcdserver: too large lease TTL")
-_PERMISSION_DENIED = _Known(DENIED, "etcdserver: permission denied")
-NO_LEADER = _Known(UNAVAILABLE, "etcdserver: no leader")
-TOO_OFTEN = _Known(EXHAUSTED, "etcdserver: too many requests")
-NO_USER = _Known(INVALID, "etcdserver: user name is empty")
-WRONG_PASSWORD = _Known(INVALID, "etcdserver: authentication failed, invalid user ID or password")
-BAD_TOKEN = _Known(UNAUTHENTICATED, "etcdserver: invalid auth token")
+COMPACTED = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
+FUTURE = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
+EMPTY_KEY = _ErrorTemplate(INVALID, "etcdserver: key is not provided")
+LEASE_NOT_FOUND = _ErrorTemplate(NOT_FOUND, "etcdserver: requested lease not found")
+TTL_TOO_LARGE = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: too large lease TTL")
+_PERMISSION_DENIED = _ErrorTemplate(DENIED, "etcdserver: permission denied")
+NO_LEADER = _ErrorTemplate(UNAVAILABLE, "etcdserver: no leader")
+TOO_MANY_REQUESTS = _ErrorTemplate(EXHAUSTED, "etcdserver: too many requests")
+NO_USER = _ErrorTemplate(INVALID, "etcdserver: user name is empty")
+WRONG_PASSWORD = _ErrorTemplate(INVALID, "etcdserver: authentication failed, invalid user ID or password")
+BAD_TOKEN = _ErrorTemplate(UNAUTHENTICATED, "etcdserver: invalid auth token")
 _BY_CODE = {"compacted": COMPACTED, "future": FUTURE}
 _BY_TEXT = (
-    ("duplicate key in a transaction", _Known(INVALID, "etcdserver: duplicate key given in txn request")),
-    ("operations or comparisons", _Known(INVALID, "etcdserver: too many operations in txn request")),
-    ("it has neither value nor lease", _Known(INVALID, "etcdserver: key not found")),
+    ("duplicate key in a transaction", _ErrorTemplate(INVALID, "etcdserver: duplicate key given in txn request")),
+    ("operations or comparisons", _ErrorTemplate(INVALID, "etcdserver: too many operations in txn request")),
+    ("it has neither value nor lease", _ErrorTemplate(INVALID, "etcdserver: key not found")),
     ("lease '", LEASE_NOT_FOUND),
     ("a session's TTL is", TTL_TOO_LARGE),
-    ("a value has at most", _Known(INVALID, "etcdserver: request is too large")),
-    ("the command has", _Known(INVALID, "etcdserver: request is too large")),
+    ("a value has at most", _ErrorTemplate(INVALID, "etcdserver: request is too large")),
+    ("the command has", _ErrorTemplate(INVALID, "etcdserver: request is too large")),
 )
 """State machine errors (`coordd/state/keys/etcd_operations.py`), matched by substring. They have no
 error codes, because only this API would use them."""
@@ -107,7 +107,7 @@ _KINDS: tuple[tuple[type[CoorddError], int], ...] = (
 )
 
 
-def of_fault(error: CoorddError) -> EtcdError:
+def to_etcd_error(error: CoorddError) -> EtcdError:
     """Convert an error to etcd's. Clients retry `UNAVAILABLE` at another endpoint. If the request
     may have taken effect, the message says so."""
     if isinstance(error, RequestError) and (template := _BY_CODE.get(error.code)) is not None:
@@ -126,7 +126,7 @@ def of_fault(error: CoorddError) -> EtcdError:
 
 def status_of(error: Exception) -> EtcdError:
     """Return etcd's error for any exception of a method."""
-    return error if isinstance(error, EtcdError) else of_fault(answerable(error))
+    return error if isinstance(error, EtcdError) else to_etcd_error(to_client_error(error))
 
 
 def record_limit(error: Exception) -> None:

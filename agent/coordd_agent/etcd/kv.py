@@ -19,7 +19,6 @@ from coordd.messages.keyspace import (
     READ_FROM_HISTORY,
     Attribute,
     Choice,
-    Chosen,
     CompactHistory,
     Compare,
     Deleted,
@@ -31,6 +30,7 @@ from coordd.messages.keyspace import (
     PutDone,
     Range,
     ReadRange,
+    TxnResult,
 )
 from coordd.types import Index
 from coordd_agent.etcd.caller import Caller
@@ -51,13 +51,13 @@ allows 1,024 operations and comparisons, and does not count nested transactions.
 DELETE_S = 30.0
 """Timeout of a deletion. Thousands of keys are deleted atomically, which is slow on a busy machine.
 `etcdctl check perf` uses the same timeout."""
-_MOST = (1 << 63) - 1
-_LESS_THAN_ALL: dict[Operator, Operator] = {">": "<", "!=": "!=", "=": "=", "<": ">"}
+_MAX_INT64 = (1 << 63) - 1
+_MIRRORED_OPERATORS: dict[Operator, Operator] = {">": "<", "!=": "!=", "=": "=", "<": ">"}
 """The cluster can't compare with negative numbers. Such a comparison uses the largest number
 instead, with the opposite operator."""
 _DESCEND = value_of("SortOrder", "DESCEND")
 _TARGETS: tuple[Attribute, ...] = ("key", "version", "create", "modify", "value")
-_COMPARED = ("version", "create_revision", "mod_revision", "value", "lease")
+_COMPARE_FIELDS = ("version", "create_revision", "mod_revision", "value", "lease")
 _ATTRIBUTES: tuple[Literal["version", "create", "modify", "value", "lease"], ...] = (
     "version",
     "create",
@@ -77,7 +77,7 @@ async def _range_stream(caller: Caller, requests: AsyncIterator[Message]) -> Asy
     request = await anext(requests, None)
     if request is None:
         raise EtcdError(INTERNAL, "the request has no message")
-    read = _read(request)
+    read = _to_read_range(request)
     if request.sort_order and (read.descending or request.sort_target):
         raise EtcdError(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
     if _has_revision_filter(request):
@@ -86,13 +86,13 @@ async def _range_stream(caller: Caller, requests: AsyncIterator[Message]) -> Asy
         async for response in messages(await _first_chunk(caller, request)):
             yield wire.RangeStreamResponse(range_response=response)
     finally:
-        caller.held.leave(caller.held.count)
-    await caller.note(request)
+        caller.held.release(caller.held.count)
+    await caller.audit(request)
 
 
 async def _first_chunk(caller: Caller, request: Message) -> Chunk:
     """Start to read a range. The last chunk has the header, `more` and `count`."""
-    read, order = _read(request), _order(request)
+    read, order = _to_read_range(request), _order(request)
     cursor, first, revision = await open_range(caller, read, "stale" if request.serializable else "default")
     if order is not None or read.by != "key":
         first = await collect(cursor, first, order)
@@ -108,20 +108,20 @@ async def _first_chunk(caller: Caller, request: Message) -> Chunk:
 
 
 async def _put(caller: Caller, request: Message) -> Message:
-    return await _changed(caller, _putting(request))
+    return await _write(caller, _to_put(request))
 
 
 async def _delete(caller: Caller, request: Message) -> Message | Chunk:
-    deletion = _deleting(request)
+    deletion = _to_delete_range(request)
     try:
-        return await _changed(caller, deletion)
+        return await _write(caller, deletion)
     except InvalidError as error:
         if not error.text.endswith(READ_FROM_HISTORY):
             raise
     outcome = await caller.change(replace(deletion, previous=False))
     count = expect(outcome.result, Deleted).count
     if not count:  # another client has deleted the keys meanwhile
-        return await _answer(caller, outcome)
+        return await _response(caller, outcome)
     cursor, first, _ = await open_range(caller, ReadRange(deletion.key, deletion.end, revision=outcome.index - 1))
     header = await caller.header(outcome.revision)
 
@@ -135,14 +135,14 @@ async def _delete(caller: Caller, request: Message) -> Message | Chunk:
 
 
 async def _txn(caller: Caller, request: Message) -> Message:
-    _require_few(request)
-    choice = _choice(request)
-    outcome = await (caller.look(choice) if _only_reads(choice) else caller.change(choice))
-    return await _answer(caller, replace(outcome, result=await _whole_results(caller, request, choice, outcome)))
+    _validate_txn_size(request)
+    choice = _to_txn(request)
+    outcome = await (caller.read_kv(choice) if _only_reads(choice) else caller.change(choice))
+    return await _response(caller, replace(outcome, result=await _complete_results(caller, request, choice, outcome)))
 
 
-async def _changed(caller: Caller, operation: Operation) -> Message:
-    return await _answer(caller, await caller.change(operation))
+async def _write(caller: Caller, operation: Operation) -> Message:
+    return await _response(caller, await caller.change(operation))
 
 
 async def _compact(caller: Caller, request: Message) -> Message:
@@ -153,11 +153,11 @@ async def _compact(caller: Caller, request: Message) -> Message:
 # --- large responses ---------------------------------------------------------------------------------------------------
 
 
-async def _whole_results(caller: Caller, request: Message, choice: Choice, outcome: KvOutcome) -> Chosen:
+async def _complete_results(caller: Caller, request: Message, choice: Choice, outcome: KvOutcome) -> TxnResult:
     """Return a transaction's results with every range read to its end. Raises: EtcdError if the
     transaction modified the unread part of a range."""
-    chosen = expect(outcome.result, Chosen)
-    steps = list(_run(request, choice, chosen))
+    chosen = expect(outcome.result, TxnResult)
+    steps = list(_executed_operations(request, choice, chosen))
     results = [result for _, _, result in steps]
     for position, (op_request, operation, result) in enumerate(steps):
         if not isinstance(operation, ReadRange) or not isinstance(result, Range):
@@ -165,8 +165,8 @@ async def _whole_results(caller: Caller, request: Message, choice: Choice, outco
         revision = outcome.revision
         if result.cut:
             before, after = ([step for _, step, _ in part] for part in (steps[:position], steps[position + 1 :]))
-            if _changes(after, operation):
-                if _changes(before, operation):
+            if _may_modify(after, operation):
+                if _may_modify(before, operation):
                     raise EtcdError(EXHAUSTED, "coordd: the transaction is done, but its answer is too large")
                 revision = min(outcome.revision, outcome.index - 1)
         cursor = Cursor(caller, replace(operation, revision=operation.revision or revision))
@@ -174,26 +174,28 @@ async def _whole_results(caller: Caller, request: Message, choice: Choice, outco
     return _with_results(chosen, iter(results))
 
 
-def _run(request: Message, choice: Choice, chosen: Chosen) -> Iterator[tuple[Message, Operation, OperationResult]]:
+def _executed_operations(
+    request: Message, choice: Choice, chosen: TxnResult
+) -> Iterator[tuple[Message, Operation, OperationResult]]:
     """Yield the request, operation and result of each executed operation, including nested ones."""
     op_requests, operations = (
         (request.success, choice.success) if chosen.succeeded else (request.failure, choice.failure)
     )
     for op_request, operation, result in zip(op_requests, operations, chosen.results, strict=True):
-        if isinstance(operation, Choice) and isinstance(result, Chosen):
-            yield from _run(op_request.request_txn, operation, result)
+        if isinstance(operation, Choice) and isinstance(result, TxnResult):
+            yield from _executed_operations(op_request.request_txn, operation, result)
         else:
             yield op_request, operation, result
 
 
-def _with_results(chosen: Chosen, results: Iterator[OperationResult]) -> Chosen:
+def _with_results(chosen: TxnResult, results: Iterator[OperationResult]) -> TxnResult:
     filled = (
-        _with_results(result, results) if isinstance(result, Chosen) else next(results) for result in chosen.results
+        _with_results(result, results) if isinstance(result, TxnResult) else next(results) for result in chosen.results
     )
-    return Chosen(chosen.succeeded, tuple(filled))
+    return TxnResult(chosen.succeeded, tuple(filled))
 
 
-def _changes(operations: Sequence[Operation], read: ReadRange) -> bool:
+def _may_modify(operations: Sequence[Operation], read: ReadRange) -> bool:
     """Return whether one of the operations may change a key in this range."""
     return any(
         _bounds(operation).meets(_bounds(read)) for operation in operations if isinstance(operation, Put | DeleteRange)
@@ -212,23 +214,23 @@ def _operation(request: Message) -> Operation:
     """Convert an operation of a transaction. Raises: EtcdError."""
     match request.WhichOneof("request"):
         case "request_range":
-            return _read(request.request_range)
+            return _to_read_range(request.request_range)
         case "request_put":
-            return _putting(request.request_put)
+            return _to_put(request.request_put)
         case "request_delete_range":
-            return _deleting(request.request_delete_range)
+            return _to_delete_range(request.request_delete_range)
         case "request_txn":
-            return _choice(request.request_txn)
+            return _to_txn(request.request_txn)
     raise EtcdError(INVALID, "etcdserver: key not found")
 
 
-def _read(request: Message) -> ReadRange:
+def _to_read_range(request: Message) -> ReadRange:
     key, end = range_of(request.key, request.range_end)
     if request.sort_order not in range(3) or request.sort_target not in range(len(_TARGETS)):
         raise EtcdError(INVALID, "etcdserver: invalid sort option")
     order, limit = _order(request), max(0, request.limit)
     if order is not None:
-        limit = limit + 1 if _sorts_the_first(request) else 0
+        limit = limit + 1 if _limits_before_sorting(request) else 0
     return ReadRange(
         key,
         end,
@@ -249,12 +251,12 @@ def _order(request: Message) -> Order | None:
     """Return the order in which the agent must sort the result, or None if the cluster does it. For
     an order by value, the cluster would have to read all values at once."""
     by = _TARGETS[request.sort_target]
-    if by != "value" and not _sorts_the_first(request):
+    if by != "value" and not _limits_before_sorting(request):
         return None
     return Order(by, request.sort_order == _DESCEND, max(0, request.limit), request.keys_only)
 
 
-def _sorts_the_first(request: Message) -> bool:
+def _limits_before_sorting(request: Message) -> bool:
     """Return whether the limit applies before sorting. With a limit and a sort target but no order,
     etcd reads the first `limit` + 1 keys and sorts only those."""
     if not request.sort_target or request.sort_order or request.limit <= 0:
@@ -271,7 +273,7 @@ def _has_revision_filter(request: Message) -> bool:
     )
 
 
-def _putting(request: Message) -> Put:
+def _to_put(request: Message) -> Put:
     key = key_of(request.key)
     if request.ignore_value and request.value:
         raise EtcdError(INVALID, "etcdserver: value is provided")
@@ -282,23 +284,23 @@ def _putting(request: Message) -> Put:
     return Put(key, value, lease, request.prev_kv)
 
 
-def _deleting(request: Message) -> DeleteRange:
+def _to_delete_range(request: Message) -> DeleteRange:
     return DeleteRange(*range_of(request.key, request.range_end), request.prev_kv)
 
 
-def _require_few(request: Message, left: int = MAX_PARTS) -> int:
+def _validate_txn_size(request: Message, budget: int = MAX_PARTS) -> int:
     """Validate a transaction's size before the expensive conversion, and return the remaining
     budget. Raises: EtcdError."""
-    left -= len(request.compare) + len(request.success) + len(request.failure)
-    if left < 0:
+    budget -= len(request.compare) + len(request.success) + len(request.failure)
+    if budget < 0:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
     for op_request in chain(request.success, request.failure):
         if op_request.HasField("request_txn"):
-            left = _require_few(op_request.request_txn, left)
-    return left
+            budget = _validate_txn_size(op_request.request_txn, budget)
+    return budget
 
 
-def _choice(request: Message) -> Choice:
+def _to_txn(request: Message) -> Choice:
     if max(len(request.compare), len(request.success), len(request.failure)) > MAX_OPERATIONS:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
     return Choice(
@@ -310,16 +312,16 @@ def _choice(request: Message) -> Choice:
 
 def _compare(request: Message) -> Compare:
     key, end = range_of(request.key, request.range_end)
-    if request.target not in range(len(_COMPARED)) or request.result not in range(len(_OPERATORS)):
+    if request.target not in range(len(_COMPARE_FIELDS)) or request.result not in range(len(_OPERATORS)):
         raise EtcdError(INVALID, "etcdserver: invalid comparison")
     attribute, operator = _ATTRIBUTES[request.target], _OPERATORS[request.result]
-    operand = getattr(request, _COMPARED[request.target])
+    operand = getattr(request, _COMPARE_FIELDS[request.target])
     if attribute == "value":
         return Compare(key, attribute, operator, value=operand, end=end)
     if attribute == "lease":
         return Compare(key, attribute, operator, lease=session_of(operand), end=end)
     if operand < 0:  # every stored number is greater than a negative one
-        operand, operator = _MOST, _LESS_THAN_ALL[operator]
+        operand, operator = _MAX_INT64, _MIRRORED_OPERATORS[operator]
     return Compare(key, attribute, operator, operand, end=end)
 
 
@@ -332,10 +334,10 @@ def _only_reads(operation: Operation) -> bool:
 # --- responses ----------------------------------------------------------------------------------------------------------
 
 
-async def _answer(caller: Caller, outcome: KvOutcome) -> Message:
-    response = _shown(outcome.result)
+async def _response(caller: Caller, outcome: KvOutcome) -> Message:
+    response = _to_response(outcome.result)
     response.header.CopyFrom(await caller.header(outcome.revision))
-    if type(outcome.result) is Chosen:
+    if type(outcome.result) is TxnResult:
         before = outcome.revision
         if (
             outcome.revision == outcome.index
@@ -345,7 +347,7 @@ async def _answer(caller: Caller, outcome: KvOutcome) -> Message:
     return response
 
 
-def _shown(result: OperationResult) -> Message:
+def _to_response(result: OperationResult) -> Message:
     """Convert a result to a response without headers."""
     match result:
         case Range():
@@ -354,12 +356,17 @@ def _shown(result: OperationResult) -> Message:
             return wire.PutResponse(prev_kv=key_value(result.previous) if result.previous else None)
         case Deleted():
             return wire.DeleteRangeResponse(deleted=result.count, prev_kvs=map(key_value, result.previous))
-        case Chosen():
-            responses = [{_PLACES[type(nested)]: _shown(nested)} for nested in result.results]
+        case TxnResult():
+            responses = [{_RESPONSE_FIELDS[type(nested)]: _to_response(nested)} for nested in result.results]
             return wire.TxnResponse(succeeded=result.succeeded, responses=responses)
 
 
-_PLACES = {Range: "response_range", PutDone: "response_put", Deleted: "response_delete_range", Chosen: "response_txn"}
+_RESPONSE_FIELDS = {
+    Range: "response_range",
+    PutDone: "response_put",
+    Deleted: "response_delete_range",
+    TxnResult: "response_txn",
+}
 
 
 def _set_revisions(txn: Message, revision: Index, after_write: Index) -> Index:

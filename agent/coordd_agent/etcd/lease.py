@@ -17,7 +17,7 @@ from coordd_agent.etcd.keys import bytes_of, lease_of, session_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
 
-SHORTEST_S = 2
+MIN_TTL_S = 2
 """Shorter TTLs are raised to this minimum, as in etcd."""
 
 
@@ -26,7 +26,7 @@ async def grant(caller: Caller, ttl_s: int, lease: int = 0) -> int:
     if ttl_s > MAX_LEASE_TTL_S:
         raise TTL_TOO_LARGE()
     lease = lease or secrets.randbits(62) + 1
-    ttl_ms = max(ttl_s, SHORTEST_S) * 1000
+    ttl_ms = max(ttl_s, MIN_TTL_S) * 1000
     command = CreateSession(session_of(lease), "", "etcd", ttl_ms, lock_delay_ms=0, behavior="delete", node_checks=())
     try:
         await caller.write(command)
@@ -41,15 +41,15 @@ async def revoke(caller: Caller, lease: int) -> None:
     if not session or not (await caller.read(ListSessions(id=session), Sessions)).sessions:
         raise LEASE_NOT_FOUND()
     await caller.write(DestroySession(session))
-    caller.cluster.saw((await caller.read(GetHistory(), HistoryInfo)).revision)
+    caller.cluster.observe_revision((await caller.read(GetHistory(), HistoryInfo)).revision)
 
 
 async def keep_alive(caller: Caller, lease: int) -> int:
     """Renew a lease. Returns its TTL in seconds, or 0 if the lease does not exist."""
-    return await _left(caller, RenewSession(session_of(lease))) or 0
+    return await _remaining_ttl(caller, RenewSession(session_of(lease))) or 0
 
 
-async def _left(caller: Caller, request: RenewSession) -> int | None:
+async def _remaining_ttl(caller: Caller, request: RenewSession) -> int | None:
     """Return a lease's remaining TTL in seconds, rounded down as in etcd, or None if it does not
     exist."""
     try:
@@ -60,7 +60,7 @@ async def _left(caller: Caller, request: RenewSession) -> int | None:
 
 async def _grant(caller: Caller, request: Message) -> Message:
     lease = await grant(caller, request.TTL, request.ID)
-    return wire.LeaseGrantResponse(header=await caller.header(), ID=lease, TTL=max(request.TTL, SHORTEST_S))
+    return wire.LeaseGrantResponse(header=await caller.header(), ID=lease, TTL=max(request.TTL, MIN_TTL_S))
 
 
 async def _revoke(caller: Caller, request: Message) -> Message:
@@ -70,16 +70,16 @@ async def _revoke(caller: Caller, request: Message) -> Message:
 
 async def _keep_alive(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
     async for request in requests:
-        caller.allow_more()
+        caller.reset_deadline()
         ttl_s = await keep_alive(caller, request.ID)
-        await caller.note(request)
+        await caller.audit(request)
         yield wire.LeaseKeepAliveResponse(header=await caller.header(), ID=request.ID, TTL=ttl_s)
 
 
 async def _time_to_live(caller: Caller, request: Message) -> Message:
     session = session_of(request.ID)
     sessions = (await caller.read(ListSessions(id=session), Sessions)).sessions
-    remaining_s = await _left(caller, RenewSession(session, only_look=True)) if sessions else None
+    remaining_s = await _remaining_ttl(caller, RenewSession(session, only_look=True)) if sessions else None
     if remaining_s is None:
         return wire.LeaseTimeToLiveResponse(header=await caller.header(), ID=request.ID, TTL=-1)
     keys = []

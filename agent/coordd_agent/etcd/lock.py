@@ -13,7 +13,6 @@ from coordd.client.request_types import expect
 from coordd.errors import CoorddError
 from coordd.messages.keyspace import (
     Choice,
-    Chosen,
     Compare,
     DeleteRange,
     KvOutcome,
@@ -22,6 +21,7 @@ from coordd.messages.keyspace import (
     Put,
     Range,
     ReadRange,
+    TxnResult,
 )
 from coordd.types import Index
 from coordd_agent.etcd.caller import Caller
@@ -33,7 +33,7 @@ from coordd_agent.etcd.lease import grant
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.watch import next_change
 
-OWN_LEASE_S = 60
+DEFAULT_LEASE_TTL_S = 60
 """TTL of the lease that is granted to a client that supplies none."""
 
 
@@ -47,7 +47,7 @@ async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
     """Create a claim and wait until it is the oldest. On cancellation the key is deleted, unless it
     already existed. Raises: EtcdError if the lease has expired."""
     prefix = key_of(name + b"/")
-    lease = lease or await grant(caller, OWN_LEASE_S)
+    lease = lease or await grant(caller, DEFAULT_LEASE_TTL_S)
     key = f"{prefix}{lease & (1 << 64) - 1:x}"
     is_absent = (Compare(key, "create", "=", 0),)
     put_task = asyncio.ensure_future(
@@ -55,74 +55,74 @@ async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
     )
     try:
         outcome = await asyncio.shield(put_task)
-        txn_result = expect(outcome.result, Chosen)
+        txn_result = expect(outcome.result, TxnResult)
         if txn_result.succeeded:
             own_claim = Claim(key, lease, outcome.revision)
         else:
             (existing,) = expect(txn_result.results[0], Range).pairs
             own_claim = Claim(key, lease, existing.create_index)
             if value != existing.value:
-                await change(caller, own_claim, Put(key, value, session_of(lease)))
-        while (predecessor := await _before(caller, prefix, own_claim)) is not None:
-            await _gone(caller, predecessor)
+                await update_claim(caller, own_claim, Put(key, value, session_of(lease)))
+        while (predecessor := await _predecessor(caller, prefix, own_claim)) is not None:
+            await _wait_for_deletion(caller, predecessor)
     except asyncio.CancelledError:
-        caller.allow_more()
-        await asyncio.shield(asyncio.ensure_future(_forget(caller, put_task, key, lease)))
+        caller.reset_deadline()
+        await asyncio.shield(asyncio.ensure_future(_abandon_claim(caller, put_task, key, lease)))
         raise
     return own_claim
 
 
-async def change(caller: Caller, mine: Claim, operation: Put | DeleteRange) -> bool:
+async def update_claim(caller: Caller, own_claim: Claim, operation: Put | DeleteRange) -> bool:
     """Change the claim's key, if the claim still exists. Returns whether it does."""
-    still_exists = (Compare(mine.key, "create", "=", mine.created),)
-    return expect((await caller.change(Choice(still_exists, (operation,)))).result, Chosen).succeeded
+    still_exists = (Compare(own_claim.key, "create", "=", own_claim.created),)
+    return expect((await caller.change(Choice(still_exists, (operation,)))).result, TxnResult).succeeded
 
 
-async def withdraw(caller: Caller, mine: Claim) -> bool:
-    return await change(caller, mine, DeleteRange(mine.key))
+async def withdraw(caller: Caller, own_claim: Claim) -> bool:
+    return await update_claim(caller, own_claim, DeleteRange(own_claim.key))
 
 
-async def first(caller: Caller, name: bytes) -> tuple[KvPair | None, Index]:
+async def oldest_claim(caller: Caller, name: bytes) -> tuple[KvPair | None, Index]:
     """Return the oldest claim, which has the lock, and the revision at which it was read."""
-    read = ReadRange(*beneath(key_of(name + b"/")), limit=1, by="create")
-    outcome = await caller.look(read)
+    read = ReadRange(*claims_range(key_of(name + b"/")), limit=1, by="create")
+    outcome = await caller.read_kv(read)
     return next(iter(expect(outcome.result, Range).pairs), None), outcome.revision
 
 
-async def _before(caller: Caller, prefix: str, mine: Claim) -> tuple[KvPair, Index] | None:
+async def _predecessor(caller: Caller, prefix: str, own_claim: Claim) -> tuple[KvPair, Index] | None:
     """Return the claim just before this one. Raises: EtcdError if this claim's key is gone."""
-    caller.allow_more()
+    caller.reset_deadline()
     earlier = ReadRange(
-        *beneath(prefix), limit=1, by="create", descending=True, keys_only=True, most_create=mine.created - 1
+        *claims_range(prefix), limit=1, by="create", descending=True, keys_only=True, most_create=own_claim.created - 1
     )
-    outcome = await caller.look(Choice((Compare(mine.key, "create", "=", mine.created),), (earlier,)))
-    txn_result = expect(outcome.result, Chosen)
+    outcome = await caller.read_kv(Choice((Compare(own_claim.key, "create", "=", own_claim.created),), (earlier,)))
+    txn_result = expect(outcome.result, TxnResult)
     if not txn_result.succeeded:
         raise LEASE_NOT_FOUND()
     pairs = expect(txn_result.results[0], Range).pairs
     return (pairs[0], outcome.revision) if pairs else None
 
 
-async def _gone(caller: Caller, before: tuple[KvPair, Index]) -> None:
+async def _wait_for_deletion(caller: Caller, predecessor: tuple[KvPair, Index]) -> None:
     """Wait until a key is deleted, ignoring updates."""
-    pair, revision = before
+    pair, revision = predecessor
     deleted = False
     while not deleted:
         changes = await next_change(caller, ListKvEvents(pair.key, None, revision))
         revision, deleted = changes.revision, any(event.deleted for event in changes.events)
 
 
-async def _forget(caller: Caller, putting: "asyncio.Task[KvOutcome]", key: str, lease: int) -> None:
+async def _abandon_claim(caller: Caller, put_task: "asyncio.Task[KvOutcome]", key: str, lease: int) -> None:
     """Delete a claim's key, even if its put is still in flight."""
     try:
-        outcome = await putting
-        if expect(outcome.result, Chosen).succeeded:
+        outcome = await put_task
+        if expect(outcome.result, TxnResult).succeeded:
             await withdraw(caller, Claim(key, lease, outcome.revision))
     except CoorddError:
         return  # the key is deleted when its lease expires
 
 
-def beneath(prefix: str) -> tuple[str, str | None]:
+def claims_range(prefix: str) -> tuple[str, str | None]:
     """Return the range of all claims to one lock."""
     return range_of(bytes_of(prefix), bytes_of(prefix[:-1]) + b"0")  # "0" follows "/" in ASCII
 
@@ -149,21 +149,21 @@ async def _campaign(caller: Caller, request: Message) -> Message:
 
 
 async def _leader(caller: Caller, request: Message) -> Message:
-    leader, revision = await first(caller, request.name)
+    leader, revision = await oldest_claim(caller, request.name)
     if leader is None:
         raise EtcdError(UNKNOWN, "election: no leader")
     return wire.LeaderResponse(header=await caller.header(revision), kv=key_value(leader))
 
 
 async def _proclaim(caller: Caller, request: Message) -> Message:
-    own_claim = _own(request)
-    if not await change(caller, own_claim, Put(own_claim.key, request.value, session_of(own_claim.lease))):
+    own_claim = _leader_claim(request)
+    if not await update_claim(caller, own_claim, Put(own_claim.key, request.value, session_of(own_claim.lease))):
         raise EtcdError(UNKNOWN, "election: not leader")
     return wire.ProclaimResponse(header=await caller.header())
 
 
 async def _resign(caller: Caller, request: Message) -> Message:
-    await withdraw(caller, _own(request))
+    await withdraw(caller, _leader_claim(request))
     return wire.ResignResponse(header=await caller.header())
 
 
@@ -172,15 +172,15 @@ async def _observe(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIte
     request = await anext(requests)
     sent_revision, prefix = 0, key_of(request.name + b"/")
     while True:
-        caller.allow_more()
-        leader, revision = await first(caller, request.name)
+        caller.reset_deadline()
+        leader, revision = await oldest_claim(caller, request.name)
         if leader is not None and leader.modify_index != sent_revision:
             sent_revision = leader.modify_index
             yield wire.LeaderResponse(header=await caller.header(revision), kv=key_value(leader))
-        await next_change(caller, ListKvEvents(*beneath(prefix), revision))
+        await next_change(caller, ListKvEvents(*claims_range(prefix), revision))
 
 
-def _own(request: Message) -> Claim:
+def _leader_claim(request: Message) -> Claim:
     """Return the claim that the request names. Raises: EtcdError if it names none."""
     if not request.HasField("leader"):
         raise EtcdError(UNKNOWN, '"leader" field must be provided')

@@ -10,7 +10,7 @@ from typing import IO, Any
 
 import msgspec
 
-from coordd.backups.archive_file import ArchiveWriter, fill_up
+from coordd.backups.archive_file import ArchiveWriter, pad
 from coordd.client._async.run import follow_async
 from coordd.client.archives import save
 from coordd.client.request_types import ClientRequest, expect
@@ -19,12 +19,12 @@ from coordd.messages.archive import ArchiveInfo
 from coordd.messages.client import Info, InfoRequest, Ok, ServerInfo, TransferRequest
 from coordd.messages.keyspace import GetHistory, HistoryInfo, ReadRange
 from coordd.types import server_name
-from coordd_agent.etcd.caller import Backend, Caller, number_of
+from coordd_agent.etcd.caller import Backend, Caller, numeric_id
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.endpoints import MAX_ENDPOINTS, usable_peers
 from coordd_agent.etcd.errors import NO_LEADER, PRECONDITION, UNIMPLEMENTED, EtcdError
-from coordd_agent.etcd.health import ANSWER_S
+from coordd_agent.etcd.health import PROBE_TIMEOUT_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.etcd.ranges import open_range
@@ -39,7 +39,7 @@ CLUSTER_VERSION = "3.5.0"
 async def _members(caller: Caller, request: Message) -> Message:
     """Return the servers, with the agents' endpoints spread over the voters. Clients ignore the URLs
     of learners. A server that is left without a URL gets this agent's."""
-    await caller.cluster.look(now=True)
+    await caller.cluster.refresh(now=True)
     own_url, servers = caller.cluster.endpoints.own().url, caller.cluster.servers
     urls = list(dict.fromkeys([own_url, *await _peer_urls(caller)]))[:MAX_ENDPOINTS]
     voters = [server.id for server in servers if server.voter]
@@ -68,7 +68,7 @@ async def _peer_urls(caller: Caller) -> list[str]:
 
 def _member(server: ServerInfo, urls: list[str]) -> Message:
     return wire.Member(
-        ID=number_of(server.id),
+        ID=numeric_id(server.id),
         name=server_name(server.id),
         peerURLs=[f"tcp://{server.raft_address}"],
         clientURLs=urls,
@@ -82,7 +82,7 @@ async def _change_members(caller: Caller, request: Message) -> Message:
 
 async def _info(caller: Caller) -> Info:
     """Return the leader's metrics. Raises: CoorddError."""
-    await caller.cluster.look(now=True)
+    await caller.cluster.refresh(now=True)
     leader = next((server.client_address for server in caller.cluster.servers if server.leader), "")
     return expect(await caller.ask(InfoRequest(), leader), Info)
 
@@ -109,19 +109,19 @@ async def _status(caller: Caller, request: Message) -> Message:
 async def _refresh_status(cluster: Backend) -> bool:
     """Read the leader's state, and return whether there is a leader. Without one, return within
     etcdctl's 5 s timeout."""
-    if not await cluster.health.answers():
+    if not await cluster.health.has_leader():
         return False
     with suppress(TimeoutError):
-        async with asyncio.timeout(ANSWER_S if cluster.id else None):
-            await cluster.look(now=True)
+        async with asyncio.timeout(PROBE_TIMEOUT_S if cluster.id else None):
+            await cluster.refresh(now=True)
             return True
-    return await cluster.health.answers()
+    return await cluster.health.has_leader()
 
 
 async def _alarm(caller: Caller, request: Message) -> Message:
     """Return an alarm if the leader's disk is full. This needs no permission, as `etcdctl endpoint
     health` asks for it."""
-    await caller.cluster.look(now=True)
+    await caller.cluster.refresh(now=True)
     includes_nospace = request.alarm in (value_of("AlarmType", "NONE"), value_of("AlarmType", "NOSPACE"))
     if request.action != value_of("AlarmAction", "GET") or not includes_nospace or not caller.cluster.state.disk_full:
         return wire.AlarmResponse(header=await caller.header())
@@ -143,12 +143,12 @@ async def _hash(caller: Caller) -> tuple[Message, int, int]:
     return await caller.header(history.revision), int.from_bytes(digest[:4], "big"), history.compacted
 
 
-async def _hash_of_all(caller: Caller, request: Message) -> Message:
+async def _hash_state(caller: Caller, request: Message) -> Message:
     header, digest, _ = await _hash(caller)
     return wire.HashResponse(header=header, hash=digest)
 
 
-async def _hash_of_keys(caller: Caller, request: Message) -> Message:
+async def _hash_kv(caller: Caller, request: Message) -> Message:
     """Hash the keys at a revision, where 0 means the current one.
 
     For revision 0, fall back to the state hash if a single range read cannot cover all keys: the
@@ -171,9 +171,10 @@ async def _hash_of_keys(caller: Caller, request: Message) -> Message:
 
 
 async def _move_leader(caller: Caller, request: Message) -> Message:
-    await caller.cluster.look(now=True)
+    await caller.cluster.refresh(now=True)
     target = next(
-        (server for server in caller.cluster.servers if number_of(server.id) == request.targetID and server.voter), None
+        (server for server in caller.cluster.servers if numeric_id(server.id) == request.targetID and server.voter),
+        None,
     )
     if target is None:
         raise EtcdError(PRECONDITION, "etcdserver: bad leader transferee")
@@ -184,8 +185,8 @@ async def _move_leader(caller: Caller, request: Message) -> Message:
 # --- snapshots ---------------------------------------------------------------------------------------------------------
 
 
-_PIECE = 32 * 1024
-_BLOCK, _SUM = 512, 32
+_CHUNK_BYTES = 32 * 1024
+_BLOCK_BYTES, _CHECKSUM_BYTES = 512, 32
 """Block and checksum sizes. `etcdctl snapshot save` requires whole blocks followed by a
 checksum."""
 
@@ -194,17 +195,17 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
     """Send the state as an archive for `coordctl backup restore`."""
 
     async def ask(request: ClientRequest[Any]) -> Any:
-        caller.allow_more()
+        caller.reset_deadline()
         return request.result(await caller.ask(request.body))
 
     with tempfile.TemporaryFile() as spool, tempfile.TemporaryFile() as packed:
         writer = ArchiveWriter(spool)
         info = await follow_async(save(writer), ask)
-        await caller.note()
+        await caller.audit()
         remaining = await asyncio.to_thread(_pack, writer, info, packed)
         # Send at least two chunks, because clients keep reading only while `remaining_bytes` is
         # above 0.
-        size = min(_PIECE, remaining // 2)
+        size = min(_CHUNK_BYTES, remaining // 2)
         while chunk := await asyncio.to_thread(packed.read, size):
             remaining -= len(chunk)
             yield wire.SnapshotResponse(remaining_bytes=remaining, blob=chunk)
@@ -213,7 +214,7 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
 def _pack(writer: ArchiveWriter, info: ArchiveInfo, packed: IO[bytes]) -> int:
     """Write the archive, and return its size."""
     writer.finish(info, packed)
-    fill_up(packed, _BLOCK, _SUM)
+    pad(packed, _BLOCK_BYTES, _CHECKSUM_BYTES)
     packed.flush()
     size = packed.seek(0, 2)
     packed.seek(0)
@@ -229,8 +230,8 @@ METHODS = (
     Method("etcdserverpb.Maintenance/Status", "maintenance/status", "StatusRequest", _status),
     Method("etcdserverpb.Maintenance/Alarm", "maintenance/alarm", "AlarmRequest", _alarm),
     Method("etcdserverpb.Maintenance/Defragment", "maintenance/defragment", "DefragmentRequest", _defragment),
-    Method("etcdserverpb.Maintenance/Hash", "maintenance/hash", "HashRequest", _hash_of_all),
-    Method("etcdserverpb.Maintenance/HashKV", "maintenance/hashkv", "HashKVRequest", _hash_of_keys),
+    Method("etcdserverpb.Maintenance/Hash", "maintenance/hash", "HashRequest", _hash_state),
+    Method("etcdserverpb.Maintenance/HashKV", "maintenance/hashkv", "HashKVRequest", _hash_kv),
     Method("etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "MoveLeaderRequest", _move_leader),
     Method("etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "SnapshotRequest", _snapshot, is_stream=True),
 )

@@ -48,13 +48,13 @@ class Method(NamedTuple):
         except Exception as error:
             raise await self.failure(caller, error, request) from error
         finally:
-            caller.held.leave(caller.held.count)
-        await caller.note(request)
+            caller.held.release(caller.held.count)
+        await caller.audit(request)
         return response
 
     async def failure(self, caller: Caller, error: Exception, request: Message | None = None) -> EtcdError:
         """Write a failed request to the audit log, and return the error for the caller."""
         record_limit(error)
-        await caller.note(request, error)
+        await caller.audit(request, error)
         status = caller.status(error)
         return EtcdError(UNKNOWN, status.text) if self.errors_are_unknown else status

@@ -15,14 +15,14 @@ from coordd.client.request_types import expect
 from coordd.client.routing import cluster_of
 from coordd.errors import BusyError
 from coordd.messages.client import Read, ReadResult, ReplyBody
-from coordd.messages.keyspace import BEHIND_ALL, KvEvent, KvEvents, ListKvEvents
+from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, ListKvEvents
 from coordd.types import Index
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import bytes_of, key_value
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.requests.dispatch import Requests
 
-KEPT_S, MAX_KEPT = 0.5, 16
+CACHE_TTL_S, MAX_CACHED_PAGES = 0.5, 16
 """How long a page with events is cached for later watches, and the maximum number of cached
 pages."""
 POLLS_PER_S, MAX_POLLS = 500, 64
@@ -39,7 +39,7 @@ class Event(NamedTuple):
 
 
 class Page(NamedTuple):
-    found: KvEvents
+    changes: KvEvents
     events: tuple[Event, ...]
     cluster: int = 0
     """The Raft group that stores the keys (`client.routing.cluster_of`)."""
@@ -54,8 +54,8 @@ class _SharedPage:
 class Pages:
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
-        self._asked: dict[tuple[Read, str], _SharedPage] = {}
-        self._kept = 0
+        self._shared: dict[tuple[Read, str], _SharedPage] = {}
+        self._cached_count = 0
         self._polls = 0
         self._last_poll_at = 0.0
         """The time of the last scheduled poll, by the monotonic clock."""
@@ -63,34 +63,34 @@ class Pages:
     @property
     def awaited(self) -> bool:
         """Return whether a watch is waiting for changes or has just received some."""
-        return bool(self._asked)
+        return bool(self._shared)
 
     async def next(self, body: Read, token: str, budget_s: float) -> Page:
         """Block until there are changes, and return the next page. Raises: CoorddError."""
         key = body, token
-        if (shared := self._asked.get(key)) is not None and shared.page.done():
-            await self._judge(body, token, budget_s)
-        if (shared := self._asked.get(key)) is None:
-            shared = self._asked[key] = _SharedPage(asyncio.ensure_future(self._ask(body, token, budget_s)))
-            shared.page.add_done_callback(lambda page: self._answered(key, page))
+        if (shared := self._shared.get(key)) is not None and shared.page.done():
+            await self._authorize(body, token, budget_s)
+        if (shared := self._shared.get(key)) is None:
+            shared = self._shared[key] = _SharedPage(asyncio.ensure_future(self._fetch(body, token, budget_s)))
+            shared.page.add_done_callback(lambda page: self._on_fetched(key, page))
         shared.users += 1
         try:
             return await asyncio.shield(shared.page)
         finally:
             shared.users -= 1
             if not shared.users and not shared.page.done():
-                del self._asked[key]
+                del self._shared[key]
                 shared.page.cancel()
 
-    async def _judge(self, body: Read, token: str, budget_s: float) -> None:
+    async def _authorize(self, body: Read, token: str, budget_s: float) -> None:
         """Authorize the token again before it gets a cached page. Raises: CoorddError."""
         assert isinstance(body.query, ListKvEvents)
-        probe = replace(body.query, revision=BEHIND_ALL, place=0, previous=False)
+        probe = replace(body.query, revision=AFTER_ALL_REVISIONS, place=0, previous=False)
         await self._requests.ask(Read(probe), token, budget_s)
 
-    async def _ask(self, body: Read, token: str, budget_s: float) -> Page:
+    async def _fetch(self, body: Read, token: str, budget_s: float) -> Page:
         try:
-            reply = await self._requests.wait_there(body, token, budget_s)
+            reply = await self._requests.wait_at_server(body, token, budget_s)
         except BusyError:
             reply = await self._poll(body, token, budget_s)
         result = expect(reply, ReadResult)
@@ -110,20 +110,20 @@ class Pages:
         finally:
             self._polls -= 1
 
-    def _answered(self, key: tuple[Read, str], page: "asyncio.Future[Page]") -> None:
+    def _on_fetched(self, key: tuple[Read, str], page: "asyncio.Future[Page]") -> None:
         """Cache a page with events briefly. An empty page is not cached: its client repeats the
         same query, which must then block at a server."""
         if page.cancelled():
             return
-        if page.exception() is None and page.result().events and self._kept < MAX_KEPT:
-            self._kept += 1
-            asyncio.get_running_loop().call_later(KEPT_S, self._let_go, key)
+        if page.exception() is None and page.result().events and self._cached_count < MAX_CACHED_PAGES:
+            self._cached_count += 1
+            asyncio.get_running_loop().call_later(CACHE_TTL_S, self._evict, key)
         else:
-            del self._asked[key]
+            del self._shared[key]
 
-    def _let_go(self, key: tuple[Read, str]) -> None:
-        self._kept -= 1
-        del self._asked[key]
+    def _evict(self, key: tuple[Read, str]) -> None:
+        self._cached_count -= 1
+        del self._shared[key]
 
 
 def _event(event: KvEvent) -> Event:

@@ -14,16 +14,16 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable
 
 from coordd.quotas import OF_HOST, Share
-from coordd_agent.limits import Quota
+from coordd_agent.limits import LoggedQuota
 
-MAX_AT_ONCE = 256
+MAX_WAITING = 256
 _OF_USER = Share(1 / 16, "for this user")
 _COST = 1 << 14
 """The scrypt cost parameter: about 50 ms and 16 MiB."""
-_MAX_PROVEN = 1024
+_MAX_CACHED = 1024
 
 
-def derived(salt: str, user: str, password: str) -> str:
+def derive_secret(salt: str, user: str, password: str) -> str:
     key = hashlib.scrypt(password.encode(), salt=f"{salt}\0{user}".encode(), n=_COST, r=8, p=1, dklen=32)
     return base64.urlsafe_b64encode(key).decode().rstrip("=")
 
@@ -31,39 +31,39 @@ def derived(salt: str, user: str, password: str) -> str:
 class Passwords:
     def __init__(self) -> None:
         self._busy = False
-        self._places = Quota("passwords", MAX_AT_ONCE, "passwords at once")
+        self._quota = LoggedQuota("passwords", MAX_WAITING, "passwords at once")
         self._waiting: OrderedDict[str, OrderedDict[str, deque[asyncio.Future[None]]]] = OrderedDict()
         """Waiting requests by host and user, in round-robin order."""
         self._key = secrets.token_bytes(32)
-        self._proven: OrderedDict[bytes, str] = OrderedDict()
+        self._cache: OrderedDict[bytes, str] = OrderedDict()
 
     async def secret(self, salt: str, user: str, password: str, host: str = "") -> str:
         """Return the secret of the user's token, or a random one without a password. `host` is the
         client's address. Raises: BusyError."""
         if not password:
             return secrets.token_urlsafe(32)
-        if (cached := self._proven.get(self._digest(salt, user, password))) is not None:
+        if (cached := self._cache.get(self._digest(salt, user, password))) is not None:
             return cached
-        await self._turn(host, user)
-        work = asyncio.ensure_future(asyncio.to_thread(derived, salt, user, password))
-        work.add_done_callback(self._next)  # even if the request was cancelled
+        await self._acquire(host, user)
+        work = asyncio.ensure_future(asyncio.to_thread(derive_secret, salt, user, password))
+        work.add_done_callback(self._wake_next)  # even if the request was cancelled
         return await asyncio.shield(work)
 
-    def prove(self, salt: str, user: str, password: str, secret: str) -> None:
+    def remember(self, salt: str, user: str, password: str, secret: str) -> None:
         """Cache the secret of a password that the cluster has accepted."""
-        self._proven[self._digest(salt, user, password)] = secret
-        if len(self._proven) > _MAX_PROVEN:
-            self._proven.popitem(last=False)
+        self._cache[self._digest(salt, user, password)] = secret
+        if len(self._cache) > _MAX_CACHED:
+            self._cache.popitem(last=False)
 
     def _digest(self, *parts: str) -> bytes:
         return hashlib.blake2b("\0".join(parts).encode(), key=self._key).digest()
 
-    async def _turn(self, host: str, user: str) -> None:
+    async def _acquire(self, host: str, user: str) -> None:
         """Wait for this request's turn to derive a secret. Raises: BusyError."""
         if not self._busy:
             self._busy = True
             return
-        with self._places.one(((OF_HOST, host), (_OF_USER, (host, user)))):
+        with self._quota.slot(((OF_HOST, host), (_OF_USER, (host, user)))):
             await self._wait(host, user)
 
     async def _wait(self, host: str, user: str) -> None:
@@ -74,12 +74,12 @@ class Passwords:
             await waiter
         except asyncio.CancelledError:
             if not waiter.cancelled():  # cancelled just after being woken: wake the next waiter
-                self._next()
+                self._wake_next()
             elif waiter in waiters:
                 waiters.remove(waiter)
             raise
 
-    def _next(self, done: object = None) -> None:
+    def _wake_next(self, done: object = None) -> None:
         while self._waiting:
             host, users = self._waiting.popitem(last=False)
             user, waiters = users.popitem(last=False)

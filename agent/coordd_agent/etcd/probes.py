@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from urllib.parse import parse_qs
 
 from coordd_agent.etcd.caller import Backend
-from coordd_agent.httpserver.protocol import Answers
-from coordd_agent.httpserver.reply import TEXT, Promised, Reply, plain
+from coordd_agent.httpserver.protocol import Handler
+from coordd_agent.httpserver.reply import TEXT, PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
 
 _SERIALIZABLE, _LINEARIZABLE = "serializable_read", "linearizable_read"
@@ -30,19 +30,19 @@ _NO_CERTIFICATE = (
 
 @dataclass(frozen=True)
 class Probes:
-    """Answers probes, and passes everything else on. Implements `http.connection.protocol.Answers`."""
+    """Answers probes, and passes everything else on. Implements `http.connection.protocol.Handler`."""
 
     cluster: Backend
-    others: Answers | None
+    fallback: Handler | None
     """Handles all other requests. If None, they are rejected because the client has no
     certificate."""
 
-    def answer(self, incoming: Incoming) -> Promised:
+    def answer(self, incoming: Incoming) -> PendingReply:
         path = incoming.path.decode("latin-1")
         if path in _CHECKS and incoming.method in ("GET", "HEAD") and incoming.crowded is None:
             return self._answer(path, parse_qs(incoming.query.decode("latin-1"), keep_blank_values=True))
-        if self.others is not None:
-            return self.others.answer(incoming)
+        if self.fallback is not None:
+            return self.fallback.answer(incoming)
         incoming.keep_alive = False
         return plain(403, _NO_CERTIFICATE)
 
@@ -65,12 +65,12 @@ class Probes:
         """Return why a check fails, or "" if it passes."""
         if check == _SERIALIZABLE:
             return "" if self.cluster.connected() else "the agent reaches no server"
-        if not await self.cluster.health.answers():
+        if not await self.cluster.health.has_leader():
             return "the agent reaches no leader"
         return "the cluster has not enabled the key history yet" if self.cluster.health.is_starting else ""
 
     def body_limit(self, incoming: Incoming) -> int:
-        return self.others.body_limit(incoming) if self.others is not None else 0
+        return self.fallback.body_limit(incoming) if self.fallback is not None else 0
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
-        return self.others.refuse_body(incoming, size) if self.others is not None else plain(403, _NO_CERTIFICATE)
+        return self.fallback.refuse_body(incoming, size) if self.fallback is not None else plain(403, _NO_CERTIFICATE)

@@ -32,7 +32,7 @@ class Order(NamedTuple):
     limit: int = 0
     keys_only: bool = False
 
-    def of(self, pairs: list[KvPair]) -> list[KvPair]:
+    def apply(self, pairs: list[KvPair]) -> list[KvPair]:
         """Sort the keys and apply the limit. Ties stay in key order."""
         ordered = sorted(pairs, key=attrgetter(_FIELDS.get(self.by, self.by)), reverse=self.descending)
         return ordered[: self.limit or None]
@@ -60,8 +60,8 @@ class Cursor(NamedTuple):
         if self.last_key is not None:
             key, end = rest_of(read.key, read.end or "", self.last_key, descending=read.descending)
             read = replace(read, key=key, end=end, skip=1, limit=read.limit - self.returned if read.limit else 0)
-        self.caller.allow_more()
-        return expect((await self.caller.look(read, self.consistency)).result, Range)
+        self.caller.reset_deadline()
+        return expect((await self.caller.read_kv(read, self.consistency)).result, Range)
 
     async def pages(self, page: Range) -> AsyncGenerator[Range]:
         """Yield `page`, which was read at this position, and all following pages."""
@@ -84,7 +84,7 @@ async def open_range(
     caller: Caller, read: ReadRange, consistency: Consistency = "default"
 ) -> tuple[Cursor, Range, Index]:
     """Return a cursor at the start of a range, the first page, and the cluster's current revision."""
-    outcome = await caller.look(read, consistency)
+    outcome = await caller.read_kv(read, consistency)
     if (page := expect(outcome.result, Range)).cut:
         read = replace(read, revision=read.revision or outcome.revision)
     return Cursor(caller, read, consistency), page, outcome.revision
@@ -101,15 +101,15 @@ async def collect(cursor: Cursor, first: Range, order: Order | None = None) -> R
         first = await cursor.page()
     pairs, seen, more = list[KvPair](), 0, False
     async for page in cursor.pages(first):
-        held.take(_size(page.pairs) if page.cut else 0)
+        held.acquire(_size(page.pairs) if page.cut else 0)
         pairs += page.pairs
         seen, more = seen + len(page.pairs), page.more
         if order is not None and order.limit:
-            pairs, untrimmed = order.of(pairs), pairs
-            held.leave(_size(untrimmed) - _size(pairs))
+            pairs, untrimmed = order.apply(pairs), pairs
+            held.release(_size(untrimmed) - _size(pairs))
     if order is None:
         return Range(tuple(pairs), first.count, more)
-    pairs = order.of(pairs)
+    pairs = order.apply(pairs)
     if order.keys_only:
         pairs = [replace(pair, value=b"") for pair in pairs]
     return Range(tuple(pairs), first.count, seen > len(pairs))

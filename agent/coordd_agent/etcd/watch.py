@@ -35,7 +35,7 @@ from coordd.errors import (
     TimedOutError,
 )
 from coordd.messages.client import Consistency, Read, ReadResult
-from coordd.messages.keyspace import BEHIND_ALL, GetHistory, HistoryInfo, KvEvents, ListKvEvents
+from coordd.messages.keyspace import AFTER_ALL_REVISIONS, GetHistory, HistoryInfo, KvEvents, ListKvEvents
 from coordd.types import Index
 from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
@@ -50,12 +50,12 @@ MAX_WATCHES = 100_000
 """Maximum number of watches on one stream."""
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
-PAUSE_S = 0.2
+RETRY_DELAY_S = 0.2
 """Delay before a retry after an error."""
 _PARALLEL_READS = 16
 """Maximum number of concurrent reads for the progress requests of one stream."""
 _NO_WATCH = -1
-_NAMES = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
+_STATUS_NAMES = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
 
 T = TypeVar("T")
 
@@ -76,17 +76,17 @@ async def follow(caller: Caller, query: ListKvEvents, wait_ms: int = WAIT_MS) ->
         except (CompactedError, DeniedError):
             raise
         except CoorddError:
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)
             continue
-        caller.cluster.saw(page.found.revision)
-        if cluster not in (None, page.cluster) or page.found.is_of_another(cluster_id):
-            raise CompactedError("the keys are in another cluster now", str(page.found.revision))
-        cluster, cluster_id = page.cluster, page.found.cluster or cluster_id
+        caller.cluster.observe_revision(page.changes.revision)
+        if cluster not in (None, page.cluster) or page.changes.is_of_another(cluster_id):
+            raise CompactedError("the keys are in another cluster now", str(page.changes.revision))
+        cluster, cluster_id = page.cluster, page.changes.cluster or cluster_id
         yield page
         # Never move backwards: the watch may start at a future revision, or the server may lag.
-        if page.found.revision >= query.revision:
-            query = replace(query, revision=page.found.revision, place=page.found.place)
-        index = 0 if page.found.more else max(1, page.found.revision)
+        if page.changes.revision >= query.revision:
+            query = replace(query, revision=page.changes.revision, place=page.changes.place)
+        index = 0 if page.changes.more else max(1, page.changes.revision)
 
 
 async def next_change(caller: Caller, query: ListKvEvents) -> KvEvents:
@@ -94,7 +94,7 @@ async def next_change(caller: Caller, query: ListKvEvents) -> KvEvents:
     async with contextlib.aclosing(follow(caller, query)) as pages:
         async for page in pages:
             if page.events:
-                return page.found
+                return page.changes
     raise InvariantError("follow() returned unexpectedly")
 
 
@@ -135,7 +135,7 @@ class _Watch:
     def __init__(
         self,
         stream: "_Stream",
-        number: int,
+        watch_id: int,
         request: Message,
         query: ListKvEvents,
         timeline: _Timeline,
@@ -143,7 +143,7 @@ class _Watch:
     ) -> None:
         """Watch from the query's position. The watch fails if it meets an event older than
         `compacted`, the compaction revision when it started."""
-        self.number = number
+        self.watch_id = watch_id
         self.query = query
         self.timeline = timeline
         self.position = query.revision
@@ -165,37 +165,37 @@ class _Watch:
             async for page in follow(self._stream.caller, self.query, wait_ms):
                 if page.events and page.events[0].revision < self._compacted:
                     raise CompactedError("the watch begins before the compaction", str(self._compacted))
-                if page.found.revision < self.query.revision:
+                if page.changes.revision < self.query.revision:
                     continue  # a progress notification must not name a revision in the future
-                pending += self._wanted(page.events)
-                await self._send(pending, max(self.position, _complete_revision(page.found)))
+                pending += self._filter(page.events)
+                await self._send(pending, max(self.position, _complete_revision(page.changes)))
         except CompactedError as error:
             await self._stream.close(self, compact_revision=int(error.hint or 0))
         except RequestError as error:
             await self._stream.close(self, cancel_reason=await self._stream.refusal(self._request, error))
 
-    def _wanted(self, events: Sequence[Event]) -> Sequence[Event]:
+    def _filter(self, events: Sequence[Event]) -> Sequence[Event]:
         """Return the events that pass the filters. Each filter is the number of an event type to
         omit."""
         return [event for event in events if event.type not in self._filters] if self._filters else events
 
-    async def _send(self, waiting: list[Event], revision: Index) -> None:
+    async def _send(self, pending: list[Event], revision: Index) -> None:
         """Send the events up to `revision` and remove them from `pending`. If there are none, send
         a progress notification when it is due."""
-        while (waiting and waiting[0].revision <= revision) or time.monotonic() >= self._progress_at:
+        while (pending and pending[0].revision <= revision) or time.monotonic() >= self._progress_at:
             header = await self._stream.header()
             barrier = self.timeline.barrier
             header.revision = revision if barrier is None else min(revision, barrier)
-            count = bisect_right(waiting, header.revision, key=attrgetter("revision"))
+            count = bisect_right(pending, header.revision, key=attrgetter("revision"))
             self._advance(header.revision)
             if not count and header.revision < revision:
                 await self.timeline.wait_for_no_barrier()
                 continue
-            events, waiting[:count] = waiting[:count], ()
+            events, pending[:count] = pending[:count], ()
             self.timeline.sent = max(self.timeline.sent, header.revision)
             await self._stream.enqueue(
-                _WithEvents(wire.WatchResponse(header=header, watch_id=self.number, fragment=more), part)
-                for part, more in (_parts(events) if self._request.fragment else ((events, False),))
+                _EncodedResponse(wire.WatchResponse(header=header, watch_id=self.watch_id, fragment=more), part)
+                for part, more in (_fragments(events) if self._request.fragment else ((events, False),))
             )
             self._progress_at = time.monotonic() + self._progress_s
             if header.revision == revision:
@@ -246,7 +246,7 @@ def _complete_revision(page: KvEvents) -> Index:
     return page.revision - bool(page.place)
 
 
-def _parts(events: Sequence[Event]) -> Iterator[tuple[Sequence[Event], bool]]:
+def _fragments(events: Sequence[Event]) -> Iterator[tuple[Sequence[Event], bool]]:
     """Split events into fragments of one message each. Yield each fragment and whether more
     follow."""
     begin = size = 0
@@ -258,7 +258,7 @@ def _parts(events: Sequence[Event]) -> Iterator[tuple[Sequence[Event], bool]]:
     yield events[begin:], False
 
 
-class _WithEvents:
+class _EncodedResponse:
     """A response with pre-encoded events, because encoding is half of a watch's cost. They are
     decoded only for JSON."""
 
@@ -283,7 +283,7 @@ class _Stream:
         self._watches: dict[int, _Watch] = {}
         self._timelines: list[_Timeline] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._next = 0
+        self._next_id = 0
         self._progress_requests = 0
         """Number of progress requests that are not answered yet."""
 
@@ -330,23 +330,23 @@ class _Stream:
 
     async def refusal(self, request: Message, error: Exception) -> str:
         """Write a refused watch to the audit log, and return its `cancel_reason`."""
-        await self.caller.note(request, error)
+        await self.caller.audit(request, error)
         return _reason(self.caller.status(error))
 
     def has(self, watch: _Watch) -> bool:
-        return self._watches.get(watch.number) is watch
+        return self._watches.get(watch.watch_id) is watch
 
     async def close(self, watch: _Watch, **fields: object) -> None:
         """Remove a watch and send its last response. No progress response gets between the two."""
         header = await self.header()
         if self.has(watch):
-            del self._watches[watch.number]
-            await self._send(header, watch.number, canceled=True, **fields)
+            del self._watches[watch.watch_id]
+            await self._send(header, watch.watch_id, canceled=True, **fields)
 
     async def try_read(self, query: ListKvEvents, consistency: Consistency) -> ReadResult | None:
         """Return the result of a read for a progress request, or None after an error. An error that
         lasts closes the affected watch when that watch reads."""
-        self.caller.allow_more()
+        self.caller.reset_deadline()
         try:
             return await self.caller.find(query, consistency)
         except CoorddError:
@@ -361,11 +361,11 @@ class _Stream:
         etcd serves watches without a leader, so its clients treat any error as final.
         """
         while True:
-            self.caller.allow_more()
+            self.caller.reset_deadline()
             try:
                 return await request()
             except (BusyError, NoLeaderError, NotLeaderError, TimedOutError):
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -383,18 +383,18 @@ class _Stream:
 
     async def _create(self, request: Message) -> None:
         try:
-            watch_id = self._number(request.watch_id)
+            watch_id = self._allocate_id(request.watch_id)
             if request.range_end and request.range_end != ALL and request.range_end <= request.key:
                 raise EtcdError(0, "mvcc: watcher range is empty")
             key, end = range_of(request.key or ALL, request.range_end)
-            result = await self._retry(lambda: self.caller.find(ListKvEvents(key, end, BEHIND_ALL)))
+            result = await self._retry(lambda: self.caller.find(ListKvEvents(key, end, AFTER_ALL_REVISIONS)))
             current = expect(result.value, KvEvents)
         except (CoorddError, EtcdError) as error:
             reason = await self.refusal(request, error)
             await self._send(await self.header(), _NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
-        await self.caller.note(request)
-        self.caller.cluster.saw(current.revision)
+        await self.caller.audit(request)
+        self.caller.cluster.observe_revision(current.revision)
         header = await self.header(current.revision)
         created = wire.WatchResponse(header=header, watch_id=watch_id, created=True)
         if (current.restored or cluster_of(result.index)) and request.start_revision > current.revision + 1:
@@ -415,20 +415,20 @@ class _Stream:
         self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, current.compacted)
         await self.enqueue([created])
 
-    def _number(self, wanted: int) -> int:
+    def _allocate_id(self, requested_id: int) -> int:
         """Return the id for a new watch: the requested id, or the next free one for 0. Raises:
         EtcdError."""
         if len(self._watches) >= MAX_WATCHES:
             record_refusal("watches_per_stream", f"more than {MAX_WATCHES} watches on one stream")
             raise EtcdError(0, f"coordd: more than {MAX_WATCHES} watches on one stream")
-        if wanted in self._watches and wanted:
+        if requested_id in self._watches and requested_id:
             raise EtcdError(0, "mvcc: duplicate watch ID provided on the WatchStream")
-        if wanted:
-            return wanted
-        while self._next in self._watches:
-            self._next += 1
-        self._next += 1
-        return self._next - 1
+        if requested_id:
+            return requested_id
+        while self._next_id in self._watches:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
 
     # --- progress requests --------------------------------------------------------------------------------------------
 
@@ -438,10 +438,10 @@ class _Stream:
             if self._progress_requests == 1:
                 self.start(self._answer_progress_requests)
             return
-        self.caller.allow_more()
+        self.caller.reset_deadline()
         with contextlib.suppress(CoorddError, TimeoutError):
             async with asyncio.timeout(LEADER_TIMEOUT_S):
-                self.caller.cluster.saw((await self.caller.read(GetHistory(), HistoryInfo)).revision)
+                self.caller.cluster.observe_revision((await self.caller.read(GetHistory(), HistoryInfo)).revision)
         await self._send(await self.header(), _NO_WATCH)
 
     async def _answer_progress_requests(self) -> None:
@@ -449,7 +449,7 @@ class _Stream:
         while count := self._progress_requests:
             for timeline in {watch.timeline for watch in self._watches.values()}:
                 while not await self._report_progress(timeline, count):  # noqa: ASYNC110  a retry
-                    await asyncio.sleep(PAUSE_S)
+                    await asyncio.sleep(RETRY_DELAY_S)
             self._progress_requests -= count
 
     async def _report_progress(self, timeline: _Timeline, count: int) -> bool:
@@ -469,7 +469,7 @@ class _Stream:
             if not await self._catch_up(timeline, revision, consistency):
                 return False
             timeline.sent = revision
-            started = [watch.number for watch in self._watches_on(timeline) if watch.query.revision <= revision]
+            started = [watch.watch_id for watch in self._watches_on(timeline) if watch.query.revision <= revision]
             if len(started) == len(self._watches):
                 dequeued = self.enqueue(repeat(wire.WatchResponse(header=header, watch_id=_NO_WATCH), count))
             else:  # the revision is wrong for watches of other clusters, and for those that start later
@@ -480,7 +480,7 @@ class _Stream:
     async def _current_revision(self, watch: _Watch) -> tuple[Index, Consistency] | None:
         """Return the revision of a watch's cluster, and the consistency with which it can be read.
         Return None if no server answers."""
-        query = replace(watch.query, revision=BEHIND_ALL, previous=False)
+        query = replace(watch.query, revision=AFTER_ALL_REVISIONS, previous=False)
         result = None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEADER_TIMEOUT_S):
@@ -492,7 +492,7 @@ class _Stream:
         revision = expect(result.value, KvEvents).revision
         if consistency == "stale" and revision < self.caller.cluster.revision:
             return None  # this agent has already returned a later revision
-        self.caller.cluster.saw(revision)
+        self.caller.cluster.observe_revision(revision)
         return revision, consistency
 
     async def _catch_up(self, timeline: _Timeline, revision: Index, consistency: Consistency) -> bool:
@@ -511,7 +511,11 @@ class _Stream:
 
 def _reason(error: EtcdError) -> str:
     """Format an error the way Go formats a gRPC status."""
-    return f"rpc error: code = {_NAMES.get(error.code, error.code)} desc = {error.text}" if error.code else error.text
+    return (
+        f"rpc error: code = {_STATUS_NAMES.get(error.code, error.code)} desc = {error.text}"
+        if error.code
+        else error.text
+    )
 
 
 def _watch(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:

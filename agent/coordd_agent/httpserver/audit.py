@@ -28,15 +28,15 @@ from coordd.messages.summary import changes, described_request, outcome
 from coordd.processes.audit_file import json_line
 from coordd_agent.httpserver.errors import UNKNOWN_TOKEN
 from coordd_agent.httpserver.paths import NATIVE_PATH
-from coordd_agent.httpserver.protocol import Answers
-from coordd_agent.httpserver.reply import REASON, Reply, settled
+from coordd_agent.httpserver.protocol import Handler
+from coordd_agent.httpserver.reply import REASON, Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 
 _MAX_REASON = 1024
 """Longest reason in a line, in bytes."""
-_UNKNOWN_TOKEN = (UNKNOWN_TOKEN, "ACL token not found", "etcdserver: invalid auth token")
+_UNKNOWN_TOKEN_MESSAGES = (UNKNOWN_TOKEN, "ACL token not found", "etcdserver: invalid auth token")
 """The error messages for an unknown token from Consul's API, the servers and etcd's API."""
-_READING = ("GET", "HEAD", "OPTIONS")
+_READ_METHODS = ("GET", "HEAD", "OPTIONS")
 
 
 @dataclass(frozen=True)
@@ -48,15 +48,15 @@ class Audit:
     reads: bool
     """Whether reads are logged too."""
 
-    async def note(self, token: str, told: dict[str, Any], *, changes: bool) -> None:
+    async def record(self, token: str, fields: dict[str, Any], *, changes: bool) -> None:
         """Log a request with `fields`. Successful reads are skipped unless `reads` is set."""
-        if self.reads or changes or told["outcome"] == "denied":
-            self.write(json_line({"accessor": await self._accessor(token, told.get("reason", ""))} | told))
+        if self.reads or changes or fields["outcome"] == "denied":
+            self.write(json_line({"accessor": await self._accessor(token, fields.get("reason", ""))} | fields))
 
     async def _accessor(self, token: str, reason: str) -> str:
         """Return the token's accessor id. A token that was just rejected is not looked up again, so
         that a flood of invalid tokens does not reach the servers."""
-        if reason.startswith(_UNKNOWN_TOKEN):
+        if reason.startswith(_UNKNOWN_TOKEN_MESSAGES):
             return "unknown token"
         try:
             return (await self.authorizer(token or self.default_token())).accessor
@@ -68,7 +68,7 @@ class Audit:
 class Audited:
     """Passes requests on to the `Application`, and logs each of them with its reply."""
 
-    answers: Answers
+    answers: Handler
     audit: Audit
 
     def answer(self, incoming: Incoming) -> Coroutine[None, None, Reply]:
@@ -81,11 +81,14 @@ class Audited:
         return self.answers.refuse_body(incoming, size)
 
     async def _answer(self, incoming: Incoming) -> Reply:
-        reply = await settled(self.answers.answer(incoming))
-        fields, changes_something = _relayed(incoming, reply) or (_told(reply), incoming.method not in _READING)
+        reply = await await_reply(self.answers.answer(incoming))
+        fields, changes_something = _relayed(incoming, reply) or (
+            _outcome_fields(reply),
+            incoming.method not in _READ_METHODS,
+        )
         request = f"{incoming.method} {unquote(incoming.path.decode('latin-1'))}"
         about = {"source": incoming.address, "request": request, "status": reply.status}
-        await self.audit.note(incoming.token, about | fields, changes=changes_something)
+        await self.audit.record(incoming.token, about | fields, changes=changes_something)
         return reply
 
 
@@ -103,7 +106,7 @@ def _relayed(incoming: Incoming, reply: Reply) -> tuple[dict[str, Any], bool] | 
     return {"asked": request_type, "about": about, **result}, changes(body)
 
 
-def _told(reply: Reply) -> dict[str, Any]:
+def _outcome_fields(reply: Reply) -> dict[str, Any]:
     """Return the outcome as fields of the line, with the reason if the request failed."""
     if reply.status < 400:
         if reply.body in (b"false", b"false\n"):

@@ -16,19 +16,19 @@ from functools import lru_cache
 
 from coordd.settings.config import is_ip
 
-_KEPT = 256
+_CACHE_SIZE = 256
 
 
-class Browsers:
+class CrossOriginGuard:
     def __init__(self, names: Iterable[str], present: Callable[[], frozenset[str]] = frozenset) -> None:
         """Allow `names` in addition to IP addresses and names without a dot. `*.lan` matches every
         name that ends with `.lan`. `present` returns additional names, which may change at run
         time."""
         self._names = frozenset(name.lower().rstrip(".") for name in names if name)
         self._present = present
-        self._is_ours = lru_cache(maxsize=_KEPT)(self._judge)
+        self._is_ours = lru_cache(maxsize=_CACHE_SIZE)(self._is_allowed_host)
 
-    def fault(self, headers: Mapping[str, str]) -> str:
+    def rejection_reason(self, headers: Mapping[str, str]) -> str:
         """Return why the request is refused, or "" if it is not."""
         host = headers.get("host", "")
         if host and not self._is_ours(host, self._present()):
@@ -38,7 +38,7 @@ class Browsers:
             return "requests of other web pages are not answered"
         return ""
 
-    def _judge(self, host: str, present: frozenset[str]) -> bool:
+    def _is_allowed_host(self, host: str, present: frozenset[str]) -> bool:
         name = host.lower()
         if name.startswith("["):
             name = name[1:].partition("]")[0]

@@ -6,7 +6,7 @@ The way of a request:
   `Incoming`.
 2. `on_message_complete` puts the complete request into the queue `_ready`.
 3. `_answer_next` takes the next request from the queue, once the reply to the one before is
-  written, and asks `Answers` (the `Application`) for the reply.
+  written, and asks `Handler` (the `Application`) for the reply.
 
 A client can't make the agent keep more than a limited amount: the head of a request, its body (by
 the endpoint's limit) and the time for both are limited. While a request waits in the queue, nothing
@@ -31,10 +31,10 @@ from coordd_agent.access.quotas import memory_caller
 from coordd_agent.future import Future
 from coordd_agent.httpserver.paths import path_of, with_ascii_line
 from coordd_agent.httpserver.rate_limit import other_host
-from coordd_agent.httpserver.reply import Promised, Reply, plain
+from coordd_agent.httpserver.reply import PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.internal_errors import answerable
-from coordd_agent.limits import Quota
+from coordd_agent.internal_errors import to_client_error
+from coordd_agent.limits import LoggedQuota
 
 MAX_HEAD_BYTES = 16 * 1024
 MAX_HEADERS = 100
@@ -47,13 +47,13 @@ WRITE_S = 60.0
 HALF_CLOSED_S = 2.0
 """Time allowed for answering a client that has half-closed the connection. A client that has
 disconnected looks the same."""
-_GO_ON = b"HTTP/1.1 100 Continue\r\n\r\n"
-_ONCE = frozenset({"host", "transfer-encoding"})
+_CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+_SINGLE_HEADERS = frozenset({"host", "transfer-encoding"})
 """Headers that must not be repeated, because a proxy and this agent might each use a different
 value."""
-MAX_LAST = 1024
+MAX_CACHED_REQUEST_BYTES = 1024
 """Size of the largest request whose parsed form is cached for reuse."""
-MUCH_UNSENT = 64 * 1024
+LARGE_REPLY_BYTES = 64 * 1024
 """Replies that are larger count against `BodyMemory` until the client has read them."""
 PIPELINED_BYTES = 1024
 """Memory charged for a queued pipelined request, in addition to its head. One read from a socket
@@ -63,7 +63,7 @@ MAX_IGNORED_BYTES = 8 * 1024 * 1024
 read the reply until they have sent the whole request."""
 
 
-class BodyMemory(Quota):
+class BodyMemory(LoggedQuota):
     """A memory quota for request bodies and large replies, shared by all connections.
 
     Bodies are charged before the request is authenticated, so only a token that is already in
@@ -86,23 +86,23 @@ class BodyMemory(Quota):
         if not incoming.held:
             incoming.holder = memory_caller(incoming.token, other_host(incoming.address), self._accepted)
         try:
-            self.take(incoming.holder, size, trusted=self._unbounded(incoming.token))
+            self.acquire(incoming.holder, size, trusted=self._unbounded(incoming.token))
         except BusyError as error:
             return plain(429 if isinstance(error, OverShareError) else 503, error.text)
         incoming.held += size
         return None
 
-    def release(self, incoming: Incoming | None) -> None:
+    def free(self, incoming: Incoming | None) -> None:
         """Release all memory charged to the request. This is idempotent."""
         if incoming is not None and incoming.held:
-            self.leave(incoming.holder, incoming.held)
+            self.release(incoming.holder, incoming.held)
             incoming.held = 0
 
 
-class Answers(Protocol):
+class Handler(Protocol):
     """The request handler that a connection calls, such as Consul's `Application`."""
 
-    def answer(self, incoming: Incoming) -> Promised: ...
+    def answer(self, incoming: Incoming) -> PendingReply: ...
 
     def body_limit(self, incoming: Incoming) -> int: ...
 
@@ -112,7 +112,7 @@ class Answers(Protocol):
 class Connection(asyncio.Protocol):
     def __init__(
         self,
-        answers: Answers,
+        answers: Handler,
         idle_s: float,
         on_begin: Callable[["Connection"], None] = lambda connection: None,
         on_end: Callable[["Connection"], None] = lambda connection: None,
@@ -148,7 +148,7 @@ class Connection(asyncio.Protocol):
         self._size = self._limit = 0
         self._refusal: Reply | None = None
         """The error reply for the request being received. The rest of that request is discarded."""
-        self._half_closed = self._deaf = self._paused = False
+        self._half_closed = self._discarding = self._paused = False
         """`_half_closed`: the client has closed its sending side. `_discarding`: further input is
         ignored. `_paused`: reading is paused."""
         self._last: tuple[bytes, Incoming] | None = None
@@ -176,15 +176,15 @@ class Connection(asyncio.Protocol):
             self._writable.set()
         # A write is not cancelled, because that could leave it half applied.
         request = self._answering
-        if self._task is not None and request is not None and (request.method == "GET" or request.ends_with_client):
+        if self._task is not None and request is not None and (request.method == "GET" or request.cancel_on_disconnect):
             self._task.cancel()
         for incoming in (*self._ready, self._incoming, self._unread):
-            self._memory.release(incoming)
+            self._memory.free(incoming)
         self._ready.clear()
         self._on_end(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._deaf:
+        if self._discarding:
             return
         alone = self._between and self._answering is None and not self._ready
         if alone and self._last is not None and data == self._last[0]:
@@ -199,7 +199,13 @@ class Connection(asyncio.Protocol):
         begins = self._between and self._head_bytes == len(data)
         try:
             self._parse(with_ascii_line(data) if begins and not data.isascii() else data)
-            if alone and self._between and len(self._ready) == 1 and not self._ready[0].body and len(data) <= MAX_LAST:
+            if (
+                alone
+                and self._between
+                and len(self._ready) == 1
+                and not self._ready[0].body
+                and len(data) <= MAX_CACHED_REQUEST_BYTES
+            ):
                 self._last = data, self._ready[0]
         except httptools.HttpParserError:
             self._refuse(plain(400, "400 Bad Request"))
@@ -210,7 +216,12 @@ class Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Return whether the connection stays open for the reply under way. A TLS connection can't."""
         request, transport = self._answering, self._transport
-        if request is None or request.ends_with_client or transport is None or transport.get_extra_info("sslcontext"):
+        if (
+            request is None
+            or request.cancel_on_disconnect
+            or transport is None
+            or transport.get_extra_info("sslcontext")
+        ):
             return False
         self._half_closed = True
         self.deadline = time.monotonic() + HALF_CLOSED_S
@@ -224,7 +235,7 @@ class Connection(asyncio.Protocol):
         if self._writable is not None:
             self._writable.set()
             self._writable = None
-        self._memory.release(self._unread)
+        self._memory.free(self._unread)
         self._answer_next()
 
     # --- the parser ---------------------------------------------------------------------------------------------------
@@ -237,7 +248,7 @@ class Connection(asyncio.Protocol):
                 return
             except httptools.HttpParserUpgrade as stop:
                 if not self._plain_head:  # CONNECT: what follows is for another host
-                    self._deaf = True
+                    self._discarding = True
                     if self._ready:
                         self._ready[-1].keep_alive = False
                     return
@@ -263,7 +274,7 @@ class Connection(asyncio.Protocol):
         key = name.decode("latin-1").lower()
         if len(self._headers) >= MAX_HEADERS or self._kept_bytes >= MAX_HEAD_BYTES:
             self._refusal = plain(431, "the head of the request is too large")
-        elif key in _ONCE and key in self._headers:
+        elif key in _SINGLE_HEADERS and key in self._headers:
             self._refusal = self._refusal or plain(400, f"400 Bad Request: too many {key} headers")
         else:
             self._headers.setdefault(key, value.decode("latin-1").rstrip(" \t"))
@@ -304,9 +315,9 @@ class Connection(asyncio.Protocol):
             if self._refusal is not None:
                 self._refuse(self._refusal)
             elif self._answering is None and not self._ready:
-                self._send(_GO_ON)
+                self._send(_CONTINUE)
             else:
-                incoming.asks_first = True
+                incoming.expects_continue = True
 
     def _ignore_upgrade(self) -> None:
         """Prepare the same head without its `Upgrade` header for `_parse`. The parser would take
@@ -330,7 +341,7 @@ class Connection(asyncio.Protocol):
             if self._refusal is None:
                 self._parts.append(body)
                 return
-        self._memory.release(self._incoming)
+        self._memory.free(self._incoming)
         self._parts.clear()
         if self._refusal is not None and self._size > self._limit + MAX_IGNORED_BYTES:
             self._refuse(self._refusal)
@@ -344,17 +355,17 @@ class Connection(asyncio.Protocol):
             incoming.body = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
             self._parts = []
         self._size = 0
-        if self._ready and self._refusal is None and not self._deaf:
+        if self._ready and self._refusal is None and not self._discarding:
             self._refusal = self._memory.hold(incoming, PIPELINED_BYTES + self._kept_bytes)
             if self._refusal is not None:
-                self._memory.release(incoming)
+                self._memory.free(incoming)
         if self._refusal is not None:
             self._refuse(self._refusal)
-        elif self._deaf:
-            self._memory.release(incoming)
+        elif self._discarding:
+            self._memory.free(incoming)
         else:
             self._ready.append(incoming)
-            self._deaf = not incoming.keep_alive
+            self._discarding = not incoming.keep_alive
 
     # --- answers ------------------------------------------------------------------------------------------------------
 
@@ -365,7 +376,7 @@ class Connection(asyncio.Protocol):
             try:
                 answer = incoming.refusal or self._answers.answer(incoming)
             except Exception as error:
-                answer = plain(500, str(answerable(error)))
+                answer = plain(500, str(to_client_error(error)))
             if isinstance(answer, Reply) and isinstance(answer.body, bytes):
                 self._write(answer, incoming)
                 self._done()
@@ -373,7 +384,7 @@ class Connection(asyncio.Protocol):
                 answer.then(self._answered)
             else:
                 self._task = asyncio.get_running_loop().create_task(self._wait_for(answer, incoming))
-        self._rest()
+        self._update_flow_control()
 
     def _answered(self, reply: Reply) -> None:
         if self._answering is not None:
@@ -383,7 +394,7 @@ class Connection(asyncio.Protocol):
 
     def _done(self) -> None:
         if self._writable is None or self._transport is None:
-            self._memory.release(self._answering)
+            self._memory.free(self._answering)
         else:
             self._unread = self._answering
         self._answering = self._task = None
@@ -396,14 +407,14 @@ class Connection(asyncio.Protocol):
             else:
                 await self._stream(reply, incoming)
         except Exception as error:
-            answerable(error)
+            to_client_error(error)
             self.close()
         finally:
             self._done()
         self._answer_next()
 
     def _write(self, reply: Reply, incoming: Incoming) -> None:
-        if isinstance(reply.body, bytes) and len(reply.body) > MUCH_UNSENT:
+        if isinstance(reply.body, bytes) and len(reply.body) > LARGE_REPLY_BYTES:
             reply = self._memory.hold(incoming, len(reply.body)) or reply
         # An HTTP/1.0 client waits for the connection to close unless the reply says keep-alive.
         connection = "close" if not incoming.keep_alive else "" if incoming.chunked else "keep-alive"
@@ -430,7 +441,7 @@ class Connection(asyncio.Protocol):
         if close:
             self.close()
 
-    def _rest(self) -> None:
+    def _update_flow_control(self) -> None:
         """Pause or resume reading, and set the deadline for what comes next."""
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -452,9 +463,9 @@ class Connection(asyncio.Protocol):
             self.deadline = time.monotonic() + self._idle_s
         elif self.deadline == math.inf:  # this request has begun to come in while another one was answered
             self.deadline = time.monotonic() + (HEAD_S if self._incoming is None else BODY_S)
-        if self._answering is None and self._incoming is not None and self._incoming.asks_first:
-            self._incoming.asks_first = False
-            self._send(_GO_ON)
+        if self._answering is None and self._incoming is not None and self._incoming.expects_continue:
+            self._incoming.expects_continue = False
+            self._send(_CONTINUE)
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
@@ -475,9 +486,9 @@ class Connection(asyncio.Protocol):
         """Close the connection once all replies are sent. Queued requests are dropped: the client
         has been notified of the close, and may have retried them on another connection."""
         self.deadline = time.monotonic() + WRITE_S
-        self._deaf = True
+        self._discarding = True
         while self._ready:
-            self._memory.release(self._ready.popleft())
+            self._memory.free(self._ready.popleft())
         if self._transport is not None:
             self._transport.close()
 
@@ -494,9 +505,9 @@ class Connection(asyncio.Protocol):
 
     def _refuse(self, reply: Reply) -> None:
         """Queue an error reply, after which the connection is closed."""
-        if not self._deaf:
-            self._deaf = True
-            self._memory.release(self._incoming)
+        if not self._discarding:
+            self._discarding = True
+            self._memory.free(self._incoming)
             self._incoming, self._refusal, self._head_bytes = None, None, 0
             self._parts.clear()
             self._ready.append(Incoming("", b"", b"", refusal=reply, keep_alive=False))

@@ -22,7 +22,7 @@ def other_host(address: str) -> str:
     return "" if address.startswith("127.") or address == "::1" else address
 
 
-class Rates:
+class RateLimiter:
     def __init__(
         self, per_second: int, unbounded: Callable[[str], bool], clock: Callable[[], float] = time.monotonic
     ) -> None:

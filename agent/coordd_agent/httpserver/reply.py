@@ -64,21 +64,21 @@ def _first_lines(status: int, now: int) -> bytes:
 
 
 def plain(status: int, text: str) -> Reply:
-    return of_error(HttpError(status, text))
+    return error_response(HttpError(status, text))
 
 
-def of_error(error: HttpError, about: Mapping[str, str] = {}) -> Reply:
+def error_response(error: HttpError, about: Mapping[str, str] = {}) -> Reply:
     headers = {**about}
     if error.text:
         headers |= {"Content-Type": TEXT, "X-Content-Type-Options": "nosniff"}
     return Reply(error.status, error.text.encode(errors="replace"), headers)
 
 
-Promised: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply]
+PendingReply: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply]
 """A reply, or a coroutine or future that produces one."""
 
 
-async def settled(answer: Promised) -> Reply:
+async def await_reply(answer: PendingReply) -> Reply:
     """Wait for a handler's reply."""
     if isinstance(answer, Future):
         return await answer.future()

@@ -28,17 +28,17 @@ class Incoming(msgspec.Struct):
     keep_alive: bool = True
     chunked: bool = True
     """Whether the client understands a reply in chunks. Clients of HTTP/1.0 do not."""
-    asks_first: bool = False
+    expects_continue: bool = False
     """Whether the client waits for `100 Continue` before it sends the body."""
     address: str = ""
     crowded: Reply | None = None
     """On a connection over the limit: the error reply for any request without a management
     token."""
 
-    ends_with_client: bool = False
+    cancel_on_disconnect: bool = False
     """Whether the request is cancelled when the client disconnects. A GET always is."""
 
-    place: Any = None
+    route_cache: Any = None
     """The `Application`'s cached route lookup for this path."""
 
     _token: str | None = None
@@ -48,10 +48,10 @@ class Incoming(msgspec.Struct):
         """The secret in `?token=`, `X-Consul-Token` or `Authorization: Bearer`, in this order, or
         ""."""
         if self._token is None:
-            self._token = self._shown_token()
+            self._token = self._extract_token()
         return self._token
 
-    def _shown_token(self) -> str:
+    def _extract_token(self) -> str:
         if b"token=" in self.query:
             with suppress(HttpError):
                 if query_token := parse_query(self.query).get("token", [""])[0]:

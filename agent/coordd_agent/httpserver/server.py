@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, Protocol
 from coordd.errors import InUseError
 from coordd.quotas import OF_HOST
 from coordd.settings.config import split_address
-from coordd_agent.httpserver.protocol import MAX_HEAD_BYTES, Answers, BodyMemory, Connection
+from coordd_agent.httpserver.protocol import MAX_HEAD_BYTES, BodyMemory, Connection, Handler
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.limits import record_refusal
@@ -35,15 +35,15 @@ from coordd_agent.settings import HttpSettings
 log = logging.getLogger(__name__)
 
 BACKLOG = 4096
-ACCEPTS_PER_TURN = 128
+ACCEPTS_PER_ITERATION = 128
 MIN_RESERVED_DESCRIPTORS = 128
-FOR_MANAGEMENT = 64
+MANAGEMENT_CONNECTIONS = 64
 """How many connections over the limits are reserved for management tokens."""
-SHOW_S = 2.0
+FIRST_REQUEST_TIMEOUT_S = 2.0
 """Time allowed for a connection over the limits to begin its first request."""
-NO_FILES_S = 1.0
+ACCEPT_RETRY_S = 1.0
 """Delay after `accept` fails, for example with too many open files."""
-LOOK_S = 1.0
+DEADLINE_CHECK_S = 1.0
 """How often deadlines are checked."""
 HANDSHAKE_S = 10.0
 """Time for the whole handshake."""
@@ -73,12 +73,12 @@ class _Limit(NamedTuple):
     setting: str
 
 
-class Speaks(Protocol):
+class ProtocolFactory(Protocol):
     """Creates the protocol object for a new connection, such as `Connection`."""
 
     def __call__(
         self,
-        answers: Answers,
+        answers: Handler,
         idle_s: float,
         on_begin: Callable[[Any], None],
         on_end: Callable[[Any], None],
@@ -171,17 +171,17 @@ class HttpServer:
 
     def __init__(
         self,
-        answers: Answers,
+        answers: Handler,
         settings: HttpSettings,
         listener: socket.socket,
         tls: ssl.SSLContext | None = None,
         unbounded: Callable[[str], bool] = lambda token: False,
-        speaks: Speaks = Connection,
+        protocol_factory: ProtocolFactory = Connection,
         accepted: Container[str] = (),
     ) -> None:
         """`unbounded` returns whether a token is known to be a management token. `accepted` has the
         tokens that are known to be valid."""
-        self._speaks = speaks
+        self._protocol_factory = protocol_factory
         self._answers = answers
         self._settings = settings
         self._listener = listener
@@ -194,7 +194,7 @@ class HttpServer:
         """Connections of each client address, without the surplus ones."""
         self._descriptors = descriptors_for_connections()
         self._retry: asyncio.TimerHandle | None = None
-        self._looking: asyncio.TimerHandle | None = None
+        self._deadline_timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._connections)
@@ -207,14 +207,14 @@ class HttpServer:
     async def __aenter__(self) -> "HttpServer":
         _LISTENERS.add(self)
         self._listen()
-        self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        self._deadline_timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check_deadlines)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         _LISTENERS.discard(self)
-        for timer in (self._looking, self._retry):
+        for timer in (self._deadline_timer, self._retry):
             if timer is not None:
                 timer.cancel()
         asyncio.get_running_loop().remove_reader(self._listener.fileno())
@@ -226,16 +226,16 @@ class HttpServer:
         """Create the protocol object for a new connection, which replaces its `handshake`."""
 
         def begun(connection: Counted) -> None:
-            self._ended(handshake)
-            self._begun(connection, is_recorded=handshake.crowded is not None)
+            self._unregister(handshake)
+            self._register(connection, is_recorded=handshake.crowded is not None)
 
-        return self._speaks(self._answers, self._settings.idle_s, begun, self._ended, self.memory)
+        return self._protocol_factory(self._answers, self._settings.idle_s, begun, self._unregister, self.memory)
 
     def _listen(self) -> None:
         asyncio.get_running_loop().add_reader(self._listener.fileno(), self._accept)
 
     def _accept(self) -> None:
-        for _ in range(ACCEPTS_PER_TURN):
+        for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 client, peer = self._listener.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -244,14 +244,14 @@ class HttpServer:
                 log.warning("no connection can be accepted: %s", error.strerror or error)
                 loop = asyncio.get_running_loop()
                 loop.remove_reader(self._listener.fileno())
-                self._retry = loop.call_later(NO_FILES_S, self._listen)
+                self._retry = loop.call_later(ACCEPT_RETRY_S, self._listen)
                 return
             client.setblocking(False)
             handshake = Handshake(client, str(peer[0]), self._tls)
-            self._begun(handshake)
-            handshake.begin(partial(self._connection, handshake), partial(self._ended, handshake))
+            self._register(handshake)
+            handshake.begin(partial(self._connection, handshake), partial(self._unregister, handshake))
 
-    def _begun(self, connection: Counted, *, is_recorded: bool = False) -> None:
+    def _register(self, connection: Counted, *, is_recorded: bool = False) -> None:
         """Count a connection. `is_recorded` means that the metrics already include its
         rejection."""
         limit = self._reached_limit(connection.address)
@@ -262,11 +262,11 @@ class HttpServer:
         if not is_recorded:
             record_refusal(limit.name, limit.reason, setting=limit.setting)
         self._crowded.add(connection)
-        if len(self._crowded) > FOR_MANAGEMENT or sum(map(len, _LISTENERS)) > self._descriptors:
+        if len(self._crowded) > MANAGEMENT_CONNECTIONS or sum(map(len, _LISTENERS)) > self._descriptors:
             connection.refuse(plain(429, _TOO_MANY))
         else:
             connection.crowded = plain(429, _TOO_MANY)
-            connection.deadline = time.monotonic() + SHOW_S
+            connection.deadline = time.monotonic() + FIRST_REQUEST_TIMEOUT_S
 
     def _reached_limit(self, address: str) -> _Limit | None:
         """Return the limit that one more connection from this address would exceed, or None."""
@@ -276,14 +276,14 @@ class HttpServer:
             return _Limit("connections_per_address", reason, "http.connections_per_address")
         if len(self._connections) - len(self._crowded) >= maximum:
             return _Limit("connections", f"the listener has {maximum} connections", "http.connections")
-        usable = self._descriptors - min(FOR_MANAGEMENT, self._descriptors // 8)
+        usable = self._descriptors - min(MANAGEMENT_CONNECTIONS, self._descriptors // 8)
         if sum(len(server) - len(server._crowded) for server in _LISTENERS) >= usable:
             return _Limit(
                 "file_descriptors", f"file descriptors allow {usable} connections", "LimitNOFILE or ulimit -n"
             )
         return None
 
-    def _ended(self, connection: Counted) -> None:
+    def _unregister(self, connection: Counted) -> None:
         if connection not in self._connections:
             return
         self._connections.discard(connection)
@@ -294,9 +294,9 @@ class HttpServer:
         if not self._by_address[connection.address]:
             del self._by_address[connection.address]
 
-    def _look(self) -> None:
+    def _check_deadlines(self) -> None:
         self._descriptors = descriptors_for_connections()  # `prlimit` can change it at any time
         now = time.monotonic()
         for connection in [candidate for candidate in self._connections if candidate.deadline < now]:
             connection.expire()
-        self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        self._deadline_timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check_deadlines)

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 REMIND_S = 86_400.0
 
 
-class _Newest(ssl.SSLContext):
+class _ReloadableContext(ssl.SSLContext):
     """Delegates new connections to the most recently loaded context, `current`.
 
     An `SSLContext` can't be reloaded: it never forgets a CA, keeps one certificate per key type,
@@ -25,22 +25,24 @@ class _Newest(ssl.SSLContext):
     context, while the server keeps this object.
     """
 
-    made: ssl.SSLContext
+    current: ssl.SSLContext
 
     def wrap_bio(self, *arguments: Any, **named: Any) -> ssl.SSLObject:
-        return self.made.wrap_bio(*arguments, **named)
+        return self.current.wrap_bio(*arguments, **named)
 
 
 class Certificates:
-    def __init__(self, settings: TlsSettings, protocols: Sequence[str] = (), *, let_all_in: bool = False) -> None:
+    def __init__(
+        self, settings: TlsSettings, protocols: Sequence[str] = (), *, defer_client_check: bool = False
+    ) -> None:
         """Load the files. `protocols` are offered by ALPN. With `defer_client_check`, clients can
         connect without a certificate even if the settings require one; the caller must check them
         with `lacks_certificate`. Raises: ConfigError."""
         self._settings = settings
         self._protocols = protocols
-        self.context = _Newest(ssl.PROTOCOL_TLS_SERVER)
+        self.context = _ReloadableContext(ssl.PROTOCOL_TLS_SERVER)
         """The context for a server. It stays valid after a reload."""
-        self._let_all_in = let_all_in
+        self._defer_client_check = defer_client_check
         self.names: frozenset[str] = frozenset()
         self.expires_at: float | None = None
         """When the first certificate expires, in seconds since 1970, or None if that is unknown."""
@@ -52,9 +54,9 @@ class Certificates:
         context = _read(settings)
         if self._protocols:
             context.set_alpn_protocols(self._protocols)
-        self.context.made = context
+        self.context.current = context
         self._settings = settings
-        if self._let_all_in and context.verify_mode == ssl.CERT_REQUIRED:
+        if self._defer_client_check and context.verify_mode == ssl.CERT_REQUIRED:
             context.verify_mode = ssl.CERT_OPTIONAL
         self.expires_at, self.names = expiry_of(settings), names_of(settings)
         self._warn()

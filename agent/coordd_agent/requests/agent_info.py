@@ -13,7 +13,7 @@ from coordd_agent.catalog.locality import Location
 from coordd_agent.info import Metrics
 from coordd_agent.requests.control import Control
 from coordd_agent.requests.datacenters import Datacenter, Datacenters
-from coordd_agent.requests.dispatch import OF_THIS_HOST
+from coordd_agent.requests.dispatch import LOCAL_ONLY_MESSAGE
 from coordd_agent.requests.local_requests import LocalRequests
 
 
@@ -23,26 +23,26 @@ class AboutAgent:
     node_id: str
     meta: Mapping[str, str]
     datacenter: str
-    rights: OwnToken
+    permissions: OwnToken
     local: LocalRequests
     control: Control
-    beats: Heartbeats
+    heartbeats: Heartbeats
     list_servers: Callable[[], tuple[ServerInfo, ...]]
-    all_figures: Metrics
+    all_metrics: Metrics
     here: Location
-    page_enabled: bool
+    ui_enabled: bool
     dashboard_url: str
     datacenters: Datacenters
 
-    def seen_in(self, there: Datacenter) -> "AboutAgent":
-        return _SeenRemote(self, there)
+    def for_datacenter(self, remote: Datacenter) -> "AboutAgent":
+        return _RemoteView(self, remote)
 
     def metrics(self) -> Mapping[str, str | int | float | bool]:
-        return self.all_figures.info().figures
+        return self.all_metrics.info().figures
 
     @property
     def address(self) -> str:
-        return self.local.syncer.node.address
+        return self.local.anti_entropy.node.address
 
     @property
     def servers(self) -> tuple[ServerInfo, ...]:
@@ -50,34 +50,34 @@ class AboutAgent:
 
     @property
     def coordinate(self) -> Coordinate:
-        return self.beats.position.coordinate
+        return self.heartbeats.position.coordinate
 
     @property
     def acl_enabled(self) -> bool:
-        return bool(self.rights.acl_enabled)
+        return bool(self.permissions.acl_enabled)
 
     @property
     def default_policy(self) -> str:
-        return self.rights.default_policy
+        return self.permissions.default_policy
 
 
-class _SeenRemote(AboutAgent):
+class _RemoteView(AboutAgent):
     """The view for a request to a remote datacenter. It hides this host's state, because only that
     datacenter has authorized the caller's token."""
 
-    def __init__(self, agent: AboutAgent, there: Datacenter) -> None:
-        self.datacenter = there.name
+    def __init__(self, agent: AboutAgent, remote: Datacenter) -> None:
+        self.datacenter = remote.name
         self.node, self.here, self.datacenters = agent.node, agent.here, agent.datacenters
-        self._there = there
+        self._remote = remote
 
     def __getattr__(self, name: str) -> NoReturn:
         """Refuse everything else. Raises: InvalidError."""
-        raise InvalidError(OF_THIS_HOST)
+        raise InvalidError(LOCAL_ONLY_MESSAGE)
 
     @property
     def servers(self) -> tuple[ServerInfo, ...]:
-        return self._there.servers
+        return self._remote.servers
 
     @property
     def acl_enabled(self) -> bool:
-        return bool(self._there.authorizers.enabled)
+        return bool(self._remote.authorizers.enabled)

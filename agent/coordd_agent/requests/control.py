@@ -20,7 +20,7 @@ from coordd_agent.settings_file import SettingsFile
 log = logging.getLogger(__name__)
 
 _LEAVE_S = 5.0
-_LAST_ANSWER_S = 0.2
+_EXIT_DELAY_S = 0.2
 """Time to send the last response before the agent exits."""
 
 
@@ -31,11 +31,11 @@ class Control:
     tokens: Tokens
     settings: SettingsFile
     client: ClusterClient
-    rights: OwnToken
+    permissions: OwnToken
     registry: Registry
     registrar: Registrar
-    syncer: AntiEntropy
-    beats: Heartbeats
+    anti_entropy: AntiEntropy
+    heartbeats: Heartbeats
     cache: Cache
     log: RecentLog
     close: Callable[[], None] = lambda: None
@@ -46,17 +46,17 @@ class Control:
         """Reload all files, and return the errors by service file. Those files keep their previous
         definitions. Raises: ConfigError or StorageError if any other file can't be read;
         RequestError."""
-        self.settings.use()
+        self.settings.reload()
         self.tokens.read()
         self.reload_certificates()
         await self.registrar.reload()
-        if not self._use_tokens() and self.rights.state == "denied":
+        if not self._use_tokens() and self.permissions.state == "denied":
             log.warning("the agent's token is not valid: %s", self.tokens.renewal())
-        self.syncer.look_again()
+        self.anti_entropy.request_full_sync()
         log.info("reloaded", extra={"facts": {"services": len(self.registry.services)}})
-        return self.registrar.file_faults
+        return self.registrar.file_errors
 
-    async def reload_or_tell(self) -> None:
+    async def reload_or_raise(self) -> None:
         """Reload, and raise InvalidError with one line for each file that has errors."""
         try:
             errors = await self.reload()
@@ -78,8 +78,8 @@ class Control:
 
     def enrolled(self, token: str) -> None:
         self.set_token(token)
-        self.rights.ask_again()
-        self.syncer.look_again()
+        self.permissions.ask_again()
+        self.anti_entropy.request_full_sync()
 
     def _use_tokens(self) -> bool:
         """Pass the current tokens to all components, and return whether the agent's own token
@@ -90,18 +90,18 @@ class Control:
         if self.tokens.agent == self.client.token:
             return False
         self.client.token = self.tokens.agent
-        self.rights.ask_again()
-        self.syncer.look_again()
+        self.permissions.ask_again()
+        self.anti_entropy.request_full_sync()
         return True
 
     async def leave(self) -> None:
         """Deregister this node, then shut down the agent. If no server is reachable, the node stays
         in the catalog and shows as failed."""
-        self.syncer.stop()
-        self.beats.stop()
+        self.anti_entropy.stop()
+        self.heartbeats.stop()
         try:
             await self.client.write(Deregister(self.node, run=self.run), numbered=False, timeout=_LEAVE_S)
             log.info("left the cluster")
         except CoorddError as error:
             log.warning("the node stays in the catalog: %s", error)
-        asyncio.get_running_loop().call_later(_LAST_ANSWER_S, self.close)
+        asyncio.get_running_loop().call_later(_EXIT_DELAY_S, self.close)

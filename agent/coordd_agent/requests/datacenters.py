@@ -14,19 +14,19 @@ from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd.messages.query import Health, HealthEntry
-from coordd.services.query_selection import chosen
+from coordd.services.query_selection import select_instances
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.prepared_queries import failover_order, instances_query
 from coordd_agent.cluster.remote import Remote, joined
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
 from coordd_agent.future import Future
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 from coordd_agent.requests.dispatch import Requests
 
 _FRESH_S = 30.0
-_LOOK_S = 5.0
+_TIMEOUT_S = 5.0
 MAX_LOOKUPS = 64
 """Concurrent lookups of names that the agent does not know yet. Any client can invent them."""
 
@@ -35,16 +35,16 @@ class Datacenter:
     def __init__(self, name: str, cluster: ClusterClient, start_task: StartTask) -> None:
         self.name = name
         self.servers: tuple[ServerInfo, ...] = ()
-        self.looked_at = 0.0
+        self.refreshed_at = 0.0
         self._remote = Remote(cluster, name)
         self.authorizers = Authorizers(self._remote, remote=True)
         subscriptions = Subscriptions(self._remote, start_task, self.authorizers, remote=True)
         self.requests = Requests(self._remote, subscriptions, self.authorizers, None, start_task)
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Fetch the datacenter's servers, and whether it has ACLs enabled. Raises: RequestError."""
-        self.looked_at = time.monotonic()
-        reply = await self._remote.request(ServersRequest(), timeout=_LOOK_S)
+        self.refreshed_at = time.monotonic()
+        reply = await self._remote.request(ServersRequest(), timeout=_TIMEOUT_S)
         self.servers = request_types.expect(reply, Servers).servers
         await self.authorizers.of("")
 
@@ -55,7 +55,7 @@ class Failover(NamedTuple):
     instances: tuple[HealthEntry, ...] = ()
     datacenter: str = ""
     """The last datacenter queried, or ""."""
-    asked: int = 0
+    attempts: int = 0
 
 
 class Datacenters:
@@ -74,9 +74,9 @@ class Datacenters:
             if isinstance(result := await self._lookup(name).future(), CoorddError):
                 raise result.with_traceback(None)
             return result
-        if time.monotonic() - datacenter.looked_at > _FRESH_S:
-            datacenter.looked_at = time.monotonic()
-            self._start_task(self._look_again(datacenter))
+        if time.monotonic() - datacenter.refreshed_at > _FRESH_S:
+            datacenter.refreshed_at = time.monotonic()
+            self._start_task(self._refresh(datacenter))
         return datacenter
 
     async def names(self) -> tuple[str, ...]:
@@ -95,14 +95,14 @@ class Datacenters:
         result = Failover()
         body = Read(instances_query(prepared, is_known=failed == self._here), "stale")
         for name in failover_order(query, names):
-            result = Failover((), name, result.asked + 1)
+            result = Failover((), name, result.attempts + 1)
             target = Remote(self._cluster, name, by_own_token=True) if name != self._here else self._cluster
             try:
-                reply = await target.ask(request_types.relay(body, token, _LOOK_S))
+                reply = await target.ask(request_types.relay(body, token, _TIMEOUT_S))
                 health = request_types.expect(request_types.expect(reply, ReadResult).value, Health)
             except CoorddError:
                 continue
-            if instances := chosen(query, health):
+            if instances := select_instances(query, health):
                 return result._replace(instances=instances)
         return result
 
@@ -119,15 +119,15 @@ class Datacenters:
     async def _look_up(self, name: str) -> None:
         datacenter = Datacenter(name, self._cluster, self._start_task)
         try:
-            await datacenter.look()
+            await datacenter.refresh()
         except Exception as error:
-            self._lookups.pop(name).come(answerable(error))
+            self._lookups.pop(name).set_result(to_client_error(error))
         else:
             self._known[name] = datacenter
-            self._lookups.pop(name).come(datacenter)
+            self._lookups.pop(name).set_result(datacenter)
 
-    async def _look_again(self, there: Datacenter) -> None:
+    async def _refresh(self, datacenter: Datacenter) -> None:
         try:
-            await there.look()
+            await datacenter.refresh()
         except CoorddError:
-            there.looked_at = 0.0  # the next request retries
+            datacenter.refreshed_at = 0.0  # the next request retries

@@ -32,7 +32,7 @@ from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscriptions, encoded_size
 from coordd_agent.future import Future
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 from coordd_agent.requests.local_requests import LocalRequests
 
 MAX_REQUESTS = 1024
@@ -48,14 +48,14 @@ _MIN_BUDGET_S = 0.001
 LAG_S = 0.05
 """Delay before retrying a server that has not applied the change yet."""
 
-_LOOKS = 4
+_INDEX_ATTEMPTS = 4
 """How often to poll a server's index, which may lag, before concluding that a client's index is
 from another cluster."""
 
 T = TypeVar("T")
 AnyBody: TypeAlias = Body | LocalBody
 
-OF_THIS_HOST = "this request is about the agent's own host: omit the datacenter"
+LOCAL_ONLY_MESSAGE = "this request is about the agent's own host: omit the datacenter"
 
 
 def time_left(deadline: float) -> float:
@@ -78,7 +78,7 @@ async def _report(request: Awaitable[ReplyBody], then: Callable[[Any], None]) ->
     try:
         reply = await request
     except Exception as error:
-        reply = answerable(error)
+        reply = to_client_error(error)
     then(reply)
 
 
@@ -96,7 +96,7 @@ class Requests:
         cluster: ClusterClient,
         subscriptions: Subscriptions,
         authorizers: Authorizers,
-        own: LocalRequests | None,
+        local: LocalRequests | None,
         start_task: StartTask,
     ) -> None:
         """`local` handles requests about this host, and is None for a remote datacenter."""
@@ -108,10 +108,10 @@ class Requests:
         self._subscriptions = subscriptions
         self._reads = SharedReads(cluster)
         self._authorizers = authorizers
-        self._own = own
+        self._local = local
         self._start_task = start_task
-        self._looking: asyncio.Task[None] | None = None
-        self._reached: Index | None = None
+        self._index_poll: asyncio.Task[None] | None = None
+        self._server_index: Index | None = None
         """A server's applied index at the last poll, or None if the poll failed."""
 
     @property
@@ -138,9 +138,9 @@ class Requests:
             return _unwrap(await shared.future())
         try:
             if isinstance(body, LocalBody):
-                if self._own is None:
-                    raise InvalidError(OF_THIS_HOST)
-                return await self._own.answer(body, await self._authorizers.of(token), budget_s)
+                if self._local is None:
+                    raise InvalidError(LOCAL_ONLY_MESSAGE)
+                return await self._local.answer(body, await self._authorizers.of(token), budget_s)
             reply = await self._cluster.ask(request_types.relay(body, token, budget_s, server))
             self._accept(token, reply)
             return reply
@@ -153,7 +153,7 @@ class Requests:
         size = encoded_size(body)
         if self._open.needs_lookup(token, size):
             future: Future[ReadResult | CoorddError] = Future()
-            self._start_task(_report(self.ask(body, token, budget_s), future.come))
+            self._start_task(_report(self.ask(body, token, budget_s), future.set_result))
             return future
         held = self._open.acquire(token, size)
         known = len(self._reads)
@@ -180,11 +180,11 @@ class Requests:
         self._post(held, body, token, budget_s, lambda reply: None if answer.done() else answer.set_result(reply))
         return _unwrap(await answer)
 
-    async def wait_there(self, body: Read, token: str, budget_s: float) -> ReplyBody:
+    async def wait_at_server(self, body: Read, token: str, budget_s: float) -> ReplyBody:
         """Forward a blocking read to a server, which reports what changed. Raises: as `ask`."""
         size = encoded_size(body)
         with contextlib.ExitStack() as stack:
-            for quota in (self._waits, self._subscriptions.places):
+            for quota in (self._waits, self._subscriptions.quota):
                 await quota.authenticate(token, size)
                 stack.callback(quota.release, quota.acquire(token, size))
             return await self._cluster.ask(request_types.relay(body, token, budget_s))
@@ -235,8 +235,8 @@ class Requests:
             raise NoLeaderError("no server can be reached, and the agent has no cached result") from None
         age_s = self._subscriptions.silence_s
         value = view.value
-        if self._own is not None and self._own.overlay is not None:
-            value = self._own.overlay.apply(query, value, self._authorizers.known(token))
+        if self._local is not None and self._local.overlay is not None:
+            value = self._local.overlay.apply(query, value, self._authorizers.known(token))
         result = ReadResult(
             view.changed or view.index, value, int(age_s * 1000), known_leader=not age_s, filtered=view.filtered
         )
@@ -246,8 +246,8 @@ class Requests:
         """Like `ask`, for a process of the agent's own Unix user, which could read the agent's
         token anyway. Without a token it has full access to the agent, and the catalog limits what
         the agent may register."""
-        if not token and isinstance(body, LocalBody) and self._own is not None:
-            return await self._own.answer(body, ALLOW_ALL, budget_s)
+        if not token and isinstance(body, LocalBody) and self._local is not None:
+            return await self._local.answer(body, ALLOW_ALL, budget_s)
         return await self.ask(body, token, budget_s)
 
     async def _wait(self, body: Read, token: str, budget_s: float) -> ReadResult:
@@ -289,20 +289,20 @@ class Requests:
         cluster, and the caller could wait a very long time for a change."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
-                for _ in range(_LOOKS):
-                    if self._looking is None or self._looking.done():  # otherwise share the poll in progress
-                        self._looking = self._start_task(self._look())
-                    await asyncio.wait((self._looking,))
-                    if self._reached is None or self._reached >= index:
+                for _ in range(_INDEX_ATTEMPTS):
+                    if self._index_poll is None or self._index_poll.done():  # otherwise share the poll in progress
+                        self._index_poll = self._start_task(self._poll_index())
+                    await asyncio.wait((self._index_poll,))
+                    if self._server_index is None or self._server_index >= index:
                         return False
                     await asyncio.sleep(LAG_S)
         return True
 
-    async def _look(self) -> None:
+    async def _poll_index(self) -> None:
         try:
-            self._reached = await self._applied_index()
+            self._server_index = await self._applied_index()
         except CoorddError:
-            self._reached = None
+            self._server_index = None
 
     async def _applied_index(self) -> Index | None:
         """Return a server's applied index, or None if it does not report one. This needs no permission."""

@@ -16,10 +16,10 @@ from coordd.messages.local import LocalRequest, decode_local_request
 from coordd.transport.clients import ClientSocket, close_context, open_context
 from coordd_agent.cluster.relay import Relay, error_reply, without_way_back
 from coordd_agent.cluster.subscriptions import StartTask
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 from coordd_agent.requests.dispatch import AnyBody, Requests
 
-_MESSAGES_PER_TURN, _BYTES_PER_TURN = 64, 4 * 1024 * 1024
+_MESSAGES_PER_POLL, _BYTES_PER_POLL = 64, 4 * 1024 * 1024
 _MAX_BUDGET_S = 900.0
 SWEEP_S = 5.0
 
@@ -43,22 +43,22 @@ class LocalSocket:
         self._waiting: dict[tuple[bytes, int], asyncio.Task[None]] = {}
         """Long-running requests by connection and id. They are cancelled when the client
         disconnects."""
-        self._soon = False
+        self._poll_scheduled = False
         self._closed = False
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
-        loop.add_reader(self._socket.fd, self._turn)
-        self._turn()
+        loop.add_reader(self._socket.fd, self._poll)
+        self._poll()
         try:
             while True:
                 await asyncio.sleep(SWEEP_S)
                 for connection in self._relay.programs | {connection for connection, _ in self._waiting}:
-                    if not self._socket.reaches(connection):
+                    if not self._socket.is_connected(connection):
                         self._relay.gone(connection)
                         self._cancel(connection)
                 # If a wake-up is ever lost, clients wait a few seconds instead of forever.
-                self._turn()
+                self._poll()
         finally:
             self._closed = True
             loop.remove_reader(self._socket.fd)
@@ -72,11 +72,11 @@ class LocalSocket:
 
     # --- in and out ---------------------------------------------------------------------------------------------------
 
-    def _turn(self) -> None:
-        self._soon = False
+    def _poll(self) -> None:
+        self._poll_scheduled = False
         if self._closed:
             return
-        received = self._socket.receive(_MESSAGES_PER_TURN, _BYTES_PER_TURN)
+        received = self._socket.receive(_MESSAGES_PER_POLL, _BYTES_PER_POLL)
         for connection, frame in received:
             try:
                 request = decode_local_request(frame)
@@ -85,21 +85,21 @@ class LocalSocket:
             try:
                 self._handle(connection, request)
             except Exception as error:
-                self._send(connection, request.id, error_reply(answerable(error)))
+                self._send(connection, request.id, error_reply(to_client_error(error)))
         if received:
-            self._turn_soon()
+            self._poll_soon()
 
-    def _turn_soon(self) -> None:
-        if not self._soon and not self._closed:
-            self._soon = True
-            asyncio.get_running_loop().call_soon(self._turn)
+    def _poll_soon(self) -> None:
+        if not self._poll_scheduled and not self._closed:
+            self._poll_scheduled = True
+            asyncio.get_running_loop().call_soon(self._poll)
 
     def _send(self, connection: bytes, request_id: int, body: ReplyBody) -> bool:
         """Send a reply. Return False if it was dropped because the client is gone or too slow."""
         if self._closed:
             return False
         sent = self._socket.send(connection, encode_reply(Reply(request_id, body)))
-        self._turn_soon()
+        self._poll_soon()
         return sent
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -139,5 +139,5 @@ class LocalSocket:
             else:
                 reply = await self._requests.ask_as_user(body, request.token, budget_s)
         except Exception as error:
-            reply = error_reply(answerable(error))
+            reply = error_reply(to_client_error(error))
         self._send(connection, request.id, reply)

@@ -34,7 +34,7 @@ from coordd.messages.query import (
     RegisteredService,
 )
 from coordd.services.check_kinds import ABOUT_HOST
-from coordd_agent.access.local_permissions import Judge, judged, require, visible
+from coordd_agent.access.local_permissions import PermissionCheck, authorized, require, visible
 from coordd_agent.catalog.anti_entropy import STALL_S, AntiEntropy, Pushed
 from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
@@ -46,12 +46,12 @@ from coordd_agent.services.registrations import Registrations, deregister, regis
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 
-_CATALOG_PATIENCE_S = 2.0
+_CATALOG_TIMEOUT_S = 2.0
 _RELOAD_WAIT_S = 5.0
-_TTL_SHARE = 0.25
+_TTL_FRACTION = 0.25
 """Fraction of its TTL that an update may wait for the catalog. The service can't send the next
 update meanwhile."""
-_PUSH_SHARE = 0.8
+_PUSH_FRACTION = 0.8
 """Fraction of the caller's time budget that syncing to the catalog may take. The rest is for the
 response."""
 
@@ -61,7 +61,7 @@ class LocalRequests:
     registry: Registry
     registrar: Registrar
     runner: CheckRunner
-    syncer: AntiEntropy
+    anti_entropy: AntiEntropy
     resolver: Resolver
     control: Control
     overlay: LocalOverlay | None = None
@@ -70,29 +70,29 @@ class LocalRequests:
     def registered(self) -> Registrations:
         return self.registry.registered
 
-    def standing(self, spec: CheckSpec) -> CheckSpec:
+    def with_existing_status(self, spec: CheckSpec) -> CheckSpec:
         """Return the check with the status of the registered one, if that has no result yet. In
         Consul, `status` only applies to a new check, and results are kept."""
         known = self.registry.checks.get(spec.id)
-        return spec if known is None or known.known else msgspec.structs.replace(spec, status=known.status)
+        return spec if known is None or known.has_result else msgspec.structs.replace(spec, status=known.status)
 
     async def change(self, change: Change) -> None:
         """Change the registrations. On return the change is durable and in effect. Raises:
         RequestError, in which case nothing has changed."""
         await self.registrar.change(change)
-        await self.syncer.push(_CATALOG_PATIENCE_S)
+        await self.anti_entropy.push(_CATALOG_TIMEOUT_S)
 
     async def await_report(self, wait_s: float) -> Pushed:
         """Wait until a TTL update has reached the catalog, unless anti-entropy is stalled."""
-        return await self.syncer.push(0.0 if self.syncer.is_stalled else wait_s)
+        return await self.anti_entropy.push(0.0 if self.anti_entropy.is_stalled else wait_s)
 
     async def reload(self, timeout_s: float = _RELOAD_WAIT_S) -> Pushed:
         """Read the files again, and wait for the catalog. Raises: InvalidError with a line for each
         file that has an error or that the catalog refuses."""
         deadline = time.monotonic() + timeout_s
-        await self.control.reload_or_tell()
-        pushed = await self.syncer.push(max(0.0, deadline - time.monotonic()))
-        if refused := self.syncer.refused_files():
+        await self.control.reload_or_raise()
+        pushed = await self.anti_entropy.push(max(0.0, deadline - time.monotonic()))
+        if refused := self.anti_entropy.refused_files():
             raise InvalidError("\n".join(f"{file}: {reason}" for file, reason in sorted(refused.items())))
         return pushed
 
@@ -100,19 +100,19 @@ class LocalRequests:
         """Authorize and handle a request. Raises: RequestError."""
 
         def authorize(known: Registrations) -> None:
-            require(authorizer, known, self.syncer.node.name, body)
+            require(authorizer, known, self.anti_entropy.node.name, body)
 
         authorize(self.registered)
         return visible(authorizer, await self._answer(body, authorize, budget_s))
 
-    async def _answer(self, body: LocalBody, judge: Judge, budget_s: float) -> ReplyBody:
+    async def _answer(self, body: LocalBody, authorize: PermissionCheck, budget_s: float) -> ReplyBody:
         change: Change
         target_id = ""
         match body:
             case ListLocalServices(with_owners=True):
                 return ReadResult(1, self._registered())
             case ListLocalServices():
-                return ReadResult(1, Catalog((local_entry(self.syncer.node, self.registry),)))
+                return ReadResult(1, Catalog((local_entry(self.anti_entropy.node, self.registry),)))
             case ListLocalChecks(service_id=service_id):
                 matching = tuple(info for info in self.checks() if service_id in ("", info.check.service_id))
                 return ReadResult(1, Checks(matching))
@@ -121,7 +121,7 @@ class LocalRequests:
             case ReadLog():
                 return await self._read_log(body)
             case Reload():
-                pushed = await self.reload(min(_RELOAD_WAIT_S, budget_s * _PUSH_SHARE))
+                pushed = await self.reload(min(_RELOAD_WAIT_S, budget_s * _PUSH_FRACTION))
                 return Ok(pushed.index, pushed.problem)
             case Leave():
                 await self.control.leave()
@@ -132,12 +132,12 @@ class LocalRequests:
                 change = partial(deregister, service_id=target_id)
             case UpdateTtlCheck(check_id=check_id, status=status, output=output):
                 wait_s = max(self.report(check_id, status, output), STALL_S)  # the reply has the catalog's index
-                pushed = await self.await_report(min(wait_s, budget_s * _PUSH_SHARE))
+                pushed = await self.await_report(min(wait_s, budget_s * _PUSH_FRACTION))
                 return Ok(pushed.index, pushed.problem)
             case SetMaintenance(service_id=target_id, reason=reason):
                 change = partial(set_maintenance, service_id=target_id, reason=reason)
-        await self.registrar.change(judged(judge, change))
-        pushed = await self.syncer.push(budget_s * _PUSH_SHARE, target_id)
+        await self.registrar.change(authorized(authorize, change))
+        pushed = await self.anti_entropy.push(budget_s * _PUSH_FRACTION, target_id)
         return Ok(pushed.index, pushed.problem)
 
     def require_for_http(self, checks: Iterable[CheckSpec]) -> None:
@@ -153,11 +153,13 @@ class LocalRequests:
         """Report a result for a TTL check, and return how many seconds the reply may wait for the
         catalog. Raises: NotFoundError, InvalidError."""
         before = self.registry.checks.get(check_id)
-        self.registry.report_ttl(check_id, status, _shown(output), time.time())
+        self.registry.report_ttl(check_id, status, _truncated(output), time.time())
         self.runner.renew(check_id)
         if before is None or (before.status, before.output) == (status, output):
             return 0.0
-        return min(STALL_S if before.status == status else _CATALOG_PATIENCE_S, before.spec.ttl_ms / 1000 * _TTL_SHARE)
+        return min(
+            STALL_S if before.status == status else _CATALOG_TIMEOUT_S, before.spec.ttl_ms / 1000 * _TTL_FRACTION
+        )
 
     async def _read_log(self, wanted: ReadLog) -> Ok:
         """Wait for new log lines and return them. Raises: InvalidError."""
@@ -177,7 +179,7 @@ class LocalRequests:
                 RegisteredService(
                     service.definition,
                     service.file,
-                    self.syncer.refusal_of(key),
+                    self.anti_entropy.refusal_of(key),
                     known.maintenance.get(key),
                     service.later,
                 )
@@ -187,10 +189,10 @@ class LocalRequests:
 
     def checks(self) -> tuple[CheckInfo, ...]:
         """Return all checks with their results, including maintenance checks."""
-        return local_checks(self.syncer.node.name, self.registry)
+        return local_checks(self.anti_entropy.node.name, self.registry)
 
 
-def _shown(output: str) -> str:
+def _truncated(output: str) -> str:
     """Truncate overlong check output, with Consul's notice."""
     cut = shorten(output)
     if cut == output:

@@ -13,7 +13,7 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus
 from coordd.messages.durations import format_duration
 from coordd.messages.entry import UNREADABLE
-from coordd.services.check_kinds import IN_CONTAINER, SETTINGS, kinds_of, without_unread
+from coordd.services.check_kinds import IN_CONTAINER, SETTINGS, kinds_of, without_unused_options
 from coordd.services.service import Field
 from coordd_agent.services.consul_json import Duration, JsonError, decode
 
@@ -32,7 +32,7 @@ def _snake_case(name: str) -> str:
     return _WORD.sub("_", name).lower()
 
 
-_SAME = {
+_SHARED_SETTINGS = {
     _snake_case(field.consul): field
     for field in SETTINGS.values()
     if field.consul and field.name not in ("id", "headers", "script")
@@ -49,10 +49,13 @@ if TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any: ...
 else:
-    _KINDS = {name: Duration if field.setting.unit == "ms" else field.kind for name, field in _SAME.items()}
+    _KINDS = {name: Duration if field.setting.unit == "ms" else field.kind for name, field in _SHARED_SETTINGS.items()}
     _Settings = msgspec.defstruct(
         "Settings",
-        [(name, kind, msgspec.field(name=_SAME[name].consul, default=kind())) for name, kind in _KINDS.items()],
+        [
+            (name, kind, msgspec.field(name=_SHARED_SETTINGS[name].consul, default=kind()))
+            for name, kind in _KINDS.items()
+        ],
         frozen=True,
     )
 
@@ -90,23 +93,23 @@ class ConsulCheck(Check, frozen=True, rename="pascal"):
 # --- checks of this agent -----------------------------------------------------------------------------------------------
 
 
-def to_check(given: ConsulCheck) -> CheckSpec:
+def to_check(check: ConsulCheck) -> CheckSpec:
     """Convert a standalone check. Raises: InvalidError."""
-    if not given.name:
+    if not check.name:
         raise InvalidError("Missing check name")
-    if given.status and given.status not in STATUSES:
+    if check.status and check.status not in STATUSES:
         raise InvalidError("Bad check status")
-    if error := _type_fault(given):
+    if error := _type_error(check):
         raise InvalidError(f"Invalid check: {error}")
-    return _spec(given, given.id or given.name)
+    return _spec(check, check.id or check.name)
 
 
-def numbered(service_id: str, checks: Iterable[ServiceCheck]) -> Iterator[CheckSpec]:
+def to_service_checks(service_id: str, checks: Iterable[ServiceCheck]) -> Iterator[CheckSpec]:
     """Convert a service's checks. If there are several, default ids are numbered. Raises:
     InvalidError."""
     checks = list(checks)
     for check in checks:
-        if error := _type_fault(check):
+        if error := _type_error(check):
             raise InvalidError(f"Invalid check: {error}")
     for number, check in enumerate(checks, start=1):
         if check.status and check.status not in STATUSES:
@@ -114,65 +117,65 @@ def numbered(service_id: str, checks: Iterable[ServiceCheck]) -> Iterator[CheckS
         yield _spec(check, check.check_id or f"service:{service_id}" + (f":{number}" if len(checks) > 1 else ""))
 
 
-def _type_fault(given: Check) -> str | None:
-    runs = any(kind.repeated for kind in kinds_of(_settings(given).get))
-    alias = bool(given.alias_node or given.alias_service)
-    if given.interval > 0 and given.ttl > 0:
+def _type_error(check: Check) -> str | None:
+    runs = any(kind.repeated for kind in kinds_of(_settings(check).get))
+    alias = bool(check.alias_node or check.alias_service)
+    if check.interval > 0 and check.ttl > 0:
         return "Interval and TTL cannot both be specified"
-    if runs and given.interval <= 0:
+    if runs and check.interval <= 0:
         return "Interval must be > 0 for Script, HTTP, H2PING, or TCP checks"
     if runs and alias:
         return "Interval cannot be set for Alias checks"
-    if alias and given.ttl > 0:
+    if alias and check.ttl > 0:
         return "TTL must be not be set for Alias checks"
-    if not runs and not alias and given.ttl <= 0:
+    if not runs and not alias and check.ttl <= 0:
         return "TTL must be > 0 for TTL checks"
-    if given.output_max_size < 0:
+    if check.output_max_size < 0:
         return "MaxOutputMaxSize must be positive"
-    if given.failures_before_warning > given.failures_before_critical:
+    if check.failures_before_warning > check.failures_before_critical:
         return "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
     return None
 
 
-def _spec(given: Check, check_id: str) -> CheckSpec:
+def _spec(check: Check, check_id: str) -> CheckSpec:
     """Convert a check. If it has settings of several kinds, the first kind wins, as in Consul."""
-    settings = _settings(given)
+    settings = _settings(check)
     kind, *others = kinds_of(settings.get)
     settings |= {other.field: other.target.setting.default for other in others}
-    settings["tls"] = getattr(given, f"{kind.name}_use_tls", False) is not False
-    if kind.name == "script" and given.timeout <= 0:
+    settings["tls"] = getattr(check, f"{kind.name}_use_tls", False) is not False
+    if kind.name == "script" and check.timeout <= 0:
         settings["timeout_ms"] = _SCRIPT_TIMEOUT_MS
     if kind.name == "udp":
         settings["body"] = ""  # Consul sends none
-    return without_unread(CheckSpec(**settings, id=check_id))
+    return without_unused_options(CheckSpec(**settings, id=check_id))
 
 
-def _settings(given: Check) -> dict[str, Any]:
-    command = given.args or given.script_args
-    inside = (*IN_CONTAINER, given.docker_container_id) if given.docker_container_id and command else ()
+def _settings(check: Check) -> dict[str, Any]:
+    command = check.args or check.script_args
+    inside = (*IN_CONTAINER, check.docker_container_id) if check.docker_container_id and command else ()
     return {
-        **{field.name: _value(field, getattr(given, name)) for name, field in _SAME.items()},
+        **{field.name: _value(field, getattr(check, name)) for name, field in _SHARED_SETTINGS.items()},
         "script": (*inside, *command),
-        "headers": _headers(given.header),
-        "follow_redirects": not given.disable_redirects,
+        "headers": _headers(check.header),
+        "follow_redirects": not check.disable_redirects,
     }
 
 
-def _value(field: Field, given: Any) -> Any:
+def _value(field: Field, value: Any) -> Any:
     """Clamp a value to its setting's range. A missing or non-positive value becomes the default."""
     setting = field.setting
-    if not isinstance(given, int) or isinstance(given, bool):
-        return given or setting.default
-    if given <= 0:
+    if not isinstance(value, int) or isinstance(value, bool):
+        return value or setting.default
+    if value <= 0:
         return setting.default
-    number = given // MS if setting.unit == "ms" else given
+    number = value // MS if setting.unit == "ms" else value
     return int(min(max(number, _MIN_MS.get(field.name, setting.minimum or 0)), setting.maximum or number))
 
 
-def _headers(given: dict[str, list[str]]) -> dict[str, str]:
+def _headers(consul_headers: dict[str, list[str]]) -> dict[str, str]:
     """Flatten the headers and add Consul's User-Agent, which some servers use to recognize health
     checks."""
-    headers = {name: ", ".join(values) for name, values in given.items()}
+    headers = {name: ", ".join(values) for name, values in consul_headers.items()}
     own_name = any(name.lower() == "user-agent" for name in headers)
     return headers if own_name else {"User-Agent": "Consul Health Check", **headers}
 
@@ -198,14 +201,14 @@ _NOT_SHOWN = frozenset({"Args", "Name", "Notes", "Status"}) | {
 _AT_INTERVALS = ("grpc", "http", "tcp", "udp", "h2ping", "os_service")
 
 
-def kind_name(given: Definition) -> str:
-    if given.interval > 0 and (kind := next((name for name in _AT_INTERVALS if getattr(given, name)), "")):
+def kind_name(definition: Definition) -> str:
+    if definition.interval > 0 and (kind := next((name for name in _AT_INTERVALS if getattr(definition, name)), "")):
         return kind
-    if given.ttl > 0:
+    if definition.ttl > 0:
         return "ttl"
-    if given.alias_node or given.alias_service:
+    if definition.alias_node or definition.alias_service:
         return "alias"
-    return ("docker" if given.docker_container_id else "script") if given.script_args else ""
+    return ("docker" if definition.docker_container_id else "script") if definition.script_args else ""
 
 
 def _stored(kind: Any) -> Any:
@@ -225,7 +228,7 @@ _stored_definition = msgspec.json.Decoder(
 )
 
 
-def shown_definition(text: str) -> msgspec.Raw | dict[str, Any]:
+def definition_json(text: str) -> msgspec.Raw | dict[str, Any]:
     """Return a stored check definition for a JSON response.
 
     One field of an unexpected type would keep clients from decoding a whole list. So if another
@@ -247,9 +250,9 @@ def _known_fields(text: str) -> msgspec.Raw | dict[str, Any]:
     return msgspec.Raw(known.encode()) if known else {}
 
 
-def definition_text(given: Definition) -> str:
+def definition_text(definition: Definition) -> str:
     """Encode a definition as JSON without its empty fields, or return "" if all are empty."""
-    values = {field.encode_name: getattr(given, field.name) for field in msgspec.structs.fields(Definition)}
+    values = {field.encode_name: getattr(definition, field.name) for field in msgspec.structs.fields(Definition)}
     duration_fields = {field.consul for field in SETTINGS.values() if field.setting.unit == "ms"}
     present = {
         name: format_duration(value) if name in duration_fields else value

@@ -15,8 +15,8 @@ import msgspec
 from coordd.errors import InvalidError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.validation import MAX_PORT, MAX_WEIGHT, is_unspecified
-from coordd_agent.services.consul_checks import ConsulCheck, ServiceCheck, numbered
-from coordd_agent.services.consul_fields import GivenToAgent, read
+from coordd_agent.services.consul_checks import ConsulCheck, ServiceCheck, to_service_checks
+from coordd_agent.services.consul_fields import AgentServiceInput, read
 from coordd_agent.services.registrations import ServiceWithChecks
 
 log = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ class NamedPort(msgspec.Struct, frozen=True, rename="pascal"):
     default: bool = False
 
 
-class ConsulService(GivenToAgent, msgspec.Struct, frozen=True, rename="pascal"):
+class ConsulService(AgentServiceInput, msgspec.Struct, frozen=True, rename="pascal"):
     kind: str = ""
     socket_path: str = ""
     check: ServiceCheck | None = None
@@ -50,10 +50,10 @@ def _snake_case(*shapes: type[msgspec.Struct]) -> dict[str, str]:
     return {name: encoded for name, encoded in names.items() if name != encoded.lower()}
 
 
-IN_FILES: Mapping[str, str] = _snake_case(ConsulService, ServiceCheck, ConsulCheck) | {"id": "CheckID"}
+FILE_ALIASES: Mapping[str, str] = _snake_case(ConsulService, ServiceCheck, ConsulCheck) | {"id": "CheckID"}
 """The spelling of fields in service files, for example `tls_skip_verify` → `TLSSkipVerify`."""
-IN_REQUESTS: Mapping[str, str] = {
-    name: IN_FILES[name]
+REQUEST_ALIASES: Mapping[str, str] = {
+    name: FILE_ALIASES[name]
     for name in (
         "deregister_critical_service_after",
         "disable_redirects",
@@ -74,28 +74,28 @@ IN_REQUESTS: Mapping[str, str] = {
 # --- services ---------------------------------------------------------------------------------------------------------
 
 
-def to_service(given: ConsulService) -> ServiceWithChecks:
+def to_service(consul_service: ConsulService) -> ServiceWithChecks:
     """Convert a service with its checks. Raises: InvalidError."""
-    described = read(given)
-    service = with_possible_ports(with_default_port(described.definition, given.ports))
+    described = read(consul_service)
+    service = with_valid_ports(with_default_port(described.definition, consul_service.ports))
     if not service.name:
         raise InvalidError("Missing service name")
     if is_unspecified(service.address):
         raise InvalidError("Invalid service address")
-    if error := weights_fault(service):
+    if error := weights_error(service):
         raise InvalidError(f"Invalid Weights: {error}")
-    if error := meta_fault(service.meta):
+    if error := meta_error(service.meta):
         raise InvalidError(f"Invalid Service Meta: {error}")
-    if given.kind in MESH_KINDS:
-        raise InvalidError(f"Kind {given.kind} can't be registered: coordd has no service mesh")
-    if given.connect:
+    if consul_service.kind in MESH_KINDS:
+        raise InvalidError(f"Kind {consul_service.kind} can't be registered: coordd has no service mesh")
+    if consul_service.connect:
         log.warning("service %s is registered without its part in a service mesh (Connect): there is none", service.id)
-    single = given.check
+    single = consul_service.check
     checks = [single] if single and msgspec.structs.replace(single, service_id="") != ServiceCheck() else []
-    checks += given.checks
-    specs = {spec.id: spec for spec in numbered(service.id, checks)}  # for duplicate ids, the last check wins
+    checks += consul_service.checks
+    specs = {spec.id: spec for spec in to_service_checks(service.id, checks)}  # for duplicate ids, the last check wins
     definition = msgspec.structs.replace(service, tagged_addresses=_with_own_address(service))
-    return ServiceWithChecks(definition, tuple(specs.values()), given.token, described.later)
+    return ServiceWithChecks(definition, tuple(specs.values()), consul_service.token, described.later)
 
 
 def with_default_port(service: ServiceDefinition, ports: list[NamedPort]) -> ServiceDefinition:
@@ -107,19 +107,19 @@ def with_default_port(service: ServiceDefinition, ports: list[NamedPort]) -> Ser
     return msgspec.structs.replace(service, port=port)
 
 
-def with_possible_ports(service: ServiceDefinition) -> ServiceDefinition:
+def with_valid_ports(service: ServiceDefinition) -> ServiceDefinition:
     """Replace invalid ports with 0. Some clients send -1 for "no port"."""
     if not 0 <= service.port <= MAX_PORT:
         log.warning("service %s is registered without a port: %d is none", service.name, service.port)
-    tagged = {name: (address, _possible(port)) for name, (address, port) in service.tagged_addresses.items()}
-    return msgspec.structs.replace(service, port=_possible(service.port), tagged_addresses=tagged)
+    tagged = {name: (address, _valid_or_zero(port)) for name, (address, port) in service.tagged_addresses.items()}
+    return msgspec.structs.replace(service, port=_valid_or_zero(service.port), tagged_addresses=tagged)
 
 
-def _possible(port: int) -> int:
+def _valid_or_zero(port: int) -> int:
     return port if 0 <= port <= MAX_PORT else 0
 
 
-def weights_fault(service: ServiceDefinition) -> str | None:
+def weights_error(service: ServiceDefinition) -> str | None:
     if service.weight_passing < 1:
         return "Passing must be greater than 0"
     if service.weight_warning < 0:
@@ -129,7 +129,7 @@ def weights_fault(service: ServiceDefinition) -> str | None:
     return None
 
 
-def meta_fault(meta: Mapping[str, str], *, reserved: bool = False) -> str | None:
+def meta_error(meta: Mapping[str, str], *, reserved: bool = False) -> str | None:
     """Return Consul's message if the metadata is invalid. `reserved` allows keys that Consul sets
     itself."""
     if len(meta) > _META_KEYS:
@@ -151,7 +151,7 @@ def meta_fault(meta: Mapping[str, str], *, reserved: bool = False) -> str | None
     return None
 
 
-def tagged_address_fault(service: ServiceDefinition) -> str | None:
+def tagged_address_error(service: ServiceDefinition) -> str | None:
     """Return Consul's message if an address does not match its name, such as an IPv6 address named
     `lan_ipv4`. Consul does not check `wan_ipv6`."""
     for name, family in (("lan_ipv4", 4), ("wan_ipv4", 4), ("lan_ipv6", 6)):

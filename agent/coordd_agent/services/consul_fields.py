@@ -9,7 +9,7 @@ import msgspec
 
 from coordd.messages.command import CheckDefinition, FieldValue, LaterFields, ServiceDefinition
 from coordd.messages.query import NodeInfo
-from coordd.services.service import CHECK, NODE, SERVICE, Described, Document, Field, describe, type_fault
+from coordd.services.service import CHECK, NODE, SERVICE, Described, Document, Field, describe, type_error
 
 
 class TaggedAddress(msgspec.Struct, frozen=True, rename="pascal"):
@@ -26,8 +26,8 @@ Table: TypeAlias = tuple[Field, ...]
 
 
 class _Kind(NamedTuple):
-    given: Any
-    shown: Any
+    input_type: Any
+    output_type: Any
     read: Callable[[Any], Any] = lambda value: value
     show: Callable[[Any], Any] | None = None
 
@@ -61,7 +61,7 @@ def _by_object(table: Table) -> dict[str, dict[str, Field]]:
 # --- decoding ---------------------------------------------------------------------------------------------------------
 
 
-def _given(table: Table, renamed: Mapping[str, str] = {}) -> Any:
+def _input_struct(table: Table, renamed: Mapping[str, str] = {}) -> Any:
     """Build a struct type with the table's fields, applying `renamed` to their JSON names."""
     by_object = _by_object(table)
     objects = [
@@ -75,7 +75,7 @@ def _given(table: Table, renamed: Mapping[str, str] = {}) -> Any:
 def _struct(title: str, fields: Mapping[str, Field], more: Sequence[Any] = ()) -> Any:
     """Build a struct type. As in Go, missing fields get their zero value instead of coordd's
     default."""
-    kinds = {name: _kind(field).given for name, field in fields.items()}
+    kinds = {name: _kind(field).input_type for name, field in fields.items()}
     own = [
         (field.name, kinds[name], msgspec.field(name=name, default_factory=kinds[name]))
         for name, field in fields.items()
@@ -85,20 +85,20 @@ def _struct(title: str, fields: Mapping[str, Field], more: Sequence[Any] = ()) -
 
 if TYPE_CHECKING:
 
-    class GivenToAgent(msgspec.Struct, frozen=True):
+    class AgentServiceInput(msgspec.Struct, frozen=True):
         id: str = ""
         name: str = ""
 
         def __getattr__(self, name: str) -> Any: ...
 
-    class GivenNode(msgspec.Struct, frozen=True):
+    class NodeInput(msgspec.Struct, frozen=True):
         node: str = ""
         address: str = ""
         node_id: str = ""
 
         def __getattr__(self, name: str) -> Any: ...
 
-    class GivenCheck(msgspec.Struct, frozen=True):
+    class CheckInput(msgspec.Struct, frozen=True):
         id: str = ""
         name: str = ""
         status: str = ""
@@ -107,33 +107,33 @@ if TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any: ...
 
-    GivenToCatalog = GivenToAgent
-    GivenWithService = GivenNode
+    CatalogServiceInput = AgentServiceInput
+    RegistrationNodeInput = NodeInput
 else:
-    GivenCheck = _given(CHECK)
-    GivenToAgent, GivenToCatalog = _given(SERVICE), _given(SERVICE, {"Name": "Service"})
-    GivenNode, GivenWithService = _given(NODE), _given(NODE, {"Meta": "NodeMeta"})
+    CheckInput = _input_struct(CHECK)
+    AgentServiceInput, CatalogServiceInput = _input_struct(SERVICE), _input_struct(SERVICE, {"Name": "Service"})
+    NodeInput, RegistrationNodeInput = _input_struct(NODE), _input_struct(NODE, {"Meta": "NodeMeta"})
 
 
-def read(given: GivenToAgent) -> Described:
-    return describe(_values(given, SERVICE))
+def read(service: AgentServiceInput) -> Described:
+    return describe(_values(service, SERVICE))
 
 
-def read_node(given: GivenNode) -> dict[str, Any]:
+def read_node(node: NodeInput) -> dict[str, Any]:
     """Return the node's fields for a `Register` command. Node ids are case-insensitive."""
-    values = _values(given, NODE)
-    later = {field.name: value for field in NODE if field.is_later and (value := values.pop(field.name, None))}
+    values = _values(node, NODE)
+    later = {field.name: value for field in NODE if field.is_extension and (value := values.pop(field.name, None))}
     return {
         **values,
-        "node_id": given.node_id.lower(),
+        "node_id": node.node_id.lower(),
         "later_fields": (LaterFields("node", "", later),) if later else (),
     }
 
 
-def _values(given: Any, table: Table) -> dict[str, Any]:
+def _values(decoded: Any, table: Table) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for outer, fields in _by_object(table).items():
-        container = getattr(given, outer.lower()) if outer else given
+        container = getattr(decoded, outer.lower()) if outer else decoded
         for field in fields.values():
             values[field.name] = (
                 field.setting.default if container is None else _kind(field).read(getattr(container, field.name))
@@ -160,83 +160,83 @@ def document_fields(where: Document) -> Any:
     types: dict[str, Any] = {}
     typed_dict: Any = TypedDict  # called with runtime data, which mypy does not support
     for outer, fields in _by_object(_table(where)).items():
-        kinds = {name: _kind(field).shown for name, field in fields.items()}
+        kinds = {name: _kind(field).output_type for name, field in fields.items()}
         if outer:
-            all_extensions = all(field.is_later for field in fields.values())
+            all_extensions = all(field.is_extension for field in fields.values())
             kind = typed_dict(outer, kinds, total=not all_extensions)
             types[_name(outer, where)] = NotRequired[kind] if all_extensions else kind
             continue
         for name, field in fields.items():
             kind = kinds[name] | None if where in field.null else kinds[name]
-            types[_name(name, where)] = NotRequired[kind] if where in field.left_out or field.is_later else kind
+            types[_name(name, where)] = NotRequired[kind] if where in field.omitted or field.is_extension else kind
     return typed_dict("Fields", types)
 
 
-class _Place(NamedTuple):
+class _FieldLayout(NamedTuple):
     field: str
     name: str
     inner: str
     """The name inside the object `name`, if the field is in one."""
-    is_left_out: bool
+    omit_empty: bool
     is_null: bool
     """Whether an empty field that is not omitted is encoded as null."""
     show: Callable[[Any], Any] | None
     kind: Any
 
 
-class _Form(NamedTuple):
+class _Layout(NamedTuple):
     """The precomputed layout of a kind of document. A response can list thousands of services."""
 
     names: tuple[str, ...]
     values: Callable[[Any], tuple[Any, ...]]
     """Returns the values of the fields that need no conversion."""
-    others: tuple[_Place, ...]
-    later: tuple[_Place, ...]
+    others: tuple[_FieldLayout, ...]
+    later: tuple[_FieldLayout, ...]
 
 
-def _form(where: Document) -> _Form:
+def _layout(where: Document) -> _Layout:
     plain: dict[str, str] = {}
-    others: list[_Place] = []
-    later: list[_Place] = []
+    others: list[_FieldLayout] = []
+    later: list[_FieldLayout] = []
     for field in filter(attrgetter("consul"), _table(where)):
         name, _, inner = _name(field.consul, where).partition(".")
-        is_left_out = where in field.left_out or field.is_later
-        place = _Place(field.name, name, inner, is_left_out, where in field.null, _kind(field).show, field.kind)
-        if field.is_later:
+        is_left_out = where in field.omitted or field.is_extension
+        place = _FieldLayout(field.name, name, inner, is_left_out, where in field.null, _kind(field).show, field.kind)
+        if field.is_extension:
             later.append(place)
         elif inner or is_left_out or place.is_null or place.show:
             others.append(place)
         else:
             plain[name] = field.name
-    return _Form(tuple(plain), attrgetter(*plain.values()), tuple(others), tuple(later))
+    return _Layout(tuple(plain), attrgetter(*plain.values()), tuple(others), tuple(later))
 
 
-_FORMS: Mapping[Document, _Form] = {where: _form(where) for where in get_args(Document)}
+_LAYOUTS: Mapping[Document, _Layout] = {where: _layout(where) for where in get_args(Document)}
 
 
 def document(
     thing: ServiceDefinition | NodeInfo | CheckDefinition, where: Document, later: Mapping[str, FieldValue] = {}
 ) -> dict[str, Any]:
-    form = _FORMS[where]
+    form = _LAYOUTS[where]
     result: dict[str, Any] = dict(zip(form.names, form.values(thing), strict=True))
     for place in form.others:
-        _show(place, getattr(thing, place.field), result)
+        _encode_field(place, getattr(thing, place.field), result)
     if later:
         for place in form.later:
             value = later.get(place.field)
-            if type_fault(place.kind, value) is None:  # a restored backup may contain any value
-                _show(place, value, result)
+            if type_error(place.kind, value) is None:  # a restored backup may contain any value
+                _encode_field(place, value, result)
     return result
 
 
-def _show(place: _Place, value: Any, shown: dict[str, Any]) -> None:
+def _encode_field(layout: _FieldLayout, value: Any, result: dict[str, Any]) -> None:
     if not value:
-        if place.is_left_out:
+        if layout.omit_empty:
             return
-        value = None if place.is_null else value
-    elif place.show is not None:
-        value = place.show(value)
-    if place.inner:
-        shown.setdefault(place.name, {})[place.inner] = value
+        value = None if layout.is_null else value
+    elif layout.show is not None:
+        value = layout.show(value)
+    if layout.inner:
+        result.setdefault(layout.name, {})[layout.inner] = value
     else:
-        shown[place.name] = value
+        result[layout.name] = value

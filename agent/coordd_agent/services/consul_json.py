@@ -52,8 +52,8 @@ _INT64, _UINT64 = range(-(1 << 63), 1 << 63), range(1 << 64)
 _TRUE, _FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
 _INT = re.compile("[+-]?[0-9]+")
 _MAX_DIGITS = 64
-_HALF_PAIR = re.compile("[\ud800-\udfff]")
-_CUT_OFF = "unexpected EOF"
+_SURROGATE = re.compile("[\ud800-\udfff]")
+_UNEXPECTED_EOF = "unexpected EOF"
 _SYNTAX = {
     "Expecting property name": "looking for beginning of object key string",
     "Expecting ':'": "after object key",
@@ -62,8 +62,8 @@ _SYNTAX = {
 }
 """Go's wording, by the prefix of Python's message."""
 _STRINGS = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
-_FAULT = re.compile(r"Expected `(.*)`, got `\w+`(?: - at `\$(.+)`)?")
-_IN_WORDS = {
+_TYPE_ERROR = re.compile(r"Expected `(.*)`, got `\w+`(?: - at `\$(.+)`)?")
+_TYPE_DESCRIPTIONS = {
     "int": "a whole number",
     "float": "a number",
     "str": "a string",
@@ -124,7 +124,7 @@ def decode(body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping
     try:
         document, _ = _DECODER.raw_decode(body.decode(errors="replace").lstrip())
     except json.JSONDecodeError as error:
-        raise JsonError(syntax_fault(error)) from error
+        raise JsonError(syntax_error_message(error)) from error
     except (ValueError, RecursionError) as error:
         raise JsonError(f"invalid JSON: {error}") from error
     return convert({} if document is None else document, shape, strict=strict, aliases=aliases)
@@ -157,45 +157,47 @@ def convert(
     """Like `decode`, for a document that is already parsed. With `lists_of_one`, a single-element
     list is unwrapped where no list is expected. Raises: JsonError."""
     rules = _Rules(strict, {alias.lower(): name for alias, name in aliases.items()}, lists_of_one)
-    fitted = _fit(document, shape, rules, 0)
+    fitted = _normalize(document, shape, rules, 0)
     try:
         return msgspec.convert(fitted, shape)
     except msgspec.ValidationError as error:
-        raise JsonError(type_fault(error, fitted, shape, _fields), type_fault_in_file(error, fitted)) from error
+        raise JsonError(
+            type_error_message(error, fitted, shape, _fields), file_type_error_message(error, fitted)
+        ) from error
 
 
-def _fit(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
+def _normalize(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
     """Normalize a value's names and numbers to what msgspec expects for this type."""
     if depth > _MAX_DEPTH:
         raise JsonError("json: exceeded max depth")
-    if value is None and (zero := _nothing(get_origin(shape) or shape)) is not None:
+    if value is None and (zero := _zero_value(get_origin(shape) or shape)) is not None:
         return zero
     if isinstance(value, str):
         value = _unicode(value)
     origin = get_origin(shape)
     if rules.lists_of_one and isinstance(value, list) and len(value) == 1 and not _takes_list(shape):
-        return _fit(value[0], shape, rules, depth + 1)
+        return _normalize(value[0], shape, rules, depth + 1)
     if origin is Annotated:
         if "duration" in shape.__metadata__:
             return _in_range(_duration(value, strict="strict" in shape.__metadata__), _INT64, "int64")
         if "unsigned" in shape.__metadata__:
             return _in_range(value, _UINT64, "uint64")
-        return _fit(value, get_args(shape)[0], rules, depth)
+        return _normalize(value, get_args(shape)[0], rules, depth)
     if origin in (Union, types.UnionType):
         inner = [item for item in get_args(shape) if item is not type(None)]
-        return _fit(value, inner[0], rules, depth) if value is not None and len(inner) == 1 else value
+        return _normalize(value, inner[0], rules, depth) if value is not None and len(inner) == 1 else value
     if isinstance(value, list) and origin in (list, tuple):
         inner = get_args(shape)[0]
-        return [_fit_inner(f"[{at}]", item, inner, rules, depth) for at, item in enumerate(value)]
+        return [_normalize_nested(f"[{at}]", item, inner, rules, depth) for at, item in enumerate(value)]
     if isinstance(value, dict) and origin is dict:
         inner = get_args(shape)[1]
-        return {_unicode(name): _fit(item, inner, rules, depth + 1) for name, item in value.items()}
+        return {_unicode(name): _normalize(item, inner, rules, depth + 1) for name, item in value.items()}
     if (
         isinstance(value, dict)
         and isinstance(shape, type)
         and (is_typeddict(shape) or issubclass(shape, msgspec.Struct))
     ):
-        return _fit_struct(value, shape, rules, depth)
+        return _normalize_struct(value, shape, rules, depth)
     return _in_range(value, _INT64, "int") if shape is int else value
 
 
@@ -206,14 +208,14 @@ def _takes_list(shape: Any) -> bool:
     return shape is Any or (origin or shape) in (list, tuple)
 
 
-def _fit_inner(step: str, value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
+def _normalize_nested(step: str, value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
     try:
-        return _fit(value, shape, rules, depth + 1)
+        return _normalize(value, shape, rules, depth + 1)
     except JsonError as error:
         raise error.inside(step) from error
 
 
-def _nothing(kind: Any) -> Any:
+def _zero_value(kind: Any) -> Any:
     """Return the value that replaces `null` in a list or map of this type, or None to keep null."""
     if kind in (str, int, float, bool, list, dict):
         return kind()
@@ -228,10 +230,10 @@ def _in_range(value: Any, allowed: range, kind: str) -> Any:
 
 
 def _unicode(text: str) -> str:
-    return text if text.isascii() else _HALF_PAIR.sub("\ufffd", text)
+    return text if text.isascii() else _SURROGATE.sub("\ufffd", text)
 
 
-def _fit_struct(value: dict[str, Any], shape: type, rules: _Rules, depth: int) -> dict[str, Any]:
+def _normalize_struct(value: dict[str, Any], shape: type, rules: _Rules, depth: int) -> dict[str, Any]:
     names = _fields(shape)
     fitted: dict[str, Any] = {}
     aliased: dict[str, Any] = {}
@@ -241,12 +243,12 @@ def _fit_struct(value: dict[str, Any], shape: type, rules: _Rules, depth: int) -
         if known is None:
             if rules.strict and not getattr(shape, "takes_unknown_fields", is_typeddict(shape)):
                 raise JsonError(
-                    f'json: unknown field "{spelling}"', unknown_in_file(spelling, item, names, rules.aliases)
+                    f'json: unknown field "{spelling}"', unknown_field_message(spelling, item, names, rules.aliases)
                 )
             continue
         if item is not None or type(None) in get_args(known[1]):
             into = fitted if key in names else aliased
-            into[known[0]] = _fit_inner(spelling, item, known[1], rules, depth)
+            into[known[0]] = _normalize_nested(spelling, item, known[1], rules, depth)
     empty = {
         name for name, item in fitted.items() if not item and name in aliased and type(item) is type(aliased[name])
     }
@@ -276,10 +278,10 @@ def _duration(value: Any, *, strict: bool) -> Any:
     return 0
 
 
-def syntax_fault(error: json.JSONDecodeError) -> str:
+def syntax_error_message(error: json.JSONDecodeError) -> str:
     at = error.pos + error.msg.startswith("Invalid \\")
     if at >= len(error.doc.rstrip()) or error.msg.startswith("Unterminated"):
-        return _CUT_OFF
+        return _UNEXPECTED_EOF
     where = next((text for start, text in _SYNTAX.items() if error.msg.startswith(start)), "")
     if error.msg.startswith("Expecting ','"):
         where = "after object key:value pair" if _is_in_object(error.doc[:at]) else "after array element"
@@ -296,14 +298,14 @@ def _is_in_object(before: str) -> bool:
     return True
 
 
-def type_fault(error: msgspec.ValidationError, value: Any, shape: Any, fields: Callable[[Any], Any]) -> str:
+def type_error_message(error: msgspec.ValidationError, value: Any, shape: Any, fields: Callable[[Any], Any]) -> str:
     """Return Go's message for a value of the wrong type.
 
     `error` arose from converting `value` to `shape`. `fields` returns a struct's fields and their
     types by lowercase name. A struct's Go name is its `consul_name`. Consul decodes a struct
     without one separately from the enclosing object, so the message names only its fields.
     """
-    match = _FAULT.fullmatch(str(error))
+    match = _TYPE_ERROR.fullmatch(str(error))
     if match is None:
         return f"json: cannot unmarshal: {error}"
     owner, path = "", ""
@@ -321,10 +323,10 @@ def type_fault(error: msgspec.ValidationError, value: Any, shape: Any, fields: C
     return f"json: cannot unmarshal {_kind(value, shape)} into Go {target} of type {_type(shape)}"
 
 
-def type_fault_in_file(error: msgspec.ValidationError, value: Any) -> str:
+def file_type_error_message(error: msgspec.ValidationError, value: Any) -> str:
     """Return a readable message for a type error, such as `port = "8080": must be a whole number`,
     or "" for other errors."""
-    match = _FAULT.fullmatch(str(error))
+    match = _TYPE_ERROR.fullmatch(str(error))
     if match is None:
         return ""
     path, each = "", ""
@@ -335,12 +337,12 @@ def type_fault_in_file(error: msgspec.ValidationError, value: Any) -> str:
         path += f".{name.lower()}" if name else f"[{number}]"
         value = value[name or int(number)]
     allowed = " or ".join(
-        _IN_WORDS.get(type_name, type_name) for type_name in match[1].split(" | ") if type_name != "null"
+        _TYPE_DESCRIPTIONS.get(type_name, type_name) for type_name in match[1].split(" | ") if type_name != "null"
     )
     return f"{path.lstrip('.') or 'this'} = {json.dumps(value, ensure_ascii=False, default=str)[:100]}: {each}must be {allowed}"
 
 
-def unknown_in_file(key: str, value: Any, names: Iterable[str], aliases: Mapping[str, str]) -> str:
+def unknown_field_message(key: str, value: Any, names: Iterable[str], aliases: Mapping[str, str]) -> str:
     """Return the message for an unknown field in a file, suggesting the closest of `names` and
     `aliases`."""
     if isinstance(value, Mapping) and "name" in names:  # service "web" { … }

@@ -30,10 +30,10 @@ log = logging.getLogger(__name__)
 _EVENTS = '{"type":["container"],"event":["start","die","died","pause","unpause","rename","health_status"]}'
 """Events that can change the list. Podman reports `die`, but its filter calls that event `died`."""
 _MAX_LIST_BYTES = 16 * 1024 * 1024
-_ANSWER_S = 10.0
-_PAUSE_S = 0.1
+_TIMEOUT_S = 10.0
+_DEBOUNCE_S = 0.1
 """Delay between listings, because events come in bursts."""
-_MIN_PAUSE_S, _MAX_PAUSE_S = 0.5, 10.0
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 10.0
 """Backoff for reconnects."""
 
 
@@ -44,7 +44,7 @@ class ContainerEngine:
         self._registrar = registrar
         self._require = require
         self._described: dict[str, Described] = {}
-        self._faults: dict[str, str] = {}
+        self._errors: dict[str, str] = {}
         """Why containers are not registered, by name. Each error is logged once."""
         self._prefix = ""
         """The API version prefix for paths, such as `/v1.44`."""
@@ -58,38 +58,38 @@ class ContainerEngine:
             with contextlib.suppress(CoorddError):  # the registrar has logged the error
                 await self._register([], {})
             return
-        backoff, clock = Backoff(_MIN_PAUSE_S, _MAX_PAUSE_S), asyncio.get_running_loop().time
+        backoff, clock = Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S), asyncio.get_running_loop().time
         while True:
             begun = clock()
             try:
                 await self._follow()
             except (OSError, ValueError, EOFError, msgspec.MsgspecError, CoorddError) as error:
                 reason = error.strerror if isinstance(error, OSError) else str(error)
-                self._tell((reason or str(error) or "no response").lower())
-            if clock() - begun > 2 * _MAX_PAUSE_S:
+                self._log_problem((reason or str(error) or "no response").lower())
+            if clock() - begun > 2 * _MAX_BACKOFF_S:
                 backoff.reset()
             await asyncio.sleep(backoff.next_with_jitter())
 
-    def _tell(self, problem: str) -> None:
+    def _log_problem(self, problem: str) -> None:
         if problem and problem != self._problem:
             log.warning("containers can't be followed at %s: %s; what is registered stays", self._socket, problem)
         self._problem = problem
 
     async def _follow(self) -> None:
         """Read the list after each event, until the engine closes the connection."""
-        async with self._answer("/_ping") as (_, headers):
+        async with self._get("/_ping") as (_, headers):
             version = headers.get(b"api-version", b"").decode("ascii", "replace")
         self._prefix = f"/v{version}" if re.fullmatch(r"\d{1,3}\.\d{1,3}", version) else ""
-        async with self._answer(f"{self._prefix}/events?filters={quote(_EVENTS)}") as (events, _):
+        async with self._get(f"{self._prefix}/events?filters={quote(_EVENTS)}") as (events, _):
             while True:
-                await self._look()
-                self._tell("")
+                await self._refresh()
+                self._log_problem("")
                 if not await events.read(_MAX_LIST_BYTES):
                     return
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(_DEBOUNCE_S)
 
-    async def _look(self) -> None:
-        async with asyncio.timeout(_ANSWER_S), self._answer(f"{self._prefix}/containers/json") as (body, _):
+    async def _refresh(self) -> None:
+        async with asyncio.timeout(_TIMEOUT_S), self._get(f"{self._prefix}/containers/json") as (body, _):
             try:
                 await body.readexactly(_MAX_LIST_BYTES)
             except asyncio.IncompleteReadError as ended:
@@ -105,32 +105,32 @@ class ContainerEngine:
                 services += described.services
             except DeniedError as error:
                 errors[name] = str(error)
-            if described.fault:
-                errors[name] = described.fault
+            if described.error:
+                errors[name] = described.error
         await self._register(services, errors)
 
-    async def _register(self, services: Sequence[ServiceWithChecks], faults: dict[str, str]) -> None:
+    async def _register(self, services: Sequence[ServiceWithChecks], errors: dict[str, str]) -> None:
         """Replace the services of all containers. Raises: RequestError if the disk is full; nothing
         has changed then."""
 
         def change(known: Registrations) -> Registrations:
             changed, refused = apply_containers(known, services)
-            faults.update(refused)
+            errors.update(refused)
             return changed
 
         await self._registrar.change(change)
-        for name, error in faults.items():
-            if self._faults.get(name) != error:
+        for name, error in errors.items():
+            if self._errors.get(name) != error:
                 log.error("container %s is not registered: %s", name, error)
-        self._faults = faults
+        self._errors = errors
 
     @contextlib.asynccontextmanager
-    async def _answer(self, path: str) -> AsyncIterator[tuple[asyncio.StreamReader, dict[bytes, bytes]]]:
+    async def _get(self, path: str) -> AsyncIterator[tuple[asyncio.StreamReader, dict[bytes, bytes]]]:
         """Send a GET, and yield the response's body and headers. Raises: OSError, ValueError."""
-        async with asyncio.timeout(_ANSWER_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_unix_connection(self._socket)
         try:
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 writer.write(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
                 status, reason = await read_status(reader)
                 headers: dict[bytes, bytes] = {}

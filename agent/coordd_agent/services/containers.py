@@ -32,9 +32,9 @@ from coordd.errors import ConfigError, CoorddError
 from coordd.messages.check import CheckSpec
 from coordd.messages.durations import parse_duration
 from coordd.messages.validation import is_unspecified
-from coordd.services.check_kinds import LONGEST_MS, SETTINGS
+from coordd.services.check_kinds import MAX_DURATION_MS, SETTINGS
 from coordd.services.service import SERVICE
-from coordd.settings.config import build, from_text
+from coordd.settings.config import build, from_string
 from coordd_agent.services import registrator_labels
 from coordd_agent.services.registrations import ServiceWithChecks, with_named_checks
 from coordd_agent.services.services_files import from_table
@@ -43,15 +43,17 @@ from coordd_agent.settings import ServiceTable
 MAX_CONTAINERS = 1_000
 _LABEL = re.compile(r"coordd\.(?:(\d{1,5})\.)?(.+)")
 _UDP = "udp"
-_SWARMS_OWN = "ingress"
+_SWARM_INGRESS = "ingress"
 """The network through which Docker Swarm publishes ports. Containers are not reachable on it."""
 _COMMA = re.compile(r"(?<!\\),")
-_FIELDS = {field.name: field for field in SERVICE if field.by_hand}
+_FIELDS = {field.name: field for field in SERVICE if field.is_native}
 _AT_OWN_ADDRESS = ("tcp", "udp", "grpc", "h2ping")
 
 
 _UNHEALTHY = "(unhealthy)"
-_HEALTHCHECK = CheckSpec(name="HEALTHCHECK of the container", notes="unhealthy", ttl_ms=LONGEST_MS, status="critical")
+_HEALTHCHECK = CheckSpec(
+    name="HEALTHCHECK of the container", notes="unhealthy", ttl_ms=MAX_DURATION_MS, status="critical"
+)
 """The check for an unhealthy container. It is never updated, only removed when the container
 recovers."""
 
@@ -145,7 +147,7 @@ def _with_shared_network(container: Container, running: Mapping[str, Container])
 class Described(NamedTuple):
     container: Container
     services: tuple[ServiceWithChecks, ...] = ()
-    fault: str = ""
+    error: str = ""
 
 
 def describe_all(content: bytes, known: Mapping[str, Described]) -> tuple[dict[str, Described], dict[str, str]]:
@@ -168,7 +170,7 @@ def _describe(container: Container) -> Described:
     try:
         return Described(container, tuple(services_of(container)))
     except (CoorddError, ValueError) as error:
-        return Described(container, fault=str(error))
+        return Described(container, error=str(error))
 
 
 def services_of(container: Container) -> Iterator[ServiceWithChecks]:
@@ -229,7 +231,7 @@ def _number(text: str) -> int:
 def _service(container: Container, port: int, labels: Mapping[str, str], protocol: str = "") -> ServiceWithChecks:
     """Return the service for one port. `protocol` is only set if the port is published for both TCP
     and UDP."""
-    address, reached = _reached_at(container, port, protocol)
+    address, reached = _external_address(container, port, protocol)
     host = address or "localhost"
     target = f"[{host}]:{reached}" if ":" in host else f"{host}:{reached}"
     values: dict[str, Any] = {"address": address}
@@ -243,7 +245,7 @@ def _service(container: Container, port: int, labels: Mapping[str, str], protoco
         elif part == "meta" and key:
             meta[key] = text
         else:
-            values[name] = from_text(_FIELDS[name].kind, text) if name in _FIELDS else text
+            values[name] = from_string(_FIELDS[name].kind, text) if name in _FIELDS else text
     if "tags" in labels:
         values["tags"] = [tag.strip().replace("\\,", ",") for tag in _COMMA.split(labels["tags"]) if tag.strip()]
     values |= {"id": f"container:{container.name}" + (f":{port}" if port else ""), "port": reached}
@@ -262,14 +264,14 @@ def _service(container: Container, port: int, labels: Mapping[str, str], protoco
     return with_named_checks(msgspec.structs.replace(service, container=container.name))
 
 
-def _reached_at(container: Container, port: int, protocol: str) -> tuple[str, int]:
+def _external_address(container: Container, port: int, protocol: str) -> tuple[str, int]:
     """Return the address ("" for the host's) and port at which this container port is reachable. A
     container without its own address uses the host's network."""
     for binding in _published(container, port):
         if protocol in ("", binding.type):
             return "" if is_unspecified(binding.ip) else binding.ip, binding.public_port
     by_name = container.network_settings.networks or {}
-    networks = [by_name[name] for name in sorted(by_name, key=lambda name: name == _SWARMS_OWN)]
+    networks = [by_name[name] for name in sorted(by_name, key=lambda name: name == _SWARM_INGRESS)]
     return next((ip for network in networks for ip in (network.ipv4, network.ipv6) if ip), ""), port
 
 
@@ -286,4 +288,4 @@ def _check_setting(name: str, text: str, target: str) -> tuple[str, Any]:
         return name, f"http://{target}{text}"
     if name in _AT_OWN_ADDRESS and text == "true":
         return name, target
-    return name, from_text(SETTINGS[name].kind, text) if name in SETTINGS else text
+    return name, from_string(SETTINGS[name].kind, text) if name in SETTINGS else text

@@ -17,9 +17,9 @@ from coordd_agent.services.store import DirectoryLock, read_small, write_durably
 
 log = logging.getLogger(__name__)
 
-RESULTS_PAUSE_S = 1.0
+RESULTS_INTERVAL_S = 1.0
 """Interval between writes of check results, which change often and are batched."""
-FIRST_RESULTS_PAUSE_S = 0.1
+URGENT_RESULTS_INTERVAL_S = 0.1
 """The interval for urgent results. Losing a check's first result in a crash would keep its service
 out of DNS."""
 _SERVERS_FILE = "servers.json"
@@ -97,7 +97,7 @@ class Persistence:
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise StorageError(f"{self.directory / _SERVERS_FILE} can't be read: {error}; remove it") from error
 
-    def servers_beside(self, configured: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+    def learned_servers(self, configured: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
         """Return the learned servers to use alongside the configured ones, and those to use only if
         no configured server responds. Raises: StorageError.
 
@@ -123,10 +123,10 @@ class Persistence:
         async with self._writing:
             await asyncio.to_thread(write_durably, self.directory / "services.json", content)
 
-    def save_results_soon(self, first: bool) -> None:
+    def save_results_soon(self, urgent: bool) -> None:
         """Schedule a write of the check results. `urgent` skips the usual delay."""
         self._results_wanted.set()
-        if first:
+        if urgent:
             self._first_result.set()
 
     async def run(self, results: Callable[[], bytes]) -> None:
@@ -137,9 +137,9 @@ class Persistence:
                 self._results_wanted.clear()
                 self._first_result.clear()
                 await self._save(RESULTS_FILE, results())
-                await asyncio.sleep(FIRST_RESULTS_PAUSE_S)
+                await asyncio.sleep(URGENT_RESULTS_INTERVAL_S)
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(RESULTS_PAUSE_S):
+                    async with asyncio.timeout(RESULTS_INTERVAL_S):
                         await self._first_result.wait()
         finally:
             if self._results_wanted.is_set():

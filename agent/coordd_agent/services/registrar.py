@@ -35,10 +35,10 @@ Change: TypeAlias = Callable[[Registrations], Registrations]
 _RETRY_S = 30.0
 MAX_LINES = 20
 """Maximum log lines per change. A reload can register thousands of services."""
-MIN_S = 60.0
+MIN_CRITICAL_S = 60.0
 """Minimum time before a critical service is deregistered, as in Consul. The service may only be
 restarting."""
-LOOK_S = 5.0
+REAP_INTERVAL_S = 5.0
 
 
 class _Waiting(NamedTuple):
@@ -47,27 +47,27 @@ class _Waiting(NamedTuple):
 
 
 class Registrar:
-    def __init__(self, registry: Registry, keeper: Persistence, services_dir: Path | None, files: Files) -> None:
+    def __init__(self, registry: Registry, persistence: Persistence, services_dir: Path | None, files: Files) -> None:
         """Load the saved registrations and apply the service files. Raises: StorageError."""
-        self.file_faults: dict[str, str] = {}
+        self.file_errors: dict[str, str] = {}
         self._registry = registry
-        self._keeper = keeper
+        self._persistence = persistence
         self._services_dir = services_dir
         self._queue: deque[_Waiting] = deque()
         self._wanted = asyncio.Event()
         self._reading = asyncio.Lock()
-        saved = keeper.registrations
+        saved = persistence.registrations
         known = from_bytes(saved) if saved else NO_REGISTRATIONS
         self._saved = to_bytes(known)
         self._refusal = "not loaded"
-        registered = self._with(files)(known)
-        _warn_of_names(registered, NO_REGISTRATIONS)
+        registered = self._change_for_files(files)(known)
+        _warn_of_invalid_dns_names(registered, NO_REGISTRATIONS)
         registry.adopt(registered)
         self._refusal = "not reloaded"
         # A file may have replaced what a request had registered. That must not come back when the
         # file is removed.
-        self._late = to_bytes(registry.registered) != self._saved
-        if self._late:
+        self._dirty = to_bytes(registry.registered) != self._saved
+        if self._dirty:
             self._wanted.set()
 
     async def change(self, change: Change) -> None:
@@ -82,12 +82,12 @@ class Registrar:
         definitions. Raises: ConfigError if the directory can't be read, RequestError."""
         async with self._reading:
             files = await asyncio.to_thread(read_files, self._services_dir)
-            await self.change(self._with(files))
+            await self.change(self._change_for_files(files))
 
     async def run(self) -> None:
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY_S if self._late else None):
+                async with asyncio.timeout(_RETRY_S if self._dirty else None):
                     await self._wanted.wait()
             self._wanted.clear()
             waiting = list(self._queue)
@@ -101,49 +101,49 @@ class Registrar:
                 registered = pending.change(registered)
                 accepted.append(pending.done)
             except RequestError as error:
-                _end(pending.done, error)
+                _resolve(pending.done, error)
         refusal = await self._save(to_bytes(registered))
         if refusal is None and registered is not self._registry.registered:
-            _warn_of_names(registered, self._registry.registered)
-            _tell(registered, self._registry.registered)
+            _warn_of_invalid_dns_names(registered, self._registry.registered)
+            _log_changes(registered, self._registry.registered)
             self._registry.adopt(registered)
         for done in accepted:
-            _end(done, refusal)
+            _resolve(done, refusal)
 
     async def _save(self, content: bytes) -> RequestError | None:
         if content == self._saved:
             return None
         try:
-            await self._keeper.save_registrations(content)
+            await self._persistence.save_registrations(content)
         except DiskFullError as error:
             log.error("nothing was registered or deregistered: %s", error)
-            return RequestError(f"the disk of {self._keeper.directory} on this host is full: nothing was changed")
+            return RequestError(f"the disk of {self._persistence.directory} on this host is full: nothing was changed")
         except StorageError as error:
             log.error("nothing was registered or deregistered: %s", error)
             return RequestError(f"{error}; nothing was changed")
-        self._saved, self._late = content, False
+        self._saved, self._dirty = content, False
         return None
 
-    def _with(self, files: Files) -> Change:
+    def _change_for_files(self, files: Files) -> Change:
         def change(known: Registrations) -> Registrations:
-            changed, refused = apply_files(known, files.contents, files.faults)
-            errors = {**files.faults, **refused}
+            changed, refused = apply_files(known, files.contents, files.errors)
+            errors = {**files.errors, **refused}
             for file, error in errors.items():
                 log.error("%s: %s: %s", self._refusal, file, error)
-            self.file_faults = errors
+            self.file_errors = errors
             return changed
 
         return change
 
 
-def _warn_of_names(registered: Registrations, before: Registrations) -> None:
+def _warn_of_invalid_dns_names(registered: Registrations, before: Registrations) -> None:
     known = {service.definition.name for service in before.services.values()}
     for name in sorted({service.definition.name for service in registered.services.values()} - known):
         if problem := dns_fault(name):
             log.warning("%s", problem)
 
 
-def _tell(registered: Registrations, before: Registrations) -> None:
+def _log_changes(registered: Registrations, before: Registrations) -> None:
     """Log registrations and deregistrations. Operators watch these lines in `/v1/agent/monitor`."""
     was = {key: service.definition for key, service in before.services.items()}
     now = {key: service.definition for key, service in registered.services.items()}
@@ -155,7 +155,7 @@ def _tell(registered: Registrations, before: Registrations) -> None:
         log.info("%d more services registered or deregistered", len(changed) - MAX_LINES)
 
 
-def _end(done: "asyncio.Future[None]", error: RequestError | None) -> None:
+def _resolve(done: "asyncio.Future[None]", error: RequestError | None) -> None:
     """Resolve a caller's future, unless it was cancelled."""
     if done.done():
         return
@@ -179,7 +179,7 @@ class _Timer(NamedTuple):
         return known.services.get(check.service_id) is self.service and known.checks.get(check.spec.id) is check
 
     def is_due(self, now: float) -> bool:
-        return now - self.since >= max(MIN_S, self.check.spec.deregister_critical_service_after_ms / 1000)
+        return now - self.since >= max(MIN_CRITICAL_S, self.check.spec.deregister_critical_service_after_ms / 1000)
 
 
 class CriticalServices:
@@ -213,7 +213,7 @@ class CriticalServices:
     async def run(self) -> None:
         self.changed((), time.monotonic())
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(REAP_INTERVAL_S)
             for service_id, check_id in self.due(time.monotonic()).items():
                 try:
                     await self._deregister(service_id, check_id)

@@ -31,8 +31,8 @@ from coordd.messages.validation import (
     service_fault,
     text_fault,
 )
-from coordd.services.check_kinds import RESERVED_CHECKS, find_fault
-from coordd.services.service import SERVICE, value_fault
+from coordd.services.check_kinds import RESERVED_CHECKS, find_error
+from coordd.services.service import SERVICE, value_error
 
 MAX_SERVICES = 4096
 MAX_CHECKS = 16_384
@@ -115,7 +115,7 @@ def register(
     - A service that a file defines is replaced until the next reload.
     - Maintenance mode ends unless the checks are kept, because Consul implements it as a check.
     """
-    checks = _named(definition, tuple(specs), later, any_target=as_consul)
+    checks = _validated_checks(definition, tuple(specs), later, any_target=as_consul)
     before = known.services.get(definition.id)
     if before is None and len(known.services) >= MAX_SERVICES:
         raise BusyError(f"this agent has {MAX_SERVICES} services, which is its limit; deregister some")
@@ -144,7 +144,7 @@ def register(
     )
 
 
-def with_own_ids(known: Registrations, service_id: str, specs: Iterable[CheckSpec]) -> Iterator[CheckSpec]:
+def with_unique_ids(known: Registrations, service_id: str, specs: Iterable[CheckSpec]) -> Iterator[CheckSpec]:
     """Yield the service's checks with ids that no other service or host check uses.
 
     Instances of the same Consul client often choose the same check id. A check whose id is taken
@@ -152,7 +152,7 @@ def with_own_ids(known: Registrations, service_id: str, specs: Iterable[CheckSpe
     is taken too.
     """
     for spec in specs:
-        own = _own_id(spec.id, service_id)
+        own = _qualified_id(spec.id, service_id)
         first, second = (known.checks[key].service_id if key in known.checks else None for key in (spec.id, own))
         if first == service_id or (first is None and second != service_id):
             yield spec
@@ -166,13 +166,13 @@ def checks_with(known: Registrations, check_id: str) -> dict[str, LocalCheck]:
     """Return all checks that were registered under this id (see `with_unique_ids`), the exact match
     first."""
     exact = {check_id: known.checks[check_id]} if check_id in known.checks else {}
-    prefix = _own_id(check_id, "")
+    prefix = _qualified_id(check_id, "")
     return exact | {
         key: check for key, check in known.checks.items() if key.startswith(prefix) and key == prefix + check.service_id
     }
 
 
-def _own_id(check_id: str, service_id: str) -> str:
+def _qualified_id(check_id: str, service_id: str) -> str:
     return f"{check_id}:{service_id}"
 
 
@@ -210,7 +210,7 @@ def add_check(known: Registrations, spec: CheckSpec, service_id: str = "") -> Re
     until the next reload. Raises: InvalidError, NotFoundError, BusyError."""
     if service_id and service_id not in known.services:
         raise NotFoundError(f'ServiceID "{service_id}" does not exist')
-    if error := _check_fault(spec, any_target=True):
+    if error := _check_error(spec, any_target=True):
         raise InvalidError(f"check {spec.id}: {error}")
     if spec.id not in known.checks and len(known.checks) >= MAX_CHECKS:
         raise BusyError(f"this agent has {MAX_CHECKS} checks, which is its limit; deregister some")
@@ -285,7 +285,7 @@ def _with_file(known: Registrations, content: FileContent) -> Registrations:
     services, checks = dict(known.services), dict(known.checks)
     for service in content.services:
         service_id = service.definition.id
-        named = _named(service.definition, service.checks, service.later, any_target=True)
+        named = _validated_checks(service.definition, service.checks, service.later, any_target=True)
         if (before := services.get(service_id)) is not None:
             if before.file == content.file:
                 raise ConflictError(f"two services in this file have the id {service_id}: ids must be unique")
@@ -296,7 +296,7 @@ def _with_file(known: Registrations, content: FileContent) -> Registrations:
         services[service_id] = LocalService(service.definition, content.file, service.token, service.later)
         _add_all(checks, named, service_id, content.file)
     for check in content.checks:
-        if error := _check_fault(check.spec, any_target=True):
+        if error := _check_error(check.spec, any_target=True):
             raise InvalidError(f"check {check.spec.id}: {error}")
         _add_all(checks, {check.spec.id: check.spec}, check.service_id, content.file)
     return msgspec.structs.replace(known, services=services, checks=checks)
@@ -328,10 +328,10 @@ def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWi
 # --- by containers ----------------------------------------------------------------------------------------------------
 
 
-def with_named_checks(given: ServiceWithChecks) -> ServiceWithChecks:
+def with_named_checks(service: ServiceWithChecks) -> ServiceWithChecks:
     """Return the service with an id and a name for each check. Raises: InvalidError."""
-    named = _named(given.definition, given.checks, given.later, any_target=False)
-    return msgspec.structs.replace(given, checks=tuple(named.values()))
+    named = _validated_checks(service.definition, service.checks, service.later, any_target=False)
+    return msgspec.structs.replace(service, checks=tuple(named.values()))
 
 
 def apply_containers(
@@ -356,7 +356,7 @@ def apply_containers(
         before = kept.get(key)
         if before == service and own.items() <= checks.items():
             continue
-        if error := _obstacle(key, before, own, checks, len(kept)):
+        if error := _conflict(key, before, own, checks, len(kept)):
             errors[incoming.container] = error
             continue
         if before is not None:
@@ -367,7 +367,7 @@ def apply_containers(
     return known if changed == known else changed, errors
 
 
-def _obstacle(
+def _conflict(
     service_id: str, before: LocalService | None, own: Iterable[str], checks: Mapping[str, LocalCheck], services: int
 ) -> str | None:
     if before is not None and not before.container:
@@ -381,7 +381,7 @@ def _obstacle(
 # --- validation -------------------------------------------------------------------------------------------------------
 
 
-def _named(
+def _validated_checks(
     definition: ServiceDefinition, specs: tuple[CheckSpec, ...], later: Mapping[str, FieldValue], *, any_target: bool
 ) -> dict[str, CheckSpec]:
     """Validate a service, and return its checks by id, with default ids and names filled in.
@@ -390,7 +390,7 @@ def _named(
     error = error or details_fault(LaterFields("service", definition.id, dict(later)))
     if error is None and is_unspecified(definition.address):
         error = f"{definition.address} is not a connectable address; omit it to use the node's address"
-    error = error or value_fault(SERVICE, {**msgspec.structs.asdict(definition), **later})
+    error = error or value_error(SERVICE, {**msgspec.structs.asdict(definition), **later})
     if error is not None:
         raise InvalidError(f"service {definition.id or definition.name} can't be registered: {error}")
     if len(specs) > _MAX_CHECKS_PER_SERVICE:
@@ -400,7 +400,7 @@ def _named(
         standard = f"service:{definition.id}" + (f":{number}" if number > 1 else "")
         name = spec.name or f"Service '{definition.name}' check"
         check = msgspec.structs.replace(spec, id=spec.id or standard, name=name)
-        if error := _check_fault(check, any_target):
+        if error := _check_error(check, any_target):
             raise InvalidError(f"check {number} of service {definition.id}: {error}")
         if check.id in named:
             raise InvalidError(f"service {definition.id} has two checks with the id {check.id}")
@@ -408,11 +408,11 @@ def _named(
     return named
 
 
-def _check_fault(spec: CheckSpec, any_target: bool) -> str | None:
+def _check_error(spec: CheckSpec, any_target: bool) -> str | None:
     """Return why a check is invalid, or None. `any_target` accepts an invalid target, such as a URL
     without http://, as Consul does: the check is then critical. Targets in TOML files are validated
     on load."""
-    target_error = None if any_target else find_fault(spec)
+    target_error = None if any_target else find_error(spec)
     id_error = f"{spec.id} is reserved for the node check" if spec.id in RESERVED_CHECKS else None
     return (
         target_error

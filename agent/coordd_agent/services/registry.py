@@ -29,7 +29,7 @@ class CheckState(msgspec.Struct, frozen=True):
     """The service that the check belongs to; "" for a check of the node."""
     status: CheckStatus
     output: str = ""
-    known: bool = False
+    has_result: bool = False
     """Whether there is a result. If not, `status` is the initial status of the check."""
 
 
@@ -75,7 +75,7 @@ class Registry:
         self._unsaved: dict[str, CheckState] | None = None
         """Checks from the first `adopt` whose saved results may have been lost. None until
         determined."""
-        self._shown: dict[str, tuple[CheckState, CheckDefinition]] = {}
+        self._catalog_cache: dict[str, tuple[CheckState, CheckDefinition]] = {}
         """Each state's catalog form. It is cached because every change to one check needs all of
         them."""
         self._adopted = asyncio.Event()
@@ -95,12 +95,12 @@ class Registry:
             if before.get(key) is not check:
                 states[key] = self._state(key, check)
         previous, self.checks = self.checks, states
-        redefined = {key for key, state in previous.items() if not state.known and states.get(key) is not state}
+        redefined = {key for key, state in previous.items() if not state.has_result and states.get(key) is not state}
         self.reports = {
             key: report for key, report in self.reports.items() if self.is_ttl(key) and key not in redefined
         }
         if self._unsaved is None:
-            self._unsaved = {key: state for key, state in states.items() if not state.known}
+            self._unsaved = {key: state for key, state in states.items() if not state.has_result}
         # The saved result of a removed check must not apply to a later check with the same id.
         if any(states.get(key) is not state for key, state in previous.items()):
             self._on_result(True)
@@ -117,10 +117,10 @@ class Registry:
         if known is not None:
             if (known.spec, known.service_id) == (check.spec, check.service_id):
                 return known
-            if known.known:
+            if known.has_result:
                 return msgspec.structs.replace(known, spec=check.spec, service_id=check.service_id)
         if (result := self._restored.get(check_id)) is not None:
-            return CheckState(check.spec, check.service_id, result.status, result.output, known=True)
+            return CheckState(check.spec, check.service_id, result.status, result.output, has_result=True)
         return CheckState(check.spec, check.service_id, check.spec.status)
 
     def is_ttl(self, check_id: str) -> bool:
@@ -133,12 +133,12 @@ class Registry:
         known = self.checks.get(check_id)
         if known is None:
             return
-        now = msgspec.structs.replace(known, status=status, output=output, known=True)
+        now = msgspec.structs.replace(known, status=status, output=output, has_result=True)
         if now == known:
             return
         self.checks[check_id] = now
-        if (known.status, known.known) != (status, True):
-            self._on_result(not known.known)
+        if (known.status, known.has_result) != (status, True):
+            self._on_result(not known.has_result)
         if (known.status, known.output) != (status, output):
             self._on_change(frozenset({check_id}))
 
@@ -150,7 +150,7 @@ class Registry:
         if not known.spec.ttl_ms:
             raise InvalidError(f"check {check_id} is not a TTL check: only the agent sets its status")
         self.reports[check_id] = Result(status, output, wall_now + known.spec.ttl_ms / 1000)
-        self._on_result(not known.known or status != known.status)
+        self._on_result(not known.has_result or status != known.status)
         self.report(check_id, status, output)
 
     def start_ttl(self, check_id: str, wall_now: float) -> float:
@@ -175,9 +175,9 @@ class Registry:
         results = {
             key: _expired(self.reports[key]) if key in self.reports else Result(state.status, state.output)
             for key, state in self.checks.items()
-            if key in self.reports or state.known
+            if key in self.reports or state.has_result
         }
-        pending = tuple(key for key, state in self.checks.items() if not state.known)
+        pending = tuple(key for key, state in self.checks.items() if not state.has_result)
         return msgspec.json.encode(_SavedResults(VERSION, self.reports, results, pending))
 
     def restore_results(self, content: bytes, wall_now: float) -> None:
@@ -196,12 +196,12 @@ class Registry:
             key: _expired(report) for key, report in saved.reports.items() if report.expires_at <= wall_now
         }
 
-    def take_last_results(self, shown: Mapping[str, CheckDefinition]) -> None:
+    def recover_results(self, in_catalog: Mapping[str, CheckDefinition]) -> None:
         """Recover lost results from the catalog. A TTL check only recovers a critical result,
         because any other may have expired."""
         unsaved, self._unsaved = self._unsaved or {}, {}
         for key, state in unsaved.items():
-            last = shown.get(key)
+            last = in_catalog.get(key)
             if last is None or self.checks.get(key) is not state or last.service_id != state.service_id:
                 continue
             if not state.spec.ttl_ms:
@@ -213,11 +213,11 @@ class Registry:
     # --- for the catalog ----------------------------------------------------------------------------------------------
 
     def catalog_checks(self) -> dict[str, CheckDefinition]:
-        cached, self._shown = self._shown, {}
+        cached, self._catalog_cache = self._catalog_cache, {}
         for key, state in self.checks.items():
             known = cached.get(key)
-            self._shown[key] = known if known and known[0] is state else (state, catalog_check(key, state))
-        checks = {key: check for key, (_, check) in self._shown.items()}
+            self._catalog_cache[key] = known if known and known[0] is state else (state, catalog_check(key, state))
+        checks = {key: check for key, (_, check) in self._catalog_cache.items()}
         for service_id, reason in self.registered.maintenance.items():
             check = maintenance_check(service_id, reason)
             checks[check.id] = check

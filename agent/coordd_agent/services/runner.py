@@ -54,7 +54,7 @@ class CheckRunner:
         self._tasks: dict[str, tuple[CheckState, asyncio.Task[None]]] = {}
         self._timers: dict[str, TtlTimer] = {}
 
-    def follow(self, wall_now: float) -> None:
+    def reconcile(self, wall_now: float) -> None:
         """Start and cancel tasks to match the registrations. Call this after they change."""
         wanted = self._registry.checks
         changed: set[str] = set()
@@ -70,7 +70,7 @@ class CheckRunner:
             if check_id not in self._tasks:
                 # A saved result may be out of date: the host may have been rebooted. As in Consul, a
                 # new check that is registered as passing counts as passing until its first run.
-                soon = state.known or state.status == "critical" or check_id in changed
+                soon = state.has_result or state.status == "critical" or check_id in changed
                 self._tasks[check_id] = (state, self._start_task(self._task(check_id, state, wall_now, soon)))
 
     def checks_changed(self) -> None:

@@ -12,13 +12,13 @@ from coordd.errors import ConfigError, InvalidError
 from coordd.services.check_kinds import spec_of
 from coordd.services.service import SERVICE, describe
 from coordd.settings.config import load, read_text
-from coordd.settings.hcl import collected, read_hcl, read_json
+from coordd.settings.hcl import merge_pairs, read_hcl, read_json
 from coordd_agent.services.consul_checks import ConsulCheck, to_check
 from coordd_agent.services.consul_definitions import (
-    IN_FILES,
+    FILE_ALIASES,
     MESH_KINDS,
     ConsulService,
-    tagged_address_fault,
+    tagged_address_error,
     to_service,
 )
 from coordd_agent.services.consul_json import JsonError, convert
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 class Files(NamedTuple):
     contents: list[FileContent]
     """The contents of the readable files, sorted by name."""
-    faults: dict[str, str]
+    errors: dict[str, str]
 
 
 def read_files(directory: Path | None) -> Files:
@@ -62,7 +62,7 @@ def read_all(paths: Iterable[Path]) -> Files:
                 raise ConfigError(f"has an unknown extension; expected {', '.join(_READERS)}")
             files.contents.append(reader(path))
         except (ConfigError, OSError) as error:
-            files.faults[str(path)] = str(error).removeprefix(f"{path}: ")
+            files.errors[str(path)] = str(error).removeprefix(f"{path}: ")
     return files
 
 
@@ -76,7 +76,7 @@ def _read_toml(path: Path) -> FileContent:
 
 
 def from_table(table: ServiceTable) -> ServiceWithChecks:
-    values = {field.name: getattr(table, field.name) for field in SERVICE if field.by_hand}
+    values = {field.name: getattr(table, field.name) for field in SERVICE if field.is_native}
     definition, later = describe(values)
     return ServiceWithChecks(definition, tuple(spec_of(check) for check in table.checks), later=later)
 
@@ -112,7 +112,7 @@ def _definitions(path: Path, document: Any) -> FileContent:
     warning."""
     if not isinstance(document, Mapping):
         raise ConfigError(f"{path}: must be an object with service, services, check or checks")
-    parts = _folded(document)
+    parts = _lowercase_keys(document)
     if "name" in parts and not parts.keys() & _PARTS:
         raise ConfigError(f'{path}: a definition must be wrapped in its type, as in {{"service": {{"name": …}}}}')
     if others := sorted(parts.keys() - _PARTS):
@@ -122,7 +122,7 @@ def _definitions(path: Path, document: Any) -> FileContent:
     for part, shape in _PARTS.items():
         for location, definition in _each(part, parts.get(part)):
             try:
-                parsed = convert(definition, shape, aliases=IN_FILES, lists_of_one=True)
+                parsed = convert(definition, shape, aliases=FILE_ALIASES, lists_of_one=True)
                 if isinstance(parsed, ConsulService) and parsed.kind in MESH_KINDS:
                     log.warning("%s: %s is passed over: there is no service mesh for a %s", path, location, parsed.kind)
                 elif isinstance(parsed, ConsulService):
@@ -137,9 +137,9 @@ def _definitions(path: Path, document: Any) -> FileContent:
     return FileContent(str(path), tuple(services), tuple(checks))
 
 
-def _line(path: Path, fault: str) -> str:
+def _line(path: Path, message: str) -> str:
     """Return " (line 3)" if the key in the error message appears in only one line, or ""."""
-    named = _NAMED.match(fault)
+    named = _NAMED.match(message)
     key = re.sub(r"\[\d*\]|_", "", named[0].rpartition(".")[2]).lower() if named else ""
     written = re.compile(rf"(?<![a-z]){re.escape(key)}[:={{]")
     lines = read_text(path, "text").lower().split("\n")
@@ -147,10 +147,10 @@ def _line(path: Path, fault: str) -> str:
     return f" (line {numbers[0]})" if key and len(numbers) == 1 else ""
 
 
-def _registrable(given: ConsulService) -> ServiceWithChecks:
+def _registrable(consul_service: ConsulService) -> ServiceWithChecks:
     """Convert and validate a service. Raises: InvalidError."""
-    service = to_service(given)
-    if error := tagged_address_fault(service.definition):
+    service = to_service(consul_service)
+    if error := tagged_address_error(service.definition):
         raise InvalidError(error)
     return service
 
@@ -163,9 +163,9 @@ def _each(part: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield f"{part}[{number}]" if is_list else part, _as_in_requests(definition)
 
 
-def _folded(document: Mapping[str, Any]) -> dict[str, Any]:
+def _lowercase_keys(document: Mapping[str, Any]) -> dict[str, Any]:
     """Lowercase the object's keys. Raises: ValueError for a duplicate key."""
-    return collected((name.lower(), value) for name, value in document.items())
+    return merge_pairs((name.lower(), value) for name, value in document.items())
 
 
 def _as_list(value: Any) -> list[Any]:
@@ -177,15 +177,17 @@ def _as_in_requests(definition: Any) -> Any:
     merge into one list in that order, and missing weights default to 1."""
     if not isinstance(definition, Mapping):
         return definition
-    fitted = _with_units(_folded(definition))
+    fitted = _with_units(_lowercase_keys(definition))
     special = {key: fitted.pop(key) for key in ("check", "checks", "weights") if key in fitted}
     if checks := _as_list(special.get("checks")) + _as_list(special.get("check")):
-        fitted["checks"] = [_with_units(_folded(check)) if isinstance(check, Mapping) else check for check in checks]
+        fitted["checks"] = [
+            _with_units(_lowercase_keys(check)) if isinstance(check, Mapping) else check for check in checks
+        ]
     weights = special.get("weights")
     if isinstance(weights, list) and len(weights) == 1:
         weights = weights[0]
     if isinstance(weights, Mapping):
-        weights = {"passing": 1, "warning": 1, **_folded(weights)}
+        weights = {"passing": 1, "warning": 1, **_lowercase_keys(weights)}
     return {**fitted, "weights": weights} if weights else fitted
 
 
@@ -193,12 +195,12 @@ def _with_units(check: Mapping[str, Any]) -> dict[str, Any]:
     """Add units to bare durations. `ttl = 30` means seconds, but a million or more means
     nanoseconds, as in requests."""
     return {
-        key: f"{value}s" if key in _SPANS and type(value) in (int, float) and 0 < value < _MIN_NS else value
+        key: f"{value}s" if key in _DURATION_KEYS and type(value) in (int, float) and 0 < value < _MIN_NS else value
         for key, value in check.items()
     }
 
 
-_SPANS = ("interval", "timeout", "ttl", "deregister_critical_service_after", "deregistercriticalserviceafter")
+_DURATION_KEYS = ("interval", "timeout", "ttl", "deregister_critical_service_after", "deregistercriticalserviceafter")
 _MIN_NS = 10**6
 """One millisecond. No check uses a shorter duration."""
 _READERS: dict[str, Callable[[Path], FileContent]] = {".toml": _read_toml, ".json": _read_json, ".hcl": _read_hcl}

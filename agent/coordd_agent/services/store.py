@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from coordd.errors import DiskFullError, InUseError, StorageError
-from coordd.processes.data_dir import AGENT, close_to_others
+from coordd.processes.data_dir import AGENT, make_private
 
 MAX_FILE_BYTES = 64 * 1024 * 1024
 
@@ -18,7 +18,7 @@ class DirectoryLock:
     def __init__(self, directory: Path) -> None:
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            close_to_others(directory, AGENT)
+            make_private(directory, AGENT)
             self._fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise StorageError(f"data directory {directory} can't be used: {_reason(error)}") from error

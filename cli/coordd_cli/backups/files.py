@@ -27,7 +27,7 @@ from coordd_cli.backups.clusters import Origin, cluster_of, group_in, of_one_clu
 from coordd_cli.backups.groups import Backup, missing_groups, save
 from coordd_cli.call import Call, UsageError
 from coordd_cli.connect import Link
-from coordd_cli.files import aside_of, take_place
+from coordd_cli.files import replace_with, temporary_for
 
 _KEPT = re.compile(r"state-\d{8}T\d{6}Z(-\d+)?\.(snap|partial)")
 _PARTIAL = ".partial"
@@ -162,7 +162,7 @@ def _group_at(stack: ExitStack, moment: Moment, backups: list[Path], group: Grou
 def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> _Saved:
     """Save the state to a temporary file, check it, and give it the name that `name` returns.
     Raises: CoorddError."""
-    with _told(f"{beside} can't be written"), aside_of(beside) as aside:
+    with _told(f"{beside} can't be written"), temporary_for(beside) as aside:
         with aside.open("w+b") as out:
             errors = save(link, out, aside.parent, stale=stale)
             out.flush()
@@ -170,7 +170,7 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
         with opened(aside) as backup:
             meta = backup.first.meta
         file = name(meta)
-        take_place(aside, file)
+        replace_with(aside, file)
         _sync(aside.parent)
     return _Saved(file, meta, errors)
 

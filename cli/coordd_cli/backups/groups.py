@@ -32,7 +32,7 @@ _ANSWER_SECONDS = 5.0
 _ATTEMPTS = 3
 
 
-class Places(NamedTuple):
+class ShardMap(NamedTuple):
     """The shard map of the contacted cluster: its groups, and the keys that each owns."""
 
     groups: Mapping[str, GroupInfo] = {}
@@ -43,7 +43,7 @@ class Places(NamedTuple):
     """The name of the root cluster, if the contacted cluster is a group."""
 
 
-def places(link: Link, *, stale: bool = False) -> Places | None:
+def places(link: Link, *, stale: bool = False) -> ShardMap | None:
     """Fetch the shard map. Return None if the servers are too old to report it."""
     consistency: Consistency = "stale" if stale else "default"
     ask = request_types.read(ListGroups(), consistency=consistency, timeout=_ANSWER_SECONDS)
@@ -54,7 +54,7 @@ def places(link: Link, *, stale: bool = False) -> Places | None:
     homes = {one.prefix: one for one in found.homes}
     moving = next((one.prefix for one in found.homes if one.prefix and one.cluster and not one.stage), "")
     first = homes[""].cluster if "" in homes else ""
-    return Places({one.name: one for one in found.groups}, () if first else groups_with_keys(found), moving, first)
+    return ShardMap({one.name: one for one in found.groups}, () if first else groups_with_keys(found), moving, first)
 
 
 class Backup(NamedTuple):
@@ -108,7 +108,7 @@ def save(link: Link, out: IO[bytes], directory: Path, *, stale: bool = False) ->
             info = link.client.follow(archives.save(writer, stale=stale, whole=True))
             if before is None and info.feature_level >= AddGroup.introduced:
                 raise TimedOutError("the servers did not report their groups: try again")
-            known = before or Places()
+            known = before or ShardMap()
             files, faults = list[IO[bytes]](), dict[str, CoorddError]()
             for group in known.with_keys:
                 file: IO[bytes] = stack.enter_context(TemporaryFile(dir=directory))
@@ -149,7 +149,7 @@ def restore(link: Link, backup: Backup) -> tuple[Index, list[str]]:
     Groups and history are restored first, because the caller's token may not exist in the backup.
     Raises: ConflictError if the backup is from another kind of cluster, CoorddError.
     """
-    now = places(link) or Places()
+    now = places(link) or ShardMap()
     own = asked(link)
     _require_place(backup.first.meta, now, own)
     if now.moving:
@@ -178,11 +178,11 @@ def restore(link: Link, backup: Backup) -> tuple[Index, list[str]]:
 def _bring_past(link: Link, archive: Archive) -> None:
     """Restore the timeline and the history settings to another cluster, if it supports them."""
     with suppress(RequestError):
-        for command in archive.past():
+        for command in archive.timeline_commands():
             link.write(command, Done)
 
 
-def _chunks(backup: Backup, target: str, now: Places) -> Iterator[bytes]:
+def _chunks(backup: Backup, target: str, now: ShardMap) -> Iterator[bytes]:
     """Yield one cluster's archive with the keys that it owns now, from whichever archive has
     them."""
     then, present = homes(backup.first.meta.groups), homes(now.with_keys)
@@ -194,7 +194,7 @@ def _chunks(backup: Backup, target: str, now: Places) -> Iterator[bytes]:
         yield from archive.chunks_with(belongs, others=source == target)
 
 
-def _require_place(meta: Meta, now: Places, own: Origin) -> None:
+def _require_place(meta: Meta, now: ShardMap, own: Origin) -> None:
     group = next((one.name for one in now.groups.values() if meta.cluster_id and one.cluster_id == meta.cluster_id), "")
     if now.first:
         if meta.cluster_id != own.id and meta.cluster not in ("", own.name):

@@ -24,9 +24,9 @@ from coordd_cli.connect import Link
 from coordd_cli.render import Renderer
 
 _PAUSE_SECONDS = 1.0
-_LOOK_SECONDS = 5.0
+_POLL_SECONDS = 5.0
 """How often to poll for new groups."""
-_AGAIN_SECONDS = 30.0
+_RETRY_SECONDS = 30.0
 """How long to wait before retrying an unreachable group."""
 _BETWEEN_SECONDS = 600.0
 """Time between two backups without a log entry, which could otherwise fill the disk."""
@@ -71,7 +71,7 @@ class LogFollower:
         newest = next(self._own_backups(), None)
         if newest is None:
             return self._skip("the backups were removed")
-        self._go_on_beside(newest)
+        self._switch_to_newest(newest)
         return bool(piece.entries)
 
     def _asked(self) -> Origin:
@@ -117,7 +117,7 @@ class LogFollower:
         self._log = self._begun()
         return True
 
-    def _go_on_beside(self, newest: Path) -> None:
+    def _switch_to_newest(self, newest: Path) -> None:
         """Switch to the newest backup, once the current log has reached its index."""
         log = self._log
         if log_of(newest, self._group) != log.path:
@@ -187,7 +187,7 @@ class Followers:
             if time.monotonic() >= group.again_at:
                 news = group.follower.turn() or news
                 if group.follower.trouble:  # it must not hold up the others
-                    group.again_at = time.monotonic() + _AGAIN_SECONDS
+                    group.again_at = time.monotonic() + _RETRY_SECONDS
         return news
 
     def _look(self) -> float:
@@ -208,9 +208,9 @@ class Followers:
             if str(error) != self._trouble:
                 self._trouble = str(error)
                 self._render.note(f"groups can't be followed for now: {error}")
-            return _AGAIN_SECONDS
+            return _RETRY_SECONDS
         self._trouble = ""
-        return _LOOK_SECONDS
+        return _POLL_SECONDS
 
     def _begin(self, group: GroupInfo) -> None:
         link = self._link.to_group(group)

@@ -17,7 +17,7 @@ from coordd.messages.command import KvPut
 from coordd.messages.query import KvList, KvPair, KvPairs
 from coordd_cli.connect import Link
 from coordd_cli.documents import text_or_base64
-from coordd_cli.key_writes import tells_holders, write_keys
+from coordd_cli.key_writes import records_holders, write_keys
 from coordd_cli.render import shortened
 
 
@@ -69,8 +69,8 @@ def compare(link: Link, prefix: str, archived: Iterable[ArchivedKey]) -> list[Ch
     now = link.read(KvList(prefix), KvPairs).pairs
     if link.filtered:
         raise DeniedError(f"the token may not read all keys that begin with {prefix!r}")
-    left = {one.key for one in then if not one.lasting or tells_holders(one.flags)}
-    left |= {one.key for one in now if tells_holders(one.flags)}
+    left = {one.key for one in then if not one.lasting or records_holders(one.flags)}
+    left |= {one.key for one in now if records_holders(one.flags)}
     return differences((one for one in then if one.key not in left), (one for one in now if one.key not in left))
 
 

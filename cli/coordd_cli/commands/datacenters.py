@@ -56,7 +56,7 @@ T = TypeVar("T")
 
 app = noun("Join remote datacenters, and show the state of their WAN links.")
 
-_PATIENCE_SECONDS = 30.0
+_LINK_TIMEOUT_SECONDS = 30.0
 """How long `join` waits for the WAN link."""
 _PAUSE_SECONDS = 0.3
 _LARGEST_FILE = 64 * 1024
@@ -145,7 +145,7 @@ def invite(
     expires = int(time.time() + hours * 3600)
     call.link.write(InviteDatacenter(_hashed(secret), expires * 10**9, _offer(service, prefix, write_prefix)), Done)
     _prepare(call, prefix, write_prefix)
-    servers = [f"{one.address}@{one.public_key}" for one in own.from_afar()]
+    servers = [f"{one.address}@{one.public_key}" for one in own.for_remote()]
     made = Invitation(own.cluster_name, own.cluster_id, servers, secret, expires, token=secret)
     text = msgspec.json.format(msgspec.json.encode(made), indent=2)
     if out is None:
@@ -181,12 +181,14 @@ def join(
     if is_known:  # the tokens of both sides stay
         call.link.write(joining, Done)
     if not (is_known and _knows(call, name, own.cluster_id)):
-        _join_anew(call, invitation, joining, own, is_known=is_known)
+        _join_with_new_tokens(call, invitation, joining, own, is_known=is_known)
     _prepare(call, prefix, write_prefix)
     call.render.done(f"{own.cluster_name} and {name} are joined", here=own.cluster_name, there=name)
 
 
-def _join_anew(call: Call, invitation: Invitation, joining: JoinDatacenter, own: Servers, *, is_known: bool) -> None:
+def _join_with_new_tokens(
+    call: Call, invitation: Invitation, joining: JoinDatacenter, own: Servers, *, is_known: bool
+) -> None:
     """Register the clusters with each other, using new tokens. Roll back if the remote cluster
     refuses."""
     from coordd.client import request_types  # here, since help must not load it
@@ -197,14 +199,14 @@ def _join_anew(call: Call, invitation: Invitation, joining: JoinDatacenter, own:
     back = JoinDatacenter(
         own.cluster_name,
         own.cluster_id,
-        own.from_afar(),
+        own.for_remote(),
         known_as=name,
         token=shown_here,
         secret=invitation.secret.encode(),
         shown_hash=_hashed(shown_there) if invitation.lets_draw else b"",
     )
     try:
-        _ask_there(call, name, request_types.write(back, numbered=False, timeout=_PATIENCE_SECONDS / 3))
+        _request_remote(call, name, request_types.write(back, numbered=False, timeout=_LINK_TIMEOUT_SECONDS / 3))
     except (ConflictError, DeniedError, InvalidError) as error:
         if not is_known:
             call.link.write(LeaveDatacenter(name), Done)
@@ -249,18 +251,18 @@ def _knows(call: Call, name: str, cluster_id: str) -> bool:
     """Return whether the other side has joined this cluster already."""
     from coordd.client import request_types
 
-    asked = request_types.request(DatacentersRequest(), _PATIENCE_SECONDS / 3)
-    found = request_types.expect(_ask_there(call, name, asked), Datacenters)
+    asked = request_types.request(DatacentersRequest(), _LINK_TIMEOUT_SECONDS / 3)
+    found = request_types.expect(_request_remote(call, name, asked), Datacenters)
     return any(one.cluster_id == cluster_id for one in found.joined)
 
 
-def _ask_there(call: Call, name: str, asked: "ClientRequest[T]") -> T:
+def _request_remote(call: Call, name: str, asked: "ClientRequest[T]") -> T:
     """Send a request to the remote cluster through the local servers, which proves that they can
     reach it."""
     from coordd.client import request_types
 
-    remote = replace(request_types.remote(name, asked), token="")
-    until = time.monotonic() + _PATIENCE_SECONDS
+    remote = replace(request_types.forward_to_datacenter(name, asked), token="")
+    until = time.monotonic() + _LINK_TIMEOUT_SECONDS
     while True:
         try:
             return call.link.client.ask(remote)

@@ -21,7 +21,7 @@ from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import replace_file, require_writable
 from coordd_cli.parsing.values import duration
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
-from coordd_cli.watching.handler import growing_pause, print_patiently, run_handler
+from coordd_cli.watching.handler import print_patiently, retry_backoff, run_handler
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -67,7 +67,7 @@ def _about_agent(call: Call, once: bool, metric: str) -> str:
     """Return one of the agent's metrics. Unless `once` is set, wait for the agent."""
     from coordd.messages.client import Info, InfoRequest
 
-    pause = growing_pause()
+    pause = retry_backoff()
     while True:
         try:
             metrics = call.link.request(InfoRequest(), Info).figures
@@ -170,7 +170,7 @@ class _Run:
     def run(self) -> None:
         from coordd_cli.watching.latest import Latest
 
-        pause = growing_pause()
+        pause = retry_backoff()
         again = None
         views = Latest(self._call, lasting=not self._once)
         while True:

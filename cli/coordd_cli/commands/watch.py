@@ -23,7 +23,7 @@ from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import arguments_before_separator
 from coordd_cli.render import as_json, visible
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
-from coordd_cli.watching.handler import growing_pause, print_patiently, run_handler
+from coordd_cli.watching.handler import print_patiently, retry_backoff, run_handler
 
 if TYPE_CHECKING:
     from coordd_cli.watching.changes import Change, Seen
@@ -119,7 +119,7 @@ class _Watch:
         query = QUERIES[kind](name)
         views = Latest(self._call)
         views.follow([query])
-        pause = growing_pause()
+        pause = retry_backoff()
         again = None
         while True:
             views.wait(again, lambda: reload.due)
@@ -150,7 +150,7 @@ class _Watch:
             raise UsageError(
                 "--changes is not available over HTTP: name the agent's socket with --agent, or servers with --server"
             )
-        pause = growing_pause()
+        pause = retry_backoff()
         for one in resume(client, name.removesuffix("*"), seen, since):
             changes = changes_of(one.events, name)
             while changes and (seconds := pause.after(self._act(one.index, changes, []))) is not None:

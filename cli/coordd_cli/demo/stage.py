@@ -22,7 +22,7 @@ from coordd.processes.children import (
     program,
     wait_for,
 )
-from coordd.resolver.dns_query import DnsAnswer, ask
+from coordd.resolver.dns_query import DnsAnswer, query
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_cli.demo.report import Report
 
@@ -172,7 +172,7 @@ class Stage:
         port = self.agents[host].dns_port
         if printed:
             self.report.command(["dig", "@127.0.0.1", "-p", str(port), record_type, name])
-        return ask("127.0.0.1", port, name, record_type, 2.0)
+        return query("127.0.0.1", port, name, record_type, 2.0)
 
     # --- processes
 
@@ -235,7 +235,7 @@ class Stage:
             with contextlib.suppress(OSError):
                 daemon.process.terminate()
         for daemon in daemons:
-            daemon.end()
+            daemon.stop()
         shutil.rmtree(self.folder, ignore_errors=True)
         return {}
 

@@ -22,15 +22,15 @@ from typing import Any
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.children import (
-    ALONE,
     READY_SECONDS,
+    SINGLE_SERVER_RAFT,
     ProcessError,
     free_ports,
     loopback,
     wait_for,
 )
 from coordd.processes.file_access import exists
-from coordd.settings.config import FQDN, NAME, Form, read_toml
+from coordd.settings.config import FQDN, NAME, Format, read_toml
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_cli.dev import access as dev_acl
 from coordd_cli.render import Renderer
@@ -45,7 +45,7 @@ IN_USE = 4
 """Exit code of the server and the agent if a port is taken."""
 
 
-class _EndError(BaseException):
+class _ShutdownError(BaseException):
     """Raised when a signal requests shutdown."""
 
 
@@ -95,7 +95,7 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
             place = _start_both(directory, options, running)
             _announce(render, place, options)
             _stay(running, verbose)
-        except _EndError:
+        except _ShutdownError:
             pass
         finally:
             _end(running)
@@ -153,8 +153,8 @@ def _forget_server(directory: Path) -> None:
         (directory / name).unlink()
 
 
-def _check(option: str, text: str, form: Form) -> None:
-    if (fault := form.find_fault(text)) is not None:
+def _check(option: str, text: str, form: Format) -> None:
+    if (fault := form.find_error(text)) is not None:
         raise ConfigError(f"option {option} = {text!r}: must be {form.text} ({fault})")
 
 
@@ -201,7 +201,7 @@ def _node(directory: Path, domain: str) -> str:
     if exists(known := directory / "agent.toml"):
         return str(read_toml(known)["node"])
     host = socket.gethostname()
-    return host if domain == _CONSUL_DOMAIN and NAME.find_fault(host) is None else NODE
+    return host if domain == _CONSUL_DOMAIN and NAME.find_error(host) is None else NODE
 
 
 def _kept(directory: Path, setting: str, otherwise: str) -> str:
@@ -212,7 +212,7 @@ def _kept(directory: Path, setting: str, otherwise: str) -> str:
 
 
 def _configure_server(place: _Place, options: DevOptions) -> None:
-    own = {"bootstrap": True, "raft": ALONE, "servers": [place.server.entry]}
+    own = {"bootstrap": True, "raft": SINGLE_SERVER_RAFT, "servers": [place.server.entry]}
     # Joined clusters know this one by the name of its datacenter.
     place.server.configure(_kept(place.folder, "cluster_name", options.datacenter), own)
 
@@ -322,4 +322,4 @@ def _directory(named: Path | None) -> Iterator[Path]:
 
 
 def _stop(number: int, frame: FrameType | None) -> None:
-    raise _EndError
+    raise _ShutdownError

@@ -16,9 +16,9 @@ from coordd.backoff import Backoff
 from coordd.client._sync.once import done_turns, mark_done
 from coordd.errors import CoorddError, LockLostError
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
-from coordd.processes.guarded import ENDING, not_ignored
+from coordd.processes.guarded import TERMINATING, not_ignored
 from coordd_cli.call import Call
-from coordd_cli.documents import described_session, described_user, where_places_are
+from coordd_cli.documents import described_session, described_user, semaphore_holders_hint
 from coordd_cli.locks.supervisor import Supervisor
 from coordd_cli.signals import handled
 
@@ -59,7 +59,7 @@ def run_locked(
     wait gives the exit code 128 + number.
     """
     supervisor = Supervisor(arguments, {**os.environ, **environment}, min(GRACE_SHARE * ttl, LONGEST_GRACE_SECONDS))
-    with handled(not_ignored(ENDING), _end_wait):
+    with handled(not_ignored(TERMINATING), _end_wait):
         try:
             with supervisor:
                 with _explained(call, held):
@@ -91,7 +91,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
     finally:
         if not survivors:
             why = held.why_at_risk  # the command ends a moment before the lock is lost
-            _give_back(call, held)
+            _release(call, held)
     if survivors:
         raise (LockLostError if outcome.lock_lost else CoorddError)(
             f"these processes can't be ended: {survivors}; lock {held.name!r} is not given back, others get it after its TTL"
@@ -103,7 +103,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
     return outcome.status
 
 
-def _give_back(call: Call, held: "Lock") -> None:
+def _release(call: Call, held: "Lock") -> None:
     """Release the lock, retrying for at most the TTL, after which it expires anyway."""
     client = call.link.client
     client.timeout = max(_MIN_RELEASE_SECONDS, min(client.timeout, held.left))
@@ -134,7 +134,7 @@ def _explained(call: Call, held: "Lock") -> Iterator[None]:
 
 def _queue_sentence(call: Call, held: "Lock") -> str:
     if not held.is_fenced:
-        return f"waiting for lock {held.name!r}; {where_places_are(held.name)}"
+        return f"waiting for lock {held.name!r}; {semaphore_holders_hint(held.name)}"
     for name in held.names:
         lock = next(iter(call.link.read(ListLocks(name), Locks).locks), None)
         if lock is not None and held.session in (queue := [one.session for one in lock.waiters]):
@@ -163,7 +163,7 @@ def _end_wait(number: int, frame: FrameType | None) -> None:
 
 
 def _ignore_interrupts() -> None:
-    for number in ENDING:
+    for number in TERMINATING:
         signal.signal(number, signal.SIG_IGN)
 
 

@@ -27,12 +27,12 @@ from typing import Self
 
 from coordd.errors import CoorddError
 from coordd.processes import guarded
-from coordd.processes.children import GUARD, READY_SECONDS, how_ended
+from coordd.processes.children import GUARD, READY_SECONDS, describe_exit
 from coordd_cli.signals import handled
 
 _PYTHON = (sys.executable, "-I", "-S")
 _WITNESS = Path(__file__).with_name("witness.py")
-_LONGEST_LOOK_AWAY = 0.25
+_MAX_POLL_SECONDS = 0.25
 """Maximum interval between checks of the remaining time, which can shrink at any moment."""
 _DEADLINE_PRECISION = 0.001
 
@@ -47,7 +47,7 @@ class Outcome:
     survivors: str
     """Processes that could not be killed, for a message."""
     interrupts: frozenset[int]
-    """The signals of `guarded.ENDING` that coordctl received while the command ran."""
+    """The signals of `guarded.TERMINATING` that coordctl received while the command ran."""
 
 
 class Supervisor:
@@ -114,7 +114,7 @@ class Supervisor:
         finally:
             if (status := self._guard.wait()) < 0:
                 self._stop_witness()
-                guarded.end_orphans(self._guard.pid)
+                guarded.kill_orphans(self._guard.pid)
         self._forward(signals)
         return Outcome(
             status if status >= 0 else 128 - status,
@@ -132,7 +132,7 @@ class Supervisor:
     def _wait_for_report(self) -> None:
         guarded.wait_readable([self._reports.descriptor], READY_SECONDS)
         if not self._reports.read():
-            reason = f"has exited ({how_ended(self._guard.wait())})" if self._reports.at_eof else "does not respond"
+            reason = f"has exited ({describe_exit(self._guard.wait())})" if self._reports.at_eof else "does not respond"
             raise CoorddError(f"can't run {self._arguments[0]}: its guard process {reason}")
 
     def _supervise(self, remaining: Callable[[], float], signals: int) -> None:
@@ -146,7 +146,7 @@ class Supervisor:
             if left <= self._grace:
                 self._guard.send_signal(signal.SIGCONT)  # its timer is late for a lock that was revoked
             # A renewal must reach the guard well before the grace period begins.
-            timeout = min(max((left - self._grace) / 4, 0.01), _LONGEST_LOOK_AWAY)
+            timeout = min(max((left - self._grace) / 4, 0.01), _MAX_POLL_SECONDS)
             guarded.wait_readable([signals, self._reports.descriptor], timeout)
             self._forward(signals)
             for word, rest in self._reports.read():
@@ -156,7 +156,7 @@ class Supervisor:
 
     def _forward(self, signals: int) -> None:
         for number in self._forwarded.intersection(guarded.read_signals(signals)):
-            if number in guarded.ENDING:
+            if number in guarded.TERMINATING:
                 self._interrupts.add(number)
             try:
                 os.write(self._to_witness, bytes([number]))

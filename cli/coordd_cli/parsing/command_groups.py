@@ -133,7 +133,7 @@ def _spellings(option: click.Option, ctx: click.Context) -> list[str]:
     return [*names, *(name[1:] for name in names if name.startswith("--"))]
 
 
-def _allow_one_dash(option: click.Option) -> None:
+def _accept_all_spellings(option: click.Option) -> None:
     """Make the parser accept all spellings of an option. Help and errors show only the current name."""
     add = option.add_to_parser
 
@@ -152,14 +152,14 @@ def explain_options(command: click.Command) -> None:
     """Accept long options with one dash, and suggest another one for an unknown option."""
     for parameter in command.params:
         if isinstance(parameter, click.Option):
-            _allow_one_dash(parameter)
+            _accept_all_spellings(parameter)
     parse = command.parse_args
     takes_index = any(one.name == "cas" for one in command.params)
 
     def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
         args = suggestions.with_index(args) if takes_index else args
         args = _with_program_apart(ctx, args)
-        ctx.meta[_BEFORE_SEPARATOR] = len([*_places_of_words(ctx, args)])
+        ctx.meta[_BEFORE_SEPARATOR] = len([*_positional_indexes(ctx, args)])
         typed = list(args)
         if not isinstance(command, click.Group) and (told := suggestions.about_server(typed, _words(ctx))):
             ctx.fail(told)
@@ -191,7 +191,7 @@ def arguments_before_separator() -> int:
     return int(click.get_current_context().meta[_BEFORE_SEPARATOR])
 
 
-def _places_of_words(ctx: click.Context, args: Sequence[str]) -> Iterator[int]:
+def _positional_indexes(ctx: click.Context, args: Sequence[str]) -> Iterator[int]:
     """Yield the positions of the words before `--` that are neither options nor values of options."""
     options = [option for option in ctx.command.params if isinstance(option, click.Option)]
     with_value = {
@@ -212,7 +212,7 @@ def _with_program_apart(ctx: click.Context, args: list[str]) -> list[str]:
     arguments = [one for one in ctx.command.params if isinstance(one, click.Argument)]
     if not arguments or not (arguments[-1].metavar or "").startswith("-- "):
         return args
-    program = [*_places_of_words(ctx, args)][len(arguments) - 1 :]
+    program = [*_positional_indexes(ctx, args)][len(arguments) - 1 :]
     return [*args[: program[0]], "--", *args[program[0] :]] if program else args
 
 

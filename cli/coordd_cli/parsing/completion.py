@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 COMPLETE = "_COORDCTL_COMPLETE"
 """The environment variable by which the shell asks for a completion."""
 SECONDS = 1.0
-MOST = 500
+MAX_NAMES = 500
 _SHARED = ("agent", "servers", "token_file")
 
 Complete = Callable[[typer.Context, str], list[str]]
@@ -44,7 +44,7 @@ def _complete(find: Callable[[Call, str], Iterable[str]]) -> Complete:
             call = Call(resolve(given, os.environ, user_file(os.environ), system_file()))
             try:
                 found = [name for name in find(call, incomplete) if name.startswith(incomplete) and name.isprintable()]
-                return _for_the_line(found[:MOST], incomplete)
+                return _for_the_line(found[:MAX_NAMES], incomplete)
             finally:
                 call.close()
         return []

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from coordd.messages.check import CheckSpec
-from coordd.services.check_kinds import KINDS, SETTINGS, find_fault, kinds_of
+from coordd.services.check_kinds import KINDS, SETTINGS, find_error, kinds_of
 from coordd.services.service import SERVICE, Described, Field, describe
 from coordd_cli.call import UsageError
 from coordd_cli.parsing.values import milliseconds, pairs
@@ -16,7 +16,7 @@ _ALONE = frozenset({"interval_ms", "timeout_ms"})
 """Options that may stand without a check, because version 0.1 accepted that."""
 _BY_FIELD = {kind.field: kind for kind in KINDS}
 _OFFERED = [one for name, one in SETTINGS.items() if name not in _BY_FIELD or not _BY_FIELD[name].files_only]
-_OF_SERVICE = [field for field in SERVICE if field.by_hand and not field.setting.required]
+_OF_SERVICE = [field for field in SERVICE if field.is_native and not field.setting.required]
 
 
 def flag(field: Field) -> str:
@@ -85,6 +85,6 @@ def registered_checks(options: Mapping[str, Any]) -> tuple[CheckSpec, ...]:
             raise UsageError(f"{idle[0]} describes a check; say also what is to be checked, for example by --http")
         return ()
     spec = CheckSpec(**values)
-    if fault := find_fault(spec):
+    if fault := find_error(spec):
         raise UsageError(fault)
     return (spec,)

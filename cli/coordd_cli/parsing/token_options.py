@@ -51,7 +51,7 @@ ExpiresAfter: TypeAlias = Annotated[
 ]
 
 
-def end_of(expires_after: int | None) -> int:
+def expiry_of(expires_after: int | None) -> int:
     """Return the token's expiry in Unix nanoseconds, or 0 for never. Raises: UsageError."""
     if expires_after == 0:
         raise UsageError("--expires-after 0s: the token would be gone at once")

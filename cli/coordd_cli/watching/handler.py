@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError
-from coordd.processes.children import how_ended
+from coordd.processes.children import describe_exit
 from coordd_cli.call import UsageError
 
 _FIRST_PAUSE_SECONDS = 1.0
@@ -23,7 +23,7 @@ _GRACE_SECONDS = 5.0
 """Time between SIGTERM and SIGKILL."""
 
 
-def growing_pause() -> Backoff:
+def retry_backoff() -> Backoff:
     """Return the backoff for retries, which grows from a second to a minute."""
     return Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
 
@@ -31,7 +31,7 @@ def growing_pause() -> Backoff:
 def print_patiently(text: bytes, note: Callable[[str], None]) -> None:
     """Print all of the text. If the disk is full, wait until there is space for the rest."""
     sys.stdout.flush()
-    pause = growing_pause()
+    pause = retry_backoff()
     left = memoryview(text)
     while left:
         try:
@@ -63,4 +63,4 @@ def run_handler(arguments: Sequence[str], document: bytes = b"") -> CoorddError 
             process.kill()
             process.wait()
         raise
-    return CoorddError(f"{arguments[0]} ended with {how_ended(process.returncode)}") if process.returncode else None
+    return CoorddError(f"{arguments[0]} ended with {describe_exit(process.returncode)}") if process.returncode else None

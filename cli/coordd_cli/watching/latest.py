@@ -25,13 +25,13 @@ from coordd.errors import CoorddError, NoPathError
 from coordd.messages.client import View
 from coordd_cli.call import Call
 from coordd_cli.watching.changes import items_of
-from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_there
+from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_remote
 from coordd_cli.watching.topology import ServerInstances, TopologyQuery, poll
 
 if TYPE_CHECKING:
     from coordd.client.long_poll import LongPoll
 
-_LOOK_SECONDS = 2.0
+_POLL_SECONDS = 2.0
 """How often to check the connection to the agent or server, and to call `is_due`."""
 
 
@@ -85,7 +85,7 @@ class Latest:
         if isinstance(query, TopologyQuery):
             return poll(self._client, query, take)
         if isinstance(query, RemoteQuery):
-            return subscribe_there(self._client, query, take)
+            return subscribe_remote(self._client, query, take)
         return self._client.subscribe(query, take)
 
     def _take(self, query: AnyQuery, view: View | CoorddError) -> None:
@@ -135,7 +135,7 @@ class Latest:
                 left = None if deadline is None else deadline - time.monotonic()
                 if left is not None and left <= 0:
                     break
-                self._changed.wait(_LOOK_SECONDS if left is None else min(_LOOK_SECONDS, left))
+                self._changed.wait(_POLL_SECONDS if left is None else min(_POLL_SECONDS, left))
                 self._look()
                 if is_due():
                     break

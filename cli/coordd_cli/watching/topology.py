@@ -62,7 +62,7 @@ def _datacenters(client: AnyClient) -> Datacenters:
 
 def _servers(client: AnyClient, datacenter: str) -> Health:
     def send(request: request_types.ClientRequest[T]) -> T:
-        return client.ask(request_types.remote(datacenter, request) if datacenter else request)
+        return client.ask(request_types.forward_to_datacenter(datacenter, request) if datacenter else request)
 
     def read(query: Query) -> ReadResult:
         return send(request_types.read(query, consistency="stale"))

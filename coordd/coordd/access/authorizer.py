@@ -131,7 +131,7 @@ class Authorizer:
             return resource in WHOLES and self.allows(resource, "", access)
         prefix = _fold(resource, prefix)
         levels, requested = [self._longest(resource, prefix) or self._default], byte_range(*within)
-        for named, behind in ((self._exact[resource], _behind), (self._prefix[resource], prefix_end)):
+        for named, behind in ((self._exact[resource], _successor), (self._prefix[resource], prefix_end)):
             beneath = (name for name in named if name.startswith(prefix))
             levels += [named[name] for name in beneath if byte_range(name, behind(name)).meets(requested)]
         if resource == "key" and "deny" not in levels:
@@ -209,7 +209,7 @@ class Authorizer:
         return None
 
 
-def _behind(name: str) -> str:
+def _successor(name: str) -> str:
     """Return the first possible name after this one."""
     return f"{name}\0"
 
@@ -250,6 +250,6 @@ ALLOW_ALL = Authorizer(enabled=False)
 DENY_ALL = Authorizer()
 
 
-def authorizer_of(told: TokenRules) -> Authorizer:
-    rules = [parse_rules(text) for text in told.rules]
-    return Authorizer(rules, told.management, told.enabled, told.default, told.accessor or ANONYMOUS)
+def authorizer_of(token: TokenRules) -> Authorizer:
+    rules = [parse_rules(text) for text in token.rules]
+    return Authorizer(rules, token.management, token.enabled, token.default, token.accessor or ANONYMOUS)

@@ -45,27 +45,27 @@ def split_resource(text: str) -> tuple[str, str]:
     return resource, name
 
 
-def explain(found: ExplainedTokens, accessor: str, resource: str, access: Access) -> Reason:
+def explain(explained: ExplainedTokens, accessor: str, resource: str, access: Access) -> Reason:
     """Return whether the token with this accessor has the access, and why. `explained` is the
     result of `ExplainTokens(accessor)`. Raises: NotFoundError, InvalidError."""
     unset = ExplainedToken(accessor, "", management=False, sources=())
-    if not found.tokens and accessor != "anonymous":
+    if not explained.tokens and accessor != "anonymous":
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
-    return reason_of(found, next(iter(found.tokens), unset), *split_resource(resource), access)
+    return reason_of(explained, next(iter(explained.tokens), unset), *split_resource(resource), access)
 
 
-def reason_of(found: ExplainedTokens, token: ExplainedToken, resource: str, name: str, access: Access) -> Reason:
-    if not found.enabled:
+def reason_of(explained: ExplainedTokens, token: ExplainedToken, resource: str, name: str, access: Access) -> Reason:
+    if not explained.enabled:
         return Reason(True, "access control is off: everything is allowed")
     if token.management:
         return Reason(True, "it is a management token")
-    authorizer = _authorizer(found, token.sources)
+    authorizer = _authorizer(explained, token.sources)
     allowed = authorizer.allows(resource, name, access)
-    if allowed and (ranging := _by_ranges(found, token.sources, resource, name, access)):
+    if allowed and (ranging := _by_ranges(explained, token.sources, resource, name, access)):
         return Reason(True, f"{RANGES} has this key for {access}, by {' and '.join(ranging)}")
     deciding = authorizer.deciding(resource, name)
     if not deciding.part:
-        default = "deny" if resource == "acl" else found.default
+        default = "deny" if resource == "acl" else explained.default
         return Reason(allowed, f"none of its rules speaks of it, and the default is {default}")
     speaking = [
         source.source for source in token.sources if _says(source, deciding.part, deciding.name, deciding.level)
@@ -74,17 +74,17 @@ def reason_of(found: ExplainedTokens, token: ExplainedToken, resource: str, name
     return Reason(allowed, f"{rule} = {deciding.level}, by {' and '.join(speaking)}")
 
 
-def _authorizer(found: ExplainedTokens, sources: Iterable[Source]) -> Authorizer:
-    return Authorizer([parse_rules(source.rules) for source in sources if source.rules], default=found.default)
+def _authorizer(explained: ExplainedTokens, sources: Iterable[Source]) -> Authorizer:
+    return Authorizer([parse_rules(source.rules) for source in sources if source.rules], default=explained.default)
 
 
 def _by_ranges(
-    found: ExplainedTokens, sources: Iterable[Source], resource: str, name: str, access: Access
+    explained: ExplainedTokens, sources: Iterable[Source], resource: str, name: str, access: Access
 ) -> list[str]:
     """Return the sources whose ranges of keys allow this, if no other rule does."""
     rules = {source.source: parse_rules(source.rules) for source in sources if source.rules}
     others = [msgspec.structs.replace(parsed, ranges=()) for parsed in rules.values()]
-    if Authorizer(others, default=found.default).allows(resource, name, access):
+    if Authorizer(others, default=explained.default).allows(resource, name, access):
         return []
     return [
         source for source, one in rules.items() if Authorizer([Rules(ranges=one.ranges)]).allows(resource, name, access)
@@ -105,14 +105,14 @@ def _says(source: Source, part: str, name: str, level: object) -> bool:
 # --- another policy -----------------------------------------------------------------------------------------------------
 
 
-def losses(found: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss]:
+def losses(explained: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss]:
     """Yield what changes for each token that has this policy, if the policy gets these rules."""
-    for token in found.tokens:
+    for token in explained.tokens:
         old = [source.rules for source in token.sources if source.policy == policy]
         if not old or token.management:
             continue
         sources = [Source(one.source, one.policy, rules) if one.policy == policy else one for one in token.sources]
-        before, after = _authorizer(found, token.sources), _authorizer(found, sources)
+        before, after = _authorizer(explained, token.sources), _authorizer(explained, sources)
         for resource, name in _spoken_of([*old, rules]):
             for access in get_args(Access):
                 could, can = (version.allows(resource, name, access) for version in (before, after))

@@ -54,16 +54,16 @@ class GroupArchive(msgspec.Struct, frozen=True, rename="pascal"):
     """Length of its archive, or 0 if the group could not be read."""
 
 
-def groups_with_keys(found: Groups) -> tuple[GroupArchive, ...]:
+def groups_with_keys(groups: Groups) -> tuple[GroupArchive, ...]:
     """Return the groups that own keys. Until a move is complete, its keys count as the root
     cluster's."""
     prefixes: dict[str, list[str]] = {}
-    for owner in found.homes:
+    for owner in groups.homes:
         if owner.cluster and owner.prefix and owner.stage:
             prefixes.setdefault(owner.cluster, []).append(owner.prefix)
     return tuple(
         GroupArchive(group.name, group.cluster_id, tuple(prefixes[group.name]))
-        for group in found.groups
+        for group in groups.groups
         if group.name in prefixes
     )
 
@@ -168,7 +168,7 @@ def write(into: IO[bytes], meta: Meta, state: IO[bytes]) -> None:
     into.write(_seal(whole.sha256.hexdigest()))
 
 
-def fill_up(file: IO[bytes], block: int, rest: int) -> None:
+def pad(file: IO[bytes], block: int, rest: int) -> None:
     """Pad the archive so that its size modulo `block` equals `rest`, as etcd's snapshots
     require."""
     packed = file.seek(0, io.SEEK_END) - _SEAL_BYTES
@@ -241,9 +241,9 @@ class Archive:
         """Yield the chunks to restore, or with `others` all chunks as they are in the file."""
         end = self.meta.size - (0 if others else self.meta.others)
         for chunk in self._read(0, end):
-            yield chunk if others or not self._missing else _freed(chunk, self._missing)
+            yield chunk if others or not self._missing else _unlocked(chunk, self._missing)
 
-    def past(self) -> Iterator[BringPast]:
+    def timeline_commands(self) -> Iterator[BringPast]:
         """Yield the commands that import this backup's timeline and history settings into a new
         cluster."""
 
@@ -266,7 +266,7 @@ class Archive:
         Without `others`, the chunks contain nothing but keys, for restoring into a different group.
         These keys are unlocked, and ephemeral ones are omitted.
         """
-        ephemeral = frozenset[str]() if others else self._ending_sessions()
+        ephemeral = frozenset[str]() if others else self._ephemeral_sessions()
         for chunk in self.chunks():
             tables = []
             for table, rows in _chunk(chunk):
@@ -280,11 +280,11 @@ class Archive:
 
     def keys(self) -> Iterator[ArchivedKey]:
         """Yield all keys, from the table `kv`. SQLite stores the flags as a signed number."""
-        ephemeral = self._ending_sessions()
+        ephemeral = self._ephemeral_sessions()
         for row in self._rows("kv"):
             yield ArchivedKey(row[0], row[1] % 2**64, row[-1], _holder(row) not in ephemeral)
 
-    def _ending_sessions(self) -> frozenset[str]:
+    def _ephemeral_sessions(self) -> frozenset[str]:
         """Return the sessions that delete their keys when they end."""
         return frozenset(str(row[0]) for row in self._rows("sessions") if deletes_its_keys(row))
 
@@ -344,19 +344,19 @@ def read_meta(source: IO[bytes]) -> Meta:
 def archive_of(backup: IO[bytes], group: str = "") -> IO[bytes]:
     """Return the root cluster's archive from a backup, or a group's. Raises: InvalidError,
     NotFoundError if the backup lacks the group."""
-    extent = _place(backup, group)
+    extent = _extent(backup, group)
     is_whole = len(extent) == backup.seek(0, io.SEEK_END)
     backup.seek(extent.start)
-    return backup if is_whole else _taken_out(backup, len(extent))
+    return backup if is_whole else _extract(backup, len(extent))
 
 
 def meta_of(backup: IO[bytes], group: str = "") -> Meta:
     """Return the metadata of such an archive without verifying it. Raises: as `archive_of`."""
-    backup.seek(_place(backup, group).start)
+    backup.seek(_extent(backup, group).start)
     return read_meta(backup)
 
 
-def _place(backup: IO[bytes], group: str) -> range:
+def _extent(backup: IO[bytes], group: str) -> range:
     backup.seek(0)
     try:
         groups = read_meta(backup).groups
@@ -373,7 +373,7 @@ def _place(backup: IO[bytes], group: str) -> range:
     return extents[group] if group else range(end)
 
 
-def _taken_out(source: IO[bytes], size: int) -> IO[bytes]:
+def _extract(source: IO[bytes], size: int) -> IO[bytes]:
     """Copy the next bytes to a temporary file."""
     file = tempfile.TemporaryFile()  # noqa: SIM115  the caller closes it
     while piece := source.read(min(size, _PIECE)):
@@ -468,7 +468,7 @@ def _holder(key: tuple[Any, ...]) -> str:
     return str(key[-2]) if len(key) > 1 else ""
 
 
-def _freed(chunk: bytes, missing: frozenset[str]) -> bytes:
+def _unlocked(chunk: bytes, missing: frozenset[str]) -> bytes:
     """Return the chunk with the keys of these missing sessions unlocked."""
     return msgspec.msgpack.encode(
         [

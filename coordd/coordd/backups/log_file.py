@@ -55,7 +55,7 @@ class Start(msgspec.Struct, frozen=True):
     format: str = _FORMAT
 
 
-class _Piece(msgspec.Struct, frozen=True, array_like=True):
+class _Batch(msgspec.Struct, frozen=True, array_like=True):
     lag: int
     entries: tuple[tuple[Term, bytes], ...]
 
@@ -69,7 +69,7 @@ class LoggedEntry(NamedTuple):
 
 
 _start = msgspec.msgpack.Decoder(Start).decode
-_piece = msgspec.msgpack.Decoder(_Piece).decode
+_decode_batch = msgspec.msgpack.Decoder(_Batch).decode
 
 
 def log_of(backup: Path, group: str = "") -> Path:
@@ -81,7 +81,7 @@ def cluster_in(path: Path) -> str:
     """Return the id of the cluster to which a log belongs, or "" if that is unknown."""
     try:
         with path.open("rb") as file:
-            return next((_started(record, path).cluster for record, _ in _records(file, path)), "")
+            return next((_decode_start(record, path).cluster for record, _ in _records(file, path)), "")
     except (InvalidError, OSError):
         return ""
 
@@ -105,10 +105,10 @@ class BackupLog:
         self._chain, end = b"", 0
         for number, (record, chain) in enumerate(_records(self._file, self.path)):
             if number:
-                entries = _piece(record).entries
+                entries = _decode_batch(record).entries
                 self.index, self.term = self.index + len(entries), entries[-1][0]
             else:
-                stored = _started(record, self.path)
+                stored = _decode_start(record, self.path)
                 if (stored.index, stored.term) != (start.index, start.term):
                     raise InvalidError(f"{self.path} does not belong to the backup beside it")
                 self.cluster = stored.cluster
@@ -121,7 +121,7 @@ class BackupLog:
     def append(self, entries: Entries, lag: int) -> None:
         """Append entries durably. `lag` is how far replicated time is behind the leader's clock.
         Raises: OSError."""
-        self._write(_encode(_Piece(lag, tuple(entries))))
+        self._write(_encode(_Batch(lag, tuple(entries))))
         self.index, self.term = self.index + len(entries), entries[-1][0]
 
     def hand_over(self, path: Path, start: Start) -> "BackupLog":
@@ -132,7 +132,7 @@ class BackupLog:
         newer = BackupLog(temporary, start)
         try:
             self._file.seek(0)
-            for first, batch in _pieces(self._file, self.path):
+            for first, batch in _batches(self._file, self.path):
                 if later := batch.entries[max(0, start.index + 1 - first) :]:
                     newer.append(later, batch.lag)
             os.replace(temporary, path)
@@ -158,7 +158,7 @@ def read_entries(path: Path) -> Iterator[LoggedEntry]:
     """Yield all entries of a file in order. Raises: InvalidError where it is damaged; OSError."""
     with path.open("rb") as file:
         lag_before = None
-        for first, batch in _pieces(file, path):
+        for first, batch in _batches(file, path):
             last_term = batch.entries[-1][0]
             for index, (term, entry) in enumerate(batch.entries, first):
                 lag = batch.lag if term == last_term or lag_before is None else lag_before
@@ -167,16 +167,16 @@ def read_entries(path: Path) -> Iterator[LoggedEntry]:
             lag_before = batch.lag
 
 
-def _pieces(file: IO[bytes], path: Path) -> Iterator[tuple[Index, _Piece]]:
+def _batches(file: IO[bytes], path: Path) -> Iterator[tuple[Index, _Batch]]:
     """Yield each batch with the index of its first entry."""
     index = 0
     for number, (record, _) in enumerate(_records(file, path)):
         if number:
-            batch = _piece(record)
+            batch = _decode_batch(record)
             yield index + 1, batch
             index += len(batch.entries)
         else:
-            index = _started(record, path).index
+            index = _decode_start(record, path).index
 
 
 def _records(file: IO[bytes], path: Path) -> Iterator[tuple[bytes, bytes]]:
@@ -199,7 +199,7 @@ def _chained(before: bytes, record: bytes) -> bytes:
     return blake2b(before + record, digest_size=16).digest()
 
 
-def _started(record: bytes, path: Path) -> Start:
+def _decode_start(record: bytes, path: Path) -> Start:
     try:
         start = _start(record)
     except msgspec.DecodeError as error:

@@ -31,7 +31,7 @@ _SLEW = 50
 
 
 @dataclass
-class _Stretch:
+class _Segment:
     """Consecutive entries without a jump of the lag."""
 
     first: Index
@@ -41,7 +41,7 @@ class _Stretch:
     """Replicated time."""
     lag: int
 
-    def goes_on(self, time: int, lag: int) -> bool:
+    def continues(self, time: int, lag: int) -> bool:
         return abs(lag - self.lag) <= _SECOND + (time - self.time) // _SLEW
 
 
@@ -49,7 +49,7 @@ class _Stretch:
 class ClockJump:
     """A clock jump. Writes can't be dated between `begin` and `end`, in nanoseconds since 1970."""
 
-    behind: Index
+    after_index: Index
     """Index of the last entry before the jump."""
     begin: int
     end: int
@@ -69,7 +69,7 @@ class ClockSteps:
     """
 
     def __init__(self) -> None:
-        self._stretches: list[_Stretch] = []
+        self._segments: list[_Segment] = []
         self._wrong: list[tuple[Index, Index, int]] = []
         """First and last entry that a wrong clock dated, and how far that clock was ahead."""
         self._steps: list[tuple[int, ClockJump]] = []
@@ -79,33 +79,33 @@ class ClockSteps:
     def note(self, index: Index, term: Term, state_time: int, time: int) -> None:
         """Add an entry. `time` is by the leader's clock."""
         lag = time - state_time
-        known = self._stretches
-        back = next((n for n in reversed(range(len(known))) if known[n].goes_on(state_time, lag)), None)
+        known = self._segments
+        back = next((n for n in reversed(range(len(known))) if known[n].continues(state_time, lag)), None)
         if back is None:
             if known:
                 self._jumped(known[-1], term, state_time, lag)
-            known.append(_Stretch(index, term, state_time, lag))
+            known.append(_Segment(index, term, state_time, lag))
         else:
             if back < len(known) - 1:
-                self._take_back(back)
+                self._mark_wrong_after(back)
             known[back].term, known[back].time, known[back].lag = term, state_time, lag
         self._last = index
 
-    def _jumped(self, before: _Stretch, term: Term, time: int, lag: int) -> None:
+    def _jumped(self, before: _Segment, term: Term, time: int, lag: int) -> None:
         if lag < before.lag:
             step = ClockJump(self._last, time + lag, before.time + before.lag)
         elif term == before.term:
             step = ClockJump(self._last, time + before.lag, time + lag)
         else:
             return
-        self._steps.append((len(self._stretches), step))
+        self._steps.append((len(self._segments), step))
 
-    def _take_back(self, to: int) -> None:
+    def _mark_wrong_after(self, to: int) -> None:
         """Record that a wrong clock dated all segments after this one."""
-        right, wrong = self._stretches[to], self._stretches[to + 1 :]
+        right, wrong = self._segments[to], self._segments[to + 1 :]
         ends = [*(segment.first - 1 for segment in wrong[1:]), self._last]
         self._wrong += [(segment.first, end, segment.lag - right.lag) for segment, end in zip(wrong, ends, strict=True)]
-        del self._stretches[to + 1 :]
+        del self._segments[to + 1 :]
         self._steps = [(before, step) for before, step in self._steps if before <= to]
 
     def corrected(self, index: Index, time: int) -> int:
@@ -224,7 +224,7 @@ def _clock_steps(moment: Moment, meta: Meta, state_time: int, log: Path) -> Cloc
     if step := steps.across(moment.time):
         begin, end = (datetime.fromtimestamp(time // 10**9, UTC).isoformat() for time in (step.begin, step.end))
         raise InvalidError(
-            f"the leader's clock jumped after index {step.behind}, so times from {begin} to {end}"
+            f"the leader's clock jumped after index {step.after_index}, so times from {begin} to {end}"
             " are ambiguous; give an index instead of a time"
         )
     return steps

@@ -38,7 +38,7 @@ from coordd.storage.journal import JOURNAL
 from coordd.storage.log_store import LogStore
 from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Member, Term, server_name
 
-KEPT = "before-recovery"
+BACKUP_DIRECTORY = "before-recovery"
 """Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
 _COPIED = ("identity.json", HIGH_WATER, JOURNAL, "raft.db*", "state-*")
 _TAIL_BYTES = 1 << 20
@@ -67,7 +67,7 @@ class Survivor(msgspec.Struct, frozen=True, order=True):
 class DirectoryContent(msgspec.Struct, frozen=True):
     """The content of a stopped server's data directory."""
 
-    folder: Path
+    directory: Path
     member: Member
     configuration: Configuration
     end: Survivor
@@ -91,7 +91,7 @@ class Plan(msgspec.Struct, frozen=True):
 # --- inspecting -------------------------------------------------------------------------------------------------------
 
 
-def look(config: Path) -> DirectoryContent:
+def inspect_server(config: Path) -> DirectoryContent:
     """Read the data directory of the stopped server with this configuration file, without changing
     it. Raises: ConfigError, InUseError, NotFoundError, DamagedError, StorageError."""
     kind = GroupSettings if config.resolve().parents[1].name == DIRECTORY else ServerSettings
@@ -102,12 +102,12 @@ def look(config: Path) -> DirectoryContent:
     with as_owner(directory):
         lock = DirectoryLock(directory)
         try:
-            return _look(directory, settings.name)
+            return _inspect(directory, settings.name)
         finally:
             lock.undo()
 
 
-def _look(directory: Path, name: str) -> DirectoryContent:
+def _inspect(directory: Path, name: str) -> DirectoryContent:
     identity = read_identity(directory, name)
     examined = examine(directory, identity is not None, _TAIL_BYTES)
     if identity is None or examined is None or examined[1].recovered.newest_configuration is None:
@@ -143,10 +143,10 @@ def _last_write(tail: LogSlice) -> str:
 # --- deciding ---------------------------------------------------------------------------------------------------------
 
 
-def plan(found: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
+def plan(content: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
     """Return the steps for the operator. `content` is from the local server, which must be among
     the survivors. Raises: ConflictError, NotFoundError."""
-    members = {member.name: member for member in found.configuration.members}
+    members = {member.name: member for member in content.configuration.members}
     names = [survivor.name for survivor in survivors]
     for name in names:
         if name not in members:
@@ -155,9 +155,9 @@ def plan(found: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
             )
     if len(set(names)) < len(names):
         raise ConflictError("a survivor is named twice")
-    if found.end not in survivors:
-        raise ConflictError(f"also list this server, with its current position: {found.end}")
-    if has_quorum(voter_sets_of(found.configuration), lambda server: server_name(server) in names):
+    if content.end not in survivors:
+        raise ConflictError(f"also list this server, with its current position: {content.end}")
+    if has_quorum(voter_sets_of(content.configuration), lambda server: server_name(server) in names):
         raise ConflictError(f"a majority is left ({', '.join(names)}): start it, and nothing is lost")
     chosen = max(survivors)
     lost = tuple(sorted(set(members) - set(names)))
@@ -174,18 +174,18 @@ def plan(found: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
         steps.append((name, f"{preparation}start the server with an empty data directory"))
         adding = f"--raft {member.raft_address} --client {member.client_address} --public-key '{member.public_key}'"
         steps.append((chosen.name, f"coordctl operator raft add-peer {name} {adding}"))
-    return Plan(chosen.name, lost, _may_be_lost(found, chosen), tuple(steps))
+    return Plan(chosen.name, lost, _may_be_lost(content, chosen), tuple(steps))
 
 
-def _may_be_lost(found: DirectoryContent, chosen: Survivor) -> tuple[str, ...]:
+def _may_be_lost(content: DirectoryContent, chosen: Survivor) -> tuple[str, ...]:
     warnings = [
         f"Everything written after entry {chosen.index} of term {chosen.term} is lost: only the lost servers had it."
     ]
-    if chosen.name == found.end.name:
-        if found.written:
-            warnings.append(f"The last write that is left was made at {found.written}.")
-        if found.committed < chosen.index:
-            warnings.append(f"Entries after {found.committed} may never have been acknowledged, but now take effect.")
+    if chosen.name == content.end.name:
+        if content.written:
+            warnings.append(f"The last write that is left was made at {content.written}.")
+        if content.committed < chosen.index:
+            warnings.append(f"Entries after {content.committed} may never have been acknowledged, but now take effect.")
     warnings.append(
         "Fencing tokens that were issued after that may be issued again: reset systems that store the highest token."
     )
@@ -195,32 +195,32 @@ def _may_be_lost(found: DirectoryContent, chosen: Survivor) -> tuple[str, ...]:
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def found_anew(found: DirectoryContent) -> Path:
+def force_new_cluster(content: DirectoryContent) -> Path:
     """Make this server a single-node cluster with all its data, and return the directory with a
     copy of the old files. If this is interrupted, the server refuses to start until it is repeated.
     Raises: ConflictError, InUseError, StorageError."""
-    if found.damage:
+    if content.damage:
         raise ConflictError(
-            f"{found.member.name} can't be the first server of a new cluster: {found.damage}; choose the next newest"
+            f"{content.member.name} can't be the first server of a new cluster: {content.damage}; choose the next newest"
         )
-    with as_owner(found.folder):
-        return _found_anew(found)
+    with as_owner(content.directory):
+        return _force_new_cluster(content)
 
 
-def _found_anew(found: DirectoryContent) -> Path:
-    directory, name = found.folder, found.member.name
+def _force_new_cluster(content: DirectoryContent) -> Path:
+    directory, name = content.directory, content.member.name
     lock = DirectoryLock(directory)
     try:
-        if _look(directory, name) != found:
+        if _inspect(directory, name) != content:
             raise ConflictError(f"{directory} has changed since it was inspected: start again")
         backup = _copy(directory)
         identity = msgspec.structs.replace(new_identity(name), boot=1, cluster_id=uuid.uuid4().hex)
         write_identity(directory, identity)
     finally:
         lock.release()
-    me = msgspec.structs.replace(found.member, id=identity.server, voter=True, promote=False, replaces=None)
+    me = msgspec.structs.replace(content.member, id=identity.server, voter=True, promote=False, replaces=None)
     me = msgspec.structs.replace(me, standby=msgspec.UNSET)
-    _append(directory, name, Configuration(identity.cluster_id, found.configuration.cluster_name, (me,)))
+    _append(directory, name, Configuration(identity.cluster_id, content.configuration.cluster_name, (me,)))
     return backup
 
 
@@ -245,7 +245,7 @@ def _append(directory: Path, name: str, configuration: Configuration) -> None:
 
 def _copy(directory: Path) -> Path:
     """Copy the server's files into a new directory. Raises: StorageError, with nothing changed."""
-    backup = next(path for number in range(1, 1000) if not exists(path := directory / _kept_name(number)))
+    backup = next(path for number in range(1, 1000) if not exists(path := directory / _backup_name(number)))
     files = sorted({path for pattern in _COPIED for path in directory.glob(pattern) if is_file(path)})
     try:
         backup.mkdir(DIRECTORY_MODE)
@@ -260,5 +260,5 @@ def _copy(directory: Path) -> Path:
     return backup
 
 
-def _kept_name(number: int) -> str:
-    return KEPT if number == 1 else f"{KEPT}-{number}"
+def _backup_name(number: int) -> str:
+    return BACKUP_DIRECTORY if number == 1 else f"{BACKUP_DIRECTORY}-{number}"

@@ -94,7 +94,7 @@ __all__ = [
     "run_once_async",
 ]
 
-_LATER = {
+_LAZY_SYNC = {
     "barrier": ("Barrier",),
     "ephemeral": ("EphemeralKey", "Service"),
     "once": ("run_once",),
@@ -103,7 +103,7 @@ _LATER = {
     "work_queue": ("Job", "WorkQueue"),
 }
 """Imported from `_sync` on first use, so that a command of `coordctl` starts quickly."""
-_LATER_FOR_ASYNCIO = {
+_LAZY_ASYNC = {
     "barrier": ("AsyncBarrier",),
     "election": ("AsyncElection",),
     "ephemeral": ("AsyncEphemeralKey", "AsyncService"),
@@ -121,7 +121,7 @@ def __getattr__(name: str) -> object:
         from coordd.client.aio import AsyncClient
 
         return AsyncClient
-    for package, table in (("_sync", _LATER), ("_async", _LATER_FOR_ASYNCIO)):
+    for package, table in (("_sync", _LAZY_SYNC), ("_async", _LAZY_ASYNC)):
         for module, names in table.items():
             if name in names:
                 return getattr(import_module(f"coordd.client.{package}.{module}"), name)

@@ -317,7 +317,7 @@ class AsyncClient(AsyncRequests):
         for subscription, view in self._core.take_views():
             if isinstance(subscription.context, asyncio.Queue):
                 subscription.context.put_nowait(view)
-        self._tell_servers()
+        self._report_servers()
         if more:
             self._turn_soon()
         self._set_timer(self._loop)
@@ -338,7 +338,7 @@ class AsyncClient(AsyncRequests):
         self._timer = None
         self._turn()
 
-    def _tell_servers(self) -> None:
+    def _report_servers(self) -> None:
         known = self._core.first.servers.known
         if self._on_servers is not None and known != self._known:
             self._known = dict(known)

@@ -20,7 +20,7 @@ from coordd.messages.archive import (
     FinishRestore,
     RestoreRows,
     SaveRequest,
-    StatePortion,
+    StateChunk,
 )
 from coordd.types import Index
 
@@ -31,7 +31,7 @@ def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> 
     """Stream the current state to `writer` in chunks. With `stale`, any server may answer. With
     `whole`, the archive includes everything needed to replay log entries on it. Raises:
     RequestError; NotFoundError if the leader changed in the meantime."""
-    chunk: StatePortion = yield _chunk(SaveRequest(stale=stale, whole=whole))
+    chunk: StateChunk = yield _chunk(SaveRequest(stale=stale, whole=whole))
     writer.cluster_id = chunk.cluster_id
     number = 0
     while chunk.data:
@@ -41,9 +41,9 @@ def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> 
     return chunk.info
 
 
-def _chunk(body: SaveRequest) -> request_types.ClientRequest[StatePortion]:
+def _chunk(body: SaveRequest) -> request_types.ClientRequest[StateChunk]:
     return request_types.ClientRequest(
-        body, lambda reply: request_types.expect(reply, StatePortion), timeout=_CHUNK_SECONDS
+        body, lambda reply: request_types.expect(reply, StateChunk), timeout=_CHUNK_SECONDS
     )
 
 

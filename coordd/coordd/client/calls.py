@@ -26,16 +26,16 @@ from coordd.messages.client import (
     ServersRequest,
     Write,
 )
-from coordd.messages.codec import asked_remote
+from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody, TraceQuestion
 
-_PAUSE = 0.02
-_LONGEST_PAUSE = 0.25
+_MIN_BACKOFF = 0.02
+_MAX_BACKOFF = 0.25
 
 
 def pause_after(refusals: int, rng: random.Random) -> float:
-    return doubled(_PAUSE, _LONGEST_PAUSE, refusals) * rng.uniform(0.5, 1.0)
+    return doubled(_MIN_BACKOFF, _MAX_BACKOFF, refusals) * rng.uniform(0.5, 1.0)
 
 
 class Policy(enum.Enum):
@@ -69,7 +69,7 @@ def policy_of(body: Body | LocalBody) -> Policy:
         case ServersRequest() | InfoRequest() | LogRequest() | HealthRequest() | SaveRequest() | FollowLog():
             return Policy.REPEAT
         case Elsewhere():
-            inner = asked_remote(body)
+            inner = unwrap_forwarded(body)
             return Policy.ONCE if inner is None else policy_of(inner)
         case DatacentersRequest() | ListLocalServices() | ListLocalChecks() | TraceQuestion():
             return Policy.REPEAT
@@ -77,7 +77,7 @@ def policy_of(body: Body | LocalBody) -> Policy:
             return Policy.ONCE
 
 
-def require_crossing(body: Body | LocalBody, server: str, datacenter: str) -> None:
+def require_forwardable(body: Body | LocalBody, server: str, datacenter: str) -> None:
     """Raise InvalidError if the request can't be forwarded to a remote datacenter."""
     name = type(body).__name__
     if isinstance(body, LocalBody):

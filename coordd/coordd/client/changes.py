@@ -17,7 +17,7 @@ from coordd.client.steps import Steps
 from coordd.errors import CompactedError, FutureRevisionError, HistoryOffError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Done
-from coordd.messages.keyspace import BEHIND_ALL, KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
+from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
 from coordd.types import Index
 
 _WAIT_SECONDS = 30.0
@@ -40,7 +40,7 @@ def begin(prefix: str, since: Index | Changes | None) -> Steps[Index | Changes]:
     """Return the start position. Enable key history unless an operator has already configured it.
     Raises: HistoryOffError if an operator has disabled it."""
     try:
-        result = yield request_types.read(ListKvEvents(prefix, prefix_end(prefix), BEHIND_ALL))
+        result = yield request_types.read(ListKvEvents(prefix, prefix_end(prefix), AFTER_ALL_REVISIONS))
     except HistoryOffError:
         done = yield request_types.write(SetHistory(first_use=True))
         if not request_types.expect(done, Done).ok:

@@ -34,7 +34,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.backoff import doubled
-from coordd.client.calls import Call, Policy, policy_of, require_crossing
+from coordd.client.calls import Call, Policy, policy_of, require_forwardable
 from coordd.client.exchange import Exchange, Send
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
@@ -49,10 +49,10 @@ from coordd.errors import (
     request_error,
 )
 from coordd.messages.client import (
-    BeatTaken,
     Body,
     Credit,
     Error,
+    HeartbeatAck,
     Keepalive,
     Read,
     ReplyBody,
@@ -86,7 +86,7 @@ _REGISTER_DENIED_SECONDS = 30.0
 later."""
 _PROBE_IDLE_SECONDS = 2.0
 _KEEPALIVE_SECONDS = 10.0
-_KEEPALIVE_PATIENCE = 3.0
+_KEEPALIVE_TIMEOUT_SECONDS = 3.0
 _CURRENT_SECONDS = 5.0
 """A server that accepts a keepalive has applied everything that was committed this long before."""
 _LIST_SECONDS = 30.0
@@ -94,16 +94,16 @@ _LIST_HURRY_SECONDS = 0.5
 _LIST_LEADERLESS_SECONDS = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
-_SUBSCRIBE_PAUSE = 0.25
-_LONGEST_SUBSCRIBE_PAUSE = 4.0
-_REFUSALS_TO_TELL = 8
+_MIN_SUBSCRIBE_BACKOFF = 0.25
+_MAX_SUBSCRIBE_BACKOFF = 4.0
+_REFUSALS_BEFORE_WARNING = 8
 """Refusals in a row after which a subscription is reported in the log. An election causes fewer."""
 _RETRY_CODES = ("not-leader", "no-leader", "busy", "timed-out", "outcome-unknown")
 
 Result = ReplyBody | RequestError
 
 
-class _End(NamedTuple):
+class _PendingUnsubscribe(NamedTuple):
     server: str
     token: str
     subscription: int
@@ -135,10 +135,10 @@ class ClientCore:
         self._own: dict[Call, Callable[[Result, float], None]] = {}
         self._completed: list[tuple[Call, Result]] = []
         self._views: list[tuple[Subscription, View | RequestError]] = []
-        self._ends: dict[int, _End] = {}
-        self._ends_sent: dict[int, _End] = {}
+        self._ends: dict[int, _PendingUnsubscribe] = {}
+        self._ends_sent: dict[int, _PendingUnsubscribe] = {}
         """Unsubscribe requests by request id: those to be sent next, and those sent last."""
-        self._ends_unsent: list[_End] = []
+        self._ends_unsent: list[_PendingUnsubscribe] = []
         self._end_at = 0.0
         self.complaints: deque[str] = deque(maxlen=16)
         """Messages for the log. The shell takes them out."""
@@ -204,7 +204,7 @@ class ClientCore:
             raise BusyError("too many requests of this client are under way; wait for some to end")
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
-            require_crossing(body, server, datacenter)
+            require_forwardable(body, server, datacenter)
         if numbered and or_once and now < self._unregistered_until:
             numbered = False
             self._log_unregistered()
@@ -290,7 +290,7 @@ class ClientCore:
 
     def unsubscribe(self, subscription: Subscription, now: float) -> None:
         if subscription.server:
-            self._end(_End(subscription.server, subscription.token, subscription.number), now)
+            self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
         self._subscriptions.end(subscription)
 
     # --- what happens ------------------------------------------------------------------------------------------------
@@ -323,11 +323,11 @@ class ClientCore:
         if self._exchange.not_sent(request, now):
             return
         if lost := self._subscriptions.of_request(request):
-            self._subscriptions.unplace(lost, now + _SUBSCRIBE_PAUSE)
+            self._subscriptions.unplace(lost, now + _MIN_SUBSCRIBE_BACKOFF)
         elif (end := self._ends_sent.get(request)) is not None:
             # Try again. Otherwise the server would keep the subscription for as long as the connection lasts.
             self._ends_unsent.append(end)
-            self._end_at = now + _SUBSCRIBE_PAUSE
+            self._end_at = now + _MIN_SUBSCRIBE_BACKOFF
 
     def received(self, server: str, frame: bytes, now: float) -> None:
         """Process a frame. One that is unreadable, or that answers no open request, is ignored."""
@@ -336,7 +336,7 @@ class ClientCore:
         except TransportError:
             return
         self._heard_at[server] = now
-        if isinstance(reply.body, BeatTaken):  # large clusters slow heartbeats down, and probes must not undo that
+        if isinstance(reply.body, HeartbeatAck):  # large clusters slow heartbeats down, and probes must not undo that
             self._probe_idle = max(_PROBE_IDLE_SECONDS, reply.body.interval_ms / 1000 + PATIENCE_SECONDS)
         if self._exchange.answered(server, reply.id, reply.body, now):
             self._settle(now)
@@ -506,7 +506,9 @@ class ClientCore:
             self._doubt.begin(now)
             self.servers.ask_all = True
             for server in sorted(self.servers.up):
-                self._ask(ServersRequest(), now, partial(self._told, server), timeout=ASK_SECONDS, server=server)
+                self._ask(
+                    ServersRequest(), now, partial(self._on_foreign_list, server), timeout=ASK_SECONDS, server=server
+                )
             self._list_at = now + ASK_SECONDS
             return
         if isinstance(result, Servers):
@@ -524,7 +526,7 @@ class ClientCore:
             maximum = _LIST_SECONDS if self.servers.named else _LIST_LEADERLESS_SECONDS
             self._list_pause = doubled(self._list_pause, maximum)
 
-    def _told(self, server: str, result: Result, now: float) -> None:
+    def _on_foreign_list(self, server: str, result: Result, now: float) -> None:
         """Handle one server's list while the cluster is suspected to have been bootstrapped
         again."""
         if not self._doubt or not isinstance(result, Servers):
@@ -556,9 +558,15 @@ class ClientCore:
             # If the registration has expired, the next write finds out.
             self._ask(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_SECONDS)
         for server in servers:
-            self._ask(Keepalive(), now, self._home_answered(server, now), timeout=_KEEPALIVE_PATIENCE, server=server)
+            self._ask(
+                Keepalive(),
+                now,
+                self._keepalive_callback(server, now),
+                timeout=_KEEPALIVE_TIMEOUT_SECONDS,
+                server=server,
+            )
 
-    def _home_answered(self, home: str, asked_at: float) -> Callable[[Result, float], None]:
+    def _keepalive_callback(self, home: str, asked_at: float) -> Callable[[Result, float], None]:
         def done(result: Result, now: float) -> None:
             if isinstance(result, RequestError):
                 # An agent fails subscriptions over automatically. Resubscribing would only lose a
@@ -596,7 +604,7 @@ class ClientCore:
             elif len(self.servers.up) > 1:
                 self._probing.add(server)
                 done = partial(self._probed, server, now)
-                self._ask(ServersRequest(), now, done, timeout=_KEEPALIVE_PATIENCE, server=server)
+                self._ask(ServersRequest(), now, done, timeout=_KEEPALIVE_TIMEOUT_SECONDS, server=server)
 
     def _probed(self, server: str, sent_at: float, result: Result, now: float) -> None:
         """Move blocking reads and subscriptions away if the server has sent nothing since the probe."""
@@ -611,7 +619,7 @@ class ClientCore:
     def _place(self, subscription: Subscription, now: float, avoid: str = "") -> None:
         server = self.servers.choose(now, leading=False, avoid=avoid)
         if server is None:
-            self._subscriptions.unplace(subscription, now + _SUBSCRIBE_PAUSE if self.servers.up else 0.0)
+            self._subscriptions.unplace(subscription, now + _MIN_SUBSCRIBE_BACKOFF if self.servers.up else 0.0)
             return
         self._place_at(server, subscription, now)
 
@@ -636,9 +644,9 @@ class ClientCore:
                     self.taken(subscription, now)
             case Error(code=code, text=text) if code in _RETRY_CODES:
                 self.servers.suspect(subscription.server, now)
-                pause = doubled(_SUBSCRIBE_PAUSE, _LONGEST_SUBSCRIBE_PAUSE, subscription.refusals)
+                pause = doubled(_MIN_SUBSCRIBE_BACKOFF, _MAX_SUBSCRIBE_BACKOFF, subscription.refusals)
                 subscription.refusals += 1
-                if subscription.refusals == _REFUSALS_TO_TELL:
+                if subscription.refusals == _REFUSALS_BEFORE_WARNING:
                     kind = type(subscription.query).__name__
                     self.complaints.append(f"a subscription to {kind} is refused again and again: {text}")
                 self._subscriptions.unplace(subscription, now + pause * self.rng.uniform(0.5, 1.0))
@@ -648,7 +656,7 @@ class ClientCore:
             case _:
                 pass
 
-    def _end(self, end: "_End", now: float) -> None:
+    def _end(self, end: "_PendingUnsubscribe", now: float) -> None:
         """Send an unsubscribe request, unless the connection is gone too."""
         if end.server in self.servers.up:
             request = self._exchange.next_request()

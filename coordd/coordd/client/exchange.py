@@ -37,7 +37,7 @@ from coordd.errors import (
     request_error,
 )
 from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Request, Write, Written
-from coordd.messages.codec import elsewhere, encode_request
+from coordd.messages.codec import encode_request, wrap_for_forwarding
 from coordd.messages.command import Failure
 
 _NO_EFFECT = ("not-leader", "no-leader", "busy", "timed-out")
@@ -151,7 +151,7 @@ class Exchange:
         self._servers.silent.discard(server)
         if call.attempts[request] == server:
             self._close_attempt(request)
-            self._judge(call, body, server, now)
+            self._handle_reply(call, body, server, now)
         return True
 
     def tick(self, now: float) -> None:
@@ -197,7 +197,7 @@ class Exchange:
                 if call.number and isinstance(body, Write):
                     body = Write(body.command, call.client, call.number, self._numbering.lowest)
                 if call.datacenter:
-                    body = elsewhere(call.datacenter, body)
+                    body = wrap_for_forwarding(call.datacenter, body)
             budget = max(1, int((deadline - now) * 1000))
             sends.append(Send(server, request, encode_request(Request(PROTOCOL_VERSION, request, token, budget, body))))
         return sends
@@ -232,7 +232,7 @@ class Exchange:
         call.policy = Policy.ONCE
         self.dispatch(call, now)
 
-    def _judge(self, call: Call, body: ReplyBody, server: str, now: float) -> None:
+    def _handle_reply(self, call: Call, body: ReplyBody, server: str, now: float) -> None:
         match body:
             case Error(code=code, text=text, hint=hint):
                 self._refused(call, request_error(code, text, hint), server, now)
@@ -262,7 +262,10 @@ class Exchange:
         if code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         elif code in _NO_EFFECT:
-            call.refusal, self._last_refusal = _telling(call.refusal, error), _telling(self._last_refusal, error)
+            call.refusal, self._last_refusal = (
+                _more_informative(call.refusal, error),
+                _more_informative(self._last_refusal, error),
+            )
             call.refusals += 1
             if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.doubt is None:
                 self._numbering.release(call)
@@ -398,6 +401,6 @@ def _unknown(call: Call, refusal: RequestError | None) -> OutcomeUnknownError:
     return OutcomeUnknownError(f"{doubt}; the write may or may not have taken effect{another}")
 
 
-def _telling(known: RequestError | None, new: RequestError) -> RequestError:
+def _more_informative(known: RequestError | None, new: RequestError) -> RequestError:
     """Return the more informative error: "busy" says more than a follower's redirect."""
     return known if isinstance(known, BusyError) and isinstance(new, NotLeaderError) and new.hint else new

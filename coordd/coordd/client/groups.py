@@ -35,7 +35,7 @@ from coordd.client import request_types
 from coordd.client.calls import Call, Policy, pause_after
 from coordd.client.core import MAX_CALLS, OWN_CALLS, PATIENCE_SECONDS, ClientCore, Result
 from coordd.client.request_types import ClientRequest
-from coordd.client.routing import KeyHomes, Way, is_moved, next_part, seen_from_outside
+from coordd.client.routing import KeyRouter, Route, is_moved, next_part, seen_from_outside
 from coordd.client.subscriptions import Subscription
 from coordd.errors import BusyError, MovedError, NoLeaderError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write
@@ -44,12 +44,12 @@ from coordd.messages.groups import GroupInfo, Groups, ListGroups
 from coordd.messages.query import Query
 from coordd.types import Index
 
-_LOOK_SECONDS = 1.0
+_LOOKUP_SECONDS = 1.0
 """Timeout of `ListGroups`, after which the cached shard map is used."""
 _REFRESH_SECONDS = 30.0
 
 
-class _Trip:
+class _RoutedCall:
     """The state of a call that does not go straight to the root cluster."""
 
     __slots__ = ("attempt", "body", "core", "refusals")
@@ -84,12 +84,12 @@ class CoreWithGroups:
 
     def __init__(self, first: ClientCore) -> None:
         self.first = first
-        self._homes = KeyHomes()
+        self._homes = KeyRouter()
         self.groups: dict[str, _Group] = {}
         """The groups in use, by cluster id."""
         self._completed: list[tuple[Call, Result]] = []
         self._views: list[tuple[Subscription, View | RequestError]] = []
-        self._trips: dict[Call, _Trip] = {}
+        self._trips: dict[Call, _RoutedCall] = {}
         self._moving: dict[Subscription, int] = {}
         """Subscriptions that are looking for the owner of their keys, with their number of
         redirects."""
@@ -110,7 +110,7 @@ class CoreWithGroups:
         """Return the requests that release the client's registrations before it closes."""
         here = [request_types.leave(self.first.registration)] if self.first.registration else []
         there = [
-            request_types.remote(group.name, request_types.leave(group.core.registration))
+            request_types.forward_to_datacenter(group.name, request_types.leave(group.core.registration))
             for group in list(self.groups.values())  # another thread may ask
             if group.core.registration
         ]
@@ -133,8 +133,8 @@ class CoreWithGroups:
             return
         if len(self._trips) >= (MAX_CALLS if call.token == self.first.token else MAX_CALLS - OWN_CALLS):
             raise BusyError("too many requests of this client are under way; wait for some to end")
-        trip = self._trips[call] = _Trip(call.body)
-        if (way := self._way(call, trip)) is None:
+        trip = self._trips[call] = _RoutedCall(call.body)
+        if (way := self._route(call, trip)) is None:
             return
         if way.body is call.body and way.group is None:
             del self._trips[call]
@@ -183,7 +183,7 @@ class CoreWithGroups:
                 self._learn(result.value, result.index, now)  # a program of this agent needs them, or an operator
         elif is_moved(result):
             if isinstance(call.body, Read | Write) and self._follows(call):
-                self._trips[call] = _Trip(call.body)
+                self._trips[call] = _RoutedCall(call.body)
                 self._returned(call, result, now)
                 return
             if not self._homes.groups and not self.first.servers.agent:
@@ -207,23 +207,23 @@ class CoreWithGroups:
         call.finished = True
         self._completed.append((call, result))
 
-    def _go(self, call: Call, trip: _Trip, now: float) -> None:
+    def _go(self, call: Call, trip: _RoutedCall, now: float) -> None:
         """Send the call to the cluster that owns its keys, unless its deadline has passed."""
         if now >= call.deadline:
             self._finish_trip(call, NoLeaderError("these keys are on their way to another cluster: try again"))
             return
-        if (way := self._way(call, trip)) is not None:
+        if (way := self._route(call, trip)) is not None:
             self._send(call, trip, way, now)
 
-    def _way(self, call: Call, trip: _Trip) -> Way | None:
+    def _route(self, call: Call, trip: _RoutedCall) -> Route | None:
         """Return a call's route, or fail the call if it has none."""
         try:
-            return self._homes.way(trip.body)
+            return self._homes.route(trip.body)
         except RequestError as error:
             self._finish_trip(call, error)
             return None
 
-    def _send(self, call: Call, trip: _Trip, way: Way, now: float) -> None:
+    def _send(self, call: Call, trip: _RoutedCall, way: Route, now: float) -> None:
         core = self.first if way.group is None else self._core_of(way.group, now)
         body = way.body
         patience = PATIENCE_SECONDS + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
@@ -279,7 +279,7 @@ class CoreWithGroups:
 
     def _settle_in(self, subscription: Subscription, now: float) -> None:
         try:
-            group = self._homes.way(Read(subscription.query)).group
+            group = self._homes.route(Read(subscription.query)).group
         except RequestError as error:
             self._moving.pop(subscription, None)
             self._views.append((subscription, error))
@@ -313,7 +313,7 @@ class CoreWithGroups:
             if was_up and not group.up:
                 self._doubt_groups(now)
         if not self._looking and (self._look_at <= now or (self._waiting and self._waiting[0].at <= now)):
-            self._look(now)
+            self._refresh_shard_map(now)
 
     @property
     def next_deadline(self) -> float | None:
@@ -321,7 +321,7 @@ class CoreWithGroups:
             return None
         return min([self._look_at, *(waiter.at for waiter in self._waiting[:1])])
 
-    def _look(self, now: float) -> None:
+    def _refresh_shard_map(self, now: float) -> None:
         """Fetch the shard map from the root cluster, once for all requests that are due."""
         going = []
         while self._waiting and self._waiting[0].at <= now:
@@ -342,7 +342,7 @@ class CoreWithGroups:
                     self._go(item, trip, now)
 
         self._looking = True
-        deadline = now + max(0.0, min([_LOOK_SECONDS, *left]))
+        deadline = now + max(0.0, min([_LOOKUP_SECONDS, *left]))
         # Without a token, because one that does not exist would be refused, although this needs no permission.
         self.first.start(Call(Read(ListGroups()), Policy.REPEAT, "", deadline, PATIENCE_SECONDS), now, done)
 
@@ -370,12 +370,12 @@ class CoreWithGroups:
         """Return whether the group may have been removed: none of its servers is connected, and the
         shard map is not fresh."""
         group = self.groups.get(info.cluster_id)
-        return (group is None or not group.core.servers.up) and now - self._looked_at > _LOOK_SECONDS
+        return (group is None or not group.core.servers.up) and now - self._looked_at > _LOOKUP_SECONDS
 
     def _doubt_groups(self, now: float) -> None:
         """Refresh the shard map soon, because a group has no connected server and may have been
         removed."""
-        self._look_at = min(self._look_at, max(now, self._looked_at + _LOOK_SECONDS))
+        self._look_at = min(self._look_at, max(now, self._looked_at + _LOOKUP_SECONDS))
 
     def _leave_ended(self, now: float) -> None:
         """Drop removed groups. Calls that may have taken effect there keep waiting for their

@@ -23,7 +23,7 @@ from coordd.client import forks, request_types
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
 from coordd.client.any_client import AnyClient
-from coordd.client.calls import require_crossing
+from coordd.client.calls import require_forwardable
 from coordd.client.long_poll import LongPoll
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
@@ -39,7 +39,7 @@ from coordd.errors import (
     request_error,
 )
 from coordd.messages.client import PROTOCOL_VERSION, Error, ReadResult, ReplyBody, Request, View, Write
-from coordd.messages.codec import decode_reply, elsewhere, encode_request
+from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
@@ -188,8 +188,8 @@ class HttpClient(AnyClient):
         token = self._token if ask.token is None else ask.token
         body = ask.body
         if self._datacenter and not isinstance(body, Elsewhere | DatacentersRequest):
-            require_crossing(body, ask.server, self._datacenter)
-            body = elsewhere(self._datacenter, body)
+            require_forwardable(body, ask.server, self._datacenter)
+            body = wrap_for_forwarding(self._datacenter, body)
         frame = encode_request(Request(PROTOCOL_VERSION, 1, "", int(timeout * 1000), body))
         headers = self._headers | ({"X-Consul-Token": token} if token else {})
         connection = self._connection(timeout + ANSWER_SECONDS)

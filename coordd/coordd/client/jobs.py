@@ -63,6 +63,6 @@ def try_again(
     return delete(key, fence=fence), Step(change=KvPut(later, value, failures))
 
 
-def put_aside(failed: str, key: str, value: bytes, fence: Fence) -> tuple[Step, ...]:
+def dead_letter(failed: str, key: str, value: bytes, fence: Fence) -> tuple[Step, ...]:
     """Return the transaction that moves a job to the queue `failed`, after it has failed too often."""
     return delete(key, fence=fence), Step(change=KvPut(f"{failed}/{key[-29:-8]}{key[-8:].replace('r', '0')}", value))

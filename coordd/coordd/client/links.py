@@ -27,7 +27,7 @@ _REOPEN_SECONDS = 0.1
 _UNUSABLE_SECONDS = 30.0
 _RESOLVE_SECONDS = 0.02
 """Pause between two attempts to resolve the names of servers, while no server is connected."""
-_LOOK_SECONDS = 0.25
+_POLL_ALL_SECONDS = 0.25
 """Interval at which all connections are checked, even if their descriptors report nothing."""
 
 
@@ -71,7 +71,7 @@ class Links:
         other objects."""
         every = now >= self._look_at
         if every:
-            self._look_at = now + _LOOK_SECONDS
+            self._look_at = now + _POLL_ALL_SECONDS
         for link in self._links.values():
             link.quiet = link.quiet and not every and link.connection not in woken
         self._note_rejections()
@@ -121,7 +121,7 @@ class Links:
         for address, key in servers.names.items():
             self._resolver.failed(address, "")
             resolved |= dict.fromkeys(self._resolver.addresses(address), key)
-        servers.resolved(resolved, next(filter(None, map(self._resolver.fault, servers.names)), ""))
+        servers.resolved(resolved, next(filter(None, map(self._resolver.error, servers.names)), ""))
 
     def _note_rejections(self) -> None:
         """Report failed handshakes, so that the error of a call at its deadline can name them."""
@@ -138,10 +138,10 @@ class Links:
         more = False
         for address, link in list(self._links.items()):
             if not link.quiet:
-                more = self._look(address, link, now) or more
+                more = self._poll_link(address, link, now) or more
         return more
 
-    def _look(self, address: str, link: _Link, now: float) -> bool:
+    def _poll_link(self, address: str, link: _Link, now: float) -> bool:
         """Process what has arrived on one connection, and notice if it came up or was lost. Returns
         whether anything happened."""
         frames = link.connection.receive(_SLICE)

@@ -40,10 +40,10 @@ from coordd.messages.query import ListLocks, Locks
 from coordd.types import Index
 
 _FOREVER_MS = 10 * 365 * 86_400_000
-_LONGEST_READ_SECONDS = 30.0
-_LONGEST_NAME = 128
+_MAX_WAIT_SECONDS = 30.0
+_MAX_NAME_LENGTH = 128
 """Longest name of a host and of a user, in characters."""
-_LONGEST_TITLE = 256
+_MAX_TITLE_LENGTH = 256
 """Number of characters of the lock's name that the session's name contains. A session's name has up
 to 512 characters, and the names of many locks together are longer."""
 
@@ -60,7 +60,7 @@ def create(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
     command = CreateSession(
         hold.session,
         settings.node,
-        f"lock {settings.name[:_LONGEST_TITLE]} ({socket.gethostname()}, process {os.getpid()})",
+        f"lock {settings.name[:_MAX_TITLE_LENGTH]} ({socket.gethostname()}, process {os.getpid()})",
         int(settings.ttl * 1000),
         int(settings.lock_delay * 1000),
         "delete" if settings.as_consul else "release",
@@ -137,7 +137,7 @@ def release(hold: Hold) -> Steps[None]:
     failed: RequestError | None = None
     if hold.tokens:
         try:
-            yield from _give_back(hold)
+            yield from _release_locks(hold)
         except RequestError as error:
             failed = error
     hold.tokens = ()
@@ -148,7 +148,7 @@ def release(hold: Hold) -> Steps[None]:
 
 def give_up(hold: Hold) -> Steps[None]:
     """Leave the queue, or release the lock if it was granted meanwhile. Then end the session."""
-    yield from _give_back(hold)
+    yield from _release_locks(hold)
     yield from end_session(hold)
 
 
@@ -157,7 +157,7 @@ def end_session(hold: Hold) -> Steps[None]:
         yield request_types.write(DestroySession(hold.session))
 
 
-def _give_back(hold: Hold) -> Steps[None]:
+def _release_locks(hold: Hold) -> Steps[None]:
     of = hold.settings
     if of.as_consul:
         yield from semaphores.leave(of.name, hold.session, of.places)
@@ -238,7 +238,7 @@ def _time_left(hold: Hold, deadline: float | None, clock: Callable[[], float]) -
     of = hold.settings
     if hold.guard.lost:
         raise LockLostError(f"lock {of.name!r}: the session has ended while it waited")
-    left = _LONGEST_READ_SECONDS if deadline is None else min(_LONGEST_READ_SECONDS, deadline - clock())
+    left = _MAX_WAIT_SECONDS if deadline is None else min(_MAX_WAIT_SECONDS, deadline - clock())
     if left <= 0:
         raise LockTakenError(f"lock {of.name!r} was not granted within the time that it was to be waited for")
     return left
@@ -254,4 +254,4 @@ def _user(purpose: str) -> LockUser:
         name = getpass.getuser()
     except (KeyError, OSError):  # the user id has no name, as in many containers
         name = str(os.getuid())
-    return LockUser(socket.gethostname()[:_LONGEST_NAME], name[:_LONGEST_NAME], os.getpid(), purpose)
+    return LockUser(socket.gethostname()[:_MAX_NAME_LENGTH], name[:_MAX_NAME_LENGTH], os.getpid(), purpose)

@@ -46,7 +46,7 @@ MIN_TTL_SECONDS = 1.0
 PAUSE_SECONDS = 1.0
 """Delay between attempts."""
 SILENCE = "no renewal was answered in time"
-_PASSING = (LockLostError, TimedOutError, NoLeaderError, BusyError, OutcomeUnknownError)
+_TRANSIENT_ERRORS = (LockLostError, TimedOutError, NoLeaderError, BusyError, OutcomeUnknownError)
 """Errors after which a waiting client, which has no lock to lose, may join the queue again."""
 _UNANSWERED = (NoAnswerError, NoLeaderError, BusyError, OutcomeUnknownError)
 
@@ -334,7 +334,7 @@ class Attempts:
         """Return the seconds until the next attempt. Raises: an error if there is to be none."""
         name, wait = self._settings.name, self._settings.wait
         self._reached = self._reached or (self._hold is not None and self._hold.created)
-        if not self._reached or wait == 0 or not isinstance(error, _PASSING):
+        if not self._reached or wait == 0 or not isinstance(error, _TRANSIENT_ERRORS):
             raise error
         if self._has_time:
             return PAUSE_SECONDS

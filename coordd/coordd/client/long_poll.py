@@ -19,7 +19,7 @@ from coordd.types import Index
 
 PAUSE_SECONDS = 1.0
 """Pause after a failed read."""
-_PASSING = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError, TransportError)
+_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError, TransportError)
 
 
 class LongPoll:
@@ -52,16 +52,16 @@ class LongPoll:
             try:
                 result = self._read(index)
             except CoorddError as error:
-                if not isinstance(error, _PASSING):
-                    self._tell(error)
+                if not isinstance(error, _TRANSIENT_ERRORS):
+                    self._deliver(error)
                     if not (self._survives_cuts and isinstance(error, NoPathError)):
                         return
                 self._ended.wait(PAUSE_SECONDS)
                 continue
             if result.index != index:
-                self._tell(View(1, result.index, index, result.value, result.filtered, result.index))
+                self._deliver(View(1, result.index, index, result.value, result.filtered, result.index))
             index = result.index
 
-    def _tell(self, news: View | CoorddError) -> None:
+    def _deliver(self, news: View | CoorddError) -> None:
         if not self.ended:
             show(self._callback, news)

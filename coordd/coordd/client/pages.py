@@ -36,17 +36,17 @@ class Pages:
         self.complete = False
         self._whole = query
         self._tries = 0
-        self._found: list[ReadResult] = []
+        self._pages: list[ReadResult] = []
         self._torn: list[ReadResult] = []
 
     def add(self, page: ReadResult) -> None:
-        self._found.append(page)
+        self._pages.append(page)
         following = next_page(self.query, page.value)
         if following is not None:
             self.query = following
         elif self._is_torn():
             self._tries += 1
-            self._torn, self._found = self._found, []
+            self._torn, self._pages = self._pages, []
             self.query = first_page(self._whole) if self._tries < _TRIES else self._whole
         else:
             self.complete = True
@@ -57,25 +57,25 @@ class Pages:
         Raises: the error, in all other cases."""
         if not self._torn or self.query != self._whole:
             raise error
-        self._found, self.complete = self._torn, True
+        self._pages, self.complete = self._torn, True
 
     def _is_torn(self) -> bool:
-        if not isinstance(self._whole, KvList) or self._tries >= _TRIES or len(self._found) > _FEW_PAGES:
+        if not isinstance(self._whole, KvList) or self._tries >= _TRIES or len(self._pages) > _FEW_PAGES:
             return False
-        indexes = {page.index for page in self._found if not page.filtered}
+        indexes = {page.index for page in self._pages if not page.filtered}
         return len(indexes) > max(1, len({cluster_of(index) for index in indexes}))
 
     @property
     def result(self) -> ReadResult:
         """All pages as one, with the lowest index, so that a blocking read then misses nothing."""
-        first = self._found[0]
-        if len(self._found) == 1:
+        first = self._pages[0]
+        if len(self._pages) == 1:
             return first
         return msgspec.structs.replace(
             first,
-            index=min(page.index for page in self._found),
-            value=joined([page.value for page in self._found]),
-            age_ms=max((page.age_ms for page in self._found), key=lambda age: (age < 0, age)),
-            known_leader=all(page.known_leader for page in self._found),
-            filtered=any(page.filtered for page in self._found),
+            index=min(page.index for page in self._pages),
+            value=joined([page.value for page in self._pages]),
+            age_ms=max((page.age_ms for page in self._pages), key=lambda age: (age < 0, age)),
+            known_leader=all(page.known_leader for page in self._pages),
+            filtered=any(page.filtered for page in self._pages),
         )

@@ -31,11 +31,11 @@ T = TypeVar("T")
 
 MAX_TOGETHER = 500
 """Maximum number of sessions per renewal request."""
-_ALONG_SHARE = 1 / 6
+_BATCH_WINDOW_FRACTION = 1 / 6
 """Sessions that are due within this share of their TTL are renewed along with those due now."""
 _MAX_REQUESTS = 8
 """Number of renewals that may be under way at the same time."""
-_LONGEST_SECONDS = 30.0
+_MAX_TIMEOUT_SECONDS = 30.0
 """Maximum timeout of a renewal. After this a new request is better, because retries of the old one
 keep backing off."""
 _RETRY_SECONDS = 0.2
@@ -129,15 +129,17 @@ class Renewals:
         if not waits or waits[0][0] > 0:
             self._renewal_at = now + waits[0][0] if waits else math.inf
             return []
-        along = dict.fromkeys(hold.session for wait, hold in waits if wait <= _ALONG_SHARE * hold.settings.ttl)
+        along = dict.fromkeys(
+            hold.session for wait, hold in waits if wait <= _BATCH_WINDOW_FRACTION * hold.settings.ttl
+        )
         sessions = set(islice(along, self._maximum))
         self._asked.append(sessions)
         return [hold for _, hold in waits if hold.session in sessions]
 
     def ask(self, holds: list[Hold]) -> ClientRequest[Renewed]:
         """Return the request that renews the sessions of these locks. Its timeout ends when none of
-        them could be saved any more, and after `_LONGEST_SECONDS` at the latest."""
-        longest = min(max(min(hold.guard.left, hold.settings.ttl) for hold in holds), _LONGEST_SECONDS)
+        them could be saved any more, and after `_MAX_TIMEOUT_SECONDS` at the latest."""
+        longest = min(max(min(hold.guard.left, hold.settings.ttl) for hold in holds), _MAX_TIMEOUT_SECONDS)
         sessions = dict.fromkeys(hold.session for hold in holds)
         return request_types.renew_sessions(list(sessions), timeout=max(longest, 0.01))
 

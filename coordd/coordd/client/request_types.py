@@ -85,10 +85,12 @@ class ClientRequest(Generic[T]):
 
 def request(body: Body, timeout: float | None = None, server: str = "") -> ClientRequest[ReplyBody]:
     """Send any message, and return the reply as it is."""
-    return ClientRequest(body, _as_it_is, timeout=timeout, server=server)
+    return ClientRequest(body, _identity, timeout=timeout, server=server)
 
 
-def remote(datacenter: str, ask: ClientRequest[T], service: str = "", prepared: str = "") -> ClientRequest[T]:
+def forward_to_datacenter(
+    datacenter: str, ask: ClientRequest[T], service: str = "", prepared: str = ""
+) -> ClientRequest[T]:
     """Wrap a request for forwarding to a remote datacenter. The result is the same as for a client
     there.
 
@@ -96,14 +98,16 @@ def remote(datacenter: str, ask: ClientRequest[T], service: str = "", prepared: 
     prepared query `prepared` may supply a token. Raises: NoPathError, immediately, if the
     datacenter is unknown or unreachable.
     """
-    return replace(ask, body=codec.elsewhere(datacenter, ask.body, service, prepared), numbered=False, server="")
+    return replace(
+        ask, body=codec.wrap_for_forwarding(datacenter, ask.body, service, prepared), numbered=False, server=""
+    )
 
 
 def relay(body: Body, token: str, budget: float, server: str = "") -> ClientRequest[ReplyBody]:
     """Forward another client's request, with that client's token and the time that is left for it."""
-    inner = codec.asked_remote(body) if isinstance(body, Elsewhere) else body
+    inner = codec.unwrap_forwarded(body) if isinstance(body, Elsewhere) else body
     wait = inner.wait_ms / 1000 if isinstance(inner, Read) else 0.0
-    return ClientRequest(body, _as_it_is, timeout=budget, token=token, wait=wait, server=server)
+    return ClientRequest(body, _identity, timeout=budget, token=token, wait=wait, server=server)
 
 
 def write(command: Command, *, numbered: bool = True, timeout: float | None = None) -> ClientRequest[Done | LockGrant]:
@@ -238,7 +242,7 @@ def expect(value: object, kind: type[R]) -> R:
     return value
 
 
-def _as_it_is(reply: ReplyBody) -> ReplyBody:
+def _identity(reply: ReplyBody) -> ReplyBody:
     return reply
 
 

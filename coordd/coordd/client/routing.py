@@ -24,14 +24,14 @@ from msgspec.structs import replace
 
 from coordd.errors import MovedError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write, Written
-from coordd.messages.codec import asked_remote
+from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import Command, Failure, command_decoder
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import GroupInfo, Groups
 from coordd.messages.keyspace import ListKvEvents, prefix_end
 from coordd.messages.query import Keys, KvList, KvPairs, Query
-from coordd.messages.shard_map import Homes
+from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
 
 R = TypeVar("R")
@@ -44,7 +44,7 @@ _FROM = "\0"
 NUL."""
 
 
-class Way(NamedTuple):
+class Route(NamedTuple):
     group: GroupInfo | None
     """The target group, or None for the root cluster."""
     body: Body
@@ -59,7 +59,7 @@ class Way(NamedTuple):
         return result if self.group is None else seen_from_outside(result, self.group.number)
 
 
-class KeyHomes:
+class KeyRouter:
     """The client's cached copy of the root cluster's shard map."""
 
     def __init__(self) -> None:
@@ -67,17 +67,17 @@ class KeyHomes:
         """The groups by name. Without any, all requests go to the root cluster."""
         self.index: Index = 0
         """At a lower index, the root cluster may still have keys that have since moved."""
-        self._homes = Homes(())
+        self._homes = ShardMap(())
         self._prefixes: list[str] = []
         """The prefixes owned by groups, sorted."""
 
     def learn(self, groups: Groups, index: Index) -> None:
         self.groups = {one.name: one for one in groups.groups}
-        self._homes = Homes((one.prefix, one.cluster) for one in groups.homes)
+        self._homes = ShardMap((one.prefix, one.cluster) for one in groups.homes)
         self._prefixes = sorted(one.prefix for one in groups.homes if one.cluster in self.groups)
         self.index = index
 
-    def way(self, body: Body) -> Way:
+    def route(self, body: Body) -> Route:
         """Return the route of a request. `Route.body` is the same object if it goes unchanged to
         the root cluster. Raises: ConflictError if it spans clusters, MovedError if the owner of its
         keys is unknown."""
@@ -89,14 +89,14 @@ class KeyHomes:
         operation = _about(body)
         cluster = "" if operation is None else self._homes.of(operation)
         if not cluster:
-            return Way(None, _with_index_of(body, 0), following)
+            return Route(None, _with_index_of(body, 0), following)
         if (group := self.groups.get(cluster)) is None:
             raise MovedError(f"these keys live in {cluster[:64]!a}: ask the servers of that cluster")
-        return Way(group, _with_index_of(body, group.number), following)
+        return Route(group, _with_index_of(body, group.number), following)
 
-    def _by_name(self, body: Elsewhere) -> Way:
-        group, asked = self.groups.get(body.datacenter), asked_remote(body)
-        return Way(None, body) if group is None or asked is None else Way(group, asked)
+    def _by_name(self, body: Elsewhere) -> Route:
+        group, asked = self.groups.get(body.datacenter), unwrap_forwarded(body)
+        return Route(None, body) if group is None or asked is None else Route(group, asked)
 
     def _page(self, body: Read, query: KvList) -> tuple[Read, str]:
         """Restrict a page to one cluster's keys if the list spans several, and also return the next

@@ -29,7 +29,7 @@ from coordd.types import Index
 
 FLAGS = 0xE0F69A2BAA414DE0
 """Flags by which Consul's clients recognize the keys of a semaphore."""
-_LONGEST_READ_SECONDS = 30.0
+_MAX_WAIT_SECONDS = 30.0
 _RETRY_SECONDS = 1.0
 """Maximum wait for a change after failing to acquire a slot that seemed free, as happens for a
 while after a restore."""
@@ -37,7 +37,7 @@ _TRIES = 100
 """Number of attempts to change the list while others change it too."""
 
 
-class _Places(msgspec.Struct, rename="pascal"):
+class _SemaphoreState(msgspec.Struct, rename="pascal"):
     limit: int
     holders: dict[str, bool]
 
@@ -51,14 +51,14 @@ def take(
     have expired."""
     deadline = None if wait is None else clock() + wait
     yield request_types.kv_put(f"{name}/{session}", b"", flags=FLAGS, acquire=session)
-    index, longest, tries = 0, _LONGEST_READ_SECONDS, _TRIES
+    index, longest, tries = 0, _MAX_WAIT_SECONDS, _TRIES
     while True:
         left = longest if deadline is None else min(longest, deadline - clock())
         answer = yield request_types.read(KvList(f"{name}/"), index=index, wait=max(0.0, left) if index else 0.0)
         pairs = request_types.expect(answer.value, KvPairs).pairs
         lock = next((pair for pair in pairs if pair.key == f"{name}/.lock"), None)
         if _is_etcds(name, session, pairs, lock):
-            raise _not_alone(name, places)
+            raise _used_as_mutex_error(name, places)
         holders = _holders(name, lock, places) & {pair.session for pair in pairs if pair is not lock}
         if lost():
             raise LockLostError(f"semaphore {name!r}: the session may have ended while it waited")
@@ -73,10 +73,10 @@ def take(
         elif left <= 0:
             raise LockTakenError(f"no slot of {name!r} became free within {wait} s")
         else:
-            index, longest = answer.index, _LONGEST_READ_SECONDS
+            index, longest = answer.index, _MAX_WAIT_SECONDS
 
 
-def has_place(name: str, session: str, places: int, pairs: tuple[KvPair, ...]) -> bool:
+def has_slot(name: str, session: str, places: int, pairs: tuple[KvPair, ...]) -> bool:
     """Return whether the session still holds its slot. `pairs` are the keys under NAME/."""
     lock = next((pair for pair in pairs if pair.key == f"{name}/.lock"), None)
     is_there = any(pair.key == f"{name}/{session}" and pair.session == session for pair in pairs)
@@ -106,9 +106,9 @@ def _holders(name: str, lock: KvPair | None, places: int) -> set[str]:
     if lock is None:
         return set()
     if lock.flags != FLAGS:
-        raise _not_alone(name, places)
+        raise _used_as_mutex_error(name, places)
     try:
-        state = msgspec.json.decode(lock.value, type=_Places)
+        state = msgspec.json.decode(lock.value, type=_SemaphoreState)
     except msgspec.MsgspecError as error:
         raise ConflictError(f"the key {lock.key!r} is not a valid semaphore: {error}") from error
     if state.limit != places:
@@ -124,10 +124,10 @@ def _is_etcds(name: str, session: str, pairs: tuple[KvPair, ...], lock: KvPair |
     return bool(claims and others) and min(claims) < min(others)
 
 
-def _not_alone(name: str, places: int) -> ConflictError:
+def _used_as_mutex_error(name: str, places: int) -> ConflictError:
     return ConflictError(f"{name!r} is in use as an exclusive lock, not as a semaphore with limit {places}")
 
 
 def _write(name: str, places: int, holders: set[str], lock: KvPair | None) -> ClientRequest[Done]:
-    value = msgspec.json.encode(_Places(places, dict.fromkeys(sorted(holders), True)))
+    value = msgspec.json.encode(_SemaphoreState(places, dict.fromkeys(sorted(holders), True)))
     return request_types.kv_put(f"{name}/.lock", value, flags=FLAGS, cas=lock.modify_index if lock else 0)

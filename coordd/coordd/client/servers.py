@@ -66,7 +66,7 @@ class ServerList:
         example to a port forwarder that has lost the server."""
         self._suspect: dict[str, float] = {}
         self._rejecting: set[str] = set()
-        self._home = ""
+        self._sticky = ""
         self.cluster_id = ""
         self.leader = ""
         """Address of the server that is believed to lead, or ""."""
@@ -166,7 +166,7 @@ class ServerList:
     def move_to(self, servers: Servers) -> None:
         """Switch to another cluster's list, because the client's cluster was bootstrapped again."""
         self.cluster_id, self._list_index = "", -1
-        self.leader = self.named = self._home = ""
+        self.leader = self.named = self._sticky = ""
         self.follow(servers)
 
     def follow(self, servers: Servers) -> None:
@@ -187,7 +187,7 @@ class ServerList:
         self.named = next((each.client_address for each in servers.servers if each.leader), "")
         self.up &= self.targets.keys()
         self.leader = self.leader or self.named
-        for gone in {self.leader, self._home} - self.targets.keys():
+        for gone in {self.leader, self._sticky} - self.targets.keys():
             self._forget(gone)
 
     def choose(self, now: float, *, leading: bool, avoid: str = "") -> str | None:
@@ -198,9 +198,9 @@ class ServerList:
             return self.leader
         if leading:
             return self._pick(now, avoid)
-        if self._home not in self.up or self._home == avoid:
-            self._home = self._pick(now, avoid) or ""
-        return self._home or None
+        if self._sticky not in self.up or self._sticky == avoid:
+            self._sticky = self._pick(now, avoid) or ""
+        return self._sticky or None
 
     def _pick(self, now: float, avoid: str) -> str | None:
         usable = sorted(self.up & self.targets.keys())
@@ -212,8 +212,8 @@ class ServerList:
     def _forget(self, address: str) -> None:
         if self.leader == address:
             self.leader = ""
-        if self._home == address:
-            self._home = ""
+        if self._sticky == address:
+            self._sticky = ""
 
 
 ASK_SECONDS = 1.0

@@ -52,7 +52,7 @@ def _checked(address: str) -> str:
     host, _, port = address.rpartition(":")
     if ":" in host and is_ip(host):  # an IPv6 address without brackets has always been accepted
         address = f"[{host}]:{port}"
-    if (problem := SEED_ADDRESS.find_fault(address)) is not None:
+    if (problem := SEED_ADDRESS.find_error(address)) is not None:
         raise ConfigError(f"address {address!r} {problem}: it must be {SEED_ADDRESS.text}")
     return address
 

@@ -95,8 +95,8 @@ class _Builder(Transformer[Any, Any]):
     def selector(self, *names: str) -> tuple[str, ...]:
         return tuple(map(_text, names))
 
-    def value(self, given: Any) -> str:
-        return ".".join(given) if isinstance(given, tuple) else _text(given)
+    def value(self, node: Any) -> str:
+        return ".".join(node) if isinstance(node, tuple) else _text(node)
 
     def match(self, selector: tuple[str, ...], operator: str, value: str) -> _Part:
         *negation, name = operator.split()

@@ -33,7 +33,7 @@ def _ranges(text: str) -> _Ranges:
     return tuple((ord(first), ord(last)) for first, last in zip(text[::2], text[1::2], strict=True))
 
 
-def _others(ranges: _Ranges) -> _Ranges:
+def _complement(ranges: _Ranges) -> _Ranges:
     ends = [-1, *(last for _, last in ranges)]
     starts = [*(first for first, _ in ranges), _LAST + 1]
     return tuple((end + 1, start - 1) for end, start in zip(ends, starts, strict=True) if end + 1 < start)
@@ -62,8 +62,8 @@ _PERL: Mapping[str, _Ranges] = {"d": _CLASSES["digit"], "s": _ranges("\t\n\f\r  
 _WORD = "[0-9A-Z_a-z]"
 _EDGE = f"(?-i:(?<={_WORD})(?!{_WORD})|(?<!{_WORD})(?={_WORD}))"
 _NO_EDGE = f"(?-i:(?<={_WORD})(?={_WORD})|(?<!{_WORD})(?!{_WORD}))"
-_PLACES = {"A": r"(?:\A)", "z": r"(?:\Z)", "Z": r"(?:\Z)", "b": _EDGE, "B": _NO_EDGE}
-_SIGNS = {".": ("s", r"[\s\S]", r"[^\n]"), "^": ("m", "(?m:^)", r"(?:\A)"), "$": ("m", "(?m:$)", r"(?:\Z)")}
+_ANCHORS = {"A": r"(?:\A)", "z": r"(?:\Z)", "Z": r"(?:\Z)", "b": _EDGE, "B": _NO_EDGE}
+_METACHARACTERS = {".": ("s", r"[\s\S]", r"[^\n]"), "^": ("m", "(?m:^)", r"(?:\A)"), "$": ("m", "(?m:$)", r"(?:\Z)")}
 """For each metacharacter: the flag that affects it, and its translation with and without that
 flag."""
 _CONTROLS = {"a": 7, "f": 12, "t": 9, "n": 10, "r": 13, "v": 11}
@@ -93,7 +93,7 @@ def translate(text: str) -> str:
     return "".join(_Translation(text).parts())
 
 
-def _fault(what: str, part: str) -> InvalidError:
+def _syntax_error(what: str, part: str) -> InvalidError:
     return InvalidError(f"error parsing regexp: {what}: `{part}`")
 
 
@@ -119,9 +119,9 @@ class _Translation:
                 part = self._repetition()
                 written = self._text[begin : self._at]
                 if repeated:
-                    raise _fault("invalid nested repetition operator", repeated + written)
+                    raise _syntax_error("invalid nested repetition operator", repeated + written)
                 if not self._last:
-                    raise _fault("missing argument to repetition operator", written)
+                    raise _syntax_error("missing argument to repetition operator", written)
                 repeated = written
                 yield part
                 continue
@@ -136,14 +136,14 @@ class _Translation:
                 self._add(1)
                 yield self._part(char)
         if self._groups:
-            raise _fault("missing closing )", self._text)
+            raise _syntax_error("missing closing )", self._text)
 
     def _add(self, size: int) -> None:
         self._size, self._last = self._size + self._last, size
 
     def _require_small(self, repetition: str) -> None:
         if sum(group.size for group in self._groups) + self._size + self._last > _MAX_SIZE:
-            raise _fault("invalid repeat count", repetition)
+            raise _syntax_error("invalid repeat count", repetition)
 
     def _repetition(self) -> str:
         """Translate `*`, `{2,3}` and the like, including a trailing `?` for non-greedy matching."""
@@ -154,7 +154,7 @@ class _Translation:
         if count is not None:
             minimum, maximum = int(count[1]), int(count[3] or count[1])
             if max(minimum, maximum) > _MAX_REPEAT or maximum < minimum:
-                raise _fault("invalid repeat count", operator)
+                raise _syntax_error("invalid repeat count", operator)
             self._last *= max(1, maximum)
             self._require_small(operator)
         is_lazy = text.startswith("?", self._at)
@@ -167,7 +167,7 @@ class _Translation:
             match = _GROUP.match(self._text, self._at)
             if match is None:
                 shown = _NO_GROUP.match(self._text, self._at)
-                raise _fault("invalid or unsupported Perl syntax", shown[0] if shown else "(?")
+                raise _syntax_error("invalid or unsupported Perl syntax", shown[0] if shown else "(?")
             flags = (flags | set(match["on"] or "")) - set(match["off"] or "")
             if match["end"] == ")":  # the flags apply to the rest of this group
                 self._at, self._flags = match.end(), flags
@@ -185,7 +185,7 @@ class _Translation:
 
     def _close(self) -> str:
         if not self._groups:
-            raise _fault("unexpected )", self._text)
+            raise _syntax_error("unexpected )", self._text)
         self._at += 1
         before = self._groups.pop()
         self._flags, self._size, self._last = before.flags, before.size, self._size + self._last + 1
@@ -212,16 +212,16 @@ class _Translation:
         if sign == "|":
             self._add(0)
             return "|"
-        if sign in _SIGNS:
-            flag, with_flag, without = _SIGNS[sign]
+        if sign in _METACHARACTERS:
+            flag, with_flag, without = _METACHARACTERS[sign]
             return with_flag if flag in self._flags else without
         return self._folded(_character(ord(sign)))
 
     def _escape(self) -> str:
         char = self._text[self._at + 1 : self._at + 2]
-        if char in _PLACES:
+        if char in _ANCHORS:
             self._at += 2
-            return _PLACES[char]
+            return _ANCHORS[char]
         if char in self._captures and not _NUMBER.match(self._text, self._at):
             self._at += 2
             return f"(?:\\{char})"
@@ -239,11 +239,11 @@ class _Translation:
         if char.lower() in _PERL:
             self._at += 2
             ranges = _PERL[char.lower()]
-            return _written(ranges if char.islower() else _others(ranges))
+            return _written(ranges if char.islower() else _complement(ranges))
         if char in "pP":
             named = _PROPERTY.match(text, begin)
             if named is None:
-                raise _fault("invalid character class range", text[begin : begin + 3])
+                raise _syntax_error("invalid character class range", text[begin : begin + 3])
             self._at = named.end()
             return named[0]
         return None
@@ -256,7 +256,7 @@ class _Translation:
             return ord(text[begin])
         char = text[begin + 1 : begin + 2]
         if not char:
-            raise _fault("trailing backslash at end of expression", "")
+            raise _syntax_error("trailing backslash at end of expression", "")
         if number := _NUMBER.match(text, begin):
             self._at = number.end()
             code = int(number[3], 8) if number[3] else int(number[1] or number[2], 16)
@@ -265,7 +265,7 @@ class _Translation:
         elif char in _CONTROLS or (char.isascii() and not char.isalnum()):
             self._at += 2
             return _CONTROLS.get(char, ord(char))
-        raise _fault("invalid escape sequence", text[begin : begin + 2])
+        raise _syntax_error("invalid escape sequence", text[begin : begin + 2])
 
     def _class(self) -> str:
         text, begin = self._text, self._at
@@ -274,13 +274,13 @@ class _Translation:
         parts = []
         while self._at == first or not text.startswith("]", self._at):
             if self._at >= len(text):
-                raise _fault("missing closing ]", text[begin:])
+                raise _syntax_error("missing closing ]", text[begin:])
             if named := _NAMED_CLASS.match(text, self._at):
                 if named[2] not in _CLASSES:
-                    raise _fault("invalid character class range", named[0])
+                    raise _syntax_error("invalid character class range", named[0])
                 self._at = named.end()
                 ranges = _CLASSES[named[2]]
-                parts.append(_written(_others(ranges) if named[1] else ranges))
+                parts.append(_written(_complement(ranges) if named[1] else ranges))
             else:
                 members = self._set()
                 parts.append(_written((self._range(begin),)) if members is None else members)
@@ -294,10 +294,10 @@ class _Translation:
         if text.startswith("-", self._at) and not text.startswith("-]", self._at):
             self._at += 1
             if self._at >= len(text):
-                raise _fault("missing closing ]", text[begin:])
+                raise _syntax_error("missing closing ]", text[begin:])
             high = self._single()
             if high < low:
-                raise _fault("invalid character class range", text[start : self._at])
+                raise _syntax_error("invalid character class range", text[start : self._at])
         return low, high
 
 

@@ -78,25 +78,25 @@ class Pattern:
                     raise InvalidError(_SLOW) from error
 
 
-def _referred(found: regex.Match[str], reference: re.Match[str]) -> str:
+def _referred(match: regex.Match[str], reference: re.Match[str]) -> str:
     name = reference[1] or reference[2]
     if name is None:
         return "$"
     with suppress(IndexError):
-        return found[int(name) if name.isdecimal() else name] or ""
+        return match[int(name) if name.isdecimal() else name] or ""
     return ""
 
 
 def compile_pattern(text: str, max_seconds: float = MAX_SECONDS) -> Pattern:
     """Compile an expression, with caching. Raises: InvalidError."""
-    known = _known(text, max_seconds)
+    known = _compile_cached(text, max_seconds)
     if isinstance(known, str):
         raise InvalidError(known)
     return known
 
 
 @lru_cache(maxsize=1024)
-def _known(text: str, max_seconds: float) -> Pattern | str:
+def _compile_cached(text: str, max_seconds: float) -> Pattern | str:
     """Return the pattern, or the error message if it is invalid."""
     try:
         return Pattern(text, max_seconds)

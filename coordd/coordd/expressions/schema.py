@@ -13,13 +13,13 @@ class Leaf(Enum):
     TEXT = "text"
     NUMBER = "number"
     FLAG = "flag"
-    TEXTS = "list of strings"
+    STRINGS = "list of strings"
 
 
 Text: Final = Leaf.TEXT
 Number: Final = Leaf.NUMBER
 Flag: Final = Leaf.FLAG
-Strings: Final = Leaf.TEXTS
+Strings: Final = Leaf.STRINGS
 
 
 class Map(NamedTuple):

@@ -7,25 +7,25 @@ import msgspec
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
 from coordd.errors import InvalidError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody
-from coordd.messages.gateway import Ask
+from coordd.messages.gateway import Forward
 from coordd.messages.query import Health, ServiceHealth
 
 _health = msgspec.msgpack.Decoder(Health)
 _authorizer_of = lru_cache(64)(authorizer_of)
 
 
-def request(asked: Ask, body: Body) -> tuple[Read, Authorizer | None]:
+def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
     """Return the read to forward, and the authorizer for `filtered`, or None if it hides nothing.
     Raises: InvalidError unless the request is for the instances of `forwarded.service`."""
     query = body.query if isinstance(body, Read) else None
     if not (isinstance(body, Read) and isinstance(query, ServiceHealth)) or (
-        query.service != asked.service or query.address or query.prepared
+        query.service != forwarded.service or query.address or query.prepared
     ):
         raise InvalidError("with `service`, only the health of that service can be asked for")
-    authorizer = ALLOW_ALL if asked.rules is None else _authorizer_of(asked.rules)
+    authorizer = ALLOW_ALL if forwarded.rules is None else _authorizer_of(forwarded.rules)
     resources = ("node", "service") if query.mesh else ("node",)
     hides = not all(authorizer.allows_prefix(resource, "", "read") for resource in resources)
-    if hides or asked.choice is not None or body.consistency == "stale":
+    if hides or forwarded.choice is not None or body.consistency == "stale":
         # A page's cursor would name hidden nodes, and invented cursors would fill the cache.
         body = msgspec.structs.replace(body, query=msgspec.structs.replace(query, after=None))
     return body, authorizer if hides else None

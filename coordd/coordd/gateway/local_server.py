@@ -16,38 +16,40 @@ _ANSWER_SECONDS = 35.0
 _encoder = msgspec.msgpack.Encoder()
 
 
-class OwnServer:
+class LocalServer:
     """Sends requests without a token, which the server runs with its own authority."""
 
     def __init__(self, pipe: Pipe) -> None:
         self._pipe = pipe
-        self._numbers = 0
+        self._last_request_id = 0
         self._waiting: dict[int, asyncio.Future[ReplyBody]] = {}
         self.leads = False
         """Whether the server is the leader. It accepts commands only then."""
 
     async def read(self, query: Query) -> ReadResult:
         """Read the server's applied state, which may lag behind the leader's."""
-        return request_types.expect(await self._ask(Read(query, "stale")), ReadResult)
+        return request_types.expect(await self._request(Read(query, "stale")), ReadResult)
 
     async def write(self, command: Command) -> Done | LockGrant:
         """Propose a command that is listed in `server.gateway.PROPOSED`. Raises: RequestError."""
-        return request_types.written(await self._ask(Write(msgspec.Raw(encode(command)))))
+        return request_types.written(await self._request(Write(msgspec.Raw(encode(command)))))
 
     async def servers(self) -> Servers:
-        return request_types.expect(await self._ask(ServersRequest()), Servers)
+        return request_types.expect(await self._request(ServersRequest()), Servers)
 
-    def answered(self, message: gateway.OwnAnswer) -> None:
+    def handle_reply(self, message: gateway.GatewayReply) -> None:
         reply = self._waiting.pop(message.number, None)
         if reply is not None and not reply.done():
             reply.set_result(message.body)
 
-    async def _ask(self, body: Body) -> ReplyBody:
-        self._numbers += 1
-        request_id = self._numbers
+    async def _request(self, body: Body) -> ReplyBody:
+        self._last_request_id += 1
+        request_id = self._last_request_id
         reply = self._waiting[request_id] = asyncio.get_running_loop().create_future()
         try:
-            if not self._pipe.send(gateway.encode_gateway(gateway.Own(request_id, msgspec.Raw(_encoder.encode(body))))):
+            if not self._pipe.send(
+                gateway.encode_gateway(gateway.GatewayRequest(request_id, msgspec.Raw(_encoder.encode(body))))
+            ):
                 raise NoLeaderError("the server takes nothing now")
             async with asyncio.timeout(_ANSWER_SECONDS):
                 answer: ReplyBody = await reply

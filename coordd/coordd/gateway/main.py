@@ -23,46 +23,46 @@ import msgspec
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InternalError, InvalidError, NoPathError, RequestError
 from coordd.gateway import failover
-from coordd.gateway.addresses import AddressTeller
-from coordd.gateway.local_server import OwnServer
+from coordd.gateway.addresses import AddressAnnouncer
+from coordd.gateway.local_server import LocalServer
 from coordd.gateway.mirror import Mirror
 from coordd.gateway.stale_cache import StaleCache
 from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReplyBody
-from coordd.messages.codec import asked_remote
+from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import Elsewhere
-from coordd.transport.pipe import Pipe, await_end
+from coordd.transport.pipe import Pipe, wait_for_hangup
 
-_TELL_SECONDS = 1.0
+_REPORT_SECONDS = 1.0
 _SAVE_SECONDS = 10.0
 _GRACE_SECONDS = 5.0
 _encoder = msgspec.msgpack.Encoder()
 
 
 class Gateway:
-    def __init__(self, pipe: Pipe, answers: StaleCache) -> None:
+    def __init__(self, pipe: Pipe, cache: StaleCache) -> None:
         self._pipe = pipe
-        self._answers = answers
-        self.here = OwnServer(pipe)
-        self._lines: dict[str, WanLink] = {}
-        self._odd: dict[str, gateway.Line] = {}
+        self._cache = cache
+        self.server = LocalServer(pipe)
+        self._links: dict[str, WanLink] = {}
+        self._invalid: dict[str, gateway.LinkStatus] = {}
         """Datacenters that have no link, because their address or key is invalid."""
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._ended = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(pipe.poll_target, self._take_in)
+        self._loop.add_reader(pipe.poll_target, self._receive)
 
-    def there(self, datacenter: str) -> AsyncClient | None:
+    def client_of(self, datacenter: str) -> AsyncClient | None:
         """Return the client of a datacenter, with this cluster's token, or None if it is
         unreachable."""
-        link = self._lines.get(datacenter)
+        link = self._links.get(datacenter)
         return link.client if link is not None and link.up else None
 
     async def run(self) -> None:
         background = [
             self._loop.create_task(work)
-            for work in (Mirror(self.here, self._lines).run(), AddressTeller(self.here, self._lines).run())
+            for work in (Mirror(self.server, self._links).run(), AddressAnnouncer(self.server, self._links).run())
         ]
         try:
             await self._serve()
@@ -74,29 +74,29 @@ class Gateway:
         reported: list[bool] = []
         saved_at = time.monotonic()
         while not self._ended.is_set():
-            self._tell()
-            self._answers.tick()
+            self._report_links()
+            self._cache.tick()
             if time.monotonic() - saved_at >= _SAVE_SECONDS:
-                self._answers.save()
+                self._cache.save()
                 saved_at = time.monotonic()
             for _ in range(10):
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_TELL_SECONDS / 10):
+                    async with asyncio.timeout(_REPORT_SECONDS / 10):
                         await self._ended.wait()
-                up = [link.up for link in self._lines.values()]
+                up = [link.up for link in self._links.values()]
                 if up != reported:
                     reported = up
                     break  # the server must learn at once that a link is down or up
-        self._answers.save()
+        self._cache.save()
 
-    def _take_in(self) -> None:
+    def _receive(self) -> None:
         for frame in self._pipe.receive():
             message = gateway.to_gateway.decode(frame)
             if isinstance(message, gateway.Configure):
-                self.here.leads = message.leads
+                self.server.leads = message.leads
                 self._configure(message.joined)
-            elif isinstance(message, gateway.OwnAnswer):
-                self.here.answered(message)
+            elif isinstance(message, gateway.GatewayReply):
+                self.server.handle_reply(message)
             elif isinstance(message, gateway.Forget):
                 if task := self._tasks.get(message.number):
                     task.cancel()
@@ -109,50 +109,50 @@ class Gateway:
 
     def _configure(self, joined: tuple[gateway.Joined, ...]) -> None:
         wanted = {datacenter.name: datacenter for datacenter in joined}
-        for name, link in list(self._lines.items()):
+        for name, link in list(self._links.items()):
             new = wanted.get(name)
-            if new is not None and _goes_on(link, new):
+            if new is not None and _can_keep(link, new):
                 link.joined = new
             else:
-                self._answers.leave(link)
-                self._lines.pop(name).close()
-        self._odd = {}
+                self._cache.detach(link)
+                self._links.pop(name).close()
+        self._invalid = {}
         for name, datacenter in wanted.items():
-            if name not in self._lines:
+            if name not in self._links:
                 try:
-                    self._lines[name] = WanLink(datacenter)
+                    self._links[name] = WanLink(datacenter)
                 except CoorddError as error:  # an invalid address or key must not stop the other links
-                    self._odd[name] = gateway.Line(name, False, 0, -1, str(error), ())
+                    self._invalid[name] = gateway.LinkStatus(name, False, 0, -1, str(error), ())
 
-    async def _answer(self, asked: gateway.Ask) -> None:
+    async def _answer(self, request: gateway.Forward) -> None:
         message: gateway.Answer | gateway.Failed
         try:
-            reply = await self._reply(asked)
-            message = gateway.Answer(asked.number, msgspec.Raw(_encoder.encode(reply)))
+            reply = await self._reply(request)
+            message = gateway.Answer(request.number, msgspec.Raw(_encoder.encode(reply)))
         except Exception as error:
-            message = gateway.Failed(asked.number, _error(error))
+            message = gateway.Failed(request.number, _error(error))
         self._send(message)
 
-    async def _reply(self, asked: gateway.Ask) -> ReplyBody:
-        link = self._lines.get(asked.datacenter)
+    async def _reply(self, request: gateway.Forward) -> ReplyBody:
+        link = self._links.get(request.datacenter)
         if link is None:
             raise NoPathError(NO_PATH)
-        body: Body | None = asked_remote(Elsewhere(asked.datacenter, asked.body))
+        body: Body | None = unwrap_forwarded(Elsewhere(request.datacenter, request.body))
         if body is None:
             raise InvalidError("this request can't be read, or asks one datacenter to ask another")
-        if not asked.service:
-            return await self._forward(link, body, asked.token, asked)
-        read, authorizer = failover.request(asked, body)
-        return failover.filtered(await self._forward(link, read, link.joined.token, asked), authorizer)
+        if not request.service:
+            return await self._forward(link, body, request.token, request)
+        read, authorizer = failover.request(request, body)
+        return failover.filtered(await self._forward(link, read, link.joined.token, request), authorizer)
 
-    async def _forward(self, line: WanLink, body: Body, token: str, asked: gateway.Ask) -> ReplyBody:
-        budget = asked.budget_ms / 1000
-        if isinstance(body, Read) and (asked.choice is not None or body.consistency == "stale"):
-            return await self._answers.read(line, body, token, budget, asked.choice)
-        return await line.ask(body, token, budget)
+    async def _forward(self, link: WanLink, body: Body, token: str, request: gateway.Forward) -> ReplyBody:
+        budget = request.budget_ms / 1000
+        if isinstance(body, Read) and (request.choice is not None or body.consistency == "stale"):
+            return await self._cache.read(link, body, token, budget, request.choice)
+        return await link.forward(body, token, budget)
 
-    def _tell(self) -> None:
-        self._send(gateway.Told((*(link.state for link in self._lines.values()), *self._odd.values())))
+    def _report_links(self) -> None:
+        self._send(gateway.StatusReport((*(link.state for link in self._links.values()), *self._invalid.values())))
 
     def _send(self, message: gateway.FromGateway) -> None:
         self._pipe.send(gateway.encode_gateway(message))
@@ -165,12 +165,12 @@ class Gateway:
             self._loop.remove_writer(self._pipe.poll_target)
 
 
-def _goes_on(line: WanLink, new: gateway.Joined) -> bool:
+def _can_keep(link: WanLink, new: gateway.Joined) -> bool:
     """Return whether the link can stay open. While it is up, its client tracks the servers
     automatically."""
-    old, cluster_id = line.joined, line.cluster_id
+    old, cluster_id = link.joined, link.cluster_id
     return (cluster_id, old.token) == (new.cluster_id or cluster_id, new.token) and (
-        line.up or old.servers == new.servers
+        link.up or old.servers == new.servers
     )
 
 
@@ -183,8 +183,8 @@ def _error(error: Exception) -> Error:
     return Error(InternalError.code, "internal error of the gateway: see the server's log")
 
 
-async def serve(end: socket.socket, answers: Path) -> None:
-    await Gateway(Pipe(end), StaleCache(answers)).run()
+async def serve(end: socket.socket, cache_file: Path) -> None:
+    await Gateway(Pipe(end), StaleCache(cache_file)).run()
 
 
 def main() -> None:
@@ -194,13 +194,13 @@ def main() -> None:
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("500", encoding="ascii")
     end = int(sys.argv[1])
-    threading.Thread(target=_end_with_server, args=(end,), daemon=True).start()
+    threading.Thread(target=_exit_with_server, args=(end,), daemon=True).start()
     asyncio.run(serve(socket.socket(fileno=end), Path(sys.argv[2])))
 
 
-def _end_with_server(end: int) -> None:
+def _exit_with_server(end: int) -> None:
     """Exit a few seconds after the server, even if the event loop hangs."""
-    await_end(end)
+    wait_for_hangup(end)
     time.sleep(_GRACE_SECONDS)
     os._exit(1)
 

@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 NO_PATH = "No path to datacenter"
 """Consul's error text, which its clients match."""
-_STEP_SECONDS, _LOOK_SECONDS, _SILENT_SECONDS = 0.1, 2.0, 3.0
+_STEP_SECONDS, _PROBE_SECONDS, _PROBE_TIMEOUT_SECONDS = 0.1, 2.0, 3.0
 _FIRST_SECONDS = 3.0
 """How long a request waits for the first connection after a start."""
 _ROUND_TRIPS = 16
@@ -49,16 +49,16 @@ class WanLink:
     def __init__(self, joined: gateway.Joined) -> None:
         self.joined = joined
         self.up = False
-        self.fault = ""
+        self.error = ""
         self.servers: tuple[ServerElsewhere, ...] = ()
-        self.cluster_id = self._found = joined.cluster_id
+        self.cluster_id = self._reported_cluster_id = joined.cluster_id
         """The expected cluster id, and the one that the servers last reported."""
         servers = [(one.address, one.public_key) for one in joined.servers]
         self.client = AsyncClient(servers, token=joined.token, name="gateway")
         self._trips: deque[float] = deque(maxlen=_ROUND_TRIPS)
         self._contact: float | None = None
-        self._look_at = 0.0
-        self._cut: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._probe_at = 0.0
+        self._down: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Completes when the link goes down. Replaced when the link is up again."""
         self._settled = asyncio.Event()
         """Set once it is known whether there is a path."""
@@ -70,17 +70,19 @@ class WanLink:
         self.client.close()
 
     @property
-    def state(self) -> gateway.Line:
+    def state(self) -> gateway.LinkStatus:
         contact = -1 if self._contact is None else int((time.monotonic() - self._contact) * 1000)
         trip = int(min(self._trips, default=0.0) * 1_000_000)
-        return gateway.Line(self.joined.name, self.up, trip, contact, self.fault, self.servers, self._found)
+        return gateway.LinkStatus(
+            self.joined.name, self.up, trip, contact, self.error, self.servers, self._reported_cluster_id
+        )
 
     @property
     def silence(self) -> float:
         """Return for how many seconds changes may be missing; 0 while the link is up."""
         return 0.0 if self.up else time.monotonic() - (self._contact or 0.0)
 
-    async def ask(self, body: Body, token: str, budget: float) -> ReplyBody:
+    async def forward(self, body: Body, token: str, budget: float) -> ReplyBody:
         """Forward a request. Raises: RequestError; NoPathError at once if the link is down."""
         if isinstance(body, _BOUND_TO_A_SERVER) or (isinstance(body, Keepalive) and not body.client):
             raise InvalidError(f"{type(body).__name__} can't be asked of another datacenter: connect to its servers")
@@ -91,7 +93,7 @@ class WanLink:
             reply = self.client.send(body, token=token, timeout=budget)  # adds a sequence number if there is none
         else:
             reply = self.client.start(request_types.relay(body, token, budget))
-        return await self.unless_cut(reply, has_effect=policy_of(body).has_effect)
+        return await self.unless_down(reply, has_effect=policy_of(body).has_effect)
 
     async def settled(self, budget: float) -> None:
         """Wait after a start until it is known whether there is a path."""
@@ -102,11 +104,11 @@ class WanLink:
             except TimeoutError:
                 self._settled.set()
 
-    async def unless_cut(self, reply: "asyncio.Future[T]", *, has_effect: bool) -> T:
+    async def unless_down(self, reply: "asyncio.Future[T]", *, has_effect: bool) -> T:
         """Wait for a reply. Raises: NoPathError or OutcomeUnknownError as soon as the link goes
         down."""
         try:
-            await asyncio.wait((reply, self._cut), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((reply, self._down), return_when=asyncio.FIRST_COMPLETED)
             if reply.done():
                 return reply.result()
         finally:
@@ -120,27 +122,27 @@ class WanLink:
         while True:
             if self.up and not self.client.connected:
                 self._change(False, "all connections are lost")
-                self._look_at = 0.0
-            if (probe is None or probe.done()) and time.monotonic() >= self._look_at:
-                probe = asyncio.get_running_loop().create_task(self._look())
+                self._probe_at = 0.0
+            if (probe is None or probe.done()) and time.monotonic() >= self._probe_at:
+                probe = asyncio.get_running_loop().create_task(self._probe())
             await asyncio.sleep(_STEP_SECONDS)
 
-    async def _look(self) -> None:
+    async def _probe(self) -> None:
         """Request the server list, which shows whether the datacenter responds, how fast, and which
         cluster it is. While no server is connected, the request waits for the first one."""
         started, connected = time.monotonic(), bool(self.client.connected)
         try:
-            reply = await self.client.ask(request_types.request(ServersRequest(), _SILENT_SECONDS))
+            reply = await self.client.ask(request_types.request(ServersRequest(), _PROBE_TIMEOUT_SECONDS))
             servers = request_types.expect(reply, Servers)
         except CoorddError as error:
             self._change(False, str(error))
             return
         self._contact = time.monotonic()
-        self._look_at = self._contact + _LOOK_SECONDS
+        self._probe_at = self._contact + _PROBE_SECONDS
         self.cluster_id = self.cluster_id or servers.cluster_id
         if servers.cluster_id:
-            self._found = servers.cluster_id
-            self.servers = servers.from_afar()
+            self._reported_cluster_id = servers.cluster_id
+            self.servers = servers.for_remote()
         if servers.cluster_id != self.cluster_id or not servers.cluster_id:
             now = f"to another cluster now, {servers.cluster_name}" if servers.cluster_id else "to no cluster yet"
             self._change(False, f"its servers belong {now}")
@@ -148,19 +150,19 @@ class WanLink:
         if connected:
             self._trips.append(self._contact - started)
         else:  # that time included connecting: measure again
-            self._look_at = self._contact
+            self._probe_at = self._contact
         self._change(True, "")
 
-    def _change(self, up: bool, fault: str) -> None:
-        self.fault = fault
+    def _change(self, up: bool, error: str) -> None:
+        self.error = error
         self._settled.set()
         if up is self.up:
             return
         self.up = up
         if up:
-            self._cut = asyncio.get_running_loop().create_future()
-        elif not self._cut.done():
-            self._cut.set_result(None)
+            self._down = asyncio.get_running_loop().create_future()
+        elif not self._down.done():
+            self._down.set_result(None)
 
 
 def _registers(body: Write) -> bool:

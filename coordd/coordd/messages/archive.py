@@ -51,7 +51,7 @@ class SaveRequest(Wire, frozen=True, tag="ss"):
     """Include the tables that are not restored, at the end, so that the log can be applied."""
 
 
-class StatePortion(Wire, frozen=True, tag="sp"):
+class StateChunk(Wire, frozen=True, tag="sp"):
     save: str
     data: bytes
     """A `Portion`, or b"" if there are no more."""

@@ -18,7 +18,7 @@ Ballot: TypeAlias = tuple[int, ServerId]
 NO_BALLOT: Ballot = (0, ServerId(""))
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, tag="fa"):
+class Prepare(msgspec.Struct, frozen=True, array_like=True, tag="fa"):
     """Asks a server to promise to follow the proposer's ballot."""
 
     ballot: Ballot
@@ -27,14 +27,14 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag="fa"):
     """Sorted names of the initial members."""
 
 
-class Wanted(msgspec.Struct, frozen=True, array_like=True, tag="fw"):
+class BootstrapRequested(msgspec.Struct, frozen=True, array_like=True, tag="fw"):
     """Tells the proposer that the sender was asked to bootstrap. The proposer replies only if it
     can't proceed."""
 
     sender: ServerId
 
 
-class Free(msgspec.Struct, frozen=True, array_like=True, tag="ff"):
+class Promise(msgspec.Struct, frozen=True, array_like=True, tag="ff"):
     """Reply to `Prepare`: the sender belongs to no cluster and promises to follow this ballot."""
 
     ballot: Ballot
@@ -42,7 +42,7 @@ class Free(msgspec.Struct, frozen=True, array_like=True, tag="ff"):
     """The sender, as it should appear in the configuration."""
 
 
-class Belongs(msgspec.Struct, frozen=True, array_like=True, tag="fb"):
+class AlreadyMember(msgspec.Struct, frozen=True, array_like=True, tag="fb"):
     """Reply to `Prepare` or `Commit`: the sender already belongs to a cluster."""
 
     ballot: Ballot
@@ -52,7 +52,7 @@ class Belongs(msgspec.Struct, frozen=True, array_like=True, tag="fb"):
     """That cluster's initial configuration, if the sender took part in its bootstrap."""
 
 
-class Overtaken(msgspec.Struct, frozen=True, array_like=True, tag="fo"):
+class BallotRejected(msgspec.Struct, frozen=True, array_like=True, tag="fo"):
     """Reply to `Prepare` or `Commit`: the sender has promised to follow this other ballot."""
 
     ballot: Ballot
@@ -66,14 +66,14 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
     reason: str
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True, tag="fd"):
+class Commit(msgspec.Struct, frozen=True, array_like=True, tag="fd"):
     """Delivers the initial configuration to a server that has promised to follow this ballot."""
 
     ballot: Ballot
     configuration: Configuration
 
 
-class Here(msgspec.Struct, frozen=True, array_like=True, tag="fh"):
+class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="fh"):
     """Sent by a server that hears from no leader, perhaps because its disk is empty or its address
     changed. The reply is the server list, as for a client's `ServersRequest`."""
 
@@ -87,18 +87,18 @@ class Here(msgspec.Struct, frozen=True, array_like=True, tag="fh"):
     """The highest feature level that the sender supports."""
 
 
-class Outside(msgspec.Struct, frozen=True, array_like=True, tag="fu"):
+class JoinRejected(msgspec.Struct, frozen=True, array_like=True, tag="fu"):
     """Second reply to `JoinRequest`: why the cluster does not admit the sender, and what to do."""
 
     reason: str
 
 
-FoundingAnswer: TypeAlias = Free | Belongs | Overtaken | Refused
-FoundingQuestion: TypeAlias = Ask | Found | Wanted
+BootstrapReply: TypeAlias = Promise | AlreadyMember | BallotRejected | Refused
+BootstrapMessage: TypeAlias = Prepare | Commit | BootstrapRequested
 
 
-class FoundingNote(msgspec.Struct, frozen=True, array_like=True, tag="fn"):
+class BootstrapEnvelope(msgspec.Struct, frozen=True, array_like=True, tag="fn"):
     """Carries these messages over the Raft port, between servers that know each other's keys."""
 
     sender: ServerId
-    message: FoundingQuestion | FoundingAnswer
+    message: BootstrapMessage | BootstrapReply

@@ -16,7 +16,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from coordd.messages.acl_query import Login
-from coordd.messages.archive import FollowLog, LogPiece, SaveRequest, StatePortion
+from coordd.messages.archive import FollowLog, LogPiece, SaveRequest, StateChunk
 from coordd.messages.command import CommandResult
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere, ServerElsewhere
@@ -304,7 +304,7 @@ class Renewed(Wire, frozen=True, tag="rw"):
     """Locks that an operator has taken from these sessions."""
 
 
-class BeatTaken(Wire, frozen=True, tag="bt"):
+class HeartbeatAck(Wire, frozen=True, tag="bt"):
     interval_ms: int
     """Delay until the next heartbeat. It grows with the number of nodes."""
     server: str = ""
@@ -345,7 +345,7 @@ class Servers(Wire, frozen=True, tag="sl"):
     state: ServerState | None = None
     """The state of the server that answers, if it was asked for."""
 
-    def from_afar(self) -> tuple[ServerElsewhere, ...]:
+    def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these
         servers."""
         pairs = {
@@ -454,12 +454,12 @@ ReplyBody: TypeAlias = (
     | Error
     | Ok
     | Renewed
-    | BeatTaken
+    | HeartbeatAck
     | Servers
     | Info
     | LogTail
     | ClusterHealth
-    | StatePortion
+    | StateChunk
     | LogPiece
     | DnsTrace
     | Datacenters

@@ -21,7 +21,7 @@ MAX_VALUE_BYTES = 512 * 1024
 """Largest value of a key, as in Consul."""
 
 
-class _Beginning(msgspec.Struct, frozen=True, array_like=True):
+class _RequestHeader(msgspec.Struct, frozen=True, array_like=True):
     """The first fields of a `Request`."""
 
     version: int
@@ -32,7 +32,7 @@ _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(Envelope)
 _request = msgspec.msgpack.Decoder(Request)
 _body: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
-_beginning = msgspec.msgpack.Decoder(_Beginning)
+_request_header = msgspec.msgpack.Decoder(_RequestHeader)
 _reply = msgspec.msgpack.Decoder(Reply)
 _reply_body: msgspec.msgpack.Decoder[ReplyBody] = msgspec.msgpack.Decoder(ReplyBody)
 
@@ -68,12 +68,12 @@ def decode_request(frame: bytes | memoryview) -> Request:
     return request
 
 
-def elsewhere(datacenter: str, body: Body, service: str = "", prepared: str = "") -> Elsewhere:
+def wrap_for_forwarding(datacenter: str, body: Body, service: str = "", prepared: str = "") -> Elsewhere:
     """Wrap a request body for forwarding to a remote datacenter."""
     return Elsewhere(datacenter, msgspec.Raw(_encoder.encode(body)), service, prepared)
 
 
-def asked_remote(request: Elsewhere) -> Body | None:
+def unwrap_forwarded(request: Elsewhere) -> Body | None:
     """Return the body of a forwarded request, or None if it is malformed or itself forwarded: only
     one hop is allowed."""
     try:
@@ -94,7 +94,7 @@ def decode_body(encoded: msgspec.Raw) -> Body:
 def request_id(frame: bytes) -> int:
     """Return the id of a request without decoding the whole request. Raises: TransportError."""
     try:
-        return _beginning.decode(frame).id
+        return _request_header.decode(frame).id
     except UNREADABLE as error:
         raise TransportError(f"unreadable request: {error}") from error
 

@@ -56,7 +56,7 @@ class Coordinates(Wire, frozen=True, tag="ro"):
     nodes: tuple[tuple[str, Coordinate], ...]
 
 
-def coordinate_fault(one: Coordinate) -> str | None:
+def coordinate_problem(one: Coordinate) -> str | None:
     if len(one.vector) != DIMENSIONS:
         return "incompatible coordinate"
     if not all(math.isfinite(value) and abs(value) < _FARTHEST for value in _numbers(one)):
@@ -78,7 +78,7 @@ def round_trip(one: Coordinate, other: Coordinate) -> float:
 def moved(own: Coordinate, other: Coordinate, seconds: float, uniform: Callable[[float, float], float]) -> Coordinate:
     """Return the new position of `own` after a round trip to `other` took `seconds`. `uniform` is a
     random function, which separates two nodes at the same place."""
-    if coordinate_fault(other) is not None or not 0 < seconds <= LONGEST_ROUND_TRIP:
+    if coordinate_problem(other) is not None or not 0 < seconds <= LONGEST_ROUND_TRIP:
         return own
     distance = math.dist(own.vector, other.vector)
     guessed = distance + own.height + other.height
@@ -95,4 +95,4 @@ def moved(own: Coordinate, other: Coordinate, seconds: float, uniform: Callable[
         direction, height = tuple(value / length for value in away), own.height
     vector = tuple(value + force * along for value, along in zip(own.vector, direction, strict=True))
     new = Coordinate(vector, min(error, MAX_ERROR), own.adjustment, max(height, MIN_HEIGHT))
-    return new if coordinate_fault(new) is None else own
+    return new if coordinate_problem(new) is None else own

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 _MIB = 1024 * 1024
 
 
-def troubles_of(name: str, figures: Mapping[str, str | int | float | bool]) -> list[str]:
+def problems_of(name: str, figures: Mapping[str, str | int | float | bool]) -> list[str]:
     """Return one message per problem of a server. A missing metric is not a problem."""
     lacks, missing, ahead = (
         float(figures.get(key, 0)) for key in ("disk_lacks_bytes", "entries_forgotten", "clock_ahead_seconds")

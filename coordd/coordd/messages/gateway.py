@@ -37,7 +37,7 @@ class Configure(Wire, frozen=True, tag="c"):
     """Whether the server leads its cluster."""
 
 
-class Ask(Wire, frozen=True, tag="a"):
+class Forward(Wire, frozen=True, tag="a"):
     number: int
     datacenter: str
     token: str
@@ -69,7 +69,7 @@ class Failed(Wire, frozen=True, tag="f"):
     error: Error
 
 
-class Line(Row, frozen=True):
+class LinkStatus(Row, frozen=True):
     """The state of the WAN link to one datacenter."""
 
     name: str
@@ -83,24 +83,24 @@ class Line(Row, frozen=True):
     cluster_id: str = ""
 
 
-class Told(Wire, frozen=True, tag="t"):
-    lines: tuple[Line, ...]
+class StatusReport(Wire, frozen=True, tag="t"):
+    lines: tuple[LinkStatus, ...]
 
 
-class Own(Wire, frozen=True, tag="o"):
+class GatewayRequest(Wire, frozen=True, tag="o"):
     """A request of the gateway itself to its server: an encoded `client.Read` or `client.Write`."""
 
     number: int
     body: msgspec.Raw
 
 
-class OwnAnswer(Wire, frozen=True, tag="oa"):
+class GatewayReply(Wire, frozen=True, tag="oa"):
     number: int
     body: ReplyBody
 
 
-ToGateway: TypeAlias = Configure | Ask | Forget | OwnAnswer
-FromGateway: TypeAlias = Answer | Failed | Told | Own
+ToGateway: TypeAlias = Configure | Forward | Forget | GatewayReply
+FromGateway: TypeAlias = Answer | Failed | StatusReport | GatewayRequest
 
 _encoder = msgspec.msgpack.Encoder()
 to_gateway: "msgspec.msgpack.Decoder[ToGateway]" = msgspec.msgpack.Decoder(ToGateway)

@@ -75,7 +75,7 @@ class ListGroups(Wire, frozen=True, tag="qgl"):
     """Return the groups and the shard map. Result: `Groups`. No permission is needed."""
 
 
-class Home(Row, frozen=True):
+class PrefixOwner(Row, frozen=True):
     """An entry of the shard map. The longest matching prefix wins."""
 
     prefix: str
@@ -100,4 +100,4 @@ class GroupInfo(Row, frozen=True):
 
 class Groups(Wire, frozen=True, tag="rgl"):
     groups: tuple[GroupInfo, ...]
-    homes: tuple[Home, ...]
+    homes: tuple[PrefixOwner, ...]

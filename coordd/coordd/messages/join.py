@@ -7,12 +7,12 @@ Servers send a `Greeting`. Agents and other clients send an ordinary `Request` f
 import msgspec
 
 from coordd.errors import TransportError
-from coordd.messages.bootstrap import FoundingAnswer, FoundingQuestion, Here, Outside
+from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinRejected, JoinRequest
 from coordd.messages.client import Request, Servers
 from coordd.messages.codec import decode_request
 from coordd.messages.entry import UNREADABLE
 
-MAX_MEETING_BYTES = 64 * 1024
+MAX_JOIN_BYTES = 64 * 1024
 """Largest message on the join port. A configuration with a hundred members fits."""
 
 
@@ -21,11 +21,11 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True, tag="gr"):
 
     proof: bytes
     """Shows that the sender knows the secret, and not only the public key derived from it."""
-    message: FoundingQuestion | Here
+    message: BootstrapMessage | JoinRequest
 
 
 class GreetingAnswer(msgspec.Struct, frozen=True, array_like=True, tag="ga"):
-    message: FoundingAnswer | Servers | Outside
+    message: BootstrapReply | Servers | JoinRejected
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -37,7 +37,7 @@ def encode_greeting(greeting: Greeting | GreetingAnswer) -> bytes:
     return _encoder.encode(greeting)
 
 
-def decode_meeting(frame: bytes) -> Greeting | Request:
+def decode_join_message(frame: bytes) -> Greeting | Request:
     """Decode a message received on the join port. Raises: TransportError if it is neither a
     greeting nor a request."""
     try:
@@ -46,7 +46,7 @@ def decode_meeting(frame: bytes) -> Greeting | Request:
         return decode_request(frame)
 
 
-def decode_greeting_answer(frame: bytes) -> FoundingAnswer | Servers | Outside:
+def decode_greeting_answer(frame: bytes) -> BootstrapReply | Servers | JoinRejected:
     """Return the message in an answer to a `Greeting`. Raises: TransportError."""
     try:
         return _answer.decode(frame).message

@@ -161,7 +161,7 @@ class Compare(RecordShape, frozen=True):
 
 @final
 class Choice(RecordShape, frozen=True, tag="c"):
-    """A transaction: run `success` if all comparisons hold, else `failure`. Result: `Chosen`.
+    """A transaction: run `success` if all comparisons hold, else `failure`. Result: `TxnResult`.
 
     It takes effect as a whole or not at all. Each operation sees the effects of those before it.
     Limits (`invalid` if exceeded):
@@ -238,7 +238,7 @@ class KvRead(Wire, frozen=True, tag="qkr"):
     operation: Operation
 
 
-BEHIND_ALL = (1 << 62) - 1
+AFTER_ALL_REVISIONS = (1 << 62) - 1
 """Greater than every revision. A query for changes after it returns the current revision."""
 
 
@@ -288,13 +288,13 @@ class Deleted(Row, frozen=True, tag="d"):
     previous: tuple[KvPair, ...] = ()
 
 
-class Chosen(Row, frozen=True, tag="c"):
+class TxnResult(Row, frozen=True, tag="c"):
     succeeded: bool
     results: tuple["OperationResult", ...] = ()
     """Results of the operations that were run, in order."""
 
 
-OperationResult: TypeAlias = Range | PutDone | Deleted | Chosen
+OperationResult: TypeAlias = Range | PutDone | Deleted | TxnResult
 
 
 class KvOutcome(Wire, frozen=True, tag="rkr"):

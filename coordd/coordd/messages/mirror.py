@@ -132,7 +132,7 @@ class ListCopies(Wire, frozen=True, tag="qcl"):
     """Return only this one."""
 
 
-class CopyInfo(Row, frozen=True):
+class MirrorInfo(Row, frozen=True):
     prefix: str
     datacenter: str
     in_charge: bool
@@ -164,8 +164,8 @@ class CopyInfo(Row, frozen=True):
         return self.trouble or ("in charge" if self.in_charge else "follows" if self.whole else "copying")
 
 
-class Copies(Wire, frozen=True, tag="rcl"):
-    copies: tuple[CopyInfo, ...]
+class Mirrors(Wire, frozen=True, tag="rcl"):
+    copies: tuple[MirrorInfo, ...]
 
 
 class ListAside(Wire, frozen=True, tag="qca"):
@@ -177,7 +177,7 @@ class ListAside(Wire, frozen=True, tag="qca"):
     """Return keys after this one."""
 
 
-class AsideKey(Row, frozen=True):
+class ConflictingKey(Row, frozen=True):
     key: str
     value: bytes | None
     """None if the key had been deleted here."""
@@ -186,8 +186,8 @@ class AsideKey(Row, frozen=True):
     """When it was written here."""
 
 
-class Aside(Wire, frozen=True, tag="rca"):
-    keys: tuple[AsideKey, ...]
+class Conflicts(Wire, frozen=True, tag="rca"):
+    keys: tuple[ConflictingKey, ...]
     more: bool = False
 
 

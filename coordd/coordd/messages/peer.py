@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from coordd.messages.bootstrap import FoundingNote
+from coordd.messages.bootstrap import BootstrapEnvelope
 from coordd.messages.levels import FIRST
 from coordd.types import End, Index, LogSlice, ServerId, SnapshotMeta, Term
 
@@ -229,7 +229,7 @@ class SnapshotCredit(msgspec.Struct, frozen=True, array_like=True, tag="sk"):
     completion."""
 
 
-class Beats(msgspec.Struct, frozen=True, array_like=True, tag="be"):
+class AgentHeartbeats(msgspec.Struct, frozen=True, array_like=True, tag="be"):
     """Follower to leader: the nodes whose agents sent heartbeats. Losing one is harmless, since
     another follows."""
 
@@ -260,7 +260,14 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag="sd"):
 
 
 PeerMessage: TypeAlias = (
-    RaftMessage | Beats | FoundingNote | Hello | SnapshotChunk | SnapshotCredit | StateDigest | StateWanted
+    RaftMessage
+    | AgentHeartbeats
+    | BootstrapEnvelope
+    | Hello
+    | SnapshotChunk
+    | SnapshotCredit
+    | StateDigest
+    | StateWanted
 )
 
 

@@ -20,7 +20,7 @@ from coordd.messages.coordinate import Coordinates
 from coordd.messages.definition import in_maintenance, severity, worst_of
 from coordd.messages.event import Events
 from coordd.messages.groups import Groups
-from coordd.messages.keyspace import Chosen, HistoryInfo, KvEvents, KvOutcome
+from coordd.messages.keyspace import HistoryInfo, KvEvents, KvOutcome, TxnResult
 from coordd.messages.keyspace import KvPair as KvPair
 from coordd.messages.lock import LockGraph, LockHolder, LockUser, PastHolder, SessionLocks
 from coordd.messages.shapes import Row, Wire
@@ -335,7 +335,7 @@ def without_details(result: CommandResult | Transacted | KvOutcome) -> CommandRe
     if isinstance(result, Transacted):
         return Done(result.index, ok=not result.errors)
     if isinstance(result, KvOutcome):
-        return Done(result.index, ok=not isinstance(result.result, Chosen) or result.result.succeeded)
+        return Done(result.index, ok=not isinstance(result.result, TxnResult) or result.result.succeeded)
     return result
 
 
@@ -366,8 +366,8 @@ QueryResult: TypeAlias = (
     | KvEvents
     | HistoryInfo
     | mirror.CopyPart
-    | mirror.Copies
-    | mirror.Aside
+    | mirror.Mirrors
+    | mirror.Conflicts
     | Timeline
     | Groups
 )

@@ -18,21 +18,21 @@ from coordd.messages.key_bytes import ByteRange, byte_range, bytes_of
 from coordd.messages.keyspace import Compare, KvChange, KvRead, ListKvEvents, Operation, Put, parts, prefix_end
 from coordd.messages.query import KvGet, KvList, Query, ReadTransaction
 
-_OTHER_THINGS = ByteRange(b"", b"\0")
+_NON_KEY_STATE = ByteRange(b"", b"\0")
 
 
-class _Home(NamedTuple):
+class _Shard(NamedTuple):
     keys: ByteRange
     prefix: str
     cluster: str
 
 
-class Homes:
+class ShardMap:
     """The owner of each prefix, as seen by one cluster."""
 
     def __init__(self, homes: Iterable[tuple[str, str]]) -> None:
         """Build the map from (prefix, owner name) pairs."""
-        known = [_Home(byte_range(prefix, prefix_end(prefix)), prefix, cluster) for prefix, cluster in homes]
+        known = [_Shard(byte_range(prefix, prefix_end(prefix)), prefix, cluster) for prefix, cluster in homes]
         self._homes = sorted(known, key=lambda home: -len(home.keys.first))
 
     def __bool__(self) -> bool:
@@ -42,10 +42,10 @@ class Homes:
         """Return the name of the cluster that owns a request's keys. Raises: ConflictError if they
         span clusters; InvalidError instead for a fenced write, where a conflict would mean that the
         lock is lost."""
-        owner: _Home | None = None
+        owner: _Shard | None = None
         has_others = False
         for keys in reach(item):
-            has_others = has_others or keys is _OTHER_THINGS
+            has_others = has_others or keys is _NON_KEY_STATE
             home = next((shard for shard in self._homes if shard.keys.holds(keys)), _HERE)
             inside = next((one for one in self._homes if one.cluster != home.cluster and _cuts(one.keys, keys)), home)
             other = owner if owner is not None and owner.cluster != home.cluster else inside
@@ -61,7 +61,7 @@ class Homes:
         return owner.cluster if owner is not None else ""
 
 
-_HERE = _Home(ByteRange(b"", b""), "", "")
+_HERE = _Shard(ByteRange(b"", b""), "", "")
 
 
 def _cuts(home: ByteRange, keys: ByteRange) -> bool:
@@ -77,9 +77,9 @@ def reach(item: Command | Query) -> Iterator[ByteRange]:
         case KvPut(key):
             yield _key(key)
             if item.acquire is not None or item.release is not None or item.fence is not None:
-                yield _OTHER_THINGS
+                yield _NON_KEY_STATE
         case KvDelete(key):
-            yield from (_key(key), _OTHER_THINGS)
+            yield from (_key(key), _NON_KEY_STATE)
         case KvList(prefix, part=(first, end)):
             whole = byte_range(prefix, prefix_end(prefix))
             ends = [one for one in (whole.end, bytes_of(end)) if one]
@@ -109,11 +109,11 @@ def _of_operation(operation: Operation) -> Iterator[ByteRange]:
         if isinstance(part, Put):
             yield _key(part.key)
             if part.lease:
-                yield _OTHER_THINGS
+                yield _NON_KEY_STATE
         else:
             yield _range(part.key, part.end)
             if isinstance(part, Compare) and part.lease:
-                yield _OTHER_THINGS
+                yield _NON_KEY_STATE
 
 
 def _of_step(step: Step) -> Iterator[ByteRange]:
@@ -124,8 +124,8 @@ def _of_step(step: Step) -> Iterator[ByteRange]:
             case Look("key", name):
                 yield byte_range(name, prefix_end(name)) if part.prefix else _key(name)
             case Expect() | Look():
-                yield _OTHER_THINGS
+                yield _NON_KEY_STATE
     if isinstance(step.change, KvPut | KvDelete | KvDeleteTree):
         yield from reach(step.change)
     elif step.change is not None:
-        yield _OTHER_THINGS
+        yield _NON_KEY_STATE

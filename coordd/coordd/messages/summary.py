@@ -8,7 +8,7 @@ from coordd.messages import client as wire
 from coordd.messages import local
 from coordd.messages.acl import AclSetToken, AclStart
 from coordd.messages.acl_query import Login
-from coordd.messages.codec import asked_remote
+from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import Done, ExpireClients, Failure, RegisterClient, command_decoder
 from coordd.messages.datacenter import Elsewhere, JoinDatacenter
 from coordd.messages.entry import UNREADABLE
@@ -55,7 +55,7 @@ _CHANGES = (
 def changes(body: wire.Body | local.LocalBody) -> bool:
     """Return whether this request is meant to change something."""
     if isinstance(body, Elsewhere):
-        inner = asked_remote(body)
+        inner = unwrap_forwarded(body)
         return inner is None or changes(inner)
     return isinstance(body, _CHANGES)
 
@@ -71,7 +71,7 @@ def described_request(body: wire.Body | local.LocalBody) -> tuple[str, str]:
     if isinstance(body, wire.Read | wire.Subscribe):
         return type(body.query).__name__, described(body.query)
     if isinstance(body, Elsewhere):
-        inner = asked_remote(body)
+        inner = unwrap_forwarded(body)
         kind, fields = described_request(inner) if inner is not None else ("Elsewhere", "unreadable")
         return kind, f"datacenter={shortened(repr(body.datacenter))} {fields}"
     if isinstance(body, Login):

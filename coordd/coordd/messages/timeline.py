@@ -63,7 +63,7 @@ class ListTimeline(Wire, frozen=True, tag="qtl"):
     """Maximum number of rows, up to 500."""
 
 
-class Happening(Row, frozen=True):
+class TimelineEvent(Row, frozen=True):
     time: int
     """Unix time in nanoseconds, by the clock of the leader at that time."""
     index: Index
@@ -81,7 +81,7 @@ class Happening(Row, frozen=True):
 
 
 class Timeline(Wire, frozen=True, tag="rtl"):
-    rows: tuple[Happening, ...]
+    rows: tuple[TimelineEvent, ...]
     next: str = ""
     """Cursor of the next page; "" on the last page. An empty page may still have a next page."""
     reached: int = 0

@@ -32,7 +32,7 @@ def since(level: int, *, dispensable: bool = False) -> msgspec.Meta:
     return msgspec.Meta(extra={"since": level, "dispensable": dispensable})
 
 
-class _Later(NamedTuple):
+class _VersionedField(NamedTuple):
     name: str
     level: int
     dispensable: bool
@@ -94,10 +94,10 @@ def _shortened(value: Any) -> Any:
 
 
 @cache
-def _later(kind: type[msgspec.Struct]) -> tuple[_Later, ...]:
+def _later(kind: type[msgspec.Struct]) -> tuple[_VersionedField, ...]:
     """Return the later fields of a struct, which are always its last ones."""
     hints = get_type_hints(kind, include_extras=True)
-    versioned: list[_Later] = []
+    versioned: list[_VersionedField] = []
     for field in msgspec.structs.fields(kind):
         mark = next(_marks(hints[field.name]), None)
         invariant(
@@ -106,7 +106,7 @@ def _later(kind: type[msgspec.Struct]) -> tuple[_Later, ...]:
         if mark is not None:
             made = field.default_factory is not msgspec.NODEFAULT
             default = field.default_factory() if made else field.default
-            versioned.append(_Later(field.name, mark["since"], mark["dispensable"], default))
+            versioned.append(_VersionedField(field.name, mark["since"], mark["dispensable"], default))
     return tuple(versioned)
 
 

@@ -162,28 +162,28 @@ class AuditFile:
                 self._rotate_at = status.st_size + self._max_bytes
                 return
             self._rotate_at = self._max_bytes
-            self._number(file, rotated)
+            self._shift_rotated(file, rotated)
         fresh = self._open()
         os.close(self._descriptor)
         self._descriptor = fresh
 
-    def _move(self, file: Path, aside: Path) -> None:
+    def _move(self, file: Path, target: Path) -> None:
         """Move the file's content to `target`. Raises: OSError, in which case nothing has
         changed."""
         try:
-            os.replace(file, aside)
+            os.replace(file, target)
         except OSError as error:
             if error.errno != errno.EBUSY:
                 raise
             if self._files:
                 try:
-                    shutil.copy(file, aside)
+                    shutil.copy(file, target)
                 except OSError:
-                    aside.unlink(missing_ok=True)
+                    target.unlink(missing_ok=True)
                     raise
             os.ftruncate(self._descriptor, 0)
 
-    def _number(self, file: Path, newest: Path) -> None:
+    def _shift_rotated(self, file: Path, newest: Path) -> None:
         """Renumber the rotated files so that `newest` is .1, and drop the oldest. Raises:
         OSError."""
         names = [newest, *(file.with_name(f"{file.name}.{number}") for number in range(1, self._files + 1))]

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 MODULES = {"coordctl": "coordd_cli.main", "coordd": "coordd.server.main", "coordd-agent": "coordd_agent.main"}
 GUARD = Path(__file__).with_name("guarded.py")
-ALONE = {"heartbeat_ms": 30, "election_ms": 100}
+SINGLE_SERVER_RAFT = {"heartbeat_ms": 30, "election_ms": 100}
 """[raft] settings for a single-server cluster, where short timeouts are safe."""
 READY_SECONDS = 60.0
 """Generous, because the machine may be busy. A program that exits is detected immediately."""
@@ -156,17 +156,17 @@ def write_toml(path: Path, values: Mapping[str, Any]) -> Path:
     return path
 
 
-def wait_for(what: str, look: Callable[[], T | None], timeout: float, pause: float = _POLL_SECONDS) -> T:
+def wait_for(what: str, poll: Callable[[], T | None], timeout: float, interval: float = _POLL_SECONDS) -> T:
     """Return the first result of `poll` that is neither None nor False. Raises: ProcessError after
     `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while True:
-        result = look()
+        result = poll()
         if result is not None and result is not False:
             return result
         if time.monotonic() >= deadline:
             raise ProcessError(f"{what} did not happen within {timeout:g} s")
-        time.sleep(pause)
+        time.sleep(interval)
 
 
 @dataclass
@@ -221,7 +221,7 @@ class Daemon:
     def check_alive(self) -> None:
         """Raise ProcessError if the program has exited."""
         if (status := self.process.poll()) is not None:
-            raise ProcessError(f"{self.name} ended with {how_ended(status)}{self._last_error()}")
+            raise ProcessError(f"{self.name} ended with {describe_exit(status)}{self._last_error()}")
 
     @property
     def alive(self) -> bool:
@@ -232,7 +232,7 @@ class Daemon:
         self.process.kill()
         self.process.wait()
 
-    def end(self, timeout: float = 5.0) -> int:
+    def stop(self, timeout: float = 5.0) -> int:
         """Send SIGTERM, then SIGKILL after `timeout` seconds, and return the exit status."""
         if self.alive:
             self.process.send_signal(signal.SIGTERM)
@@ -253,7 +253,7 @@ class Daemon:
         return ""
 
 
-def how_ended(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describe a child's return code, which is negative if a signal killed it."""
     return f"exit code {status}" if status >= 0 else f"signal {-status}"
 

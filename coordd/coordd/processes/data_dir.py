@@ -15,13 +15,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from coordd.processes.file_access import exists, is_directory, strangers
+from coordd.processes.file_access import exists, is_directory, others_with_access
 
 
 class Program(NamedTuple):
     """Identifies one program's data directory."""
 
-    folder: str
+    subdirectory: str
     """The subdirectory to use in a volume that another user owns."""
     files: tuple[str, ...]
     """Marker files. A directory in use contains at least one of them."""
@@ -37,7 +37,7 @@ UNNAMED_HOSTS = ("", "(none)", "localhost", "localhost.localdomain")
 def find_data(named: Path, program: Program) -> Path:
     """Return the directory to use if `data_dir` is `named`. A directory that already has data wins.
     So does an unreadable one, so that opening it reports the error."""
-    inner = named / program.folder
+    inner = named / program.subdirectory
     for directory in (named, inner):
         try:
             if _has_data(directory, program):
@@ -51,7 +51,7 @@ def find_data(named: Path, program: Program) -> Path:
     return named
 
 
-def close_to_others(directory: Path, program: Program) -> str:
+def make_private(directory: Path, program: Program) -> str:
     """Remove group and world permissions from a data directory and its files.
 
     Kubernetes adds group permissions each time it mounts a volume. A directory is left unchanged if
@@ -62,10 +62,10 @@ def close_to_others(directory: Path, program: Program) -> str:
     if not directory_status.st_mode & 0o077:
         return ""
     if user not in (0, directory_status.st_uid):
-        return strangers(directory_status)
+        return others_with_access(directory_status)
     inside = [path for path in directory.iterdir() if path.name != "lost+found"]
-    if inside and strangers(directory_status) and not _has_data(directory, program):
-        return strangers(directory_status)
+    if inside and others_with_access(directory_status) and not _has_data(directory, program):
+        return others_with_access(directory_status)
     directory.chmod(0o700)
     for path in inside:
         status = path.lstat()

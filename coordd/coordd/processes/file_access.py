@@ -10,7 +10,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-_NOTHING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+_NOT_FOUND = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 def exists(path: Path) -> bool:
@@ -34,29 +34,29 @@ def _mode(path: Path) -> int:
     except ValueError:  # a null character, which no path has
         return 0
     except OSError as error:
-        if error.errno in _NOTHING:
+        if error.errno in _NOT_FOUND:
             return 0
         raise
 
 
-def strangers(found: os.stat_result) -> str:
+def others_with_access(status: os.stat_result) -> str:
     """Return who has access besides the owner and this service, such as "all users" or "group 100",
     or "". Root's group and this process's groups are trusted, because Kubernetes and systemd use
     them to pass secrets."""
-    if found.st_mode & 0o007:
+    if status.st_mode & 0o007:
         return "all users"
-    is_foreign = found.st_gid not in (0, os.getegid(), *os.getgroups())
-    return f"group {found.st_gid}" if found.st_mode & 0o070 and is_foreign else ""
+    is_foreign = status.st_gid not in (0, os.getegid(), *os.getgroups())
+    return f"group {status.st_gid}" if status.st_mode & 0o070 and is_foreign else ""
 
 
-def exposure(path: Path, found: os.stat_result | None = None) -> str:
+def exposure(path: Path, status: os.stat_result | None = None) -> str:
     """Return a warning if other users can access a secret file, otherwise "". An inaccessible file
     is reported later, when it is read."""
     with suppress(OSError):
-        found = found or path.stat()
-        if who := strangers(found):
-            closed = "o=" if found.st_mode & 0o007 else "600"
-            return f"{path} has mode {stat.S_IMODE(found.st_mode):04o}, so {who} may use it: chmod {closed} {path}"
+        status = status or path.stat()
+        if who := others_with_access(status):
+            closed = "o=" if status.st_mode & 0o007 else "600"
+            return f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so {who} may use it: chmod {closed} {path}"
     return ""
 
 

@@ -63,10 +63,10 @@ ORPHANED = signal.SIGRTMAX - 2
 TERMINATE = signal.SIGRTMAX - 1
 KILL = signal.SIGRTMAX
 """The signals of `LegacyWatch`: the parent has exited, send SIGTERM to the job, send SIGKILL."""
-ENDING = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
-FORWARDED = {*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
+TERMINATING = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
+FORWARDED = {*TERMINATING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
 """Signals to the parent that are meant for the command."""
-MAX_LOOKS = 20
+MAX_SCANS = 20
 KILL_SECONDS = 5.0
 """How long a killed process may take to exit. It may hang in a system call to a dead disk."""
 FORWARD_DELAY_SECONDS = 0.25
@@ -75,7 +75,7 @@ _COPY_TTL_SECONDS = 5.0
 """How long a busy parent may take to report a signal that other processes received as well."""
 _REMAINING_DELAY_SECONDS = 0.5
 """Processes that outlive the command are reported after this time. A signal may be on its way."""
-_LONGEST_LOOK_AWAY = 0.25
+_MAX_WAIT_SECONDS = 0.25
 """Maximum time between clock checks. Timeouts don't advance while the host is suspended."""
 
 
@@ -341,33 +341,33 @@ class Watch:
         self._expired = False
         self._status: int | None = None
         self._report_remaining_at = math.inf
-        self._asked = False
+        self._stop_requested = False
         """Whether the command has been sent a terminating signal."""
-        self._by_us = False
+        self._signalled_by_us = False
         """Whether this process or its parent sent that signal. They may lack permission to signal
         all of the job's processes."""
-        self._told: set[int] = set()
+        self._got_sigterm: set[int] = set()
         """Processes that have received SIGTERM. Many programs take a second one as "exit now"."""
         self._killing_since: float | None = None
-        self._looks_in_vain = 0
+        self._empty_scans = 0
         """Consecutive scans that found no process to signal. A single scan may miss a new
         process."""
 
     def run(self) -> int:
         """Wait until the whole job has exited, and return the command's exit code."""
-        while self._collect():
+        while self._reap():
             self._enforce_deadline()
             if self._killing_since is not None:
                 self._group.kill()
                 send_signal(signal.SIGKILL, processes_below(os.getpid()))
             elif self._status is not None:
-                self._tell_rest()
+                self._handle_remaining()
             if self._out_of_reach():
                 self._report("survivors", names() or "hidden processes")
                 break
-            urgent = self._killing_since is not None or self._looks_in_vain
+            urgent = self._killing_since is not None or self._empty_scans
             until_next = self._deadline - now() - (0.0 if self._expired else self._grace)
-            self._receive(0.01 if urgent else min(max(until_next, 0.0), _LONGEST_LOOK_AWAY))
+            self._receive(0.01 if urgent else min(max(until_next, 0.0), _MAX_WAIT_SECONDS))
         return 1 if self._status is None else self._status
 
     def _receive(self, timeout: float) -> None:
@@ -377,7 +377,7 @@ class Watch:
     def _report(self, word: str, rest: str = "") -> None:
         raise NotImplementedError
 
-    def _collect(self) -> bool:
+    def _reap(self) -> bool:
         """Reap all exited children. Return False if no children remain."""
         while True:
             try:
@@ -386,7 +386,7 @@ class Watch:
                 return False
             if ended == 0:
                 return True
-            self._told.discard(ended)
+            self._got_sigterm.discard(ended)
             if ended == self._command and self._status is None:
                 code = os.waitstatus_to_exitcode(status)
                 self._status = code if code >= 0 else 128 - code
@@ -397,7 +397,7 @@ class Watch:
         if left <= 0:
             self._kill()
         if left <= self._grace and not self._expired:
-            self._expired = self._asked = self._by_us = True
+            self._expired = self._stop_requested = self._signalled_by_us = True
             self._report("expired")
             self._send(signal.SIGTERM, processes_below(os.getpid()))
 
@@ -406,32 +406,33 @@ class Watch:
             return
         processes = list(processes)
         send_signal(number, processes)
-        if number in ENDING:
+        if number in TERMINATING:
             send_signal(signal.SIGCONT, processes)  # a stopped process could not exit
         if number == signal.SIGTERM:
-            self._told.update(processes)
+            self._got_sigterm.update(processes)
 
     def _interrupt(self, *, by_us: bool) -> None:
         """Record a `TERMINATING` signal. If only descendants are left, a second one kills them."""
-        if self._status is not None and self._asked:
+        if self._status is not None and self._stop_requested:
             self._kill()
-        self._asked = True
-        self._by_us |= by_us
+        self._stop_requested = True
+        self._signalled_by_us |= by_us
 
     def _kill(self) -> None:
-        self._asked = self._by_us = True
+        self._stop_requested = self._signalled_by_us = True
         self._killing_since = self._killing_since or time.monotonic()
         if self._status is None:  # immediately, because scanning for the others is slow on a busy host
             send_signal(signal.SIGKILL, [self._command])
 
-    def _tell_rest(self) -> None:
-        if self._asked:
-            self._by_us = True
+    def _handle_remaining(self) -> None:
+        if self._stop_requested:
+            self._signalled_by_us = True
             # Signal each new orphan once. Processes that it starts afterwards may be part of its
             # clean shutdown.
-            for process in processes_below(os.getpid(), only_children=True).keys() - self._told:
+            for process in processes_below(os.getpid(), only_children=True).keys() - self._got_sigterm:
                 self._send(
-                    signal.SIGTERM, [pid for pid in (process, *processes_below(process)) if pid not in self._told]
+                    signal.SIGTERM,
+                    [pid for pid in (process, *processes_below(process)) if pid not in self._got_sigterm],
                 )
         elif now() >= self._report_remaining_at and (remaining := names()):
             self._report_remaining_at = math.inf
@@ -440,9 +441,9 @@ class Watch:
     def _out_of_reach(self) -> bool:
         if self._killing_since is not None and time.monotonic() - self._killing_since > KILL_SECONDS:
             return True
-        none_reachable = self._by_us and not any(map(may_signal, processes_below(os.getpid())))
-        self._looks_in_vain = self._looks_in_vain + 1 if none_reachable else 0
-        if self._looks_in_vain <= MAX_LOOKS or not self._collect():
+        none_reachable = self._signalled_by_us and not any(map(may_signal, processes_below(os.getpid())))
+        self._empty_scans = self._empty_scans + 1 if none_reachable else 0
+        if self._empty_scans <= MAX_SCANS or not self._reap():
             return False
         if self._group.populated():
             self._kill()
@@ -499,7 +500,7 @@ class Guard(Watch):
         for number, scope in set(copies):
             self._filter.add_copy(number, scope, now())
             if number == signal.SIGTERM:
-                self._told.update(processes_below(os.getpid()) if scope == SignalFilter.ALL else self._members())
+                self._got_sigterm.update(processes_below(os.getpid()) if scope == SignalFilter.ALL else self._members())
         for number, scope in self._filter.pop_due(now()):
             self._forward(number, scope)
 
@@ -513,7 +514,7 @@ class Guard(Watch):
             groups.remove(self._parent_group)
         if scope != SignalFilter.ALL:
             self._send(number, self._members(groups))
-        if number in ENDING:
+        if number in TERMINATING:
             self._interrupt(by_us=scope == SignalFilter.PARENT)
 
     def _members(self, groups: set[int] | None = None) -> Iterator[int]:
@@ -554,9 +555,9 @@ class LegacyWatch(Watch):
                 self._deadline = min(self._deadline, min(self._terminated_at, now()) + self._grace)
             elif number == TERMINATE:
                 self._terminated_at = now()
-                self._expired = self._asked = self._by_us = True
+                self._expired = self._stop_requested = self._signalled_by_us = True
                 self._send(signal.SIGTERM, processes_below(os.getpid()))
-            elif number in ENDING:
+            elif number in TERMINATING:
                 # The terminal sends the other signals, and it reaches processes of other users too.
                 self._interrupt(by_us=number == signal.SIGTERM)
 
@@ -588,7 +589,7 @@ def may_signal(process: int) -> bool:
     return True
 
 
-def end_orphans(guard: int) -> None:
+def kill_orphans(guard: int) -> None:
     """Kill the processes that a killed guard left behind. This process must be their subreaper."""
     deadline = time.monotonic() + KILL_SECONDS
     group = ControlGroup(guard)

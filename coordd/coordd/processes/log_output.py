@@ -17,12 +17,12 @@ from coordd.processes.log_stream import LogStream
 
 # structlog imports these packages if they are installed. They are not needed, and would take a
 # third of the startup time.
-_LEFT_OUT = {"rich", "twisted"} - sys.modules.keys()
-for _name in _LEFT_OUT:
+_BLOCKED_IMPORTS = {"rich", "twisted"} - sys.modules.keys()
+for _name in _BLOCKED_IMPORTS:
     sys.modules[_name] = None  # type: ignore[assignment]
 import structlog  # noqa: E402
 
-for _name in _LEFT_OUT:
+for _name in _BLOCKED_IMPORTS:
     del sys.modules[_name]
 
 Log = structlog.typing.FilteringBoundLogger
@@ -51,7 +51,7 @@ def open_log(form: str, level: str = "info", **bound: str) -> Log:
     ]
     renderer = _renderer(form)
     structlog.configure(
-        processors=[_drop_unimportant, *common, renderer],
+        processors=[_drop_below_level, *common, renderer],
         # Loggers cache this class, but the level may change at runtime, so `_drop_below_level` does
         # the filtering.
         wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG),
@@ -64,7 +64,7 @@ def open_log(form: str, level: str = "info", **bound: str) -> Log:
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, renderer],
-            foreign_pre_chain=[structlog.stdlib.ExtraAdder(["facts"]), _spread_facts, *common],
+            foreign_pre_chain=[structlog.stdlib.ExtraAdder(["facts"]), _flatten_facts, *common],
         )
     )
     logging.getLogger().handlers[:] = [handler]
@@ -78,7 +78,7 @@ def set_level(level: str) -> None:
     logging.getLogger().setLevel(_LEVELS[level.upper()])
 
 
-def _drop_unimportant(
+def _drop_below_level(
     logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
     if _LEVELS[method.upper()] < logging.getLogger().level:
@@ -96,10 +96,10 @@ def _shorten(
     return line
 
 
-def _lost_line(cpus: list[structlog.typing.Processor]) -> Callable[[int], str]:
+def _lost_line(processors: list[structlog.typing.Processor]) -> Callable[[int], str]:
     def describe(count: int) -> str:
         line: Any = {"event": "log lines lost", "lines": count}
-        for processor in cpus:
+        for processor in processors:
             line = processor(None, "warning", line)
         return f"{line}\n"
 
@@ -118,7 +118,7 @@ def _visible(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def _spread_facts(
+def _flatten_facts(
     logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
     """Move a standard library record's `facts` to the top level of the line."""

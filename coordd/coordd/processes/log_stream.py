@@ -16,7 +16,7 @@ from collections.abc import Callable
 MAX_WAITING_BYTES = 1024 * 1024
 RETRY_SECONDS = 1.0
 """Interval between attempts to write the count of dropped lines while no new line arrives."""
-_LAST_WORDS_SECONDS = 5.0
+_DRAIN_SECONDS = 5.0
 """How long to wait at exit for pending lines. They explain the exit, and a busy disk may take
 seconds."""
 
@@ -55,7 +55,7 @@ class LogStream(io.TextIOBase):
                 self._add(whole + newline)
         return len(text)
 
-    def drain(self, seconds: float = _LAST_WORDS_SECONDS) -> None:
+    def drain(self, seconds: float = _DRAIN_SECONDS) -> None:
         """Wait up to `seconds` until all pending lines are written."""
         with self._changed:
             if self._unfinished:

@@ -9,7 +9,7 @@ from types import FrameType
 
 _SYNCHRONOUS = {signal.SIGILL, signal.SIGTRAP, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGSEGV}
 """Signals that a process causes itself. They can't be waited for."""
-_WITHOUT_MEANING = (
+_UNUSED_SIGNALS = (
     {signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF}
     | {getattr(signal, name) for name in ("SIGIO", "SIGPWR", "SIGSTKFLT") if hasattr(signal, name)}
     | set(range(getattr(signal, "SIGRTMIN", 0), getattr(signal, "SIGRTMAX", -1) + 1))
@@ -19,7 +19,7 @@ _SENT_BY_KERNEL = 0x80
 """`si_code` of a signal from the terminal, which the whole process group gets."""
 
 
-def begin(*without_meaning_yet: signal.Signals) -> None:
+def begin(*handled_later: signal.Signals) -> None:
     """Open missing standard streams, and ignore unused signals.
 
     As PID 1 of a container, this forks and returns in the child, while the parent stays behind as
@@ -28,13 +28,13 @@ def begin(*without_meaning_yet: signal.Signals) -> None:
     _open_standard_streams()
     if os.getpid() == 1:
         _fork_below_init()
-    for number in (*_WITHOUT_MEANING, *without_meaning_yet):
+    for number in (*_UNUSED_SIGNALS, *handled_later):
         # Use an empty handler, because child processes would inherit SIG_IGN.
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, _do_nothing)
 
 
-def collect_seldom() -> None:
+def tune_gc() -> None:
     """Freeze the heap and make garbage collection less frequent. Objects loaded so far live
     forever, and requests create almost no cycles."""
     gc.collect()
@@ -75,12 +75,12 @@ def _fork_below_init() -> None:
     while True:
         arrived = signal.sigwaitinfo(handled)
         if arrived.si_signo == signal.SIGCHLD:
-            _collect(child)
+            _reap(child)
         elif arrived.si_code != _SENT_BY_KERNEL:
             os.kill(child, arrived.si_signo)
 
 
-def _collect(child: int) -> None:
+def _reap(child: int) -> None:
     """Reap all exited processes. If `child` is one of them, exit with its exit code."""
     while True:
         try:

@@ -61,7 +61,7 @@ class Raft:
             events.Ticked: self._ticked,
             events.ReadRequested: lambda event, now: reads.request(self.replica, event, now),
             events.EntriesRead: lambda event, now: replication.entries_read(self.replica, event, now),
-            events.CompactionAsked: lambda event, now: snapshots.asked(self.replica, event),
+            events.CompactionRequested: lambda event, now: snapshots.compaction_requested(self.replica, event),
             events.Compacted: lambda event, now: snapshots.compacted(self.replica, event),
             events.SnapshotSent: lambda event, now: snapshots.sent(self.replica, event),
             events.SnapshotFailed: lambda event, now: snapshots.failed(self.replica, event),
@@ -99,8 +99,8 @@ class Raft:
         r = self.replica
         r.out = out = Output()
         self._events[type(event)](event, now)
-        if r.promised[1]:
-            r.refilled()  # a write, a snapshot or a new commit index may complete the resync
+        if r.resync_target[1]:
+            r.finish_resync_if_complete()  # a write, a snapshot or a new commit index may complete the resync
         if r.leading is not None:
             leadership.settle(r, r.leading, now)
         # A commit index alone waits for the next write: losing it is safe (rule 5).
@@ -134,15 +134,15 @@ class Raft:
         r.saved = HardState(r.term, r.vote, event.hard_state.commit)
         r.log = RaftLog(event.tail, event.tail_previous_term, event.base.index, event.base.term, event.earlier_runs)
         r.log.commit = min(max(event.base.index, event.hard_state.commit), r.log.last)
-        r.began = r.log.last_term, r.log.last
+        r.log_end_at_boot = r.log.last_term, r.log.last
         # Only entries missing now count as lost: a later leader may legitimately truncate a log
         # that was complete at boot.
-        r.owe(event.promised)
+        r.note_acked_before_restart(event.promised)
         if event.applied > max(r.log.last, event.promised[1]):
-            r.owe((r.term, event.applied))
+            r.note_acked_before_restart((r.term, event.applied))
         # A rolled-back log may hold entries that were later overwritten, and that the state never
         # applied (rule 37).
-        if not r.refilling:
+        if not r.resyncing:
             r.log.commit = max(r.log.commit, min(event.applied, r.log.last))
         r.log.applied = min(event.applied, r.log.commit)
         r.reported = event.applied
@@ -201,7 +201,7 @@ class Raft:
         self.replica.out.change = membership.request(self.replica, event, now)
 
     def _bootstrapped(self, event: events.Bootstrapped, now: float) -> None:
-        self.replica.out.change = membership.found(self.replica, event, now)
+        self.replica.out.change = membership.bootstrap(self.replica, event, now)
 
     def _transfer_requested(self, event: events.TransferRequested, now: float) -> None:
         self.replica.out.transfer = leadership.transfer(self.replica, event, now)
@@ -228,14 +228,14 @@ class Raft:
         message = event.message
         if message.receiver != r.me:
             return
-        if message.term > r.term and not self._meet_newer_term(message, now):
+        if message.term > r.term and not self._handle_newer_term(message, now):
             return
         if message.term < r.term:
             self._answer_older_term(message)
             return
         self._messages[type(message)](message, now)
 
-    def _meet_newer_term(self, message: RaftMessage, now: float) -> bool:
+    def _handle_newer_term(self, message: RaftMessage, now: float) -> bool:
         """Adopt the message's newer term where Raft requires it. Return False if the message must
         be ignored."""
         r = self.replica

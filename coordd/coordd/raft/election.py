@@ -23,10 +23,10 @@ from coordd.raft.quorum import VoteResult, count_votes
 from coordd.raft.replica import Replica
 from coordd.types import Term
 
-_TURNS_SHARE = 0.1
+_SLOT_FRACTION = 0.1
 """Typical duration of a campaign, as a fraction of the minimum election timeout. Followers campaign
 in successive slots of this length."""
-_FIRST_TURN = 0.5
+_FIRST_SLOT = 0.5
 """The first follower waits half a slot, because others may have heard from the leader slightly
 later."""
 
@@ -55,7 +55,7 @@ def _probe_leader(r: Replica, now: float, *, gone: bool) -> None:
     if gone and not r.leader_gone:
         voters = sorted({server for voters in r.voter_sets for server in voters if server != r.leader})
         position = voters.index(r.me) if r.me in voters else len(voters)
-        delay = (_FIRST_TURN + position + r.rank * len(voters)) * _TURNS_SHARE * r.settings.election_timeout
+        delay = (_FIRST_SLOT + position + r.rank * len(voters)) * _SLOT_FRACTION * r.settings.election_timeout
         r.election_due = min(r.election_due, now + delay)
     r.leader_gone = gone
     r.leader_probe_due = now + r.settings.heartbeat_interval
@@ -65,7 +65,7 @@ def _try_again_soon(r: Replica, now: float) -> None:
     """Set a short random timer after a failed campaign to replace a dead leader. Stickiness has
     expired everywhere, so the timer only has to avoid split votes."""
     if r.leader_gone and r.role in (Role.PRE_CANDIDATE, Role.FOLLOWER):
-        r.election_due = now + r.election_timeout * max(_TURNS_SHARE, r.rng.random())
+        r.election_due = now + r.election_timeout * max(_SLOT_FRACTION, r.rng.random())
 
 
 def _promotable(r: Replica) -> bool:
@@ -74,7 +74,7 @@ def _promotable(r: Replica) -> bool:
     It may not if it is a learner (rule 26), has lost acked entries (rule 111), lacks committed
     entries (rule 112), or fails `_may_lead`.
     """
-    log_complete = not r.refilling and r.log.last >= r.freshness.commit
+    log_complete = not r.resyncing and r.log.last >= r.freshness.commit
     return (r.is_voter or r.is_leaving) and log_complete and _may_lead(r)
 
 
@@ -219,4 +219,4 @@ def _decide(r: Replica, now: float) -> None:
     elif result is VoteResult.WON and r.role is Role.PRE_CANDIDATE:
         _campaign(r, now)
     elif result is VoteResult.WON:
-        leadership.lead(r, now)
+        leadership.become_leader(r, now)

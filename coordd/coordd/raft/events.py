@@ -68,7 +68,7 @@ class EntriesRead(msgspec.Struct, frozen=True):
     slice: LogSlice | None
 
 
-class CompactionAsked(msgspec.Struct, frozen=True):
+class CompactionRequested(msgspec.Struct, frozen=True):
     """The driver wants to compact the log up to `index`. `Output.compact` returns the permitted
     index."""
 
@@ -236,7 +236,7 @@ Event: TypeAlias = (
     | Ticked
     | ReadRequested
     | EntriesRead
-    | CompactionAsked
+    | CompactionRequested
     | Compacted
     | SnapshotSent
     | SnapshotFailed

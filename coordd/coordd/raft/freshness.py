@@ -21,7 +21,7 @@ from collections import deque
 from coordd.messages.peer import Heartbeat
 from coordd.types import Index, Term
 
-_APART = 0.05
+_MIN_SPACING = 0.05
 """Minimum seconds between recorded responses, except the newest. Reads can trigger heartbeats so
 often that hundreds are in flight to a distant follower."""
 _ANSWERS_KEPT = 64
@@ -55,6 +55,6 @@ class Freshness:
                 if vouched > self.at:
                     self.at, self.commit = vouched, max(self.commit, message.leader_commit)
         if not answers or answers[-1][0] < message.round:
-            if len(answers) > 1 and answers[-1][1] - answers[-2][1] < _APART:
+            if len(answers) > 1 and answers[-1][1] - answers[-2][1] < _MIN_SPACING:
                 answers.pop()
             answers.append((message.round, now))

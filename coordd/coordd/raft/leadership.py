@@ -26,7 +26,7 @@ _APPEND_DEADLINE = 10
 """In election timeouts."""
 
 
-def lead(r: Replica, now: float) -> None:
+def become_leader(r: Replica, now: float) -> None:
     """Become leader after winning an election, and append a no-op entry (rule 49)."""
     r.change_role(Role.LEADER, r.me)
     leading = Leadership(term_start=r.log.last + 1, housekeeping_due=now + r.settings.heartbeat_interval)
@@ -58,7 +58,7 @@ def tick(r: Replica, leading: Leadership, now: float) -> None:
     """Send a heartbeat if one is due, and do the housekeeping once an interval."""
     if now >= leading.housekeeping_due:
         leading.housekeeping_due = now + r.settings.heartbeat_interval
-        _keep_house(r, leading, now)
+        _housekeeping(r, leading, now)
     if r.leading is leading and now >= leading.heartbeat_due:
         if r.stalled:
             leading.heartbeat_due = now + r.settings.heartbeat_interval
@@ -66,7 +66,7 @@ def tick(r: Replica, leading: Leadership, now: float) -> None:
             replication.heartbeat(r, leading, now)
 
 
-def _keep_house(r: Replica, leading: Leadership, now: float) -> None:
+def _housekeeping(r: Replica, leading: Leadership, now: float) -> None:
     if not has_quorum(r.voter_sets, lambda server: server == r.me or _active(r, leading, server, now)):
         r.log_event("lost contact with the quorum")
         r.follow(r.term, None, now)
@@ -74,20 +74,20 @@ def _keep_house(r: Replica, leading: Leadership, now: float) -> None:
     if leading.transfer is not None and now >= leading.transfer.deadline:
         r.log_event("transfer failed", target=leading.transfer.target)
         leading.transfer = None
-    if r.stateless and leading.transfer is None and not _another_try(r, now):
+    if r.stateless and leading.transfer is None and not _retry_transfer(r, now):
         r.log_event("resigned", successor=None)
         r.timeouts_without_leader = 0
         r.follow(r.term, None, now)
         return
     _forget_departed(r, leading, now)
-    _give_up_overdue(r, leading, now)
+    _probe_overdue(r, leading, now)
     membership.consider_promotions(r, leading, now)
     successor = priority.preferred(r, leading, now)
     if successor is not None:
         transfer(r, TransferRequested(successor), now)
 
 
-def _another_try(r: Replica, now: float) -> bool:
+def _retry_transfer(r: Replica, now: float) -> bool:
     """Retry the transfer if this leader has no state and was elected as a last resort. Return
     whether a transfer is in progress."""
     return r.without_leader_for_long and not isinstance(transfer(r, TransferRequested(), now), Refusal)
@@ -107,7 +107,7 @@ def _forget_departed(r: Replica, leading: Leadership, now: float) -> None:
             r.out.configuration_changed = True
 
 
-def _give_up_overdue(r: Replica, leading: Leadership, now: float) -> None:
+def _probe_overdue(r: Replica, leading: Leadership, now: float) -> None:
     """Fall back to probing followers that answer heartbeats but not appends (rule 47)."""
     for progress in leading.peers.values():
         if progress.window.overdue(now, _APPEND_DEADLINE * r.election_timeout):
@@ -144,7 +144,7 @@ def advance_commit(r: Replica, leading: Leadership, now: float) -> None:
         r.recount = False
         if r.log.commit == r.log.last:
             continue
-        index = agreed(r.voter_sets, _held(r, leading).__getitem__)
+        index = agreed(r.voter_sets, _match_indexes(r, leading).__getitem__)
         if index <= r.log.commit or r.log.term(index) != r.term:
             continue
         leading.uncommitted_bytes -= r.log.size_between(r.log.commit + 1, index)
@@ -157,11 +157,11 @@ def advance_commit(r: Replica, leading: Leadership, now: float) -> None:
             _resign_if_removed(r, leading, now)
 
 
-def _held(r: Replica, leading: Leadership) -> defaultdict[ServerId, Index]:
+def _match_indexes(r: Replica, leading: Leadership) -> defaultdict[ServerId, Index]:
     """Return each server's durable match index, or 0 for a server that is resyncing (rule 111)."""
     matches = defaultdict(int, {r.me: r.log.durable})
     for peer, progress in leading.peers.items():
-        matches[peer] = 0 if progress.refilling else progress.match
+        matches[peer] = 0 if progress.resyncing else progress.match
     return matches
 
 
@@ -172,7 +172,7 @@ def _resign_if_removed(r: Replica, leading: Leadership, now: float) -> None:
         return
     leading.commit_notice_due = now
     replication.flush(r, leading, now)  # send the commit index to the followers before stepping down
-    successor = r.fittest(r.healthy_voters(leading, now))
+    successor = r.best_successor(r.healthy_voters(leading, now))
     if successor is not None:
         r.send(TimeoutNow(r.term, r.me, successor))
     r.log_event("resigned", successor=successor)
@@ -190,7 +190,7 @@ def transfer(r: Replica, event: TransferRequested, now: float) -> ServerId | Ref
         return Refusal.NOT_LEADER
     if leading.transfer is not None:
         return leading.transfer.target if event.target in (None, leading.transfer.target) else Refusal.TRANSFERRING
-    target = event.target or r.fittest(r.healthy_voters(leading, now))
+    target = event.target or r.best_successor(r.healthy_voters(leading, now))
     if target is None or target == r.me or target not in leading.peers or not all(target in h for h in r.voter_sets):
         return Refusal.NO_TARGET
     leading.transfer = Transfer(target, now + r.election_timeout)
@@ -202,13 +202,13 @@ def _continue_transfer(r: Replica, leading: Leadership) -> None:
     """Send `TimeoutNow` once the successor's log is complete and durable (rule 87). This forfeits
     the lease for the rest of the term (rule 58)."""
     pending = leading.transfer
-    if pending is None or pending.told or r.configuration_index > r.log.commit:
+    if pending is None or pending.timeout_now_sent or r.configuration_index > r.log.commit:
         return  # the end of a membership change may still have to be appended
     progress = leading.peers.get(pending.target)
     if progress is None or progress.departing_since is not None:
         leading.transfer = None
-    elif progress.match == r.log.last and not progress.refilling and not progress.stateless:
-        pending.told = True
+    elif progress.match == r.log.last and not progress.resyncing and not progress.stateless:
+        pending.timeout_now_sent = True
         leading.lease_forfeited = True
         leading.lease_until = 0.0
         r.send(TimeoutNow(r.term, r.me, pending.target))

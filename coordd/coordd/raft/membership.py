@@ -46,7 +46,7 @@ def changed(configuration: Configuration, change: Change) -> Configuration | Ref
         case RemoveServers(servers=servers):
             return _without(configuration, servers)
         case MoveServer():
-            return _remote(configuration, change)
+            return _with_addresses(configuration, change)
         case ChangeKey():
             return _with_keys(configuration, change)
         case ReplaceVoter():
@@ -74,7 +74,7 @@ def _with_standby(configuration: Configuration, change: ReplaceVoter) -> Configu
     return _replacing(joint, msgspec.structs.replace(old, voter=False, standby=True))
 
 
-def _remote(configuration: Configuration, change: MoveServer) -> Configuration | Refusal:
+def _with_addresses(configuration: Configuration, change: MoveServer) -> Configuration | Refusal:
     member = configuration.member(change.server)
     if member is None:
         return Refusal.UNKNOWN_SERVER
@@ -159,13 +159,13 @@ def _with_members(configuration: Configuration, members: list[Member]) -> Config
 # --- the leader's part ------------------------------------------------------------------------------------------------
 
 
-def found(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal:
+def bootstrap(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal:
     """Append the initial configuration as entry 1, term 1. Runs on every bootstrapping server.
 
     An empty server gets a configuration only here or from a leader (rule 77). It may already have
     seen that leader's term.
     """
-    if r.log.last or r.vote is not None or r.refilling or r.installing:
+    if r.log.last or r.vote is not None or r.resyncing or r.installing:
         return Refusal.HAS_LOG
     r.term = max(r.term, 1)
     first = r.log.append(1, [encode_configuration(event.configuration)])
@@ -181,22 +181,22 @@ def request(r: Replica, event: ChangeRequested, now: float) -> Accepted | Refusa
     leading, configuration = r.leading, r.configuration
     if leading is None or configuration is None:
         return Refusal.NOT_LEADER
-    refusal = _not_now(r, leading, configuration)
+    refusal = _change_blocker(r, leading, configuration)
     if refusal is not None:
         return refusal
     new = changed(configuration, event.change)
     if isinstance(new, Refusal):
         return new
-    if isinstance(event.change, ReplaceVoter) and event.change.standby not in _able(r, leading, now):
+    if isinstance(event.change, ReplaceVoter) and event.change.standby not in _ready_to_vote(r, leading, now):
         return Refusal.NO_STANDBY
     moved = event.change.server if isinstance(event.change, MoveServer) else None
     affects_quorum = new.voters != configuration.voters or moved in new.voters
     if affects_quorum and not event.force and not _healthy_quorum(r, leading, new, now, moved):
-        return Refusal.UNHEARD if _unheard(r, leading, new, now) else Refusal.WOULD_LOSE_QUORUM
+        return Refusal.UNHEARD if _health_unknown(r, leading, new, now) else Refusal.WOULD_LOSE_QUORUM
     return _append(r, leading, new, now)
 
 
-def _not_now(r: Replica, leading: Leadership, configuration: Configuration) -> Refusal | None:
+def _change_blocker(r: Replica, leading: Leadership, configuration: Configuration) -> Refusal | None:
     if leading.transfer is not None:
         return Refusal.TRANSFERRING
     if r.log.commit < leading.term_start:
@@ -216,7 +216,7 @@ def _healthy_quorum(
     """
     if new.voters == (moved,):
         return True
-    healthy = [s for s in new.voters if s != moved and (s == r.me or _heard(r, leading, s, now))]
+    healthy = [s for s in new.voters if s != moved and (s == r.me or _responsive(r, leading, s, now))]
     return (
         has_quorum((new.voters,), healthy.__contains__)
         and any(s == r.me or not leading.peers[s].stateless for s in healthy)
@@ -229,26 +229,26 @@ def _keeps_space(r: Replica, leading: Leadership, new: Configuration, now: float
     no such quorum now, the change is allowed, since it may restore one."""
 
     def takes_writes(server: ServerId) -> bool:
-        return server == r.me or (_heard(r, leading, server, now) and not leading.peers[server].full)
+        return server == r.me or (_responsive(r, leading, server, now) and not leading.peers[server].full)
 
     return has_quorum((new.voters,), takes_writes) or not has_quorum(r.voter_sets, takes_writes)
 
 
-def _heard(r: Replica, leading: Leadership, server: ServerId, now: float) -> bool:
+def _responsive(r: Replica, leading: Leadership, server: ServerId, now: float) -> bool:
     progress = leading.peers.get(server)
-    if progress is None or progress.refilling:
+    if progress is None or progress.resyncing:
         return False
     return progress.boot != 0 and now - progress.contact < r.election_timeout
 
 
-def _able(r: Replica, leading: Leadership, now: float) -> set[ServerId]:
+def _ready_to_vote(r: Replica, leading: Leadership, now: float) -> set[ServerId]:
     """Return the followers that are ready to become voters: responsive, caught up, and with a
     state."""
     ready = [progress.peer for progress in leading.peers.values() if progress.caught_up and not progress.stateless]
-    return {server for server in ready if _heard(r, leading, server, now)}
+    return {server for server in ready if _responsive(r, leading, server, now)}
 
 
-def _unheard(r: Replica, leading: Leadership, new: Configuration, now: float) -> bool:
+def _health_unknown(r: Replica, leading: Leadership, new: Configuration, now: float) -> bool:
     """Return whether a voter has not yet had time to respond to this leader, so that its health is
     still unknown."""
     tracked = [leading.peers[voter] for voter in new.voters if voter != r.me]
@@ -277,9 +277,9 @@ def consider_promotions(r: Replica, leading: Leadership, now: float) -> None:
     voter makes the quorum safer.
     """
     configuration = r.configuration
-    if configuration is None or _not_now(r, leading, configuration) is not None:
+    if configuration is None or _change_blocker(r, leading, configuration) is not None:
         return
-    eligible = _able(r, leading, now)
+    eligible = _ready_to_vote(r, leading, now)
     ready = [m.id for m in configuration.members if m.promote and m.id in eligible]
     if not ready:
         return

@@ -127,6 +127,6 @@ class Output(msgspec.Struct):
     updated."""
     leadership_changed: bool = False
     """The role, the term or the known leader has changed."""
-    facts: list[LogEvent] = msgspec.field(default_factory=list)
+    log_events: list[LogEvent] = msgspec.field(default_factory=list)
     next_deadline: float = float("inf")
     """When `Ticked` is due, in monotonic seconds."""

@@ -64,13 +64,13 @@ class Progress:
     one."""
     before: Absent | None = None
     """An earlier leader's record of the follower while it was unresponsive."""
-    owed: End = (0, 0)
+    acked_before_restart: End = (0, 0)
     """The highest (term, index) that the follower acked in earlier boots."""
-    refilling: bool = False
+    resyncing: bool = False
     """Whether the follower has lost acked entries. If so, its `match` does not count (rule 111)."""
     forgotten: int = 0
     """The number of acked entries missing from the follower's log when the loss was detected."""
-    whole_boot: int = 0
+    complete_boot: int = 0
     """The boot in which the follower reported a complete log. It can only lack entries that this
     leader has."""
     stateless: bool = False

@@ -108,11 +108,11 @@ def round_answered(r: Replica, leading: Leadership, now: float) -> None:
     r.timing.confirmed(now - sent, now)
     leading.round_sent = {number: at for number, at in leading.round_sent.items() if number > confirmed}
     if not leading.lease_forfeited:
-        leading.lease_until = sent + r.settings.lease_duration * _promised_share(r, leading, confirmed)
+        leading.lease_until = sent + r.settings.lease_duration * _lease_fraction(r, leading, confirmed)
     _release(r, leading)
 
 
-def _promised_share(r: Replica, leading: Leadership, confirmed: int) -> float:
+def _lease_fraction(r: Replica, leading: Leadership, confirmed: int) -> float:
     """Return the fraction of the configured lease that is safe. Settings may differ between servers
     during a rollout, so the shortest grant counts (rule 59)."""
     floor = r.settings.election_timeout
@@ -131,10 +131,10 @@ def _release(r: Replica, leading: Leadership) -> None:
 
 
 def _answer(r: Replica, read: PendingRead, index: int | None) -> None:
-    if read.asker is None:
+    if read.requester is None:
         r.out.reads_ready.append(ReadReady(read.read, index))
     else:
-        r.send(ReadIndexResponse(r.term, r.me, read.asker, read.read, index))
+        r.send(ReadIndexResponse(r.term, r.me, read.requester, read.read, index))
 
 
 def lease_valid(r: Replica, now: float) -> bool:

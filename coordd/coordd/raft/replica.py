@@ -20,7 +20,7 @@ from coordd.raft.timing import Timing
 from coordd.types import Configuration, End, HardState, Index, LogSlice, LogWrite, ServerId, Term
 
 _MAX_RANKS = 2
-_PATIENCE = 8
+_LAST_RESORT_TIMEOUTS = 8
 """Election timeouts without a leader after which a server without a state may lead."""
 
 
@@ -37,7 +37,7 @@ class PendingRead:
 
     read: int
     """The id that the requester assigned."""
-    asker: ServerId | None
+    requester: ServerId | None
     """The follower that forwarded the read, or None for a local read."""
     index: Index = 0
     """The commit index when it was accepted, or 0 while the leader has not committed in its term."""
@@ -53,7 +53,7 @@ class Transfer:
 
     target: ServerId
     deadline: float
-    told: bool = False
+    timeout_now_sent: bool = False
 
 
 @dataclass(slots=True)
@@ -132,9 +132,9 @@ class Replica:
         self.is_voter = False
         """Whether this server is in one of them."""
 
-        self._begin()
+        self._init_volatile()
 
-    def _begin(self) -> None:
+    def _init_volatile(self) -> None:
         """Initialize the volatile state."""
         self.role = Role.FOLLOWER
         self.leader: ServerId | None = None
@@ -166,10 +166,10 @@ class Replica:
         self.transfer_campaign = False
         """Whether this campaign is part of a leadership transfer, which overrides leader stickiness
         (rule 88)."""
-        self.promised: End = (0, 0)
+        self.resync_target: End = (0, 0)
         """The (term, index) of the last acked entry that the disk has lost. A leader must first
         resync the log up to here (rule 111)."""
-        self.began: End = (0, 0)
+        self.log_end_at_boot: End = (0, 0)
         self.missed: End = (0, 0)
         """The highest (term, index) found missing at boot, for operators. It is kept after the
         resync."""
@@ -216,12 +216,12 @@ class Replica:
         return self.timing.election_timeout
 
     @property
-    def refilling(self) -> bool:
-        return self.promised > (0, 0)
+    def resyncing(self) -> bool:
+        return self.resync_target > (0, 0)
 
     def lacks_acknowledged_entries(self, last: Index, last_term: Term) -> bool:
         """Return whether a log with this end lacks entries that this server has lost."""
-        return self._lacks(self.promised, last, last_term)
+        return self._lacks(self.resync_target, last, last_term)
 
     def _lacks(self, promised: End, last: Index, last_term: Term) -> bool:
         """Return whether a log with this last entry may lack entries up to the acked position.
@@ -232,15 +232,15 @@ class Replica:
         """
         return (last_term, last) < promised and min(self.log.commit, self.log.durable) < promised[1]
 
-    def owe(self, promised: End) -> None:
+    def note_acked_before_restart(self, promised: End) -> None:
         """Record a position that was acked before a restart. If the log ends earlier, the disk has
         lost entries."""
-        if promised > max(self.began, self.missed):
+        if promised > max(self.log_end_at_boot, self.missed):
             self.missed = promised
-            missing = max(1, promised[1] - self.began[1])
-            self.log_event("acknowledged entries are missing", missing=missing, last=self.began[1])
-        if promised > self.promised and self._lacks(promised, self.log.last, self.log.last_term):
-            self.promised = promised
+            missing = max(1, promised[1] - self.log_end_at_boot[1])
+            self.log_event("acknowledged entries are missing", missing=missing, last=self.log_end_at_boot[1])
+        if promised > self.resync_target and self._lacks(promised, self.log.last, self.log.last_term):
+            self.resync_target = promised
 
     def learn_absent(self, absent: tuple[Absent, ...]) -> None:
         """Merge a voter's records of unresponsive servers. The newer record of a server wins."""
@@ -250,16 +250,16 @@ class Replica:
             known[record.server] = max(record, before, key=lambda each: (each.boot, each.end))
         self.absent = tuple(known.values())
 
-    def refilled(self) -> None:
+    def finish_resync_if_complete(self) -> None:
         """Finish the resync once all lost entries are durable again. Later truncation by a leader
         is not a loss."""
         if not self.lacks_acknowledged_entries(self.log.durable, self.log.term(self.log.durable) or 0):
-            self.promised = (0, 0)
+            self.resync_target = (0, 0)
 
     @property
     def without_leader_for_long(self) -> bool:
         """Return whether every eligible server has had enough time to be elected."""
-        return self.timeouts_without_leader >= _PATIENCE
+        return self.timeouts_without_leader >= _LAST_RESORT_TIMEOUTS
 
     @property
     def is_leaving(self) -> bool:
@@ -281,14 +281,14 @@ class Replica:
             for peer, progress in leading.peers.items()
             if all(peer in voters for voters in self.voter_sets)
             and now - progress.contact < self.election_timeout
-            and not progress.refilling
+            and not progress.resyncing
             and not progress.stateless
         ]
 
-    def fittest(self, able: list[Progress]) -> ServerId | None:
+    def best_successor(self, candidates: list[Progress]) -> ServerId | None:
         """Return the best successor, or None (rule 90). Prefer a server with all committed entries,
         then the higher priority, then the longer log."""
-        order = [(p.match >= self.log.commit, p.priority, p.match, p.peer) for p in able]
+        order = [(p.match >= self.log.commit, p.priority, p.match, p.peer) for p in candidates]
         return max(order)[-1] if order else None
 
     def configuration_at(self, index: Index) -> tuple[Index, Configuration | None]:
@@ -307,7 +307,7 @@ class Replica:
         self.out.messages_after_persist.append(message)
 
     def log_event(self, name: str, **values: object) -> None:
-        self.out.facts.append(LogEvent(name, {"term": self.term, **values}))
+        self.out.log_events.append(LogEvent(name, {"term": self.term, **values}))
 
     def reset_election(self, now: float, rank: int = 0) -> None:
         """Randomize the election timer in [T, 2T), plus up to 2T if other servers have a higher
@@ -362,7 +362,7 @@ class Replica:
         """Discard the leader-only state. Pending reads must be retried (rule 57)."""
         if self.leading is None:
             return
-        self.out.reads_ready += [ReadReady(read.read, None) for read in self.leading.reads if read.asker is None]
+        self.out.reads_ready += [ReadReady(read.read, None) for read in self.leading.reads if read.requester is None]
         self.out.stop_snapshot += list(self.leading.peers)
         self.out.configuration_changed |= any(p.departing_since is not None for p in self.leading.peers.values())
         self.leading = None

@@ -109,12 +109,12 @@ def flush(r: Replica, leading: Leadership, now: float) -> None:
         elif progress.state is ProgressState.PROBE and not progress.probe_sent:
             _send_append(r, progress, now)
     if unaware:
-        _tell_of_commits(r, leading, unaware, now)
+        _send_commit_notices(r, leading, unaware, now)
     else:
         leading.commit_notice_due = math.inf
 
 
-def _tell_of_commits(r: Replica, leading: Leadership, unaware: list[Progress], now: float) -> None:
+def _send_commit_notices(r: Replica, leading: Leadership, unaware: list[Progress], now: float) -> None:
     """Send an empty append to followers that have not received the commit index in time. If it is
     lost, the next heartbeat carries the index."""
     if leading.commit_notice_due == math.inf:
@@ -198,12 +198,12 @@ def handle_append_response(r: Replica, message: AppendResponse, now: float) -> N
     if progress is None:
         return
     resyncing = (
-        message.refilling and progress.whole_boot != message.boot
+        message.refilling and progress.complete_boot != message.boot
     )  # ignore a reordered response once this boot has reported a complete log
     if not resyncing:
-        progress.whole_boot = message.boot
-    if progress.refilling != resyncing:
-        progress.refilling = resyncing
+        progress.complete_boot = message.boot
+    if progress.resyncing != resyncing:
+        progress.resyncing = resyncing
         r.recount = True
     if message.rejected is not None:
         _handle_rejection(r, progress, message)
@@ -239,8 +239,11 @@ def _handle_rejection(r: Replica, progress: Progress, message: AppendResponse) -
     )
     if stale:
         return
-    if rejected >= progress.owed[1] and (message.hint_term, message.index) < progress.owed:
-        progress.forgotten = max(1, progress.owed[1] - message.index)
+    if (
+        rejected >= progress.acked_before_restart[1]
+        and (message.hint_term, message.index) < progress.acked_before_restart
+    ):
+        progress.forgotten = max(1, progress.acked_before_restart[1] - message.index)
     back_to, _ = r.log.last_at_or_below(min(message.index, progress.next - 1), message.hint_term)
     if progress.state is ProgressState.REPLICATE:
         progress.probe()
@@ -278,7 +281,7 @@ def heartbeat(r: Replica, leading: Leadership, now: float) -> None:
                 election_timeout,
                 ranks[progress.peer],
                 progress.boot,
-                progress.owed,
+                progress.acked_before_restart,
                 absent,
             )
         )
@@ -295,7 +298,7 @@ def _absent(r: Replica, leading: Leadership, now: float) -> tuple[Absent, ...]:
         if now - progress.contact <= r.election_timeout:
             continue
         if progress.boot:
-            absent.append(Absent(peer, progress.boot, max(progress.owed, progress.end)))
+            absent.append(Absent(peer, progress.boot, max(progress.acked_before_restart, progress.end)))
         elif progress.before:
             absent.append(progress.before)
     return tuple(absent)
@@ -339,7 +342,7 @@ def _progress_of(r: Replica, peer: ServerId, session: int, boot: int, now: float
     if progress.boot not in (0, boot):
         r.log_event("peer restarted", peer=peer, match=progress.match)
         at = progress.match
-        progress.owed = max(progress.owed, progress.end, (r.log.term(at) or 0, at))
+        progress.acked_before_restart = max(progress.acked_before_restart, progress.end, (r.log.term(at) or 0, at))
         progress.match = progress.acked_round = 0
         progress.caught_up = False
         progress.forgotten = 0
@@ -349,7 +352,7 @@ def _progress_of(r: Replica, peer: ServerId, session: int, boot: int, now: float
     elif progress.boot == 0 and progress.before:
         progress.end = progress.before.end
         if progress.before.boot != boot:
-            progress.owed = progress.end
+            progress.acked_before_restart = progress.end
     progress.boot = boot
     return progress
 
@@ -371,18 +374,18 @@ def handle_append(r: Replica, message: AppendEntries, now: float) -> None:
     last_new = message.previous_index + len(message.slice.entries)
     conflict = log.first_conflict(message.slice)
     if conflict is not None:
-        _take(r, conflict, message.slice)
+        _truncate_and_append(r, conflict, message.slice)
     log.commit = max(log.commit, min(message.commit, last_new))
     _acknowledge(r, message, last_new)
 
 
-def _take(r: Replica, conflict: Index, piece: LogSlice) -> None:
+def _truncate_and_append(r: Replica, conflict: Index, entries: LogSlice) -> None:
     """Replace entries from the first conflict on. A delayed append must not truncate later entries
     that match (rule 34)."""
     if conflict <= r.log.last:
         r.drop_configurations_from(conflict)
-    r.log.replace_from(conflict, piece)
-    for index, entry in enumerate(piece.entries[conflict - piece.first :], conflict):
+    r.log.replace_from(conflict, entries)
+    for index, entry in enumerate(entries.entries[conflict - entries.first :], conflict):
         if entry[0] == CONFIGURATION:
             r.push_configuration(index, decode_configuration(entry))
 
@@ -390,7 +393,7 @@ def _take(r: Replica, conflict: Index, piece: LogSlice) -> None:
 def _acknowledge(r: Replica, message: AppendEntries, index: Index) -> None:
     if message.notice:
         return
-    resyncing = r.promised[1] > 0 and r.lacks_acknowledged_entries(r.log.last, r.log.last_term)
+    resyncing = r.resync_target[1] > 0 and r.lacks_acknowledged_entries(r.log.last, r.log.last_term)
     r.out.messages_after_persist.append(
         AppendResponse(r.term, r.me, message.sender, message.session, r.boot, index, refilling=resyncing)
     )
@@ -410,7 +413,7 @@ def _reject(r: Replica, message: AppendEntries) -> None:
             index,
             rejected=message.previous_index,
             hint_term=term,
-            refilling=r.refilling,
+            refilling=r.resyncing,
         )
     )
 
@@ -421,7 +424,7 @@ def handle_heartbeat(r: Replica, message: Heartbeat, now: float) -> None:
     r.freshness.heard(message, r.boot, now)
     r.absent = message.absent
     if not r.installing:
-        r.owe(message.owed)
+        r.note_acked_before_restart(message.owed)
     # After a disk rollback, entries acked in an earlier boot may be gone and overwritten ones back
     # (rule 111).
     if not r.installing and message.heard_in == r.boot:

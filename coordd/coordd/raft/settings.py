@@ -12,7 +12,7 @@ Four durations derive from the election timeout, T = 300 ms:
 
 import msgspec
 
-_PROMISED_SHARE = 0.6
+_LEASE_GRANT_FRACTION = 0.6
 """A larger fraction slows failover. With a smaller one, a lease would barely last until the next
 heartbeat."""
 
@@ -58,4 +58,4 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     def promise(self) -> float:
         """Return the lease grant: how long after hearing from a leader a server unconditionally
         votes for no other server (rule 59)."""
-        return _PROMISED_SHARE * self.election_timeout
+        return _LEASE_GRANT_FRACTION * self.election_timeout

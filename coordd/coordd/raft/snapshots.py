@@ -14,7 +14,7 @@ A snapshot that holds nothing new is acknowledged without being installed (rule 
 from coordd.messages.peer import AppendResponse, InstallSnapshot
 from coordd.raft.events import (
     Compacted,
-    CompactionAsked,
+    CompactionRequested,
     SnapshotFailed,
     SnapshotInstalled,
     SnapshotReceived,
@@ -63,14 +63,14 @@ def failed(r: Replica, event: SnapshotFailed) -> None:
 
 def handle_install(r: Replica, message: InstallSnapshot, now: float) -> None:
     r.hear_leader(message.sender, now)
-    if not r.installing and not _superfluous(r, message.snapshot, message.sender, message.session):
+    if not r.installing and not _ack_if_redundant(r, message.snapshot, message.sender, message.session):
         r.out.expect_snapshot = (message.sender, message.session, message.term, message.snapshot)
 
 
 def received(r: Replica, event: SnapshotReceived) -> None:
     """Install a complete snapshot, unless the log has caught up meanwhile. The leader's term does
     not matter, because everything in a snapshot is committed."""
-    if r.installing or r.leading is not None or _superfluous(r, event.snapshot, event.leader, event.session):
+    if r.installing or r.leading is not None or _ack_if_redundant(r, event.snapshot, event.leader, event.session):
         return
     r.installing = True
     r.install_for = (event.leader, event.session)
@@ -78,7 +78,7 @@ def received(r: Replica, event: SnapshotReceived) -> None:
     r.log_event("snapshot", index=event.snapshot.index)
 
 
-def _superfluous(r: Replica, snapshot: SnapshotMeta, leader: ServerId, session: int) -> bool:
+def _ack_if_redundant(r: Replica, snapshot: SnapshotMeta, leader: ServerId, session: int) -> bool:
     if snapshot.index > r.log.commit:
         if r.log.term(snapshot.index) != snapshot.term:
             return False
@@ -122,7 +122,7 @@ def _acknowledge(r: Replica, leader: ServerId, session: int, index: Index) -> No
 # --- compaction -------------------------------------------------------------------------------------------------------
 
 
-def streamed_behind(r: Replica, now: float) -> list[Index]:
+def follower_positions(r: Replica, now: float) -> list[Index]:
     """Return the log position of each responsive follower. The leader compacts past these only if
     its log grows too long."""
     peers = r.leading.peers.values() if r.leading else ()
@@ -133,7 +133,7 @@ def streamed_behind(r: Replica, now: float) -> list[Index]:
     ]
 
 
-def asked(r: Replica, event: CompactionAsked) -> None:
+def compaction_requested(r: Replica, event: CompactionRequested) -> None:
     """Allow compaction, but only of entries that are applied and durable (rule 10)."""
     safe = min(event.index, r.log.applied, r.log.durable)
     if safe > r.log.base_index and not r.installing:

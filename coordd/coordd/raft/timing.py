@@ -28,15 +28,15 @@ _STEPS = 4
 """Timeouts are rounded up to quarters of the floor, so that they don't change with every sample."""
 _ROUNDING = 1e-6
 _FALL_AFTER = 30.0
-_PATIENCE = 1.5
-_TRIPS_KEPT, _TRIPS_LEAST = 16, 4
+_LATE_VOTE_FACTOR = 1.5
+_TRIPS_KEPT, _MIN_TRIPS = 16, 4
 _TYPICAL = 0.75
 _WRITES_KEPT = 200
-_WRITES_LEAST = 20
+_MIN_WRITES = 20
 """Fewer samples are not meaningful. With up to 100 samples the slowest one counts: an election
 costs a server only a write or two, and a slow disk should not need fifty elections before its
 timeout adapts."""
-_LOOK_EVERY = 8
+_UPDATE_EVERY = 8
 
 
 class Timing:
@@ -51,40 +51,40 @@ class Timing:
         """The present election timeout."""
         self.ignore_votes_for = floor
         """The duration of leader stickiness."""
-        self._told = floor
+        self._announced = floor
         """The timeout last announced by a leader. A new leader starts from this value."""
         self._lower_since: float | None = None
         self._lower_peak = floor
         """The highest target timeout since the target fell below `_announced`."""
-        self._patience = 0.0
+        self._late_vote_timeout = 0.0
         self._trips: deque[float] = deque(maxlen=_TRIPS_KEPT)
         self._trip_due = float("-inf")
-        self._under_way: deque[tuple[int, float]] = deque()
+        self._in_flight: deque[tuple[int, float]] = deque()
         """(sequence, when it was handed over) of each write that is not yet durable."""
         self._disk_free_at = float("-inf")
         self._writes: deque[float] = deque(maxlen=_WRITES_KEPT)
-        self._looked_at = 0
-        self._disk_wants = 0.0
+        self._write_count = 0
+        self._disk_timeout = 0.0
 
     # --- --- local disk ---------------------------------------------------------------------------------------------------
 
     def handed_over(self, sequence: int, now: float) -> None:
-        self._under_way.append((sequence, now))
+        self._in_flight.append((sequence, now))
 
     def durable(self, sequence: int, now: float) -> None:
         """Sample the latency of a batch of writes, excluding the time it waited for the previous
         batch."""
         began = None
-        while self._under_way and self._under_way[0][0] <= sequence:
-            _, at = self._under_way.popleft()
+        while self._in_flight and self._in_flight[0][0] <= sequence:
+            _, at = self._in_flight.popleft()
             began = at if began is None else began
         if began is None:
             return
         self._writes.append(now - max(began, self._disk_free_at))
         self._disk_free_at = now
-        self._looked_at += 1
-        if self._looked_at % _LOOK_EVERY == 0 and len(self._writes) >= _WRITES_LEAST:
-            self._disk_wants = _SYNCS * _quantile(self._writes, 0.99)
+        self._write_count += 1
+        if self._write_count % _UPDATE_EVERY == 0 and len(self._writes) >= _MIN_WRITES:
+            self._disk_timeout = _SYNCS * _quantile(self._writes, 0.99)
             self._decide()
 
     # --- the network --------------------------------------------------------------------------------------------------
@@ -102,41 +102,41 @@ class Timing:
 
     def announce(self, now: float) -> float:
         """Return the timeout to announce in the next heartbeat."""
-        wanted = self._disk_wants
-        if len(self._trips) >= _TRIPS_LEAST:
-            self._patience = 0.0
+        wanted = self._disk_timeout
+        if len(self._trips) >= _MIN_TRIPS:
+            self._late_vote_timeout = 0.0
             wanted = max(wanted, _TRIPS * _quantile(self._trips, _TYPICAL))
-        wanted = self._fitting(wanted)
-        if wanted >= self._told:
-            self._told, self._lower_since = wanted, None
+        wanted = self._round_and_clamp(wanted)
+        if wanted >= self._announced:
+            self._announced, self._lower_since = wanted, None
         elif self._lower_since is None:
             self._lower_since, self._lower_peak = now, wanted
         else:
             self._lower_peak = max(self._lower_peak, wanted)
             if now - self._lower_since >= _FALL_AFTER:
-                self._told, self._lower_since = self._lower_peak, None
+                self._announced, self._lower_since = self._lower_peak, None
         self._decide()
-        return self._told
+        return self._announced
 
-    def heard_leader(self, told: float) -> None:
+    def heard_leader(self, announced: float) -> None:
         """Adopt the timeout that the leader announced; 0 means none."""
-        self._patience = 0.0
-        if told:
-            self._told = self._fitting(told)
+        self._late_vote_timeout = 0.0
+        if announced:
+            self._announced = self._round_and_clamp(announced)
         self._decide()
 
     def late_vote(self, after: float) -> None:
         """Record a vote that arrived `after` seconds into a campaign that had already timed out."""
-        self._patience = max(self._patience, _PATIENCE * after)
+        self._late_vote_timeout = max(self._late_vote_timeout, _LATE_VOTE_FACTOR * after)
         self._decide()
 
     # --- --- resulting timeouts -------------------------------------------------------------------------------------------
 
     def _decide(self) -> None:
-        self.ignore_votes_for = self._told
-        self.election_timeout = self._fitting(max(self._told, self._disk_wants, self._patience))
+        self.ignore_votes_for = self._announced
+        self.election_timeout = self._round_and_clamp(max(self._announced, self._disk_timeout, self._late_vote_timeout))
 
-    def _fitting(self, wanted: float) -> float:
+    def _round_and_clamp(self, wanted: float) -> float:
         step = self._floor / _STEPS
         steps = math.ceil(min(self._ceiling, wanted) / step - _ROUNDING)
         return min(self._ceiling, max(self._floor, steps * step))

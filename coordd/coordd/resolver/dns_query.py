@@ -17,7 +17,7 @@ from coordd.errors import InvalidError, TimedOutError, TransportError
 
 _RETRY_SECONDS = 1.0
 _EDNS_BYTES = 1232
-_UNREADABLE = (dnslib.DNSError, RecursionError, UnicodeDecodeError)
+_MALFORMED = (dnslib.DNSError, RecursionError, UnicodeDecodeError)
 """What dnslib raises for malformed responses. A loop of compression pointers causes
 RecursionError."""
 
@@ -47,7 +47,7 @@ def record_types() -> list[str]:
     return sorted(name for name in dnslib.QTYPE.reverse if name.isalnum())
 
 
-def ask(host: str, port: int, name: str, record_type: str, timeout: float) -> DnsAnswer:
+def query(host: str, port: int, name: str, record_type: str, timeout: float) -> DnsAnswer:
     """Query the server at the IP address `host` for records of `name`."""
     if record_type not in dnslib.QTYPE.reverse:
         raise InvalidError(f"invalid DNS record type {record_type!r}; try A, AAAA, SRV, TXT, PTR or ANY")
@@ -64,7 +64,7 @@ def ask(host: str, port: int, name: str, record_type: str, timeout: float) -> Dn
             tuple(_record(extra) for extra in record.ar if extra.rtype != dnslib.QTYPE.OPT),
             tcp,
         )
-    except _UNREADABLE as error:  # dnslib decodes some data only when they are printed
+    except _MALFORMED as error:  # dnslib decodes some data only when they are printed
         raise TransportError(f"invalid DNS response from {host}:{port}: {error}") from error
 
 
@@ -111,7 +111,7 @@ def _matching(channel: socket.socket, question: dnslib.DNSRecord) -> dnslib.DNSR
         packet = channel.recv(65_535)
         try:
             record = dnslib.DNSRecord.parse(packet)
-        except _UNREADABLE:
+        except _MALFORMED:
             continue
         if _answers(record, question):
             return record
@@ -126,7 +126,7 @@ def _over_tcp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
             record = dnslib.DNSRecord.parse(_exactly(channel, size, deadline))
     except TimeoutError as error:
         raise TimedOutError(f"no DNS answer from {host}:{port} over TCP") from error
-    except (OSError, *_UNREADABLE) as error:
+    except (OSError, *_MALFORMED) as error:
         raise TransportError(f"invalid DNS response from {host}:{port} over TCP: {error}") from error
     if not _answers(record, question):
         raise TransportError(f"{host}:{port} answered a different DNS question over TCP")

@@ -42,8 +42,8 @@ MAX_ADDRESSES = 32
 
 _MAX_THREADS = 8
 _UNUSED_SECONDS = 60.0
-_MIN_PAUSE, _MAX_PAUSE = 1.0, 10.0
-_PAUSE_SHARE = 1 / 8
+_MIN_BACKOFF, _MAX_BACKOFF = 1.0, 10.0
+_BACKOFF_FRACTION = 1 / 8
 _FRESH_SECONDS = 30.0
 _SRV_SECONDS = 2.0
 """Timeout per name server."""
@@ -57,12 +57,12 @@ LookUp = Callable[[str], Sequence[str]]
 
 @dataclass(slots=True)
 class _Name:
-    found: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
     chosen: int = 0
     """Position of the address to connect to."""
-    fault: str = ""
+    error: str = ""
     running: bool = False
-    asked_at: float = 0.0
+    used_at: float = 0.0
     looked_up_at: float = float("-inf")
     failing_since: float = 0.0
     failed_at: float = float("-inf")
@@ -73,7 +73,7 @@ def is_numeric(address: str) -> bool:
     return is_ip(address.rpartition(":")[0].strip("[]"))
 
 
-def means_all(address: str) -> bool:
+def is_wildcard(address: str) -> bool:
     """Return whether this is a wildcard address, such as 0.0.0.0."""
     return is_numeric(address) and ip_address(split_server_address(address)[0]).is_unspecified
 
@@ -81,7 +81,7 @@ def means_all(address: str) -> bool:
 def look_up(address: str) -> tuple[str, ...]:
     """Resolve `address` to at least one numeric address. This blocks, for several seconds if name
     servers don't respond. Raises: ConfigError if the address is malformed or can't be resolved."""
-    if (problem := SEED_ADDRESS.find_fault(address)) is not None:
+    if (problem := SEED_ADDRESS.find_error(address)) is not None:
         raise ConfigError(f"{address!r} {problem}: it must be {SEED_ADDRESS.text}")
     if not is_srv_name(address):
         return _host_addresses(*split_server_address(address))
@@ -115,7 +115,7 @@ class Resolver:
         self._start = start
         self._names: dict[str, _Name] = {}
         """Cached names, least recently used first."""
-        self._ended: deque[tuple[_Name, tuple[str, ...], str]] = deque()
+        self._results: deque[tuple[_Name, tuple[str, ...], str]] = deque()
         """Completed lookups, each with its addresses or its error."""
         self._running = 0
         self._changes = 0
@@ -125,7 +125,7 @@ class Resolver:
     def changes(self) -> int:
         """A counter that increases whenever `addresses`, `choose` or `error` changes for any
         name."""
-        self._take_in()
+        self._apply_results()
         return self._changes
 
     def addresses(self, address: str) -> tuple[str, ...]:
@@ -133,14 +133,14 @@ class Resolver:
         if is_numeric(address):
             return (address,)
         name = self._name(address)
-        return tuple(_with_port(address, numeric) for numeric in name.found) if name else ()
+        return tuple(_with_port(address, numeric) for numeric in name.addresses) if name else ()
 
     def choose(self, address: str) -> str:
         """Return the numeric address to connect to, or "" while none is known."""
         if is_numeric(address):
             return address
         name = self._name(address)
-        return _with_port(address, name.found[name.chosen]) if name and name.found else ""
+        return _with_port(address, name.addresses[name.chosen]) if name and name.addresses else ""
 
     def failed(self, address: str, numeric: str) -> None:
         """Report that `numeric` was unreachable or belonged to the wrong server. If it is the
@@ -148,20 +148,20 @@ class Resolver:
         if is_numeric(address) or (name := self._name(address)) is None:
             return
         now = self._clock()
-        if now - name.failed_at > 2 * _MAX_PAUSE:
+        if now - name.failed_at > 2 * _MAX_BACKOFF:
             name.failing_since = now
         name.failed_at = now
-        if len(name.found) > 1 and _with_port(address, name.found[name.chosen]) == numeric:
-            name.chosen = (name.chosen + 1) % len(name.found)
+        if len(name.addresses) > 1 and _with_port(address, name.addresses[name.chosen]) == numeric:
+            name.chosen = (name.chosen + 1) % len(name.addresses)
             self._changes += 1
-        self._look_up_again(address, name, self._pause(name))
+        self._look_up_again(address, name, self._backoff(name))
 
-    def fault(self, address: str) -> str:
+    def error(self, address: str) -> str:
         """Return why the last completed lookup failed, or ""."""
         if is_numeric(address):
             return ""
         name = self._name(address)
-        return name.fault if name else f"{address} is not looked up: there are more than {MAX_NAMES} names"
+        return name.error if name else f"{address} is not looked up: there are more than {MAX_NAMES} names"
 
     def close(self) -> None:
         """Stop calling `wake`. Lookups in progress run to completion."""
@@ -171,58 +171,58 @@ class Resolver:
     def _name(self, address: str) -> _Name | None:
         """Return a name's cache entry, or None if the cache is full. Start a lookup if one is
         due."""
-        self._take_in()
+        self._apply_results()
         now = self._clock()
         host = address.rpartition(":")[0] or address
         name = self._names.pop(host, None)
         if name is None:
             oldest = next(iter(self._names), None)
             if oldest is not None and len(self._names) >= MAX_NAMES:
-                if now - self._names[oldest].asked_at < _UNUSED_SECONDS:
+                if now - self._names[oldest].used_at < _UNUSED_SECONDS:
                     return None
                 del self._names[oldest]
             name = _Name(failing_since=now)
-        name.asked_at = now
+        name.used_at = now
         self._names[host] = name
-        self._look_up_again(address, name, _FRESH_SECONDS if name.found else self._pause(name))
+        self._look_up_again(address, name, _FRESH_SECONDS if name.addresses else self._backoff(name))
         return name
 
-    def _pause(self, name: _Name) -> float:
+    def _backoff(self, name: _Name) -> float:
         """Return the delay between lookups of a failing name."""
-        return min(max(_MIN_PAUSE, _PAUSE_SHARE * (self._clock() - name.failing_since)), _MAX_PAUSE)
+        return min(max(_MIN_BACKOFF, _BACKOFF_FRACTION * (self._clock() - name.failing_since)), _MAX_BACKOFF)
 
-    def _look_up_again(self, address: str, name: _Name, pause: float) -> None:
+    def _look_up_again(self, address: str, name: _Name, min_interval: float) -> None:
         """Start a lookup, unless the last one began less than `min_interval` seconds ago."""
         now = self._clock()
-        if name.running or self._running >= _MAX_THREADS or now - name.looked_up_at < pause:
+        if name.running or self._running >= _MAX_THREADS or now - name.looked_up_at < min_interval:
             return
         name.running, name.looked_up_at = True, now
         self._running += 1
         try:
             self._start(lambda: self._work(address, name))
         except RuntimeError as error:  # the system can't start another thread
-            self._ended.append((name, (), f"{address} can't be looked up: {error}"))
-        self._take_in()  # in simulations the lookup has already completed
+            self._results.append((name, (), f"{address} can't be looked up: {error}"))
+        self._apply_results()  # in simulations the lookup has already completed
 
     def _work(self, address: str, name: _Name) -> None:
         """Look up a name. This runs on a worker thread, and only touches the result queue."""
         try:
             resolved = [_without_port(address, numeric) for numeric in self._look_up(address)]
-            self._ended.append((name, tuple(resolved[:MAX_ADDRESSES]), ""))
+            self._results.append((name, tuple(resolved[:MAX_ADDRESSES]), ""))
         except Exception as error:
-            self._ended.append((name, (), str(error)))
+            self._results.append((name, (), str(error)))
         with self._waking:
             self._wake()
 
-    def _take_in(self) -> None:
-        while self._ended:
-            name, resolved, error = self._ended.popleft()
-            self._changes += error != name.fault
-            name.fault, name.running = error, False
+    def _apply_results(self) -> None:
+        while self._results:
+            name, resolved, error = self._results.popleft()
+            self._changes += error != name.error
+            name.error, name.running = error, False
             self._running -= 1
-            if resolved and set(resolved) != set(name.found):  # name servers change the order with each answer
-                before = name.found[name.chosen] if name.found else ""
-                name.found, name.chosen = resolved, resolved.index(before) if before in resolved else 0
+            if resolved and set(resolved) != set(name.addresses):  # name servers change the order with each answer
+                before = name.addresses[name.chosen] if name.addresses else ""
+                name.addresses, name.chosen = resolved, resolved.index(before) if before in resolved else 0
                 name.failing_since = self._clock()
                 self._changes += 1
 
@@ -250,13 +250,13 @@ def _host_addresses(host: str, port: int) -> tuple[str, ...]:
 
 def _srv_targets(name: str, name_servers: Sequence[tuple[str, int]], domains: Sequence[str]) -> list[tuple[str, int]]:
     """Return hosts and ports from the SRV records, the preferred ones first. Raises: ConfigError."""
-    from coordd.resolver.dns_query import ask  # dnslib is slow to load, and rarely needed
+    from coordd.resolver.dns_query import query  # dnslib is slow to load, and rarely needed
 
     errors: list[str] = []
     for full in (name, *(f"{name}.{domain}" for domain in domains if not name.endswith("."))):
         for host, port in name_servers:
             try:
-                answer = ask(host, port, full, "SRV", _SRV_SECONDS)
+                answer = query(host, port, full, "SRV", _SRV_SECONDS)
             except CoorddError as error:
                 errors.append(str(error))
                 continue

@@ -33,7 +33,7 @@ from coordd.raft.core import Raft
 from coordd.raft.output import LogEvent
 from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
-from coordd.server.bootstrap.driver import Founders
+from coordd.server.bootstrap.driver import BootstrapDriver
 from coordd.server.deps import Deps
 from coordd.server.gateway import start_process
 from coordd.server.groups.root_link import Belonging
@@ -58,7 +58,7 @@ from coordd.server.runtime.metrics import ServerMetrics, log_event
 from coordd.server.runtime.small_writes import SmallWrites
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import MIB, ServerSettings, core_settings
-from coordd.server.snapshots.resync import others_of
+from coordd.server.snapshots.resync import has_other_voter
 from coordd.state.machine import Machine
 from coordd.storage.examine import DATABASE
 from coordd.storage.identity import Identity
@@ -66,7 +66,7 @@ from coordd.storage.log_store import LogStore
 from coordd.storage.recovery import Recovered
 from coordd.storage.reserve import Reserve
 from coordd.storage.snapshot_store import SnapshotStore
-from coordd.storage.throttle import Pace
+from coordd.storage.throttle import Throttle
 from coordd.storage.writer import ChainFound, LogRead, LogWriter, WriterFailed
 from coordd.transport.clients import Poller, Wakeup
 from coordd.transport.pipe import Pipe
@@ -121,7 +121,7 @@ class Daemon:
         self._reserve = Reserve(settings.data_dir, settings.storage.reserve_mib * MIB)
         self._files = SnapshotStore(
             settings.data_dir,
-            Pace(settings.raft.snapshot_mib_per_s * MIB),
+            Throttle(settings.raft.snapshot_mib_per_s * MIB),
             reserve=settings.storage.reserve_mib * MIB,
         )
         self._pair = own_key_pair(settings)
@@ -173,7 +173,7 @@ class Daemon:
                     lambda: Machine.open_as_it_is(path, cache_mib=cache_mib), self._files.drop_evidence
                 )
             except DamagedError as error:
-                if not others_of(recovered.newest_configuration, identity.server):
+                if not has_other_voter(recovered.newest_configuration, identity.server):
                     raise
                 self._state_damage = str(error)
 
@@ -214,19 +214,19 @@ class Daemon:
             self._belonging = Belonging(parts.node, settings, parts.clients.writes.propose_for, self._told)
         self._discovery = ServerDiscovery(parts.node, deps, self._doors.context)
         self._handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
-        self._founders = Founders(parts, deps, self._doors, self._pair, recovered, self._discovery)
+        self._founders = BootstrapDriver(parts, deps, self._doors, self._pair, recovered, self._discovery)
         self._peers = PeerHandler(parts, deps, self._store, self._handshake, self._founders)
         self._notices = Notices(parts.node, deps, parts.operator)
         self._reload = Reload(parts, deps, read_again, self._pair.public, self._manager)
         self._node.start(self._me, identity.boot, recovered, clock())
-        self._damaged_at_start = bool(self._state_damage) or self._node.refill.lost
+        self._damaged_at_start = bool(self._state_damage) or self._node.resync.lost
         self._links.follow_roster()
 
     def _open_recovered(self, recovered: Recovered) -> Machine:
         """Open the state, replacing a damaged one with an empty one."""
         if self._state_damage:
             self._log.error("state damaged", reason=self._state_damage, advice="it is fetched from another server")
-            self._files.set_aside(recovered.base.state_file)
+            self._files.quarantine(recovered.base.state_file)
         self._files.remove_all_but({recovered.base.state_file})
         path = self._files.state_path(recovered.base)
         machine = (
@@ -416,7 +416,7 @@ class Daemon:
             self._care.turn(now)
         if now >= self._often_at:
             self._often_at = now + _OFTEN_SECONDS
-            self._often(now)
+            self._tick(now)
 
     def _take_in_results(self) -> None:
         """Handle the results of other threads, and a request to reload."""
@@ -427,7 +427,7 @@ class Daemon:
         self._flusher.turn()
         self._take_completions()
 
-    def _often(self, now: float) -> None:
+    def _tick(self, now: float) -> None:
         """Run periodic work, about ten times a second."""
         self._manager.alive()
         self._clients.tick(now)
@@ -444,7 +444,7 @@ class Daemon:
         if self._doors.health is not None:
             self._doors.health.turn(self._node, now)
         self._care.tick(now)
-        self._tell_space()
+        self._log_disk_space()
 
     def _take_completions(self) -> None:
         for completion in self._writer.completions():
@@ -481,7 +481,7 @@ class Daemon:
         self._told_full |= fact.name == "disk full"
         log_event(self._log, fact.name, **fact.values)
 
-    def _tell_space(self) -> None:
+    def _log_disk_space(self) -> None:
         """Log when the disk becomes full (or is full at startup), and when it has space again."""
         full = self._node.disk_full
         if full and not self._told_full:

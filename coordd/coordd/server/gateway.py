@@ -18,19 +18,19 @@ from coordd.backoff import time_to_work
 from coordd.errors import BusyError, InvalidError, NoPathError, OutcomeUnknownError, RequestError, TransportError
 from coordd.messages import gateway
 from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, ServersRequest, Write
-from coordd.messages.codec import asked_remote, decode_body, elsewhere
+from coordd.messages.codec import decode_body, unwrap_forwarded, wrap_for_forwarding
 from coordd.messages.command import Command, command_decoder
 from coordd.messages.datacenter import DatacenterInfo, Elsewhere, RenewDatacenter
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import EndMove
-from coordd.messages.mirror import Copies, CopyKeys, ListCopies
+from coordd.messages.mirror import CopyKeys, ListCopies, Mirrors
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import TokenRules
 from coordd.messages.value_count import decoded_size
-from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Accepted, Caller
+from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, AcceptedTokens, Caller
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
-from coordd.server.rpc.quotas import Quota
+from coordd.server.rpc.quotas import RequestQuota
 from coordd.server.rpc.replies import Waiter, Waits, error_body
 from coordd.server.runtime.child_process import Process, Restarts, start_child
 from coordd.state.schema import DatacenterRow
@@ -54,9 +54,9 @@ class _Traffic:
     def __init__(self, name: str) -> None:
         self.passed = self.refused = 0
         """Number of requests since this server started."""
-        self.requests = Quota(MAX_REQUESTS, f"requests to {name}")
-        self.waits = Quota(MAX_WAITING, f"reads of {name} that wait for a change")
-        self.accepted = Accepted()
+        self.requests = RequestQuota(MAX_REQUESTS, f"requests to {name}")
+        self.waits = RequestQuota(MAX_WAITING, f"reads of {name} that wait for a change")
+        self.accepted = AcceptedTokens()
 
     def caller(self, token: str, connection: bytes, *, judged: bool) -> Caller:
         """Return the caller whose quota a request counts against. This cluster can't validate a
@@ -101,7 +101,7 @@ class GatewayProcess:
         self._process: Process | None = None
         self._version = -1
         self._joined: dict[str, tuple[DatacenterRow, gateway.Joined]] = {}
-        self._lines: dict[str, gateway.Line] = {}
+        self._lines: dict[str, gateway.LinkStatus] = {}
         self._told_at = 0.0
         self._restarts = Restarts()
         self._numbers = 0
@@ -138,19 +138,19 @@ class GatewayProcess:
             raise NoPathError(NO_PATH)
         budget = int(1000 * time_to_work(waiter.deadline - now, maximum=0.5))
         self._numbers += 1
-        remote_query = asked_remote(body)
+        remote_query = unwrap_forwarded(body)
         places = traffic.waits if isinstance(remote_query, Read) and remote_query.waits else traffic.requests
         caller = traffic.caller(token, waiter.connection, judged=self._node.machine.acl_enabled)
         size = max(waiter.size, decoded_size(remote_query))  # the gateway keeps it decoded
-        release: Callable[[], None] = partial(places.release, caller, size) if waiter.connection else lambda: None
+        release: Callable[[], None] = partial(places.finish, caller, size) if waiter.connection else lambda: None
         proved = token if isinstance(remote_query, Read | Write) else ""
         pending = _Waiting(self._numbers, waiter, traffic, proved, release)
-        ask = gateway.Ask(
+        ask = gateway.Forward(
             pending.number, body.datacenter, token, max(1, budget), body.body, body.service, choice, rules
         )
         try:
             if waiter.connection:
-                places.acquire(caller, size)
+                places.admit(caller, size)
             if not self._pipe.send(gateway.encode_gateway(ask)):
                 release()
                 raise BusyError("the gateway to other datacenters has too much to do: try again")
@@ -169,7 +169,7 @@ class GatewayProcess:
         if datacenter not in self._joined:
             raise NoPathError(NO_PATH)
         token = self._joined[datacenter][1].token
-        self.ask(token, elsewhere(datacenter, body), Waiter(b"", 0, deadline, then=then), now)
+        self.ask(token, wrap_for_forwarding(datacenter, body), Waiter(b"", 0, deadline, then=then), now)
 
     def cancel(self, connection: bytes, request: int) -> None:
         """Drop a request whose client has stopped waiting, if it exists."""
@@ -191,9 +191,9 @@ class GatewayProcess:
         """Return the joined datacenters, nearest first. With `groups`, include Raft groups."""
         datacenters = []
         for name, (row, _) in self._joined.items():
-            if not groups and self._node.machine.is_together_with(name):
+            if not groups and self._node.machine.is_colocated_with(name):
                 continue
-            line = self._lines.get(name) or gateway.Line(name, False, 0, -1, "the gateway starts", ())
+            line = self._lines.get(name) or gateway.LinkStatus(name, False, 0, -1, "the gateway starts", ())
             traffic = self._traffic[name]
             datacenters.append(
                 DatacenterInfo(
@@ -232,7 +232,7 @@ class GatewayProcess:
 
     def _metrics_of_copies(self) -> dict[str, int]:
         mirrors = self._node.machine.query(ListCopies(), ALLOW_ALL).value
-        copies = mirrors.copies if isinstance(mirrors, Copies) else ()
+        copies = mirrors.copies if isinstance(mirrors, Mirrors) else ()
         current = min((mirror.current_at for mirror in copies if mirror.current_at and not mirror.in_charge), default=0)
         failing = [
             mirror
@@ -280,9 +280,9 @@ class GatewayProcess:
                     if failure.code == NoPathError.code and number in self._waiting:
                         self._waiting[number].traffic.refused += 1
                     self._answer(number, failure)
-                case gateway.Told(lines):
+                case gateway.StatusReport(lines):
                     self._told(lines, now)
-                case gateway.Own(number, body):
+                case gateway.GatewayRequest(number, body):
                     self._own(number, body, now)
         if self._pipe.ended:
             self._lose(now, "it has ended")
@@ -361,14 +361,14 @@ class GatewayProcess:
             joined = tuple(remote for _, remote in self._joined.values())
             self._pipe.send(gateway.encode_gateway(gateway.Configure(joined, self._leads)))
 
-    def _told(self, lines: tuple[gateway.Line, ...], now: float) -> None:
+    def _told(self, lines: tuple[gateway.LinkStatus, ...], now: float) -> None:
         self._told_at = now
         for line in lines:
             unsettled = not line.up and not line.fault  # it still connects: nothing is lost
             if line.name not in self._joined or unsettled:
                 continue
             old, known = self._lines.get(line.name), self._joined[line.name][1]
-            kind = "cluster" if self._node.machine.is_together_with(line.name) else "datacenter"
+            kind = "cluster" if self._node.machine.is_colocated_with(line.name) else "datacenter"
             if line.up and (old is None or not old.up):
                 self._restarts.reset()
                 self._log.info(f"{kind} reached", **{kind: line.name}, round_trip_ms=line.round_trip_us / 1000)
@@ -403,7 +403,7 @@ class GatewayProcess:
 
         def answer(body: ReplyBody) -> None:
             if self._pipe is not None:
-                self._pipe.send(gateway.encode_gateway(gateway.OwnAnswer(number, body)))
+                self._pipe.send(gateway.encode_gateway(gateway.GatewayReply(number, body)))
 
         try:
             match decode_body(raw):
@@ -417,7 +417,7 @@ class GatewayProcess:
                 case _:
                     raise InvalidError("the gateway may not ask for this")
         except Exception as error:
-            answer(error_body(self._node.answerable(error)))
+            answer(error_body(self._node.to_request_error(error)))
 
     def _answer(self, number: int, body: object) -> None:
         pending = self._waiting.pop(number, None)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from coordd.server import main as server
 from coordd.server.groups.settings import GroupSettings
-from coordd.transport.pipe import Pipe, await_end
+from coordd.transport.pipe import Pipe, wait_for_hangup
 
 if TYPE_CHECKING:
     from coordd.server.daemon import Daemon
@@ -35,7 +35,7 @@ class _Lifeline:
         self._stop = daemon.stop
 
     def _watch(self, end: int) -> None:
-        await_end(end)
+        wait_for_hangup(end)
         self._stop()
         time.sleep(GRACE_SECONDS)
         os._exit(1)

@@ -37,7 +37,7 @@ def find_obstacle(node: Role, now: float) -> str:
     member = configuration.member(replica.me)
     if member is None:
         return "is no member of the cluster"
-    if replica.refilling or not node.has_state:
+    if replica.resyncing or not node.has_state:
         return "gets its data back from the other servers"
     age = node.age(now)
     if age is None or age > CURRENT_SECONDS:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coordd.settings.config import PUBLIC_KEY, SEED_ADDRESS, SERVER_ADDRESS, setting, table
-from coordd.settings.formats import MEETING_PORT, SEED, split_seed
+from coordd.settings.formats import JOIN_PORT, SEED, split_seed
 
 
 @table
@@ -38,8 +38,8 @@ class JoinPortSettings:
         "file with the secret that all servers of the cluster share, from `coordctl keygen cluster`", default=None
     )
     secret: str = setting("that secret itself, in place of a file", default="", secret=True)
-    join_address: str = setting(
-        f"where to listen for servers and agents with that secret, by default at port {MEETING_PORT} beside raft_address",
+    join_listen_address: str = setting(
+        f"where to listen for servers and agents with that secret, by default at port {JOIN_PORT} beside raft_address",
         default="",
         form=SERVER_ADDRESS,
     )

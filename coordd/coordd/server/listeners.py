@@ -1,16 +1,16 @@
 """A server's listening sockets."""
 
 from coordd.errors import ConfigError
-from coordd.messages.join import MAX_MEETING_BYTES
+from coordd.messages.join import MAX_JOIN_BYTES
 from coordd.processes.file_access import exposure
 from coordd.processes.log_output import Log
 from coordd.server.health_port import HealthPort
 from coordd.server.peers.roster import contacts_in
 from coordd.server.settings import ServerSettings
-from coordd.settings.formats import MEETING_PORT, split_server_address, with_port
-from coordd.settings.host_address import await_own
+from coordd.settings.formats import JOIN_PORT, split_server_address, with_port
+from coordd.settings.host_address import await_bind_address
 from coordd.transport.clients import ClientSocket, close_context, open_context
-from coordd.transport.join import MeetingSocket
+from coordd.transport.join import JoinSocket
 from coordd.transport.peers import PeerSockets
 from coordd.transport.security import ClusterSecret, Gate, KeyPair, read_cluster_secret
 
@@ -35,17 +35,17 @@ class Listeners:
             self._opened.append(self.gate)
             self.gate.accept(contact.public_key for contact in contacts_in(settings))
             raft_address, client_address = (
-                await_own(one, log) for one in (settings.raft_address, settings.client_address)
+                await_bind_address(one, log) for one in (settings.raft_address, settings.client_address)
             )
             self.peers = PeerSockets(self.context, pair, raft_address, self.gate)
             self._opened.append(self.peers)
             self.clients = ClientSocket.on_network(self.context, pair, client_address, self.gate)
             self._opened.append(self.clients)
-            self.meeting: MeetingSocket | None = None
+            self.meeting: JoinSocket | None = None
             if self.secret is not None:
                 host, _ = split_server_address(settings.raft_address)
-                address = await_own(settings.join_address or with_port(host, MEETING_PORT), log)
-                self.meeting = MeetingSocket.open(self.context, self.secret.pair, address, self.gate, MAX_MEETING_BYTES)
+                address = await_bind_address(settings.join_listen_address or with_port(host, JOIN_PORT), log)
+                self.meeting = JoinSocket.open(self.context, self.secret.pair, address, self.gate, MAX_JOIN_BYTES)
                 self._opened.append(self.meeting)
             if settings.health_address:
                 self.health = HealthPort(settings.health_address)

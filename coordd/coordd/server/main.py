@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING
 from coordd.aliases import SERVER_OPTIONS
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError, UnsupportedError
 from coordd.processes.log_output import open_log, write_in_background
-from coordd.processes.process import begin, collect_seldom
+from coordd.processes.process import begin, tune_gc
 from coordd.processes.sd_notify import ServiceManager
 from coordd.server.settings import ServerSettings
-from coordd.settings.environment import SERVER, is_given, load_settings, unknown_variables
+from coordd.settings.environment import SERVER, has_variables, load_settings, unknown_variables
 from coordd.version import ShowVersion
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ def run(
     _obey_signals(daemon, manager)
     created(daemon)
     sys.setswitchinterval(_SWITCH_SECONDS)
-    collect_seldom()
+    tune_gc()
     try:
         daemon.run()
         daemon.close()
@@ -142,7 +142,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--no-files", action="store_true", help="with --check: skip the files, e.g. on another host")
     parser.add_argument("--log-format", choices=("text", "json"), help="overrides log_format of the file")
     options = parser.parse_args(arguments)
-    if options.config is None and not is_given(SERVER):
+    if options.config is None and not has_variables(SERVER):
         parser.error(f"--config FILE is needed, unless variables such as {SERVER}NAME have the settings")
     return options
 
@@ -150,13 +150,13 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
 def _check(settings: ServerSettings, doubts: list[str], *, with_files: bool) -> int:
     for doubt in doubts:
         sys.stderr.write(f"note: {doubt}\n")
-    faults = [*_faults(settings, with_files)]
+    faults = [*_problems(settings, with_files)]
     for fault in faults:
         sys.stderr.write(f"coordd: {fault}\n")
     return 2 if faults else 0
 
 
-def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
+def _problems(settings: ServerSettings, with_files: bool) -> Iterator[str]:
     """Yield every problem with the settings and the files that they name."""
     from coordd.processes.audit_file import require_writable
     from coordd.server.listeners import cluster_secret
@@ -187,14 +187,14 @@ def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
 
 def _prepare_resync(settings: ServerSettings) -> int:
     """Set a damaged log aside, for `--resync`. This never happens automatically."""
-    from coordd.storage.resync import KEPT, forget_log
+    from coordd.storage.resync import KEPT, discard_log
 
     if settings.join is None and len(settings.servers) < 2:
         return _refuse(
             ConfigError("nobody could refill this server: [[servers]] lists no other one, and there is no [join]")
         )
     try:
-        promised = forget_log(settings.data_dir, settings.name)
+        promised = discard_log(settings.data_dir, settings.name)
     except CoorddError as error:
         return _refuse(error)
     sys.stdout.write(

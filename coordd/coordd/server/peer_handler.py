@@ -6,10 +6,10 @@ cluster, and it is addressed to this server's current identity.
 
 from collections.abc import Callable
 
-from coordd.messages.bootstrap import FoundingNote
+from coordd.messages.bootstrap import BootstrapEnvelope
 from coordd.messages.peer import (
+    AgentHeartbeats,
     AppendEntries,
-    Beats,
     Heartbeat,
     Hello,
     InstallSnapshot,
@@ -21,7 +21,7 @@ from coordd.messages.peer import (
 )
 from coordd.raft.events import SnapshotReceived
 from coordd.server.assembly import Parts
-from coordd.server.bootstrap.driver import Founders
+from coordd.server.bootstrap.driver import BootstrapDriver
 from coordd.server.deps import Deps
 from coordd.server.members.handshake import Handshake
 from coordd.server.members.identity_check import was_removed
@@ -34,7 +34,9 @@ _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot, SnapshotChunk)
 
 
 class PeerHandler:
-    def __init__(self, parts: Parts, deps: Deps, store: LogStore, handshake: Handshake, founders: Founders) -> None:
+    def __init__(
+        self, parts: Parts, deps: Deps, store: LogStore, handshake: Handshake, founders: BootstrapDriver
+    ) -> None:
         self._me = deps.me
         self._node = parts.node
         self._links = deps.links
@@ -68,7 +70,7 @@ class PeerHandler:
         if isinstance(message, Hello):
             self._handshake.heard(key, message)
             return
-        if isinstance(message, FoundingNote):
+        if isinstance(message, BootstrapEnvelope):
             self._founders.heard(key, message, now)
             return
         if message.receiver != self._me:
@@ -88,10 +90,10 @@ class PeerHandler:
                 self._snapshots.chunk(message)
             case SnapshotCredit():
                 self._snapshots.credited(message, now)
-            case Beats():
+            case AgentHeartbeats():
                 self._heartbeats.taken(message, now)
             case StateWanted():
-                self._node.refill.wanted(message, now)
+                self._node.resync.wanted(message, now)
             case StateDigest():
                 self._care.heard(message, now)
             case _:
@@ -120,8 +122,8 @@ class PeerHandler:
         self._handshake.turn(now)
         self._links.turn(now)
         others = [member.id for member in self._node.members if member.id != self._me]
-        self._node.look_at_links(self._links.connected(others), now)
-        self._node.refill.turn(now)
+        self._node.check_links(self._links.connected(others), now)
+        self._node.resync.turn(now)
         self._heartbeats.turn()
 
     def configuration_changed(self) -> None:

@@ -12,7 +12,7 @@ from typing import ClassVar
 from coordd.processes.audit_file import AuditSettings
 from coordd.processes.data_dir import SERVER, UNNAMED_HOSTS, find_data, server_in
 from coordd.raft.settings import RaftSettings as CoreSettings
-from coordd.resolver.hosts import is_numeric, means_all
+from coordd.resolver.hosts import is_numeric, is_wildcard
 from coordd.server.join_settings import JoinPortSettings
 from coordd.settings.config import ADDRESS, NAME, PUBLIC_KEY, SERVER_ADDRESS, setting, table
 
@@ -400,7 +400,7 @@ class ServerSettings(JoinPortSettings):
         return "" if not own or (_is_fixed(own) and _is_fixed(getattr(self, field))) else own
 
     def conflicts(self) -> Iterator[tuple[str, str]]:
-        if self.has_hosts_name and NAME.find_fault(self.name):
+        if self.has_hosts_name and NAME.find_error(self.name):
             yield "name", f"is missing, and the host's name {self.name!r} can't take its place: it must be {NAME.text}"
         yield from self._unreachable()
         if self.raft_address == self.client_address:
@@ -430,7 +430,7 @@ class ServerSettings(JoinPortSettings):
                 (f"servers[{number}].{field}", getattr(entry, field)) for field in ("raft_address", "client_address")
             ]
         for key, address in advertised:
-            if address and means_all(address):
+            if address and is_wildcard(address):
                 yield key, f"= {address!r}: means every address of a host; name the one that others reach"
 
     def _own_entry_conflicts(self) -> Iterator[tuple[str, str]]:
@@ -454,7 +454,7 @@ class ServerSettings(JoinPortSettings):
 
 def _is_fixed(address: str) -> bool:
     """Return whether this is the numeric address of one interface."""
-    return is_numeric(address) and not means_all(address)
+    return is_numeric(address) and not is_wildcard(address)
 
 
 def _repeated(table: str, field: str, values: Iterable[str]) -> Iterator[tuple[str, str]]:

@@ -15,9 +15,9 @@ import msgspec
 from coordd.errors import ConfigError
 from coordd.messages.check import CheckSpec
 from coordd.services.service import Field
-from coordd.settings.config import HOST_PORT, Form, Setting, build, make_table, raised_by
+from coordd.settings.config import HOST_PORT, Format, Setting, build, make_table, raised_by
 
-LONGEST_MS = 366 * 24 * 3600 * 1000
+MAX_DURATION_MS = 366 * 24 * 3600 * 1000
 MAX_RESULTS = 1_000
 """Upper limit on the consecutive results that a status change may require."""
 NODE_CHECK = "serfHealth"
@@ -45,24 +45,24 @@ def split_port(text: str) -> tuple[int, str]:
     return int(port), protocol or "tcp"
 
 
-URL = Form(
+URL = Format(
     "a URL with http:// or https://", lambda text: None if re.match(r"https?://[^/\s]+", text) else "invalid format"
 )
-_METHOD = Form(
+_METHOD = Format(
     "an HTTP method such as GET or HEAD",
     lambda text: None if re.fullmatch(r"[A-Z-]{1,32}", text) else "invalid format",
 )
-_FREE_ID = Form(
+_FREE_ID = Format(
     "a string other than serfHealth", lambda text: "reserved for the node check" if text in RESERVED_CHECKS else None
 )
-UNIT = Form(
+UNIT = Format(
     "a unit name such as nginx.service",
     lambda text: None if re.fullmatch(r"[A-Za-z0-9:_.\\@][A-Za-z0-9:_.\\@-]*", text) else "invalid format",
 )
-PORT = Form("a port such as 5432 or 53/udp", raised_by(split_port))
-GRPC = Form("host:port or host:port/service", lambda text: HOST_PORT.find_fault(text.partition("/")[0]))
-_ABSOLUTE = Form("an absolute path", lambda text: None if text.startswith("/") else "does not begin with /")
-_TIME: Mapping[str, Any] = {"unit": "ms", "maximum": LONGEST_MS}
+PORT = Format("a port such as 5432 or 53/udp", raised_by(split_port))
+GRPC = Format("host:port or host:port/service", lambda text: HOST_PORT.find_error(text.partition("/")[0]))
+_ABSOLUTE = Format("an absolute path", lambda text: None if text.startswith("/") else "does not begin with /")
+_TIME: Mapping[str, Any] = {"unit": "ms", "maximum": MAX_DURATION_MS}
 
 
 class Kind(NamedTuple):
@@ -96,18 +96,18 @@ _TYPES = get_type_hints(CheckSpec) | {"status": str}
 _DEFAULTS: dict[str, Any] = {field.name: field.default for field in msgspec.structs.fields(CheckSpec)} | {"headers": {}}
 
 
-def _field(name: str, consul: str, help: str, option: str = "", **facts: Any) -> Field:
+def _field(name: str, consul: str, help: str, option: str = "", **constraints: Any) -> Field:
     """Describe a field of CheckSpec. `consul` is "" if Consul has no field of the same form."""
-    return Field(name, _TYPES[name], Setting(help=help, default=_DEFAULTS[name], **facts), consul, option=option)
+    return Field(name, _TYPES[name], Setting(help=help, default=_DEFAULTS[name], **constraints), consul, option=option)
 
 
 def _metric_kind(
-    name: str, metavar: str, help: str, unit: str, warning: int, critical: int, *, about_host: bool, **facts: Any
+    name: str, metavar: str, help: str, unit: str, warning: int, critical: int, *, about_host: bool, **constraints: Any
 ) -> Kind:
     result = f"warns above {warning} % {unit}, critical above {critical} %"
     return Kind(
         name,
-        _field(name, "", help, **facts),
+        _field(name, "", help, **constraints),
         metavar,
         result,
         about_host=about_host,
@@ -316,7 +316,7 @@ def kind_of(spec: CheckSpec) -> Kind:
     return kinds[0]
 
 
-def without_unread(spec: CheckSpec) -> CheckSpec:
+def without_unused_options(spec: CheckSpec) -> CheckSpec:
     """Reset the options that the check's kind does not use. Consul accepts them for every kind."""
     read = kind_of(spec).options
     return msgspec.structs.replace(
@@ -358,7 +358,7 @@ def spec_of(table: CheckTable) -> CheckSpec:
     return CheckSpec(**{name: getattr(table, name) for name in SETTINGS})
 
 
-def find_fault(spec: CheckSpec) -> str | None:
+def find_error(spec: CheckSpec) -> str | None:
     """Validate a check as if it came from a file, and return the error or None."""
     values = {name: getattr(spec, name) for name in SETTINGS}
     try:

@@ -6,11 +6,11 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, HealthEntry
 
 
-def chosen(query: PreparedQuery, health: Health) -> tuple[HealthEntry, ...]:
-    return tuple(entry for entry in health.entries if not fault(query, entry))
+def select_instances(query: PreparedQuery, health: Health) -> tuple[HealthEntry, ...]:
+    return tuple(entry for entry in health.entries if not exclusion_reason(query, entry))
 
 
-def fault(query: PreparedQuery, entry: HealthEntry) -> str:
+def exclusion_reason(query: PreparedQuery, entry: HealthEntry) -> str:
     """Return why the query excludes this instance, or "" if it matches."""
     excluded = ("warning", "critical") if query.only_passing else ("critical",)
     service = entry.service.service

@@ -26,7 +26,7 @@ _MAX_CALLS = 100
 
 _TOKEN = re.compile(r'\s*(?:(?P<word>[A-Za-z_][\w.]*)|(?P<number>[0-9]+)|"(?P<text>[^"]*)"|(?P<sign>[^\s]))')
 _INTEGER = re.compile("-?[0-9]{1,18}")
-_RECKON: dict[str, Callable[[int, int], int]] = {
+_OPERATORS: dict[str, Callable[[int, int], int]] = {
     "+": lambda left, right: left + right,
     "-": lambda left, right: left - right,
     "*": lambda left, right: left * right,
@@ -37,7 +37,7 @@ _RECKON: dict[str, Callable[[int, int], int]] = {
 _END = "end of string"
 
 
-def fill(query: PreparedQuery, name: str) -> PreparedQuery:
+def render(query: PreparedQuery, name: str) -> PreparedQuery:
     """Render the template for this name. Raises: InvalidError, which names the invalid string."""
     groups = compile_pattern(query.regexp).groups(name) if query.regexp else ()
     values = {
@@ -53,7 +53,7 @@ def fill(query: PreparedQuery, name: str) -> PreparedQuery:
         if len(value) > MAX_LENGTH:
             raise InvalidError(f"Bad format in Service.{where}: it has more than {MAX_LENGTH} characters")
         try:
-            return _Text(value, values, groups).filled()
+            return _Interpolator(value, values, groups).render()
         except InvalidError as error:
             raise InvalidError(f"Bad format '{value}' in Service.{where}: {error.text}") from error
 
@@ -76,14 +76,14 @@ def fill(query: PreparedQuery, name: str) -> PreparedQuery:
     )
 
 
-class _Text:
+class _Interpolator:
     """Interpolates one string, from left to right."""
 
     def __init__(self, text: str, values: dict[str, str], groups: tuple[str, ...]) -> None:
         self._text, self._values, self._groups = text, values, groups
         self._at = self._calls = 0
 
-    def filled(self) -> str:
+    def render(self) -> str:
         parts = []
         while (start := self._text.find("${", self._at)) >= 0:
             if self._text[start - 1 : start] == "$":
@@ -99,17 +99,17 @@ class _Text:
     def _expression(self) -> str:
         """Parse an expression. `*`, `/` and `%` bind tighter than `+` and `-`."""
         start, total = self._at, self._product()
-        while sign := self._sign("+-"):
-            total = self._reckoned(total, sign, self._product(), start)
+        while sign := self._accept_operator("+-"):
+            total = self._evaluate(total, sign, self._product(), start)
         return total
 
     def _product(self) -> str:
         start, product = self._at, self._value()
-        while sign := self._sign("*/%"):
-            product = self._reckoned(product, sign, self._value(), start)
+        while sign := self._accept_operator("*/%"):
+            product = self._evaluate(product, sign, self._value(), start)
         return product
 
-    def _sign(self, signs: str) -> str:
+    def _accept_operator(self, signs: str) -> str:
         """Consume and return the next token if it is one of these operators. Otherwise return
         ""."""
         match = _TOKEN.match(self._text, self._at)
@@ -118,37 +118,37 @@ class _Text:
         self._at = match.end()
         return match["sign"]
 
-    def _reckoned(self, left: str, sign: str, right: str, start: int) -> str:
+    def _evaluate(self, left: str, sign: str, right: str, start: int) -> str:
         if not (_INTEGER.fullmatch(left) and _INTEGER.fullmatch(right)):
-            raise self._fault(start, f"{sign} takes numbers")
+            raise self._error(start, f"{sign} takes numbers")
         if sign in "/%" and not int(right):
-            raise self._fault(start, "divide by zero")
-        return str(_RECKON[sign](int(left), int(right)))
+            raise self._error(start, "divide by zero")
+        return str(_OPERATORS[sign](int(left), int(right)))
 
     def _value(self) -> str:
-        start, minus = self._at, self._sign("-")
+        start, minus = self._at, self._accept_operator("-")
         kind, token = self._take("expression", lambda kind, token: kind != "sign")
         value = self._named(token, start) if kind == "word" else token
-        return self._reckoned("0", minus, value, start) if minus else value
+        return self._evaluate("0", minus, value, start) if minus else value
 
     def _named(self, name: str, start: int) -> str:
         if self._text[self._at : self._at + 1] == "(":
             self._at += 1
             self._calls += 1
             if self._calls > _MAX_CALLS:
-                raise self._fault(start, f"more than {_MAX_CALLS} functions called")
+                raise self._error(start, f"more than {_MAX_CALLS} functions called")
             argument = self._expression()
             self._take('")"', lambda kind, sign: sign == ")")
             return self._call(name, argument, start)
         if name not in self._values:
-            raise self._fault(start, f"unknown variable accessed: {name}")
+            raise self._error(start, f"unknown variable accessed: {name}")
         return self._values[name]
 
     def _call(self, name: str, argument: str, start: int) -> str:
         if name != "match":
-            raise self._fault(start, f"unknown function called: {name}")
+            raise self._error(start, f"unknown function called: {name}")
         if not _INTEGER.fullmatch(argument):
-            raise self._fault(start, "match takes a number")
+            raise self._error(start, "match takes a number")
         number = int(argument)
         return self._groups[number] if 0 <= number < len(self._groups) else ""
 
@@ -159,11 +159,11 @@ class _Text:
         token = match[kind] if match is not None else _END
         if match is None or not fits(kind, token):
             shown = token if match is None else f'"{token}"'
-            raise self._fault(self._at, f"expected {expected} but found {shown}", "parse error at ")
+            raise self._error(self._at, f"expected {expected} but found {shown}", "parse error at ")
         self._at = match.end()
         return kind, token
 
-    def _fault(self, at: int, text: str, before: str = "") -> InvalidError:
+    def _error(self, at: int, text: str, before: str = "") -> InvalidError:
         line = self._text.count("\n", 0, at) + 1
         column = at - self._text.rfind("\n", 0, at)
         return InvalidError(f"{before}{line}:{column}: {text}")

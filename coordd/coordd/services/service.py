@@ -8,7 +8,7 @@ import msgspec
 
 from coordd.messages.command import FieldValue, ServiceDefinition
 from coordd.messages.validation import MAX_PORT, MAX_WEIGHT
-from coordd.settings.config import HOST, TEXT, UNSET, Setting
+from coordd.settings.config import HOST, NON_EMPTY, UNSET, Setting
 from coordd.settings.formats import REMOTE
 
 Document: TypeAlias = Literal["agent", "entry", "flat", "node", "check"]
@@ -26,23 +26,23 @@ class Field(NamedTuple):
     consul: str
     """Name in Consul's JSON. `Weights.Passing` is the field `Passing` of an object `Weights`. A
     service or node field with "" does not appear there."""
-    is_later: bool = False
+    is_extension: bool = False
     """Whether this is an extension field, stored in `command.LaterFields`. Fields added since
     feature level 4 are."""
     option: str = ""
     """The `coordctl services register` option, if its name differs from the field's."""
-    by_hand: bool = True
+    is_native: bool = True
     """Whether service files and `coordctl` support the field, in addition to Consul's API."""
-    of_host: bool = False
+    from_agent: bool = False
     """A service that sets none of these fields inherits them from the agent's settings of the same
     names."""
-    left_out: frozenset[Document] = frozenset()
+    omitted: frozenset[Document] = frozenset()
     """Consul's documents that omit the field while it is empty."""
     null: frozenset[Document] = frozenset()
     """Consul's documents that show `null` while the field is empty."""
 
 
-def value_fault(table: tuple[Field, ...], values: Mapping[str, Any], *, bounded: bool = True) -> str | None:
+def value_error(table: tuple[Field, ...], values: Mapping[str, Any], *, bounded: bool = True) -> str | None:
     """Return the error for the first invalid value, or None.
 
     Unknown fields belong to a later version and are ignored. If `bounded` is false, only types are
@@ -50,14 +50,14 @@ def value_fault(table: tuple[Field, ...], values: Mapping[str, Any], *, bounded:
     """
     for field in table:
         value = values.get(field.name, field.setting.default)
-        if error := type_fault(field.kind, value):
+        if error := type_error(field.kind, value):
             return f"{field.name}: {error}"
-        if bounded and (reason := field.setting.find_fault(value)) is not None:
+        if bounded and (reason := field.setting.find_error(value)) is not None:
             return f"{field.name} = {value!r:.100}: must be {field.setting.allowed(field.kind)}{reason}"
     return None
 
 
-def type_fault(kind: Any, value: Any) -> str | None:
+def type_error(kind: Any, value: Any) -> str | None:
     if type(value) is kind:
         return None
     try:
@@ -67,8 +67,8 @@ def type_fault(kind: Any, value: Any) -> str | None:
     return None
 
 
-def _text(name: str, consul: str, help: str, *, is_later: bool = False, of_host: bool = False) -> Field:
-    return Field(name, str, Setting(help=help, default=""), consul, is_later=is_later, of_host=of_host)
+def _text(name: str, consul: str, help: str, *, is_extension: bool = False, from_agent: bool = False) -> Field:
+    return Field(name, str, Setting(help=help, default=""), consul, is_extension=is_extension, from_agent=from_agent)
 
 
 SERVICE: tuple[Field, ...] = (
@@ -76,7 +76,9 @@ SERVICE: tuple[Field, ...] = (
         "name",
         str,
         Setting(
-            help="the service's name; letters, digits and hyphens to be resolvable by DNS", default=UNSET, form=TEXT
+            help="the service's name; letters, digits and hyphens to be resolvable by DNS",
+            default=UNSET,
+            form=NON_EMPTY,
         ),
         "Name",
     ),
@@ -96,7 +98,7 @@ SERVICE: tuple[Field, ...] = (
         int,
         Setting(help="the port it listens on", default=0, unit="port", minimum=0, maximum=MAX_PORT),
         "Port",
-        left_out=frozenset({"entry"}),
+        omitted=frozenset({"entry"}),
     ),
     Field("meta", dict[str, str], Setting(help="arbitrary metadata", default={}), "Meta", null=frozenset({"entry"})),
     Field(
@@ -104,8 +106,8 @@ SERVICE: tuple[Field, ...] = (
         dict[str, tuple[str, int]],
         Setting(help="additional addresses with their ports, such as lan_ipv6", default={}),
         "TaggedAddresses",
-        by_hand=False,
-        left_out=frozenset({"agent", "entry", "flat"}),
+        is_native=False,
+        omitted=frozenset({"agent", "entry", "flat"}),
     ),
     Field(
         "weight_passing",
@@ -129,10 +131,10 @@ SERVICE: tuple[Field, ...] = (
         "region",
         "Locality.Region",
         "its region; the agent's region and zone apply if neither is set",
-        is_later=True,
-        of_host=True,
+        is_extension=True,
+        from_agent=True,
     ),
-    _text("zone", "Locality.Zone", "the zone within that region", is_later=True, of_host=True),
+    _text("zone", "Locality.Zone", "the zone within that region", is_extension=True, from_agent=True),
     Field(
         "failover",
         tuple[str, ...],
@@ -142,8 +144,8 @@ SERVICE: tuple[Field, ...] = (
             form=REMOTE,
         ),
         "Failover",
-        is_later=True,
-        left_out=frozenset({"agent", "entry", "flat"}),
+        is_extension=True,
+        omitted=frozenset({"agent", "entry", "flat"}),
     ),
 )
 
@@ -159,9 +161,9 @@ NODE: tuple[Field, ...] = (
         null=frozenset({"node"}),
     ),
     Field("meta", dict[str, str], Setting(help="arbitrary metadata", default={}), "Meta", null=frozenset({"node"})),
-    _text("region", "Locality.Region", "its region", is_later=True),
-    _text("zone", "Locality.Zone", "the zone within that region", is_later=True),
-    _text("agent_version", "", "version of its coordd-agent", is_later=True),
+    _text("region", "Locality.Region", "its region", is_extension=True),
+    _text("zone", "Locality.Zone", "the zone within that region", is_extension=True),
+    _text("agent_version", "", "version of its coordd-agent", is_extension=True),
 )
 
 CHECK: tuple[Field, ...] = (
@@ -177,7 +179,7 @@ CHECK: tuple[Field, ...] = (
 )
 """A check's fields in the catalog. Check definitions use `coordd.services.check_kinds.SETTINGS`."""
 
-LATER = tuple(field for field in SERVICE if field.is_later)
+EXTENSION_FIELDS = tuple(field for field in SERVICE if field.is_extension)
 
 
 class Described(NamedTuple):
@@ -190,13 +192,15 @@ class Described(NamedTuple):
 
 def describe(values: Mapping[str, Any]) -> Described:
     """Build a service from values by field name. The id defaults to the name."""
-    core = {field.name: values[field.name] for field in SERVICE if not field.is_later and field.name in values}
+    core = {field.name: values[field.name] for field in SERVICE if not field.is_extension and field.name in values}
     later = {
-        field.name: values[field.name] for field in LATER if values.get(field.name) not in (None, field.setting.default)
+        field.name: values[field.name]
+        for field in EXTENSION_FIELDS
+        if values.get(field.name) not in (None, field.setting.default)
     }
     return Described(ServiceDefinition(**{**core, "id": values["id"] or values["name"]}), later)
 
 
 def with_defaults(later: Mapping[str, FieldValue], table: tuple[Field, ...] = SERVICE) -> dict[str, FieldValue]:
     """Return all extension fields by name, with defaults filled in."""
-    return {field.name: later.get(field.name, field.setting.default) for field in table if field.is_later}
+    return {field.name: later.get(field.name, field.setting.default) for field in table if field.is_extension}

@@ -39,9 +39,9 @@ from typing import Any, NamedTuple, TypeVar, dataclass_transform
 
 from coordd.aliases import SETTINGS as FORMER_NAMES
 from coordd.errors import ConfigError
-from coordd.settings.confusables import character_fault
+from coordd.settings.confusables import explain_character
 from coordd.settings.formats import *  # noqa: F403  # programs import them from here
-from coordd.settings.formats import Form
+from coordd.settings.formats import Format
 
 MAX_FILE_BYTES = 1024 * 1024
 UNSET: Any = dataclasses.MISSING
@@ -61,7 +61,7 @@ class Setting:
     minimum: float | None = None
     maximum: float | None = None
     choices: tuple[str, ...] = ()
-    form: Form | None = None
+    form: Format | None = None
     secret: bool = False
     """If true, error messages never include the value."""
 
@@ -75,14 +75,14 @@ class Setting:
             return "one of " + ", ".join(self.choices)
         if self.form is not None:
             return self.form.text
-        words = _KIND_WORDS.get(_bare(kind), "a table")
+        words = _TYPE_NAMES.get(_without_none(kind), "a table")
         if self.minimum is not None and self.maximum is not None:
             words += f" from {self.minimum} to {self.maximum}"
         elif self.minimum is not None:
             words += f", at least {self.minimum}"
         return f"{words} ({self.unit})" if self.unit else words
 
-    def find_fault(self, value: Any) -> str | None:
+    def find_error(self, value: Any) -> str | None:
         """Return None if the value is valid, otherwise a suffix for the error message, which may be
         ""."""
         if not _in_range(self, value):
@@ -90,10 +90,10 @@ class Setting:
         if self.form is None or value == self.default:
             return None
         strings = value.values() if isinstance(value, dict) else (value,) if isinstance(value, str) else value
-        return next((f" ({why})" for text in strings if (why := self.form.find_fault(text)) is not None), None)
+        return next((f" ({why})" for text in strings if (why := self.form.find_error(text)) is not None), None)
 
 
-_KIND_WORDS: dict[Any, str] = {
+_TYPE_NAMES: dict[Any, str] = {
     str: "a string",
     int: "a whole number",
     float: "a number",
@@ -112,7 +112,7 @@ def setting(
     minimum: float | None = None,
     maximum: float | None = None,
     choices: Iterable[str] = (),
-    form: Form | None = None,
+    form: Format | None = None,
     secret: bool = False,
 ) -> Any:
     """Define a field of a table. The setting is required unless it has a `default`."""
@@ -129,8 +129,8 @@ def setting(
     return _as_field(spec)
 
 
-def _as_field(described: Setting) -> Any:
-    metadata, default = {"setting": described}, described.default
+def _as_field(spec: Setting) -> Any:
+    metadata, default = {"setting": spec}, spec.default
     if isinstance(default, dict):
         return dataclasses.field(default_factory=lambda: dict(default), metadata=metadata)
     return dataclasses.field(default=default, metadata=metadata)
@@ -197,7 +197,7 @@ def _described_fields(cls: Any) -> dict[str, tuple[Any, Setting]]:
 
 def _table_type(kind: Any) -> tuple[type | None, bool]:
     """Return the class of a nested table and whether it is a list of them, or (None, False)."""
-    bare: Any = _bare(kind)
+    bare: Any = _without_none(kind)
     many = typing.get_origin(bare) is tuple
     inner: Any = typing.get_args(bare)[0] if many else bare
     if isinstance(inner, type) and dataclasses.is_dataclass(inner):
@@ -215,7 +215,7 @@ def _may_be_strings(kind: Any) -> bool:
     return isinstance(kind, types.UnionType) and tuple[str, ...] in typing.get_args(kind)
 
 
-def _bare(kind: Any) -> Any:
+def _without_none(kind: Any) -> Any:
     """Return `X` for `X | None`."""
     return typing.get_args(kind)[0] if isinstance(kind, types.UnionType) else kind
 
@@ -223,17 +223,17 @@ def _bare(kind: Any) -> Any:
 # --- loading ----------------------------------------------------------------------------------------------------------
 
 
-class Given(NamedTuple):
+class Override(NamedTuple):
     """A value that overrides the file, and its source, such as an environment variable."""
 
     value: Any
     source: str
 
 
-def load(cls: type[T], path: Path, given: Mapping[str, Given] = MappingProxyType({})) -> T:
+def load(cls: type[T], path: Path, overrides: Mapping[str, Override] = MappingProxyType({})) -> T:
     """Load a file, applying `overrides` by dotted key. Raises: ConfigError."""
     text = read_text(path, "TOML")
-    return _Builder(cls, str(path), path.parent, text, given).table(cls, _parse(text, path), "")
+    return _Builder(cls, str(path), path.parent, text, overrides).table(cls, _parse(text, path), "")
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -248,15 +248,15 @@ def _parse(text: str, path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path}: is not valid TOML: {_with_character(str(error), text)}") from error
 
 
-def _with_character(fault: str, text: str) -> str:
+def _with_character(message: str, text: str) -> str:
     """Append a hint to a parser error if a confusable character caused it."""
-    location = re.search(r"at line (\d+), column (\d+)", fault)
+    location = re.search(r"at line (\d+), column (\d+)", message)
     position = len(text)  # "at end of document"
     if location is not None:
         before = text.split("\n")[: int(location[1]) - 1]
         position = sum(len(line) + 1 for line in before) + int(location[2]) - 1
-    hint = character_fault(text, position)
-    return f"{fault}: {hint}" if hint else fault
+    hint = explain_character(text, position)
+    return f"{message}: {hint}" if hint else message
 
 
 def read_text(path: Path, form: str, encoding: str = "") -> str:
@@ -306,17 +306,17 @@ def build(
     values: Mapping[str, Any],
     source: str,
     directory: Path | None = None,
-    given: Mapping[str, Given] = MappingProxyType({}),
+    overrides: Mapping[str, Override] = MappingProxyType({}),
 ) -> T:
     """Build a table from parsed TOML values. Errors name `source`, and relative paths are resolved
     against `directory`. `overrides` is as in `load`. Raises: ConfigError."""
-    return _Builder(cls, source, directory or Path(), given=given).table(cls, values, "")
+    return _Builder(cls, source, directory or Path(), overrides=overrides).table(cls, values, "")
 
 
-def from_text(kind: Any, text: str) -> Any:
+def from_string(kind: Any, text: str) -> Any:
     """Convert the value of an environment variable or flag to the type `kind`. An invalid value is
     returned unchanged, so that `build` rejects it with the usual error."""
-    kind = tuple[str, ...] if _may_be_strings(kind) else _bare(kind)
+    kind = tuple[str, ...] if _may_be_strings(kind) else _without_none(kind)
     if kind is bool:
         return {"true": True, "1": True, "false": False, "0": False}.get(text.lower(), text)
     if kind in (int, float):
@@ -330,10 +330,10 @@ def from_text(kind: Any, text: str) -> Any:
     if kind == dict[str, str]:
         return _pairs(parts) if all("=" in part for part in parts) else text
     inner, many = _table_type(kind)
-    return [_row_from_text(inner, part) for part in parts] if inner is not None and many else text
+    return [_row_from_string(inner, part) for part in parts] if inner is not None and many else text
 
 
-def _row_from_text(cls: type, text: str) -> dict[str, Any]:
+def _row_from_string(cls: type, text: str) -> dict[str, Any]:
     """Parse `name=s1 raft_address=s1:8310` into a table. A table with an address and a public key
     also accepts `s1:8311@KEY`."""
     fields, words = _fields(cls), text.split()
@@ -346,7 +346,7 @@ def _row_from_text(cls: type, text: str) -> dict[str, Any]:
         address, _, key = text.partition("@")
         return {"address": address, "public_key": key}
     return {
-        name: from_text(fields[name][0], value) if name in fields else value for name, value in _pairs(words).items()
+        name: from_string(fields[name][0], value) if name in fields else value for name, value in _pairs(words).items()
     }
 
 
@@ -363,11 +363,11 @@ class _Builder:
         source: str,
         directory: Path,
         text: str = "",
-        given: Mapping[str, Given] = MappingProxyType({}),
+        overrides: Mapping[str, Override] = MappingProxyType({}),
     ) -> None:
         """`text` is the TOML source, if there is one. It is used to add line numbers to errors."""
         self._text = text
-        self._given = given
+        self._overrides = overrides
         self._root = root
         self._source = source
         self._directory = directory
@@ -384,7 +384,7 @@ class _Builder:
                 if current in values:
                     raise self._error(prefix + former, f"is the former name of {current}; set only one of them")
                 values[current] = values.pop(former)
-        values |= self._given_in(prefix, values, fields)
+        values |= self._overrides_for(prefix, values, fields)
         for key in values:
             if key not in fields:
                 raise self._unknown(prefix, key, fields)
@@ -400,35 +400,35 @@ class _Builder:
             raise self._error(prefix + key, sentence)
         return built
 
-    def _given_in(self, prefix: str, values: Mapping[str, Any], fields: Iterable[str]) -> dict[str, Any]:
+    def _overrides_for(self, prefix: str, values: Mapping[str, Any], fields: Iterable[str]) -> dict[str, Any]:
         """Return the overrides for this table, including nested tables that contain an overridden
         setting."""
         overrides = {}
         for name in fields:
-            if (override := self._given.get(prefix + name)) is not None:
+            if (override := self._overrides.get(prefix + name)) is not None:
                 overrides[name] = override.value
-            elif any(key.startswith(f"{prefix}{name}.") for key in self._given):
+            elif any(key.startswith(f"{prefix}{name}.") for key in self._overrides):
                 overrides[name] = values[name] if isinstance(values.get(name), Mapping) else {}
         return overrides
 
-    def _value(self, kind: Any, described: Setting, value: Any, key: str) -> Any:
+    def _value(self, kind: Any, spec: Setting, value: Any, key: str) -> Any:
         inner, many = _table_type(kind)
         if isinstance(value, list) and _may_be_strings(kind):
-            return self._plain(tuple[str, ...], described, value, key)
+            return self._plain(tuple[str, ...], spec, value, key)
         if inner is None:
-            return self._plain(kind, described, value, key)
+            return self._plain(kind, spec, value, key)
         if not many:
             return self.table(inner, value, key + ".")
         if not isinstance(value, list):
             raise self._error(key, f"= {value!r}: must be a list of tables, written [[{key}]]")
         return tuple(self.table(inner, item, f"{key}[{number}].") for number, item in enumerate(value))
 
-    def _plain(self, kind: Any, described: Setting, value: Any, key: str) -> Any:
-        converted = _convert(_bare(kind), value)
-        problem = "" if converted is UNSET else described.find_fault(converted)
+    def _plain(self, kind: Any, spec: Setting, value: Any, key: str) -> Any:
+        converted = _convert(_without_none(kind), value)
+        problem = "" if converted is UNSET else spec.find_error(converted)
         if problem is not None:
-            shown = "…" if described.secret else repr(value)
-            raise self._error(key, f"= {shown}: must be {described.allowed(kind)}{problem}")
+            shown = "…" if spec.secret else repr(value)
+            raise self._error(key, f"= {shown}: must be {spec.allowed(kind)}{problem}")
         return self._directory / os.path.expanduser(converted) if isinstance(converted, Path) else converted
 
     def _unknown(self, prefix: str, key: str, fields: Mapping[str, object]) -> ConfigError:
@@ -441,7 +441,7 @@ class _Builder:
         source = next(
             (
                 override.source
-                for name, override in self._given.items()
+                for name, override in self._overrides.items()
                 if re.match(rf"{re.escape(name)}(?![\w-])", key)
             ),
             "",
@@ -515,12 +515,10 @@ def _convert(kind: Any, value: Any) -> Any:
     return value if isinstance(value, kind) else UNSET
 
 
-def _in_range(described: Setting, value: Any) -> bool:
-    if described.choices:
-        return value in described.choices
+def _in_range(spec: Setting, value: Any) -> bool:
+    if spec.choices:
+        return value in spec.choices
     if isinstance(value, int | float) and not isinstance(value, bool):
         # Written so that NaN, which compares false with everything, is refused.
-        return (described.minimum is None or value >= described.minimum) and (
-            described.maximum is None or value <= described.maximum
-        )
+        return (spec.minimum is None or value >= spec.minimum) and (spec.maximum is None or value <= spec.maximum)
     return True

@@ -11,7 +11,7 @@ _CURLY = "\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u201b\u00ab\u00bb\u2033\u20
 _FENCES = ("```", "~~~")
 
 
-def character_fault(text: str, position: int) -> str:
+def explain_character(text: str, position: int) -> str:
     """Return a hint about the character at which a parser stopped, or ""."""
     begin = text.rfind("\n", 0, position) + 1
     line = text[begin:].partition("\n")[0]

@@ -30,7 +30,7 @@ from typing import TypeVar
 
 from coordd.aliases import SETTINGS as FORMER_NAMES
 from coordd.errors import ConfigError
-from coordd.settings.config import Given, Row, build, describe, from_text, is_table, load, read_text
+from coordd.settings.config import Override, Row, build, describe, from_string, is_table, load, read_text
 from coordd.settings.formats import without_quotes
 
 SERVER, AGENT = "COORDD_", "COORDD_AGENT_"
@@ -39,7 +39,9 @@ SERVER, AGENT = "COORDD_", "COORDD_AGENT_"
 T = TypeVar("T")
 
 _FROM_FILE = "_FILE"
-_OF_KUBERNETES = re.compile(r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)")
+_KUBERNETES_VARIABLE = re.compile(
+    r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
+)
 
 
 def load_settings(cls: type[T], path: Path | None, prefix: str, environ: Mapping[str, str] = os.environ) -> T:
@@ -48,14 +50,14 @@ def load_settings(cls: type[T], path: Path | None, prefix: str, environ: Mapping
     if path is not None:
         return load(cls, path, overrides)
     try:
-        return build(cls, {}, "environment", given=overrides)
+        return build(cls, {}, "environment", overrides=overrides)
     except ConfigError as error:
         if (missing := re.match(r"environment: ([\w.]+)( is missing.*)", str(error))) is None:
             raise
         raise ConfigError(f"{_variable(prefix, missing[1])}{missing[2]}, and no --config file was given") from None
 
 
-def is_given(prefix: str, environ: Mapping[str, str] = os.environ) -> bool:
+def has_variables(prefix: str, environ: Mapping[str, str] = os.environ) -> bool:
     """Return whether any variable has this prefix."""
     return any(name.startswith(prefix) for name in environ)
 
@@ -69,13 +71,13 @@ def unknown_variables(cls: type, prefix: str, environ: Mapping[str, str] = os.en
         own = name.startswith(prefix) and not (prefix == SERVER and name.startswith(AGENT))
         if not own or name in known or name.removesuffix(_FROM_FILE) in known:
             continue
-        if not _OF_KUBERNETES.fullmatch(name.removeprefix(prefix)):
+        if not _KUBERNETES_VARIABLE.fullmatch(name.removeprefix(prefix)):
             (near,) = difflib.get_close_matches(name, known, n=1, cutoff=0.0)
             warnings.append(f"{name} is not a known setting; the nearest is {near}")
     return warnings
 
 
-def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[str, Given]]:
+def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[str, Override]]:
     """Yield the overrides that variables set, by dotted key. Raises: ConfigError."""
     known = _variables(cls, prefix)
     for name, row in known.items():
@@ -90,9 +92,9 @@ def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[
             value = (
                 Path(text).expanduser().absolute()
                 if row.kind in (Path, Path | None) and text
-                else from_text(row.kind, text)
+                else from_string(row.kind, text)
             )
-            yield row.key, Given(value, source)
+            yield row.key, Override(value, source)
 
 
 def _read_value(variable: str, path: Path) -> str:

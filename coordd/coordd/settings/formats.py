@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 
 @dataclasses.dataclass(frozen=True)
-class Form:
+class Format:
     """A format that a string must match. `find_error` returns why a string is invalid, or None."""
 
     text: str
     """Completes the sentence "must be …"."""
-    find_fault: Callable[[str], str | None]
+    find_error: Callable[[str], str | None]
 
 
 _INTERFACE = re.compile(r"[A-Za-z0-9._-]{1,15}")
@@ -65,10 +65,10 @@ def _matches(pattern: str) -> Callable[[str], str | None]:
 
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 
-ADDRESS = Form("a numeric address and port such as 10.0.0.1:8310 or [fd00::1]:8310", raised_by(split_address))
-HOST_PORT = Form("host:port such as 127.0.0.1:5432", raised_by(split_host_port))
-NAME = Form("1 to 63 letters, digits and hyphens, with no hyphen at either end", _matches(_LABEL))
-FQDN = Form("a domain name such as coord or service.example", _matches(rf"(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\.?"))
+ADDRESS = Format("a numeric address and port such as 10.0.0.1:8310 or [fd00::1]:8310", raised_by(split_address))
+HOST_PORT = Format("host:port such as 127.0.0.1:5432", raised_by(split_host_port))
+NAME = Format("1 to 63 letters, digits and hyphens, with no hyphen at either end", _matches(_LABEL))
+FQDN = Format("a domain name such as coord or service.example", _matches(rf"(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\.?"))
 
 
 def is_ip(text: str) -> bool:
@@ -120,48 +120,48 @@ def with_port(text: str, port: int) -> str:
     return text if ":" in text else f"{text}:{port}"
 
 
-SERVER_ADDRESS = Form(
+SERVER_ADDRESS = Format(
     "an address and port such as 10.0.0.1:8310, [fd00::1]:8310 or s1.example.com:8310", raised_by(split_server_address)
 )
 """The address of one server."""
-SEED_ADDRESS = Form(
+SEED_ADDRESS = Format(
     f"{SERVER_ADDRESS.text}, or an SRV name such as _coordd._tcp.example.com",
-    lambda text: None if is_srv_name(text) else SERVER_ADDRESS.find_fault(text),
+    lambda text: None if is_srv_name(text) else SERVER_ADDRESS.find_error(text),
 )
 """The address of one or more servers. `coordd.resolver.hosts` resolves it to IP addresses."""
-MEETING_PORT = 8312
+JOIN_PORT = 8312
 
 
 def split_seed(text: str) -> tuple[str, str]:
     """Split an entry of `join` into the server's name ("" if unknown) and its join address. `s1`,
     `s1.example.com:8312` and `s1=10.0.0.1` all name s1."""
     name, sign, address = text.rpartition("=")
-    address = with_port(address, MEETING_PORT)
+    address = with_port(address, JOIN_PORT)
     host = address.rpartition(":")[0]
     if not sign and not is_ip(host.strip("[]")) and not is_srv_name(address):
         name = host.partition(".")[0]
     return name, address
 
 
-def _find_seed_fault(text: str) -> str | None:
+def _find_seed_error(text: str) -> str | None:
     name, address = split_seed(text)
-    return SEED_ADDRESS.find_fault(address) or (NAME.find_fault(name) if name or "=" in text else None)
+    return SEED_ADDRESS.find_error(address) or (NAME.find_error(name) if name or "=" in text else None)
 
 
-SEED = Form(
-    "a server's name such as s1 or s1.example.com, an address, or both as in s1=10.0.0.1:8312", _find_seed_fault
+SEED = Format(
+    "a server's name such as s1 or s1.example.com, an address, or both as in s1=10.0.0.1:8312", _find_seed_error
 )
 """An entry of `join`."""
-HOST = Form(
+HOST = Format(
     "an IP address or a host name",
     lambda text: None if is_host(text) else "invalid format",
 )
-TEXT = Form("a non-empty string", lambda text: None if text else "is empty")
-PUBLIC_KEY = Form(
+NON_EMPTY = Format("a non-empty string", lambda text: None if text else "is empty")
+PUBLIC_KEY = Format(
     "a public key of 40 characters, as printed by `coordctl keygen generate`",
     _matches(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}"),
 )
-REMOTE = Form(
+REMOTE = Format(
     "a joined datacenter, optionally with a service name, such as dc2 or standby.web@dc2",
     _matches(rf"(?=.{{1,511}}\Z)(([^@\s]+\.)?[^@.\s]+@)?{_LABEL}"),
 )

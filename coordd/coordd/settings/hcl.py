@@ -21,7 +21,7 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from coordd.settings.confusables import character_fault
+from coordd.settings.confusables import explain_character
 
 _TOKEN = re.compile(
     r"""(?:\s++|\#[^\n]*+|//[^\n]*+|/\*.*?\*/)*+
@@ -45,7 +45,7 @@ def read_hcl(text: str) -> dict[str, Any]:
         written_as_json: dict[str, Any] = read_json(text)
         return written_as_json
     try:
-        return _Reader(text).body("end")
+        return _Parser(text).body("end")
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
 
@@ -54,12 +54,12 @@ def read_json(text: str) -> Any:
     """Parse JSON, merging duplicate keys as `merge_pairs` does. Raises: ValueError,
     RecursionError."""
     try:
-        return json.loads(text, object_pairs_hook=collected, parse_float=_decimal)
+        return json.loads(text, object_pairs_hook=merge_pairs, parse_float=_decimal)
     except json.JSONDecodeError as error:
-        raise ValueError(f"line {error.lineno}, column {error.colno}: {_json_fault(error)}") from error
+        raise ValueError(f"line {error.lineno}, column {error.colno}: {_describe_json_error(error)}") from error
 
 
-def _json_fault(error: json.JSONDecodeError) -> str:
+def _describe_json_error(error: json.JSONDecodeError) -> str:
     char = error.doc[error.pos : error.pos + 1]
     if not char:
         return "unexpected end of input"
@@ -72,12 +72,12 @@ def _json_fault(error: json.JSONDecodeError) -> str:
             return "JSON strings need double quotes"
     is_open = error.msg.startswith("Unterminated")
     end_of_line = error.doc.find("\n", error.pos)
-    if hint := character_fault(error.doc, end_of_line if is_open else error.pos):
+    if hint := explain_character(error.doc, end_of_line if is_open else error.pos):
         return hint
     return error.msg[0].lower() + error.msg[1:]
 
 
-def collected(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def merge_pairs(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Build a dict from pairs, merging dicts with the same key into a list. Raises: ValueError for
     any other duplicate key."""
     by_name: dict[str, list[Any]] = {}
@@ -123,11 +123,11 @@ def _tokens(text: str) -> Iterator[_Token]:
     yield _Token("", None, end)
 
 
-def _unescaped(found: re.Match[str]) -> str:
+def _unescaped(matched: re.Match[str]) -> str:
     """Return the character for an escape sequence. An unknown sequence is returned unchanged."""
-    escape = found[1]
+    escape = matched[1]
     if len(escape) == 1:
-        return _ESCAPED.get(escape, found[0])
+        return _ESCAPED.get(escape, matched[0])
     code = int(escape, 8) if escape.isdecimal() else int(escape[1:], 16)
     return "\ufffd" if 0xD800 <= code < 0xE000 or code > 0x10FFFF else chr(code)
 
@@ -144,7 +144,7 @@ def _decimal(text: str) -> int | float:
     return int(number) if number.is_integer() else number
 
 
-def _hcl_fault(rest: str) -> str:
+def _describe_hcl_error(rest: str) -> str:
     """Describe a syntax error. `rest` is the input from the error position on."""
     if not rest.strip():
         return "unexpected end of input"
@@ -156,14 +156,14 @@ def _hcl_fault(rest: str) -> str:
     return f"unexpected {word}{': a string needs quotes' if word[0].isalnum() else ''}"
 
 
-class _Reader:
+class _Parser:
     """A recursive descent parser that looks one token ahead."""
 
     def __init__(self, text: str) -> None:
         self._text = text
         self._tokens = _tokens(text)
         self._token = next(self._tokens)
-        self._behind = 0
+        self._previous_end = 0
 
     def body(self, closing: str) -> dict[str, Any]:
         values: list[tuple[str, Any]] = []
@@ -177,7 +177,7 @@ class _Reader:
                 blocks.setdefault(name, []).append(self._block())
             if self._token.kind == ",":
                 self._take()
-        assigned = collected(values)
+        assigned = merge_pairs(values)
         if both := sorted(assigned.keys() & blocks.keys()):
             raise ValueError(f"{both[0]} is given as a block and with =: write all as blocks")
         if closing != "end":
@@ -213,11 +213,11 @@ class _Reader:
         """Consume and return the next token. Raises: ValueError if its kind is not in `wanted`."""
         token = self._token
         if wanted and token.kind not in wanted:
-            rest = self._text[self._behind :]
-            at = self._behind + len(rest) - len(rest.lstrip(" \t\r"))
+            rest = self._text[self._previous_end :]
+            at = self._previous_end + len(rest) - len(rest.lstrip(" \t\r"))
             line, column = self._text.count("\n", 0, at) + 1, at - self._text.rfind("\n", 0, at)
-            raise ValueError(f"line {line}, column {column}: {_hcl_fault(self._text[at : at + 80])}")
-        self._behind = token.end
+            raise ValueError(f"line {line}, column {column}: {_describe_hcl_error(self._text[at : at + 80])}")
+        self._previous_end = token.end
         if token.kind != "end":
             self._token = next(self._tokens)
         return token

@@ -10,32 +10,34 @@ from pathlib import Path
 
 from coordd.errors import ConfigError
 from coordd.processes.log_output import Log
-from coordd.resolver.hosts import LookUp, is_numeric, look_up, means_all
+from coordd.resolver.hosts import LookUp, is_numeric, is_wildcard, look_up
 from coordd.settings.formats import split_address, with_port
 
-_PAUSE_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
 _ROUTE_UP = 1
 
 
-def await_own(address: str, log: Log, *, look_up: LookUp = look_up, pause: Callable[[float], None] = time.sleep) -> str:
+def await_bind_address(
+    address: str, log: Log, *, look_up: LookUp = look_up, pause: Callable[[float], None] = time.sleep
+) -> str:
     """Resolve `address` to a local IP address to listen on. DNS may lag behind a new address, so
     this logs a warning and retries until the name resolves to this host."""
     logged_reason = ""
     while True:
         try:
-            resolved = _find_own(address, look_up)
+            resolved = _resolve_local(address, look_up)
         except ConfigError as error:
             if (reason := str(error)) != logged_reason:
                 logged_reason = reason
                 log.warning("can't listen yet", reason=reason, advice="correct the name, or listen on 0.0.0.0")
-            pause(_PAUSE_SECONDS)
+            pause(_RETRY_SECONDS)
             continue
         if resolved != address and _is_loopback(resolved) and not address.startswith("localhost"):
             log.warning("listens for this host alone", name=address, address=resolved, advice="listen on 0.0.0.0")
         return resolved
 
 
-def _find_own(address: str, look_up: LookUp) -> str:
+def _resolve_local(address: str, look_up: LookUp) -> str:
     """Return the numeric address. Raises: ConfigError if the name does not resolve to this host."""
     if is_numeric(address):
         return address
@@ -49,13 +51,13 @@ def _find_own(address: str, look_up: LookUp) -> str:
     return min(local, key=_is_loopback)
 
 
-def reached_at(address: str) -> str:
+def advertise_address(address: str) -> str:
     """Return the address to advertise for a bind address. 0.0.0.0 and [::] become this host's
     address."""
-    return with_port(find_host_address(), split_address(address)[1]) if means_all(address) else address
+    return with_port(find_host_address(), split_address(address)[1]) if is_wildcard(address) else address
 
 
-def seen_from_outside(address: str, named: Iterable[str]) -> str:
+def readvertise_address(address: str, named: Iterable[str]) -> str:
     """Return the best address to advertise for a local server that used to advertise `address`.
 
     An address that still belongs to this host is kept, unless it is a loopback address or the
@@ -65,12 +67,12 @@ def seen_from_outside(address: str, named: Iterable[str]) -> str:
     if not is_numeric(address):
         return address
     host, port = split_address(address)
-    own, default = _interface_addresses(), outside_address()
+    own, default = _interface_addresses(), default_route_address()
     if host in own and is_reachable(host) and host != default:
         return address
     better = next((candidate for candidate in named if candidate in own and is_reachable(candidate)), default)
     if not better and host not in own:
-        better = present_host_address()
+        better = current_host_address()
     return with_port(better, port) if better and is_reachable(better) else address
 
 
@@ -78,7 +80,7 @@ def seen_from_outside(address: str, named: Iterable[str]) -> str:
 def find_host_address() -> str:
     """Return `current_host_address()`, cached. Peers that see this host under another address use
     that one instead (`server/peers/addresses.py`)."""
-    return present_host_address()
+    return current_host_address()
 
 
 def source_towards(address: str) -> str:
@@ -102,7 +104,7 @@ def is_reachable(address: str) -> bool:
     return not number.is_loopback and not number.is_link_local
 
 
-def present_host_address() -> str:
+def current_host_address() -> str:
     """Return the IP address at which other hosts most likely reach this one. Prefer the interface
     with the default route, then the first interface, then 127.0.0.1."""
     by_interface = _addresses_by_interface()
@@ -111,7 +113,7 @@ def present_host_address() -> str:
     return next(filter(is_reachable, addresses), "127.0.0.1")
 
 
-def outside_address() -> str:
+def default_route_address() -> str:
     """Return the address of the interface with the default route, or "" if there is none."""
     by_interface = _addresses_by_interface()
     addresses = [address for name in _default_interfaces() for address in by_interface.get(name, ())]

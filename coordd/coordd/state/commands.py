@@ -80,7 +80,7 @@ _ROWS = (
     ),  # frees space if its steps do
     Kind(c.RaiseFeatureLevel, levels.raise_level, INTERNAL),
     Kind(c.NoteLeader, timeline.note_leader, INTERNAL),
-    Kind(c.BringPast, timeline.bring_past, ACL_WRITE),
+    Kind(c.BringPast, timeline.import_timeline, ACL_WRITE),
     Kind(prepared_query.PutPreparedQuery, prepared_queries.put, permissions.prepared_query_put),
     Kind(
         prepared_query.DeletePreparedQuery, prepared_queries.delete, permissions.prepared_query_delete, frees_space=True
@@ -109,14 +109,14 @@ _ROWS = (
     Kind(access.AclRemoveMethod, roles.remove_method, ACL_WRITE, frees_space=True),
     Kind(access.AclSetBindingRule, roles.set_binding_rule, ACL_WRITE),
     Kind(access.AclRemoveBindingRule, roles.remove_binding_rule, ACL_WRITE, frees_space=True),
-    Kind(datacenter.InviteDatacenter, datacenters.invite, datacenters.lets_in),
-    Kind(datacenter.JoinDatacenter, datacenters.join, datacenters.lets_in),
-    Kind(datacenter.RenewDatacenter, datacenters.renew, datacenters.renews),
+    Kind(datacenter.InviteDatacenter, datacenters.invite, datacenters.join_permissions),
+    Kind(datacenter.JoinDatacenter, datacenters.join, datacenters.join_permissions),
+    Kind(datacenter.RenewDatacenter, datacenters.renew, datacenters.renew_permissions),
     Kind(datacenter.LeaveDatacenter, datacenters.leave, OPERATOR_WRITE, frees_space=True),
     Kind(copy_messages.FollowKeys, mirror.follow, mirror.operates_prefix),
     Kind(copy_messages.PromoteKeys, mirror.promote, mirror.operates_prefix),
     Kind(copy_messages.UnfollowKeys, mirror.unfollow, mirror.operates_prefix, frees_space=True),
-    Kind(copy_messages.ForgetAside, mirror.forget_aside, mirror.operates_prefix, frees_space=True),
+    Kind(copy_messages.ForgetAside, mirror.forget_conflicts, mirror.operates_prefix, frees_space=True),
     Kind(copy_messages.YieldKeys, mirror.yield_keys, mirror.yields_prefix),
     Kind(copy_messages.CopyKeys, mirror.copy_keys, INTERNAL),
     Kind(group_messages.AddGroup, groups.add, OPERATOR_WRITE),

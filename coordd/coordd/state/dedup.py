@@ -51,7 +51,7 @@ class Clients:
         return client <= MAX_TIME and self._rows.clients.get(client) is not None
 
     @property
-    def room(self) -> tuple[int, int]:
+    def usage(self) -> tuple[int, int]:
         return self._rows.clients.count, self._rows.limits.clients
 
     def known_result(self, header: CommandHeader) -> CommandResult | None:

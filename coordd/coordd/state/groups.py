@@ -18,9 +18,9 @@ from coordd.messages.groups import (
     EndMove,
     GroupInfo,
     Groups,
-    Home,
     ListGroups,
     MoveKeys,
+    PrefixOwner,
     RemoveGroup,
 )
 from coordd.messages.keyspace import prefix_end
@@ -37,7 +37,7 @@ from coordd.state.topics import KV, fold
 from coordd.types import Member
 
 MAX_GROUPS = 8
-MAX_HOMES = 64
+MAX_SHARDS = 64
 """Each command and query is compared with all of them."""
 PORTS_APART = 10
 _HIGHEST_PORT = 65_530
@@ -194,12 +194,12 @@ def move(rows: Rows, command: MoveKeys) -> Done:
     where, bounds, _ = keys_within(rows, prefix, prefix_end(prefix), rows.kv)
     if held := rows.kv.column("key", f"WHERE {where} AND session <> '' LIMIT 1", bounds):
         raise Refused("conflict", f"{str(held[0])[:64]!a} belongs to a session or lease, which can't move")
-    if home is None and rows.homes.count >= MAX_HOMES:
-        raise Refused("busy", f"at most {MAX_HOMES} prefixes can move")
+    if home is None and rows.homes.count >= MAX_SHARDS:
+        raise Refused("busy", f"at most {MAX_SHARDS} prefixes can move")
     for copy in rows.copies.select("ORDER BY prefix"):
         if not (copy.prefix.startswith(prefix) or prefix.startswith(copy.prefix)):
             continue
-        if are_together(rows, copy.peer):
+        if is_colocated(rows, copy.peer):
             raise Refused("conflict", f"{copy.peer[:64]} has not let go of the keys yet: try again")
         text = f"the keys below {copy.prefix[:64]!a} have to do with datacenter {copy.peer[:64]}: unfollow them first"
         raise Refused("conflict", text)
@@ -212,15 +212,15 @@ def move(rows: Rows, command: MoveKeys) -> Done:
 
 def end_move(rows: Rows, command: EndMove) -> Done:
     copy = rows.copies.get(command.prefix)
-    if copy is None or not copy.in_charge or not are_together(rows, copy.peer):
+    if copy is None or not copy.in_charge or not is_colocated(rows, copy.peer):
         return Done(rows.index, ok=False)
     rows.copies.delete(command.prefix)
-    rows.forget_places()
+    rows.invalidate_prefix_caches()
     rows.touch("copies")
     return Done(rows.index)
 
 
-def are_together(rows: Rows, cluster: str) -> bool:
+def is_colocated(rows: Rows, cluster: str) -> bool:
     """Return whether one of the two clusters is a Raft group of the other."""
     parent = rows.homes.get("") if rows.homes.count else None
     return rows.groups.get(cluster) is not None or (parent is not None and parent.cluster == cluster)
@@ -245,7 +245,7 @@ def known_epoch(rows: Rows, prefix: str, source: str) -> int:
     Raises: Refused if this cluster owns the keys or is still handing them over. For a remote
     datacenter the reverse applies: it can be followed only for keys that this cluster owns.
     """
-    if not are_together(rows, source):
+    if not is_colocated(rows, source):
         require_here(rows, KvList(prefix))
         return 0
     if not _live_remote(rows, prefix):
@@ -267,17 +267,17 @@ def _live_remote(rows: Rows, prefix: str) -> bool:
     return False
 
 
-def has_taken(home: HomeRow, told: YieldKeys, cluster_id: str) -> bool:
+def has_taken(home: HomeRow, claim: YieldKeys, cluster_id: str) -> bool:
     """Return whether the claim confirms the current handover, not an earlier one. The empty prefix
     is never handed over."""
-    return bool(home.prefix) and home.cluster == told.to and told.holder == cluster_id and told.epoch >= home.epoch
+    return bool(home.prefix) and home.cluster == claim.to and claim.holder == cluster_id and claim.epoch >= home.epoch
 
 
-def note_taken(rows: Rows, told: YieldKeys) -> bool:
+def note_taken(rows: Rows, claim: YieldKeys) -> bool:
     """Record that the new owner has taken over a prefix. Return False if the claim does not
     match."""
-    home = rows.homes.get(told.prefix)
-    if home is None or not has_taken(home, told, rows.datacenters.need(told.to).cluster_id):
+    home = rows.homes.get(claim.prefix)
+    if home is None or not has_taken(home, claim, rows.datacenters.need(claim.to).cluster_id):
         return False
     if not home.stage:
         rows.homes.put(home._replace(stage=1))
@@ -298,7 +298,7 @@ def arrived(rows: Rows, prefix: str, epoch: int) -> None:
 
 
 def _changed(rows: Rows) -> None:
-    rows.forget_places()
+    rows.invalidate_prefix_caches()
     rows.touch("groups")
     rows.touch("datacenters")
 
@@ -315,7 +315,7 @@ def listed(rows: Rows, query: ListGroups, authorizer: Authorizer, accessor: str)
         groups.append(GroupInfo(row.name, row.number, there.cluster_id, servers, leader, row.create_index))
     has_come_back = "" if is_operator or rows.homes.get("") is not None else "WHERE cluster <> '' "
     homes = rows.homes.select(f"{has_come_back}ORDER BY prefix")
-    return Groups(tuple(groups), tuple(Home(row.prefix, row.cluster, row.stage) for row in homes))
+    return Groups(tuple(groups), tuple(PrefixOwner(row.prefix, row.cluster, row.stage) for row in homes))
 
 
 def is_secret(rows: Rows, hashed: str) -> bool:

@@ -15,11 +15,11 @@ from coordd.messages.query import Query, ResolveToken, TokenRules
 from coordd.state import commands, groups, queries
 from coordd.state.access.acl import next_expiry
 from coordd.state.access.authorizers import has_expired
-from coordd.state.access.permissions import OF_REQUESTS, Permission
+from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
 from coordd.state.access.queries import resolve_token
 from coordd.state.backups import restore
 from coordd.state.datacenters import datacenters
-from coordd.state.datacenters.read_only import has_copies
+from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.limits import MAX_TIME
 from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
@@ -31,12 +31,12 @@ from coordd.state.services.case_folding import known_ids
 from coordd.state.topics import prefix_range
 from coordd.types import Index, Term
 
-_NEEDS = commands.NEEDS | queries.NEEDS | OF_REQUESTS
+_NEEDS = commands.NEEDS | queries.NEEDS | REQUEST_PERMISSIONS
 _MAX_PARTS = 1000
 """Beyond this many chunks, clients must delete in chunks themselves (`KvDeleteTree.in_parts`)."""
 
 
-class LeaderQuestions:
+class LeaderQueries:
     """The base class of `Machine` that provides these lookups."""
 
     _rows: Rows
@@ -55,7 +55,7 @@ class LeaderQuestions:
         return sessions.alive(self._rows, among)
 
     @property
-    def sessions_room(self) -> tuple[int, int]:
+    def session_usage(self) -> tuple[int, int]:
         """The number of sessions, and its limit."""
         return self._rows.sessions.count, self._rows.limits.sessions
 
@@ -102,8 +102,8 @@ class LeaderQuestions:
         rows = self._rows
         match command:
             case FinishRestore():
-                return [*restore.ends_before(rows, command, term)]
-            case KvDeleteTree(in_parts=False) if rows.feature_level >= 4 and not has_copies(rows, command.prefix):
+                return [*restore.preceding_expirations(rows, command, term)]
+            case KvDeleteTree(in_parts=False) if rows.feature_level >= 4 and not has_mirrors(rows, command.prefix):
                 where, bounds = prefix_range("key", command.prefix)
                 chunks = rows.kv.scalar("count(*)", f"WHERE {where}", bounds) // rows.chunk
                 return [msgspec.structs.replace(command, in_parts=True)] * min(chunks, _MAX_PARTS)
@@ -160,8 +160,8 @@ class LeaderQuestions:
     def groups(self) -> list[GroupRow]:
         return self._rows.groups.select("ORDER BY name")
 
-    def is_together_with(self, cluster: str) -> bool:
-        return groups.are_together(self._rows, cluster)
+    def is_colocated_with(self, cluster: str) -> bool:
+        return groups.is_colocated(self._rows, cluster)
 
     @property
     def acl_enabled(self) -> bool:

@@ -73,10 +73,10 @@ def check_text(what: str, text: str, limit: int = TEXT_LENGTH) -> None:
     refuse_for(text_fault(what, text, limit))
 
 
-def refuse_for(fault: str | None) -> None:
+def refuse_for(problem: str | None) -> None:
     """Raises: Refused if `messages.validation` reported a problem."""
-    if fault is not None:
-        raise Refused("invalid", fault)
+    if problem is not None:
+        raise Refused("invalid", problem)
 
 
 def later(time: int, milliseconds: int) -> int:

@@ -53,7 +53,7 @@ from coordd.messages.levels import FIRST
 from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, Query, QueryResult, ServiceHealth
-from coordd.services.query_selection import chosen
+from coordd.services.query_selection import select_instances
 from coordd.state import queries
 from coordd.state.access.acl import accessor_is_free
 from coordd.state.access.authorizers import Authorizers
@@ -71,10 +71,10 @@ from coordd.state.file.connections import (
     opened_to_read,
     storage_error,
 )
-from coordd.state.file.scrub import fault_of
+from coordd.state.file.scrub import integrity_error
 from coordd.state.file.tables import MODULUS
 from coordd.state.keys.read_ahead import ReadAhead
-from coordd.state.leader_queries import LeaderQuestions
+from coordd.state.leader_queries import LeaderQueries
 from coordd.state.levels import require_format, require_supported
 from coordd.state.limits import Limits, Refused
 from coordd.state.locks import locks, sessions
@@ -92,7 +92,7 @@ _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
 
 
-class _FaultError(Exception):
+class _CommandBugError(Exception):
     """A command hit a bug, and may have made partial changes."""
 
 
@@ -118,7 +118,7 @@ class QueryAnswer(NamedTuple):
     filtered: bool
 
 
-class Machine(LeaderQuestions):
+class Machine(LeaderQueries):
     """The replicated state in one file. It must be used by one thread at a time."""
 
     def __init__(self, connection: sqlite3.Connection, limits: Limits) -> None:
@@ -226,7 +226,7 @@ class Machine(LeaderQuestions):
         try:
             try:
                 applied = self._take(first, entries)
-            except _FaultError:
+            except _CommandBugError:
                 taken = self.held[before:]
                 self._roll_back(before)
                 self._rows.changes = set()
@@ -321,7 +321,7 @@ class Machine(LeaderQuestions):
             raise
         except Exception as error:
             if not self._undoable:
-                raise _FaultError from error
+                raise _CommandBugError from error
             self.fault = error
             return Failure(
                 self.applied, InternalError.code, "the servers met a fault of their own: nothing was changed"
@@ -364,16 +364,16 @@ class Machine(LeaderQuestions):
             return QueryAnswer(max(1, self.applied), value, False)
         return QueryAnswer(max(1, self.topic_index(topics)), value, False)
 
-    def _chosen(self, asked: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer, date: int) -> QueryAnswer:
+    def _chosen(self, query: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer, date: int) -> QueryAnswer:
         """Return the instances that a prepared query selects, with the permissions of its token.
         The result is not paginated, because a cursor would reveal other instances."""
-        if chooses.token and chooses.mesh == asked.mesh and self.acl_enabled:
+        if chooses.token and chooses.mesh == query.mesh and self.acl_enabled:
             authorizer = self._authorizers.of_accessor(chooses.token, date)
-        asked = msgspec.structs.replace(asked, after=None, only_index=False)
-        result = queries.answer(self._rows, asked, authorizer, "")
-        value = Health(chosen(chooses, result)) if isinstance(result, Health) else result
+        query = msgspec.structs.replace(query, after=None, only_index=False)
+        result = queries.answer(self._rows, query, authorizer, "")
+        value = Health(select_instances(chooses, result)) if isinstance(result, Health) else result
         return QueryAnswer(
-            max(1, self.topic_index(self.topics(asked))), value, queries.is_restricted(asked, authorizer)
+            max(1, self.topic_index(self.topics(query))), value, queries.is_restricted(query, authorizer)
         )
 
     def failing_over(self, asked: ServiceHealth, datacenter: str, date: int = 0) -> PreparedQuery | None:
@@ -439,7 +439,7 @@ class Machine(LeaderQuestions):
     def verify(self) -> bool:
         """Return whether the rows match their stored digests, and the indexes match the rows."""
         whole = all(table.recompute() == table.digest for table in self._rows.tables)
-        return whole and not fault_of(self._connection)
+        return whole and not integrity_error(self._connection)
 
     @property
     def configuration(self) -> Configuration | None:

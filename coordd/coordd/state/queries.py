@@ -357,7 +357,7 @@ def _kv_list(rows: Rows, query: q.KvList, authorizer: Authorizer, accessor: str)
     else:
         matches, following = pages.pairs(rows, query.prefix, query.after, authorizer, query.part)
     if query.lasting:
-        matches = [row for row in matches if kv.lasts(rows, row.key, row.session)]
+        matches = [row for row in matches if kv.is_persistent(rows, row.key, row.session)]
     return views.pairs((row for row in matches if may_see(row.key)), following)
 
 
@@ -381,7 +381,7 @@ def _list_sessions(rows: Rows, query: q.ListSessions, authorizer: Authorizer, ac
 
 def _list_locks(rows: Rows, query: q.ListLocks, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     after = None if query.name else query.after
-    of_locks, among_keys, behind = (after or "").partition(lock_views.BEHIND_LOCKS)
+    of_locks, among_keys, behind = (after or "").partition(lock_views.KEY_CURSOR_PREFIX)
     locks, following = list[LockRow](), ""
     if query.name:
         locks = lock_views.named(rows, query) if authorizer.allows("lock", query.name, "read") else []
@@ -467,7 +467,7 @@ _KINDS: dict[type, _Kind] = {
         lambda query: (("copies",), ("datacenters",)),
         lambda query: (Permission("key", "", "read", prefix=True),),
     ),
-    ListAside: _Kind(mirror.aside, _on("copies"), whole, permissions.tree_read),
+    ListAside: _Kind(mirror.conflicts, _on("copies"), whole, permissions.tree_read),
     GetHistory: _Kind(mvcc.information, lambda query: (("settings",), (KV_PREFIX, "")), whole, permissions.SOME_READ),
     q.ListNodes: _Kind(_list_nodes, _on("nodes"), lambda query: (see("node"),)),
     q.NodeCatalog: _Kind(

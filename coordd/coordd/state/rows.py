@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from coordd.messages.levels import FIRST
-from coordd.messages.shard_map import Homes
+from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES
 from coordd.state.file.tables import SqlValue, Table
@@ -135,7 +135,7 @@ class Rows(Tables):
             table.forget()
             table.digest = table.stored_digest = int(stored[table.name], 16)
         self._touched.clear()
-        self.forget_places()
+        self.invalidate_prefix_caches()
 
     def flush(self) -> None:
         for table in self._touched:
@@ -177,11 +177,11 @@ class Rows(Tables):
         return tuple(str(prefix) for prefix in self.copies.column("prefix", "WHERE in_charge = 0 ORDER BY prefix"))
 
     @cached_property
-    def places(self) -> Homes:
+    def places(self) -> ShardMap:
         """The shard map. Use only if `homes` has rows."""
-        return Homes((row.prefix, row.cluster) for row in self.homes.select("ORDER BY prefix"))
+        return ShardMap((row.prefix, row.cluster) for row in self.homes.select("ORDER BY prefix"))
 
-    def forget_places(self) -> None:
+    def invalidate_prefix_caches(self) -> None:
         """Invalidate the cached `copied` and `places`."""
         self.__dict__.pop("copied", None)
         self.__dict__.pop("places", None)
@@ -241,7 +241,7 @@ class Rows(Tables):
             self.connection.execute("RELEASE attempt")
             for table in self.tables:
                 table.undo()
-            self.forget_places()
+            self.invalidate_prefix_caches()
             self.changes, self.unsettled, self.next_due, self.topic_floor, self.acl_enabled, self.feature_level = before
             raise
         self.connection.execute("RELEASE attempt")

@@ -17,7 +17,7 @@ from crc32c import crc32c
 
 from coordd.types import Index, LogSlice, Term
 
-_PLACE = struct.Struct(">QQ")
+_INDEX_AND_TERM = struct.Struct(">QQ")
 Row: TypeAlias = tuple[Index, Term, int, bytes, int]
 """A row of the table `entries`: index, term, kind, data and chain."""
 
@@ -25,7 +25,7 @@ Row: TypeAlias = tuple[Index, Term, int, bytes, int]
 def chain_of(previous: int, index: Index, term: Term, data: bytes) -> int:
     """Return the chain at `index`. `previous` is the previous entry's chain, or 0 for the first
     entry."""
-    return crc32c(data, crc32c(_PLACE.pack(index, term), previous))
+    return crc32c(data, crc32c(_INDEX_AND_TERM.pack(index, term), previous))
 
 
 def rows_of(piece: LogSlice, chain: int) -> Iterator[Row]:

@@ -19,11 +19,11 @@ from pathlib import Path
 
 from coordd.errors import CoorddError, DamagedError, DiskFullError, StorageError
 from coordd.processes.file_access import exists
-from coordd.storage.failures import RESTORE, of_system, storing
+from coordd.storage.failures import RESTORE, from_os_error, storing
 from coordd.storage.high_water import Mark, read_mark
 from coordd.storage.journal import JOURNAL, Records, read_journal
 from coordd.storage.log_schema import APPLICATION_ID, VERSION, connect
-from coordd.storage.recovery import Verdict, judge
+from coordd.storage.recovery import Verdict, verify_log
 from coordd.storage.replay import replay
 from coordd.storage.wal import WalHeader, read_header
 
@@ -35,7 +35,7 @@ _ROLLBACK = "raft.db-journal"
 _HEADER_BYTES = 100
 _MAGIC = b"SQLite format 3\0"
 _IN_WAL_MODE = b"\2\2"
-_TROUBLE_OF_THE_SYSTEM = (
+_SYSTEM_ERRORS = (
     sqlite3.SQLITE_IOERR,
     sqlite3.SQLITE_FULL,
     sqlite3.SQLITE_CANTOPEN,
@@ -86,11 +86,11 @@ def _examine_database(directory: Path, mark: Mark, tail_bytes: int) -> tuple[Mar
     if wal.header is WalHeader.VALID and wal.page_size != page_size:
         raise DamagedError(f"{directory / WAL} is damaged (page size {wal.page_size}, the database has {page_size})")
     if wal.header is WalHeader.VALID:
-        mark, verdict = _judge_copy(directory, (DATABASE, WAL), mark, records, tail_bytes)
+        mark, verdict = _verify_copy(directory, (DATABASE, WAL), mark, records, tail_bytes)
     elif records.newest:  # the WAL is absent or damaged, so SQLite would ignore it
-        mark, verdict = _judge_copy(directory, (DATABASE,), mark, records, tail_bytes)
+        mark, verdict = _verify_copy(directory, (DATABASE,), mark, records, tail_bytes)
     else:
-        mark, verdict = _judge_file(database, database, "mode=ro&immutable=1", mark, records, tail_bytes)
+        mark, verdict = _verify_file(database, database, "mode=ro&immutable=1", mark, records, tail_bytes)
     if wal.header is WalHeader.DAMAGED and verdict.recovered.forgot:
         raise DamagedError(
             f"{directory / WAL} is damaged (no valid header), and with it entries"
@@ -112,25 +112,25 @@ def _check_header(database: Path) -> int:
     return page_size
 
 
-def _judge_copy(
+def _verify_copy(
     directory: Path, names: tuple[str, ...], mark: Mark, records: Records, tail_bytes: int
 ) -> tuple[Mark, Verdict]:
-    with _directory_aside(directory) as temporary:
+    with _temporary_directory(directory) as temporary:
         copy = Path(temporary) / DATABASE
         for name in names:
             try:
                 shutil.copyfile(directory / name, copy.with_name(name))
             except OSError as error:
                 if error.errno == errno.EIO:
-                    raise of_system(error, directory / name) from error
-                raise _no_room(directory, names, of_system(error, copy)) from error
+                    raise from_os_error(error, directory / name) from error
+                raise _copy_error(directory, names, from_os_error(error, copy)) from error
         try:
-            return _judge_file(copy, directory / DATABASE, "mode=rw", mark, records, tail_bytes)
+            return _verify_file(copy, directory / DATABASE, "mode=rw", mark, records, tail_bytes)
         except DiskFullError as error:
-            raise _no_room(directory, names, error) from error
+            raise _copy_error(directory, names, error) from error
 
 
-def _no_room(directory: Path, names: tuple[str, ...], error: CoorddError) -> StorageError:
+def _copy_error(directory: Path, names: tuple[str, ...], error: CoorddError) -> StorageError:
     size = sum((directory / name).stat().st_size for name in names)
     kind = DiskFullError if isinstance(error, DiskFullError) else StorageError
     return kind(
@@ -139,7 +139,7 @@ def _no_room(directory: Path, names: tuple[str, ...], error: CoorddError) -> Sto
     )
 
 
-def _directory_aside(directory: Path) -> tempfile.TemporaryDirectory[str]:
+def _temporary_directory(directory: Path) -> tempfile.TemporaryDirectory[str]:
     """Create a temporary directory for the copy. Delete any left by a killed process, since each is
     as large as the log."""
     with storing(directory):
@@ -150,7 +150,7 @@ def _directory_aside(directory: Path) -> tempfile.TemporaryDirectory[str]:
     return tempfile.TemporaryDirectory(prefix=prefix)
 
 
-def _judge_file(
+def _verify_file(
     readable: Path, database: Path, options: str, mark: Mark, records: Records, tail_bytes: int
 ) -> tuple[Mark, Verdict]:
     """Verify the file `readable`, which no other program writes. Errors name `database` instead."""
@@ -168,9 +168,9 @@ def _judge_file(
                 connection.execute("BEGIN")
                 mark = replay(connection, database, mark, records)
                 connection.execute("COMMIT")
-            return mark, judge(connection, database, mark, tail_bytes)
+            return mark, verify_log(connection, database, mark, tail_bytes)
         except (sqlite3.Error, struct.error, TypeError, ValueError, OverflowError) as error:
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _TROUBLE_OF_THE_SYSTEM:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _SYSTEM_ERRORS:
                 raise
             raise DamagedError(f"{database} is damaged ({error})") from error  # rows that our schema forbids
         finally:

@@ -36,11 +36,11 @@ class storing:  # noqa: N801  # reads as a verb: with storing(path)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if isinstance(error, sqlite3.Error):
-            raise _of_sqlite(error, self._path) from error
+            raise _from_sqlite_error(error, self._path) from error
         if isinstance(error, UnicodeDecodeError):  # SQLite's error about a damaged schema may quote invalid UTF-8
             raise DamagedError(f"{self._path} is damaged ({error})") from error
         if isinstance(error, OSError):
-            raise of_system(error, self._path) from error
+            raise from_os_error(error, self._path) from error
 
 
 def lacks_descriptor(error: BaseException) -> bool:
@@ -65,7 +65,7 @@ def sync_file(descriptor: int, path: Path, data_only: bool = True) -> None:
         raise StorageError(f"{path} can't be made durable ({error.strerror}): check the disk, then restart") from error
 
 
-def of_system(error: OSError, path: Path) -> CoorddError:
+def from_os_error(error: OSError, path: Path) -> CoorddError:
     """Return the error that `storing` raises for an error of the operating system."""
     if error.errno in NO_SPACE:
         return DiskFullError(f"no space left for {path}: free some on its disk")
@@ -74,7 +74,7 @@ def of_system(error: OSError, path: Path) -> CoorddError:
     return StorageError(f"{path} can't be used ({error.strerror or error}): check the disk and the path")
 
 
-def _of_sqlite(error: sqlite3.Error, path: Path) -> CoorddError:
+def _from_sqlite_error(error: sqlite3.Error, path: Path) -> CoorddError:
     name = getattr(error, "sqlite_errorname", "") or type(error).__name__
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if name in _NO_SPACE_OF_SQLITE:

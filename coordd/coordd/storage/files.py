@@ -10,14 +10,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordd.errors import InUseError, StorageError
-from coordd.processes.data_dir import SERVER, close_to_others
+from coordd.processes.data_dir import SERVER, make_private
 from coordd.processes.file_access import exists, is_directory
 from coordd.storage.failures import storing, sync_file
 
 DIRECTORY_MODE = 0o700
 FILE_MODE = 0o600
 _SYNC_FILE_RANGE_WRITE = 2
-_PIECE_BYTES = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 
 
 def prepare_directory(directory: Path) -> None:
@@ -28,7 +28,7 @@ def prepare_directory(directory: Path) -> None:
             sync_directory(directory.parent)
         if not is_directory(directory):
             raise StorageError(f"{directory} is not a directory: name one in the configuration")
-        if who := close_to_others(directory, SERVER):
+        if who := make_private(directory, SERVER):
             text = f"{directory} is open to {who}, and has other things in it or belongs to another user"
             raise StorageError(f"{text}: use a dedicated directory")
         if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
@@ -120,7 +120,7 @@ def drop_cached(path: Path) -> None:
             if sys.platform == "linux":
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
                 with suppress(OSError):  # an unreadable part is reported when it is needed
-                    while os.read(descriptor, _PIECE_BYTES):  # sequential prefetch is faster than SQLite's reads
+                    while os.read(descriptor, _CHUNK_BYTES):  # sequential prefetch is faster than SQLite's reads
                         pass
         finally:
             os.close(descriptor)

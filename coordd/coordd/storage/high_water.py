@@ -119,7 +119,7 @@ class HighWater:
         self._sequence += 1
         self.mark = mark
 
-    def owe(self, last_term: Term) -> None:
+    def begin_resync(self, last_term: Term) -> None:
         """Record in memory that the log lacks acked entries of terms up to `last_term`. `write`
         persists it."""
         self.mark = msgspec.structs.replace(self.mark, refilling=True, last_term=last_term)

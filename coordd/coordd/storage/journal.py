@@ -45,7 +45,7 @@ from crc32c import crc32c
 
 from coordd.errors import DamagedError
 from coordd.processes.file_access import exists
-from coordd.storage.failures import RESTORE, of_system, storing, sync_file
+from coordd.storage.failures import RESTORE, from_os_error, storing, sync_file
 from coordd.storage.files import write_durably
 from coordd.storage.high_water import Mark
 from coordd.types import HardState, Index, LogSlice, Term
@@ -80,14 +80,14 @@ class Records(msgspec.Struct, frozen=True):
     """The readable content of a journal: all records before the first damaged one, and the newest
     readable one."""
 
-    found: list[Record]
+    intact: list[Record]
     newest: Record | None
 
     @property
     def gap(self) -> bool:
         """Return whether acknowledged entries are lost: both copies of a record are damaged, and
         later records exist."""
-        return self.newest is not None and (not self.found or self.newest is not self.found[-1])
+        return self.newest is not None and (not self.intact or self.newest is not self.intact[-1])
 
 
 class Journal:
@@ -125,7 +125,7 @@ class Journal:
         journal, or none."""
         self._number = 0
 
-    def takes(self, content: bytes) -> bool:
+    def can_append(self, content: bytes) -> bool:
         """Return whether there is room for a record with this content."""
         return self._number != 0 and self.used + _HEAD_BYTES + len(content) <= COPY_BYTES
 
@@ -143,7 +143,7 @@ class Journal:
                 while written < size:  # a full disk may take a part first, and then report the error
                     written += os.pwrite(self._descriptor, record[written:], offset + written)
         except OSError as error:
-            raise of_system(error, self.path) from error
+            raise from_os_error(error, self.path) from error
         sync_file(self._descriptor, self.path)
         self.syncs += 1
         self._count += 1
@@ -168,23 +168,23 @@ def read_journal(path: Path, mark: Mark) -> Records:
         )
     records: list[Record] = []
     offset = 0
-    while (following := _at(content, offset, mark)) and following[0] == len(records):
+    while (following := _record_at(content, offset, mark)) and following[0] == len(records):
         records.append(following[1])
         offset += following[2]
-    later = [each for start in range(offset, COPY_BYTES, _BLOCK_BYTES) if (each := _at(content, start, mark))]
+    later = [each for start in range(offset, COPY_BYTES, _BLOCK_BYTES) if (each := _record_at(content, start, mark))]
     _, newest, _ = max(later, key=lambda each: each[0], default=(0, records[-1] if records else None, 0))
     return Records(records, newest)
 
 
-def _at(content: bytes, place: int, mark: Mark) -> tuple[int, Record, int] | None:
+def _record_at(content: bytes, offset: int, mark: Mark) -> tuple[int, Record, int] | None:
     """Return the sequence number, content and size of the record at this offset, or None if neither
     copy is valid."""
-    for start in (place, COPY_BYTES + place):
+    for start in (offset, COPY_BYTES + offset):
         head = content[start : start + _HEAD.size]
         if len(head) < _HEAD.size:
             continue
         magic, journal, number, length = _HEAD.unpack(head)
-        if (magic, journal) != (_MAGIC, mark.journal) or length > COPY_BYTES - place - _HEAD_BYTES:
+        if (magic, journal) != (_MAGIC, mark.journal) or length > COPY_BYTES - offset - _HEAD_BYTES:
             continue
         first = start + _HEAD_BYTES
         record = content[first : first + length]

@@ -26,7 +26,7 @@ from coordd.processes.file_access import exists
 from coordd.storage.checksum import rows_of
 from coordd.storage.journal import COPY_BYTES, JOURNAL, Journal, Record
 from coordd.storage.log_store import LogStore
-from coordd.storage.log_tail import Recent, joined
+from coordd.storage.log_tail import LogTail, joined
 from coordd.types import Base, HardState, Index, LogSlice, LogWrite, Term
 
 _slice_of = attrgetter("slice")
@@ -46,7 +46,7 @@ class JournaledLog:
         self._journal: Journal | None = None
         self._wanted = True
         """Whether the next idle period should open or create a journal."""
-        self._recent = Recent(store.last + 1)
+        self._recent = LogTail(store.last + 1)
         self._hard_state = HardState()
         """The hard state of the newest write."""
 
@@ -68,9 +68,9 @@ class JournaledLog:
         """See `LogStore.write`."""
         piece, hard_state = joined([*map(_slice_of, writes)], self._recent.last), writes[-1].hard_state
         if not self._journaled(piece, hard_state):
-            self._settle()
+            self._flush()
             self._store.write([LogWrite(writes[-1].sequence, hard_state, piece)])
-            self._recent = Recent(self._store.last + 1)
+            self._recent = LogTail(self._store.last + 1)
 
     def _journaled(self, piece: LogSlice | None, hard_state: HardState) -> bool:
         """Write a batch to the journal. Return False if it must go to raft.db instead."""
@@ -79,9 +79,9 @@ class JournaledLog:
             return False
         last, last_term = (piece.last, piece.runs[-1][1]) if piece else (self._recent.last, self._last_term)
         record = msgspec.msgpack.encode(Record(last, last_term, hard_state, piece))
-        if not journal.takes(record):
-            self._settle()
-            if not journal.takes(record):
+        if not journal.can_append(record):
+            self._flush()
+            if not journal.can_append(record):
                 return False
         replaces = piece is not None and piece.first <= self._store.last
         if replaces or self._store.mark.refilling:
@@ -96,7 +96,7 @@ class JournaledLog:
     def _last_term(self) -> Term:
         return self._recent.last_term or self._store.mark.last_term
 
-    def _settle(self) -> None:
+    def _flush(self) -> None:
         """Flush the journal to raft.db and start a new one. Raises: DiskFullError; the current
         journal then stays in use."""
         if self._journal and not self._journal.is_clean:
@@ -120,18 +120,18 @@ class JournaledLog:
         number = secrets.randbits(63) + 1
         self._store.name_journal(number)
         journal.begin(number)
-        self._recent = Recent(self._store.last + 1)
+        self._recent = LogTail(self._store.last + 1)
 
     def install(self, base: Base) -> None:
         """See `LogStore.install`."""
-        self._settle()
+        self._flush()
         self._store.install(base)
-        self._recent = Recent(self._store.last + 1)
+        self._recent = LogTail(self._store.last + 1)
 
     def set_base(self, base: Base) -> Base:
         """See `LogStore.set_base`."""
         if base.index >= self._recent.first:
-            self._settle()
+            self._flush()
         self._wanted = self._journal is None  # try again to create one, as compaction frees space
         return self._store.set_base(base)
 
@@ -169,7 +169,7 @@ class JournaledLog:
         elif self._store.upkeep_due:
             self._store.upkeep()
         else:
-            self._settle()
+            self._flush()
 
     def _open_journal(self) -> None:
         """Open the journal, or create it. If the disk is nearly full, writes go into raft.db."""

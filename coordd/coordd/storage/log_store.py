@@ -44,7 +44,7 @@ from coordd.storage.identity import (
 from coordd.storage.journal import JOURNAL, read_journal
 from coordd.storage.log_schema import store_base, store_hard_state
 from coordd.storage.log_tail import joined
-from coordd.storage.opening import create, look, open_database, prepare, read_anew
+from coordd.storage.opening import create, drop_caches, examine_with_advice, open_database, prepare
 from coordd.storage.recovery import Recovered, Verdict, term_runs
 from coordd.storage.replay import replay
 from coordd.types import Base, Index, LogSlice, LogWrite, Term
@@ -85,7 +85,7 @@ class LogStore:
         self._high_water = HighWater(directory / HIGH_WATER)
         self._connection = open_database(self._path, wal_limit)
         try:
-            self._stored_first = self._take_over(verdict)
+            self._stored_first = self._apply_verdict(verdict)
         except DiskFullError:
             self.close()  # a full disk may be retried, even by this process
             raise
@@ -113,9 +113,9 @@ class LogStore:
         prepare_directory(directory)
         lock = DirectoryLock(directory)
         try:
-            read_anew(directory)
+            drop_caches(directory)
             identity = read_identity(directory, name)
-            examined = look(directory, identity is not None, tail_bytes)
+            examined = examine_with_advice(directory, identity is not None, tail_bytes)
             if identity is not None and examined is not None:
                 approve(identity, examined[1].recovered)
         except BaseException:
@@ -182,7 +182,7 @@ class LogStore:
         self._hard_state = writes[-1].hard_state
         first, rows = self._rows(writes)
         try:
-            with self._promising_no_more_than(first - 1):
+            with self._lowered_mark(first - 1):
                 self._store(first, rows)
         except DiskFullError:
             self._hard_state = before
@@ -199,7 +199,7 @@ class LogStore:
             first=piece.first,
             base=self._base.index,
         )
-        before = self._chain if piece.first > self.last else self._place(piece.first - 1)[1]
+        before = self._chain if piece.first > self.last else self._term_and_chain(piece.first - 1)[1]
         return piece.first, list(rows_of(piece, before))
 
     def _store(self, first: Index, rows: list[Row]) -> None:
@@ -217,7 +217,7 @@ class LogStore:
     def install(self, base: Base) -> None:
         """Delete all entries and restart the log after `base`, the position of a received
         snapshot."""
-        with self._promising_no_more_than(base.index - 1), self._transaction():
+        with self._lowered_mark(base.index - 1), self._transaction():
             self._connection.execute("DELETE FROM entries")
             store_base(self._connection, base)
         self._base, self.last, self._last_term, self._chain = base, base.index, base.term, base.chain
@@ -227,13 +227,13 @@ class LogStore:
     # --- The mark -----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _promising_no_more_than(self, last: Index) -> Iterator[None]:
+    def _lowered_mark(self, last: Index) -> Iterator[None]:
         """Lower the mark to `last` before later entries are truncated, and restore it if a full
         disk leaves the log unchanged. During a resync the mark is not lowered, since it records
         what was acked."""
         mark = self._high_water.mark
         if not mark.refilling and mark.last > last:
-            term, chain = self._place(last) if last >= self._base.index else (0, 0)
+            term, chain = self._term_and_chain(last) if last >= self._base.index else (0, 0)
             self._high_water.write(msgspec.structs.replace(mark, last=max(last, 0), last_term=term, chain=chain))
         try:
             yield
@@ -270,7 +270,7 @@ class LogStore:
             return None
         if first > self.last + 1:
             return 0, LogSlice(first, [], ())
-        previous_term, chain = self._place(first - 1)
+        previous_term, chain = self._term_and_chain(first - 1)
         terms: list[Term] = []
         entries: list[bytes] = []
         size = 0
@@ -292,9 +292,9 @@ class LogStore:
 
     def chain_at(self, index: Index) -> int | None:
         """Return the chain at an index, or None if the entry is compacted or does not exist yet."""
-        return self._place(index)[1] if self._base.index <= index <= self.last else None
+        return self._term_and_chain(index)[1] if self._base.index <= index <= self.last else None
 
-    def _place(self, index: Index) -> tuple[Term, int]:
+    def _term_and_chain(self, index: Index) -> tuple[Term, int]:
         """Return term and chain of the entry at `index`, which may be the base. Both are verified,
         because other servers rely on them."""
         if index == self._base.index:
@@ -331,7 +331,7 @@ class LogStore:
         """Durably compact the log up to `base.index`; `upkeep` deletes the rows later. Return the
         base with term and chain filled in. If the caller supplies them, they must match the log."""
         invariant(self._base.index <= base.index <= self.last, "a base outside the log", base=base, last=self.last)
-        term, chain = self._place(base.index)
+        term, chain = self._term_and_chain(base.index)
         invariant(base.term in (0, term) and base.chain in (0, chain), "a base of another history", base=base)
         completed = msgspec.structs.replace(base, term=term, chain=chain)
         with self._transaction():
@@ -350,7 +350,7 @@ class LogStore:
         elif self._stored_first <= self._base.index:
             self._trim()
             if self._stored_first > self._base.index:
-                vacuum.give_back(self._connection, self._path, self.checkpoint)
+                vacuum.reclaim(self._connection, self._path, self.checkpoint)
 
     def checkpoint(self, mode: str = "RESTART") -> None:
         """Checkpoint the WAL into raft.db. The WAL file is kept, since overwriting it is cheaper
@@ -392,7 +392,7 @@ class LogStore:
 
     # --- --- Startup and shutdown -----------------------------------------------------------------------------------------
 
-    def _take_over(self, verdict: Verdict) -> Index:
+    def _apply_verdict(self, verdict: Verdict) -> Index:
         """Bring the files into the state that the verdict describes. Returns the index of the first
         stored entry, which may lie below the base."""
         records = read_journal(self._directory / JOURNAL, self._high_water.mark)
@@ -414,7 +414,7 @@ class LogStore:
             self._stored_hard_state = self._hard_state
         store_start(self._directory, self.identity)
         if verdict.recovered.forgot:
-            self._high_water.owe(verdict.recovered.promised_term)
+            self._high_water.begin_resync(verdict.recovered.promised_term)
         self._raise_mark()
         if self._high_water.mark.journal:
             self.name_journal(0)

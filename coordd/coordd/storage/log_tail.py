@@ -6,7 +6,7 @@ from coordd.errors import invariant
 from coordd.types import Index, LogSlice, Term, TermRun, runs_between
 
 
-class Recent:
+class LogTail:
     """Consecutive entries from `first` on. Without any, `first` is the index of the next entry."""
 
     def __init__(self, first: Index) -> None:
@@ -61,7 +61,7 @@ def joined(pieces: Sequence[LogSlice | None], last: Index) -> LogSlice | None:
     Return None if there are no entries."""
     if len(pieces) == 1 and (only := pieces[0]) and only.entries and only.first <= last + 1:
         return only
-    merged = Recent(last + 1)
+    merged = LogTail(last + 1)
     for piece in pieces:
         if piece and piece.entries:
             merged.put(piece)

@@ -29,7 +29,7 @@ _MAX_KEPT_WALS = 3
 """How many corrupt WALs are kept as evidence. The earliest ones are the most informative."""
 
 
-def read_anew(directory: Path) -> None:
+def drop_caches(directory: Path) -> None:
     """Sync log and state and evict them from the page cache, so that the server sees what it would
     see after a reboot.
 
@@ -40,10 +40,10 @@ def read_anew(directory: Path) -> None:
         for path in directory.glob(pattern):
             drop_cached(path)
     for path in directory.glob("state-*.db-shm"):
-        _forget_index(path)
+        _invalidate_wal_index(path)
 
 
-def _forget_index(path: Path) -> None:
+def _invalidate_wal_index(path: Path) -> None:
     """Invalidate the WAL index of a state file, so that SQLite rebuilds it.
 
     Another reader, such as an operator's shell, keeps the old index alive although the end of the
@@ -55,7 +55,7 @@ def _forget_index(path: Path) -> None:
             os.pwrite(file.fileno(), bytes(_INDEX_HEADERS), 0)
 
 
-def look(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
+def examine_with_advice(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
     """Call `examine`. If the log is corrupt and `--resync` can repair it, add that advice to the
     error."""
     try:

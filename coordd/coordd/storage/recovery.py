@@ -85,7 +85,7 @@ class _Scan(msgspec.Struct):
     chain_at_mark: int | None
 
 
-def judge(connection: sqlite3.Connection, path: Path, mark: Mark, tail_bytes: int) -> Verdict:
+def verify_log(connection: sqlite3.Connection, path: Path, mark: Mark, tail_bytes: int) -> Verdict:
     """Read and verify the whole log. `path` is for error messages. Raises: DamagedError,
     sqlite3.Error."""
     _check_pages(connection, path)

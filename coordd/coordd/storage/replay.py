@@ -34,7 +34,7 @@ def replay(connection: sqlite3.Connection, path: Path, mark: Mark, records: Reco
     known = mark.last >= base.index and not mark.refilling
     if known and _chain_at(connection, base, mark.last) != mark.chain:
         return acked
-    slices = [record.slice for record in records.found if record.slice]
+    slices = [record.slice for record in records.intact if record.slice]
     piece = joined(slices, slices[0].first - 1) if slices else None
     if piece and not _store(connection, base, piece):
         return acked

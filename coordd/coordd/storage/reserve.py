@@ -28,7 +28,7 @@ T = TypeVar("T")
 _NAME = "reserve"
 _SHARE = 8
 """The reserve takes at most 1/_SHARE of the disk."""
-_PAUSE_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
 _BLOCK_BYTES = 512
 """The unit of `st_blocks` on every file system."""
 
@@ -38,7 +38,7 @@ def reserve_bytes(maximum: int, disk: int) -> int:
     return min(maximum, disk // _SHARE)
 
 
-def room_beside(directory: Path, maximum: int) -> int:
+def available_bytes(directory: Path, maximum: int) -> int:
     """Return the bytes available for a large file in `directory`. Thread-safe. Space needed to
     reallocate the reserve is subtracted, so the result may be negative. Raises: OSError."""
     size, held, free = _measured(directory, maximum)
@@ -78,7 +78,7 @@ class Reserve:
             self.whole = self.has_free(self.size // 2)
         if self.whole or now < self._not_before:
             return
-        self._not_before = now + _PAUSE_SECONDS
+        self._not_before = now + _RETRY_SECONDS
         try:
             self.whole = self._allocate()
         except OSError as error:

@@ -28,7 +28,7 @@ KEPT = "before-refill"
 _MOVED = (f"{DATABASE}*", "state-*", "snapshot-*", "incoming-*", "damaged-state.db*")
 
 
-def forget_log(directory: Path, name: str) -> Index:
+def discard_log(directory: Path, name: str) -> Index:
     """Move the log and state of server `name` to `KEPT`, and create an empty log. Return the last
     index that the server may have acked.
 
@@ -37,10 +37,10 @@ def forget_log(directory: Path, name: str) -> Index:
     """
     prepare_directory(directory)
     with as_owner(directory):
-        return _forget(directory, name)
+        return _discard(directory, name)
 
 
-def _forget(directory: Path, name: str) -> Index:
+def _discard(directory: Path, name: str) -> Index:
     lock = DirectoryLock(directory)
     try:
         if read_identity(directory, name) is None:
@@ -53,7 +53,7 @@ def _forget(directory: Path, name: str) -> Index:
             )
         _require_others(directory)
         newest = read_journal(directory / JOURNAL, mark).newest
-        _move_aside(directory)
+        _move_old_files(directory)
         create(directory)
     finally:
         lock.release()
@@ -69,7 +69,7 @@ def _require_others(directory: Path) -> None:
             raise StorageError(f"{directory} has the only data of its cluster: no other server could refill it")
 
 
-def _move_aside(directory: Path) -> None:
+def _move_old_files(directory: Path) -> None:
     kept = directory / KEPT
     with storing(directory):
         paths = sorted({path for pattern in _MOVED for path in directory.glob(pattern)})

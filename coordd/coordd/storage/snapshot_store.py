@@ -29,19 +29,19 @@ from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.processes.file_access import exists
 from coordd.storage.failures import storing, sync_file
 from coordd.storage.files import FILE_MODE, start_writeback, sync_directory, sync_path
-from coordd.storage.reserve import room_beside
-from coordd.storage.throttle import Pace
-from coordd.storage.vacuum import prefer_chunks
+from coordd.storage.reserve import available_bytes
+from coordd.storage.throttle import Throttle
+from coordd.storage.vacuum import enable_incremental
 from coordd.types import Base, Index, SnapshotMeta
 
 SOURCE_WAL_LIMIT_BYTES = 256 * 1024 * 1024
 """How much the state's WAL may grow during a long read. A reader blocks WAL resets, so it aborts at
 this limit."""
-_STEPS_BETWEEN_LOOKS = 20_000
+_PROGRESS_STEPS = 20_000
 _SYNC_BYTES = 8 * 1024 * 1024
-_PIECE_BYTES = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 EVIDENCE = "damaged-state.db"
-_BESIDE = ("", "-wal", "-shm", "-journal")
+_SQLITE_SUFFIXES = ("", "-wal", "-shm", "-journal")
 _OURS = re.compile(r"(state-\d+-[0-9a-f]{32}\.db|snapshot-[0-9a-f]{32}\.db)(-wal|-shm|-journal)?")
 
 
@@ -79,14 +79,14 @@ class SnapshotStore:
     def __init__(
         self,
         directory: Path,
-        pace: Pace | None = None,
+        pace: Throttle | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         reserve: int = 0,
     ) -> None:
         """`new_id` returns 32 hex digits, unique per call. `reserve` is the size of this
         directory's `Reserve`, in bytes."""
         self.directory = directory
-        self.pace = pace or Pace()
+        self.pace = pace or Throttle()
         self._new_id = new_id
         self._reserve = reserve
         self._synced: int | None = None
@@ -106,7 +106,7 @@ class SnapshotStore:
         or the WAL of `source` grows by more than `wal_limit`). No file is left behind on error.
         """
         target = self.path(f"snapshot-{self._new_id()}.db")
-        self._require_room(_content_bytes(self.path(source)), target)
+        self._require_space(_content_bytes(self.path(source)), target)
         try:
             with storing(target):
                 target.touch(FILE_MODE)
@@ -145,9 +145,9 @@ class SnapshotStore:
     def room(self) -> int:
         """Return how many bytes a snapshot may take."""
         with storing(self.directory):
-            return room_beside(self.directory, self._reserve)
+            return available_bytes(self.directory, self._reserve)
 
-    def _require_room(self, size: int, path: Path) -> None:
+    def _require_space(self, size: int, path: Path) -> None:
         """Raise DiskFullError if a file of this size does not fit. An attempt would consume space
         that the log needs, fail, and be retried."""
         lacking = size - self.room()
@@ -182,9 +182,9 @@ class SnapshotStore:
             target.open("rb", buffering=0) as file,
         ):
             descriptor = file.fileno()
-            connection.set_progress_handler(should_abort, _STEPS_BETWEEN_LOOKS)
+            connection.set_progress_handler(should_abort, _PROGRESS_STEPS)
             try:
-                prefer_chunks(connection)
+                enable_incremental(connection)
                 connection.execute("VACUUM INTO ?", (str(target),))
             except sqlite3.DatabaseError as error:
                 if failed is not None:
@@ -222,7 +222,7 @@ class SnapshotStore:
         self.remove_parts(but=part)
         incoming = IncomingSnapshot(part, snapshot, self.path(self.new_name(snapshot.index)), self.pace)
         try:
-            self._require_room(snapshot.size - incoming.offset, part)
+            self._require_space(snapshot.size - incoming.offset, part)
         except DiskFullError:
             incoming.discard()
             raise
@@ -252,12 +252,12 @@ class SnapshotStore:
         path = self.path(base.state_file)
         return str(path) if base.index == 0 or exists(path) else ":memory:"
 
-    def set_aside(self, name: str) -> None:
+    def quarantine(self, name: str) -> None:
         """Durably rename a corrupt state file and its SQLite side files to damaged-state.db,
         replacing any earlier one."""
         self.remove(EVIDENCE)
         with storing(self.path(name)):
-            for suffix in _BESIDE:
+            for suffix in _SQLITE_SUFFIXES:
                 path = self.path(name + suffix)
                 if exists(path):
                     path.rename(self.path(EVIDENCE + suffix))
@@ -271,7 +271,7 @@ class SnapshotStore:
 
     def remove(self, name: str) -> None:
         """Delete a database and its SQLite side files. Idempotent."""
-        for path in (self.path(name + suffix) for suffix in _BESIDE):
+        for path in (self.path(name + suffix) for suffix in _SQLITE_SUFFIXES):
             with storing(path):
                 path.unlink(missing_ok=True)
 
@@ -297,7 +297,7 @@ class SnapshotStore:
 class IncomingSnapshot:
     """A snapshot that is being received, in order. `offset` is where the next chunk begins."""
 
-    def __init__(self, part: Path, snapshot: SnapshotMeta, target: Path, pace: Pace) -> None:
+    def __init__(self, part: Path, snapshot: SnapshotMeta, target: Path, pace: Throttle) -> None:
         """Open the part. Only `SnapshotStore.receive` calls this."""
         self._part = part
         self._pace = pace
@@ -362,11 +362,11 @@ class IncomingSnapshot:
         self._part.unlink(missing_ok=True)
 
 
-def digest_of(path: Path, pace: Pace) -> str:
+def digest_of(path: Path, pace: Throttle) -> str:
     """Return the SHA-256 of a file. Raises: StorageError if the throttle is stopped meanwhile."""
     work, hashed, done = pace.begin(), hashlib.sha256(), 0
     with storing(path), path.open("rb", buffering=0) as file:
-        while chunk := file.read(_PIECE_BYTES):
+        while chunk := file.read(_CHUNK_BYTES):
             hashed.update(chunk)
             done += len(chunk)
             if not work.reached(done):

@@ -17,11 +17,11 @@ from collections.abc import Callable
 UNLIMITED = 1e15
 """Bytes per second. The number is finite, so that durations can be calculated from it."""
 
-_LONGEST_WAIT = 1.0
+_MAX_WAIT = 1.0
 """Maximum wait per call, in seconds, so that a clock jump can't stall the work."""
 
 
-class Pace:
+class Throttle:
     """The rate limit for a server's background I/O. All background work shares one instance."""
 
     def __init__(
@@ -53,7 +53,7 @@ class Pace:
 class Work:
     """One pass through one file."""
 
-    def __init__(self, pace: Pace) -> None:
+    def __init__(self, pace: Throttle) -> None:
         self._pace = pace
         self._began = pace.clock()
 
@@ -62,7 +62,7 @@ class Work:
         cancelled."""
         ahead = size / self._pace.bytes_per_second - (self._pace.clock() - self._began)
         if ahead > 0:
-            self._pace.wait(min(ahead, _LONGEST_WAIT))
+            self._pace.wait(min(ahead, _MAX_WAIT))
         return not self._pace.stopped
 
 

@@ -62,7 +62,7 @@ def shrink(path: Path) -> bool:
         wal = Path(f"{path}-wal")
         if exists(wal) and wal.stat().st_size:
             checkpoint("TRUNCATE")
-        return give_back(connection, path, checkpoint)
+        return reclaim(connection, path, checkpoint)
 
 
 def drop_end(path: Path, minimum: int) -> int:
@@ -84,7 +84,7 @@ def drop_end(path: Path, minimum: int) -> int:
         # full disk.
         free = _MAX_CHUNK * _COST_OF_A_CHUNK if used < unused else 0
         room = free or _free(path.parent) > _MIN_CHUNK * _COST_OF_A_CHUNK
-        if unused < max(minimum, _MIN_CHUNK) or not room or not _is_in_chunks(connection):
+        if unused < max(minimum, _MIN_CHUNK) or not room or not _is_incremental(connection):
             return max(minimum, _MIN_CHUNK)
         written = wal.stat().st_size
         run(connection, free)
@@ -92,7 +92,7 @@ def drop_end(path: Path, minimum: int) -> int:
         return 0 if gained > 0 else unused + used // 2
 
 
-def give_back(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[str], None]) -> bool:
+def reclaim(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[str], None]) -> bool:
     """Shrink the database if disk space is low. Return whether another chunk is due."""
     with storing(path):
         if not is_due(connection, path.parent):
@@ -102,7 +102,7 @@ def give_back(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[
         run(connection, _free(path.parent))
     checkpoint("TRUNCATE")  # otherwise the WAL would occupy the rest of the disk
     with storing(path):
-        return _is_in_chunks(connection) and is_due(connection, path.parent)
+        return _is_incremental(connection) and is_due(connection, path.parent)
 
 
 def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
@@ -114,13 +114,13 @@ def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
     used, unused = _sizes(connection)
     free = _free(directory)
     copies = 1 if used <= _MAX_IN_MEMORY else 2
-    needed = _MIN_CHUNK * _COST_OF_A_CHUNK if _is_in_chunks(connection) else copies * used
+    needed = _MIN_CHUNK * _COST_OF_A_CHUNK if _is_incremental(connection) else copies * used
     return needed < free < _SCARCE * unused
 
 
 def run(connection: sqlite3.Connection, free: int = 0) -> None:
     """Shrink the file. `free`, the free disk space, limits the chunk size."""
-    if _is_in_chunks(connection):
+    if _is_incremental(connection):
         size = max(_MIN_CHUNK, min(_MAX_CHUNK, free // _COST_OF_A_CHUNK))
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
         # Each freed page is a result row without columns. `execute` would fetch only the first one, and free one page.
@@ -128,20 +128,20 @@ def run(connection: sqlite3.Connection, free: int = 0) -> None:
         return
     in_memory = _sizes(connection)[0] <= _MAX_IN_MEMORY  # a large temporary copy becomes a file
     connection.execute(f"PRAGMA temp_store = {'MEMORY' if in_memory else 'FILE'}")
-    prefer_chunks(connection)
+    enable_incremental(connection)
     try:
         connection.execute("VACUUM")
     finally:
         connection.execute("PRAGMA temp_store = MEMORY")
 
 
-def prefer_chunks(connection: sqlite3.Connection) -> None:
+def enable_incremental(connection: sqlite3.Connection) -> None:
     """Enable incremental vacuum for the copy that the next VACUUM makes."""
-    if not _is_in_chunks(connection):
+    if not _is_incremental(connection):
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # on an incremental file this would be a write
 
 
-def _is_in_chunks(connection: sqlite3.Connection) -> bool:
+def _is_incremental(connection: sqlite3.Connection) -> bool:
     """Return whether the file supports incremental vacuum. Files from older versions don't."""
     return bool(connection.execute("PRAGMA auto_vacuum").fetchone()[0] == _INCREMENTAL)
 

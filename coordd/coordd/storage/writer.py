@@ -224,7 +224,7 @@ class LogWriter:
     def _run(self) -> None:
         try:
             while (group := self._next()) is not None:
-                if group and not self._until_space(group):
+                if group and not self._run_with_retry(group):
                     break
                 self._upkeep()
             if not self._failed:
@@ -236,9 +236,9 @@ class LogWriter:
         self._failed = self._closing = True
         self._store.abandon()
         known = error if isinstance(error, CoorddError) else InvariantError(f"the log writer met {error!r}")
-        self._tell(WriterFailed(known))
+        self._report(WriterFailed(known))
 
-    def _tell(self, completion: Completion, writes: int = 0) -> None:
+    def _report(self, completion: Completion, writes: int = 0) -> None:
         self._finish(completion, writes)
         self._wake()
 
@@ -274,7 +274,7 @@ class LogWriter:
                 group.append(self._jobs.popleft())
             return group
 
-    def _until_space(self, group: list[Job]) -> bool:
+    def _run_with_retry(self, group: list[Job]) -> bool:
         """Run a batch of jobs, retrying while the disk is full. Return False if shutdown aborted
         it."""
         reported = False
@@ -284,14 +284,14 @@ class LogWriter:
                 return True
             except DiskFullError as error:
                 if not reported:
-                    self._tell(DiskFull(error))
+                    self._report(DiskFull(error))
                 reported = True
-            if not self._only_read_until(time.monotonic() + self._retry_seconds):
+            if not self._serve_reads_until(time.monotonic() + self._retry_seconds):
                 return False
             with suppress(DiskFullError):
                 self._store.checkpoint()  # makes the space inside the WAL usable again
 
-    def _only_read_until(self, deadline: float) -> bool:
+    def _serve_reads_until(self, deadline: float) -> bool:
         """Run only read jobs until `deadline`. They may overtake queued writes, which change
         nothing committed. Return False on shutdown."""
         while (remaining := deadline - time.monotonic()) > 0:
@@ -310,17 +310,17 @@ class LogWriter:
     def _do(self, group: list[Job]) -> None:
         match group[0]:
             case LogWrite():
-                self._tell(self._write([job for job in group if isinstance(job, LogWrite)]), len(group))
+                self._report(self._write([job for job in group if isinstance(job, LogWrite)]), len(group))
             case ReadLog(peer, session, first, max_bytes):
                 previous_term, entries = self._store.read(first, max_bytes) or (0, None)
-                self._tell(LogRead(peer, session, previous_term, entries))
+                self._report(LogRead(peer, session, previous_term, entries))
             case FindChain(index):
-                self._tell(ChainFound(index, self._store.chain_at(index)))
+                self._report(ChainFound(index, self._store.chain_at(index)))
             case CompactLog(base):
-                self._tell(LogCompacted(self._store.set_base(base)))
+                self._report(LogCompacted(self._store.set_base(base)))
             case InstallBase(base):
                 self._store.install(base)
-                self._tell(BaseInstalled(base))
+                self._report(BaseInstalled(base))
 
     def _write(self, writes: list[LogWrite]) -> WritesDone:
         began = time.perf_counter()

@@ -15,8 +15,8 @@ from coordd.errors import CoorddError, NotFoundError
 from coordd.messages.command import Deregister
 from coordd.messages.query import ListNodes, ListSessions, Nodes, Sessions
 from coordd.processes.children import (
-    ALONE,
     READY_SECONDS,
+    SINGLE_SERVER_RAFT,
     TEST_PORTS,
     ProcessError,
     clean_environment,
@@ -26,7 +26,7 @@ from coordd.processes.children import (
 from coordd.testing.links import Link, Links
 from coordd.testing.programs import LocalAgent, LocalServer
 
-_TOGETHER = {"heartbeat_ms": 50, "election_ms": 500}
+_MULTI_SERVER_RAFT = {"heartbeat_ms": 50, "election_ms": 500}
 _ANSWER_SECONDS = 1.0
 _GROUPS = range(10, 90, 10)
 """Port offsets of the Raft groups from their server's ports (docs/groups.md)."""
@@ -46,7 +46,7 @@ class Server(LocalServer):
         stay open. The servers of Raft groups still reach each other."""
         self._cluster.links.cut(self.links, cut=True)
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         self._cluster.links.cut(self.links, cut=False)
 
     def heal(self) -> None:
@@ -54,7 +54,7 @@ class Server(LocalServer):
         if self.running:
             self.resume()
         self.start()
-        self.mend()
+        self.reconnect()
 
 
 class Cluster:
@@ -174,7 +174,7 @@ class Cluster:
             "client_address": f"127.0.0.1:{server.ports[1]}",
             "client_advertise": server.client_address,
             "bootstrap": server is self.servers[0],
-            "raft": ALONE if len(self.servers) == 1 else _TOGETHER,
+            "raft": SINGLE_SERVER_RAFT if len(self.servers) == 1 else _MULTI_SERVER_RAFT,
             "servers": [each.entry for each in self.servers],
             "moved": [self._link_between(server, other) for other in self.servers if other is not server],
         }
@@ -182,7 +182,7 @@ class Cluster:
 
     def _make(self, name: str) -> Server:
         try:
-            first, groups = self._hold_together(), _GROUPS
+            first, groups = self._reserve_port_block(), _GROUPS
             raft, own, listening = first, first + 1, first + 3
         except ProcessError:  # in a small range there is no room for groups
             raft, own, listening, groups = *(self._new_port() for _ in range(3)), range(0)
@@ -196,7 +196,7 @@ class Cluster:
             server.links.append(self.links.add(socket.create_server(("127.0.0.1", port)), target))
         return server
 
-    def _hold_together(self) -> int:
+    def _reserve_port_block(self) -> int:
         """Reserve the ports of a server and its Raft groups, and return the first. Each has five
         consecutive ports: Raft, client, join, and the relays to the last two. Raises:
         ProcessError."""

@@ -26,16 +26,16 @@ def _shared_cluster() -> Iterator[Cluster]:
 @pytest.fixture
 def coordd_server(_shared_server: Cluster) -> Cluster:
     """A cluster of one server."""
-    return _as_new(_shared_server)
+    return _reset(_shared_server)
 
 
 @pytest.fixture
 def coordd_cluster(_shared_cluster: Cluster) -> Cluster:
     """A cluster of three servers, which tolerates one failure."""
-    return _as_new(_shared_cluster)
+    return _reset(_shared_cluster)
 
 
-def _as_new(cluster: Cluster) -> Cluster:
+def _reset(cluster: Cluster) -> Cluster:
     cluster.heal()
     cluster.clear()
     return cluster

@@ -10,7 +10,7 @@ import threading
 from contextlib import closing, suppress
 from pathlib import Path
 
-_PIECE_BYTES = 1 << 18
+_CHUNK_BYTES = 1 << 18
 
 
 class Link:
@@ -27,7 +27,7 @@ class Link:
             await self.mended.wait()
             far_reader, far_writer = await self._connect()
             with closing(far_writer):
-                ways = [self._pass_on(reader, far_writer), self._pass_on(far_reader, writer)]
+                ways = [self._forward(reader, far_writer), self._forward(far_reader, writer)]
                 tasks = [asyncio.create_task(way) for way in ways]
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in tasks:
@@ -38,9 +38,9 @@ class Link:
             return await asyncio.open_unix_connection(self.target)
         return await asyncio.open_connection("127.0.0.1", self.target)
 
-    async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
-            while chunk := await reader.read(_PIECE_BYTES):
+            while chunk := await reader.read(_CHUNK_BYTES):
                 await self.mended.wait()
                 writer.write(chunk)
                 await writer.drain()

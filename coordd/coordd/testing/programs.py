@@ -36,7 +36,7 @@ class LocalProgram:
         self.config = directory / f"{self.role}.toml"
         self.data = directory / (self.role if shared else "data")
         self.log_file = directory / (f"{self.role}.log" if shared else "log")
-        self._told_as = self.role if shared else name
+        self._display_name = self.role if shared else name
         """The name used in error messages."""
         self.wrapper: list[str] = []
         """A prefix for the command line, such as `ip netns exec site1`."""
@@ -56,7 +56,7 @@ class LocalProgram:
     def daemon(self) -> Daemon:
         """The most recently started daemon. Raises: ProcessError if there was none."""
         if self._daemon is None:
-            raise ProcessError(f"{self._told_as} was never started")
+            raise ProcessError(f"{self._display_name} was never started")
         return self._daemon
 
     @property
@@ -80,7 +80,7 @@ class LocalProgram:
         if not self.running:
             command = [*self.wrapper, *daemon_command(self.command, self.config)]
             environment = clean_environment(self.directory)
-            self._daemon = Daemon.start(self._told_as, command, self.log_file, environment, guarded=guarded)
+            self._daemon = Daemon.start(self._display_name, command, self.log_file, environment, guarded=guarded)
 
     def wait_ready(self, timeout: float = READY_SECONDS) -> None:
         """Wait until the program serves requests. Raises: ProcessError on timeout or if it
@@ -94,7 +94,7 @@ class LocalProgram:
     def stop(self, timeout: float = 60.0) -> int:
         """Shut the program down; a leader hands over first. Returns the exit status, which is
         negative if the process had to be killed."""
-        return self.daemon.end(timeout)
+        return self.daemon.stop(timeout)
 
     def pause(self) -> None:
         """Suspend the process with SIGSTOP, as if the host had stalled. Its connections stay

@@ -39,10 +39,10 @@ from coordd.transport.sockets import (
     bind,
     close_context,
     endpoint,
-    keep_apart,
     open_context,
     open_socket,
     readable,
+    set_io_thread,
     writable,
 )
 
@@ -128,9 +128,9 @@ class ClientSocket:
 
     def receive(self, max_messages: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
         """Return the waiting (connection, message), up to one that exceeds `max_bytes`."""
-        return list(self.take(max_messages, max_bytes))
+        return list(self.iter_messages(max_messages, max_bytes))
 
-    def take(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield the same messages one by one. Unconsumed messages stay in the socket, and a
         `Poller` reports them again."""
         size = 0
@@ -160,7 +160,7 @@ class ClientSocket:
         """Send a message. Returns False if it was dropped, because the client is gone or reads too
         slowly. A small frame may still be sent when a large one is refused."""
         unread = self._unread if len(frame) >= _LARGE_BYTES else None
-        if unread is not None and not unread.has_room(connection):
+        if unread is not None and not unread.has_capacity(connection):
             return False
         self.drained = False
         tracked = zmq.Frame(frame, track=True, copy=False) if unread is not None else None
@@ -175,7 +175,7 @@ class ClientSocket:
             unread.sent(connection, tracked)
         return True
 
-    def reaches(self, connection: bytes) -> bool:
+    def is_connected(self, connection: bytes) -> bool:
         """Return whether the client is still connected, by sending what every `Connection` drops: a
         message of several parts."""
         self.drained = False
@@ -189,9 +189,9 @@ class ClientSocket:
             raise
         return True
 
-    def relieved(self) -> list[bytes]:
+    def decongested(self) -> list[bytes]:
         """Return the connections that refused a large frame and have capacity again, each once."""
-        return self._unread.relieved() if self._unread is not None else []
+        return self._unread.decongested() if self._unread is not None else []
 
     def close(self) -> None:
         self._router.close()
@@ -207,7 +207,7 @@ class _Unread:
         self._refused: set[bytes] = set()
         self._max_known = 64
 
-    def has_room(self, connection: bytes) -> bool:
+    def has_capacity(self, connection: bytes) -> bool:
         if self._bytes(connection) < _MAX_UNREAD_BYTES:
             return True
         self._refused.add(connection)
@@ -220,7 +220,7 @@ class _Unread:
                 self._bytes(known)
             self._max_known = 64 + 2 * len(self._frames)
 
-    def relieved(self) -> list[bytes]:
+    def decongested(self) -> list[bytes]:
         relieved = [connection for connection in self._refused if self._bytes(connection) < _MAX_UNREAD_BYTES // 2]
         self._refused.difference_update(relieved)
         return relieved
@@ -347,7 +347,7 @@ def _open_router(context: Context) -> Socket:
     router.setsockopt(zmq.ROUTER_MANDATORY, 1)
     router.setsockopt(zmq.TCP_MAXRT, _SLOW_READER_MS)
     router.setsockopt(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
-    keep_apart(router, context, servers=False)
+    set_io_thread(router, context, servers=False)
     return router
 
 

@@ -33,9 +33,9 @@ from coordd.transport.sockets import (
     Socket,
     bind,
     endpoint,
-    keep_apart,
     open_socket,
     readable,
+    set_io_thread,
     writable,
 )
 from coordd.types import ServerId
@@ -73,7 +73,7 @@ class PeerSockets:
         sender."""
         self._router = open_socket(context, zmq.ROUTER, queue=_QUEUE)
         self._incoming = Incoming(self._router)
-        keep_apart(self._router, context, servers=True)
+        set_io_thread(self._router, context, servers=True)
         gate.secure_server(self._router, "raft", pair)
         bind(self._router, endpoint(self._router, bind_address), bind_address)
         self.address = self._router.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
@@ -115,7 +115,7 @@ class PeerSockets:
                 self.drained = True
                 break
             frame = message[1]
-            key = _proved_key(frame)
+            key = _authenticated_key(frame)
             if key is None or key not in accepted:
                 self.dropped += bool(message[0])
                 continue
@@ -155,7 +155,7 @@ class PeerSockets:
             for queue in (_QUEUE, _BULK_QUEUE):
                 socket = open_socket(self._context, zmq.DEALER, queue=queue)
                 opened.append(socket)
-                keep_apart(socket, self._context, servers=True)
+                set_io_thread(socket, self._context, servers=True)
                 secure_client(socket, key, self._pair)
                 socket.connect(endpoint(socket, address))
             monitor = opened[0].get_monitor_socket(_FAILED_HANDSHAKE)
@@ -185,7 +185,7 @@ def _drain(monitor: Socket) -> bool:
     return had_events
 
 
-def _proved_key(frame: zmq.Frame) -> str | None:
+def _authenticated_key(frame: zmq.Frame) -> str | None:
     """Return the key from the handshake, or None if the frame came without a handshake."""
     try:
         key = frame.get("User-Id")

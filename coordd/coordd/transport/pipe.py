@@ -88,7 +88,7 @@ class Pipe:
         self._end.close()
 
 
-def await_end(descriptor: int) -> None:
+def wait_for_hangup(descriptor: int) -> None:
     """Block until the other side of a socket is gone."""
     hung_up = select.poll()
     hung_up.register(descriptor, 0)

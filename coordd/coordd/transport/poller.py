@@ -20,7 +20,7 @@ import zmq
 
 from coordd.transport.sockets import Socket, readable
 
-_LONGEST_MS = 24 * 3600 * 1000
+_MAX_WAIT_MS = 24 * 3600 * 1000
 """The kernel accepts timeouts of at most about 24 days."""
 
 
@@ -41,7 +41,7 @@ class Receiver(Protocol):
     this when it reports the socket, and so reports it again until everything was received."""
 
 
-Thing: TypeAlias = Pollable | int
+Source: TypeAlias = Pollable | int
 """An event source. An int is a file descriptor."""
 
 
@@ -90,29 +90,29 @@ class Poller:
 
     def __init__(self) -> None:
         self._poll = select.poll()
-        self._things: dict[int, Thing] = {}
+        self._sources: dict[int, Source] = {}
         """The registered sources, by descriptor."""
         self._sockets: dict[int, tuple[Receiver, Socket]] = {}
         """The sources that have a ZeroMQ socket, by descriptor."""
 
-    def register(self, thing: Thing) -> None:
+    def register(self, source: Source) -> None:
         """Add an event source. Registering it again has no effect."""
-        target = thing if isinstance(thing, int) else thing.poll_target
+        target = source if isinstance(source, int) else source.poll_target
         descriptor = _descriptor(target)
-        self._things[descriptor] = thing
+        self._sources[descriptor] = source
         if not isinstance(target, int):
-            assert isinstance(thing, Receiver)
-            self._sockets[descriptor] = thing, target
+            assert isinstance(source, Receiver)
+            self._sockets[descriptor] = source, target
         self._poll.register(descriptor, select.POLLIN)
 
-    def unregister(self, thing: Thing) -> None:
+    def unregister(self, source: Source) -> None:
         """Remove an event source before it is closed. Has no effect if it is not registered."""
-        descriptor = _descriptor(thing if isinstance(thing, int) else thing.poll_target)
+        descriptor = _descriptor(source if isinstance(source, int) else source.poll_target)
         self._sockets.pop(descriptor, None)
-        if self._things.pop(descriptor, None) is not None:
+        if self._sources.pop(descriptor, None) is not None:
             self._poll.unregister(descriptor)
 
-    def poll(self, timeout: float | None) -> set[Thing]:
+    def poll(self, timeout: float | None) -> set[Source]:
         """Wait until a source is ready, and return the ready ones. None waits forever, and 0 does
         not wait.
 
@@ -120,20 +120,20 @@ class Poller:
         day. The timeout is rounded up to whole milliseconds, so that a loop does not spin just
         before a deadline.
         """
-        ready: set[Thing] = set()
+        ready: set[Source] = set()
         for descriptor, (receiver, socket) in self._sockets.items():
             if not receiver.drained and readable(socket):
-                ready.add(self._things[descriptor])
+                ready.add(self._sources[descriptor])
         if ready:
             timeout = 0.0
-        milliseconds = None if timeout is None else min(max(0, math.ceil(timeout * 1000)), _LONGEST_MS)
+        milliseconds = None if timeout is None else min(max(0, math.ceil(timeout * 1000)), _MAX_WAIT_MS)
         for descriptor, _ in self._poll.poll(milliseconds):
             if descriptor in self._sockets:
                 receiver, socket = self._sockets[descriptor]
                 if not readable(socket):
                     continue
                 receiver.drained = False
-            ready.add(self._things[descriptor])
+            ready.add(self._sources[descriptor])
         return ready
 
 

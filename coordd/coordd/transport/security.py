@@ -39,7 +39,7 @@ Domain: TypeAlias = Literal["raft", "client"]
 
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 _REFUSAL_LOG_SECONDS = 60.0
-_REFUSALS_TOLD = 16
+_MAX_REFUSALS_LOGGED = 16
 """Refused keys that are logged in that interval. A caller could generate any number of keys."""
 _KEY_LENGTH = 40
 
@@ -155,7 +155,7 @@ class ClusterSecret:
         self.pair = KeyPair(zmq.curve_public(secret).decode(), secret.decode())
 
     @staticmethod
-    def draw() -> str:
+    def generate() -> str:
         return secrets.token_hex(32)
 
     def prove(self, public_key: str) -> bytes:
@@ -185,7 +185,7 @@ class Gate:
         self._refused = refused
         self.accepted: frozenset[str] = frozenset()
         """The keys that are accepted in the domain "raft"."""
-        self._told: dict[str, float] = {}
+        self._logged_at: dict[str, float] = {}
         self._stopped = False
         self._wakeup = Wakeup()
         self._socket = context.socket(zmq.ROUTER)
@@ -238,14 +238,14 @@ class Gate:
                 return
             if len(parts) < 4:
                 continue
-            key = self._judge(parts[2:])
+            key = self._authenticate(parts[2:])
             # 300 means "temporary" (RFC 27): the client is disconnected silently and retries. After
             # 400 it would give up permanently, and a server whose key is accepted later could never
             # connect.
             status = [b"200", b"OK", key.encode()] if key else [b"300", b"refused", b""]
             self._socket.send_multipart([parts[0], b"", b"1.0", parts[3], *status, b""], zmq.NOBLOCK)
 
-    def _judge(self, request: list[bytes]) -> str | None:
+    def _authenticate(self, request: list[bytes]) -> str | None:
         """Return the authenticated key in Z85, or None. `request` holds version, id, domain,
         address, identity, mechanism and key."""
         if len(request) != 7 or request[0] != b"1.0" or request[5] != b"CURVE" or len(request[6]) != 32:
@@ -253,15 +253,15 @@ class Gate:
         domain, key = request[2], z85.encode(request[6]).decode()
         if domain == b"client" or (domain == b"raft" and key in self.accepted):
             return key
-        self._tell(domain.decode(errors="replace"), key)
+        self._log_refusal(domain.decode(errors="replace"), key)
         return None
 
-    def _tell(self, domain: str, key: str) -> None:
+    def _log_refusal(self, domain: str, key: str) -> None:
         now = time.monotonic()
-        self._told = {known: at for known, at in self._told.items() if now - at < _REFUSAL_LOG_SECONDS}
-        if self._refused is None or key in self._told or len(self._told) >= _REFUSALS_TOLD:
+        self._logged_at = {known: at for known, at in self._logged_at.items() if now - at < _REFUSAL_LOG_SECONDS}
+        if self._refused is None or key in self._logged_at or len(self._logged_at) >= _MAX_REFUSALS_LOGGED:
             return
-        self._told[key] = now
+        self._logged_at[key] = now
         # An error in this callback must not keep the refused party from getting its answer.
         with contextlib.suppress(Exception):
             self._refused(domain, key)

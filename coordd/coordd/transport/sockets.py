@@ -31,7 +31,7 @@ _SILENCE_MS = 3_000
 """A connection is dropped if sent data is not acknowledged for this long. By default that takes
 minutes."""
 _RECONNECT_MS = 50
-_RECONNECT_LONGEST_MS = 500
+_RECONNECT_MAX_MS = 500
 """Maximum reconnect backoff. An election takes less than a second."""
 
 _PARTS_AT_ONCE = 16
@@ -45,7 +45,7 @@ _BASE_OPTIONS: tuple[tuple[zmq.SocketOption, int], ...] = (
     (zmq.TCP_MAXRT, _SILENCE_MS),
     (zmq.CONNECT_TIMEOUT, _HANDSHAKE_MS),
     (zmq.RECONNECT_IVL, _RECONNECT_MS),
-    (zmq.RECONNECT_IVL_MAX, _RECONNECT_LONGEST_MS),
+    (zmq.RECONNECT_IVL_MAX, _RECONNECT_MAX_MS),
     (zmq.TCP_KEEPALIVE, 1),
     (zmq.TCP_KEEPALIVE_IDLE, 30),
     (zmq.TCP_KEEPALIVE_INTVL, 10),
@@ -72,7 +72,7 @@ def open_context(threads: int = 1) -> Context:
     return context
 
 
-def keep_apart(socket: Socket, context: Context, *, servers: bool) -> None:
+def set_io_thread(socket: Socket, context: Context, *, servers: bool) -> None:
     """Choose the I/O thread of a socket, for servers or for clients, before `bind` or `connect`."""
     if context.get(zmq.IO_THREADS) > 1:
         socket.setsockopt(zmq.AFFINITY, 1 if servers else 2)

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coordd.errors import CoorddError
-from coordd.resolver.dns_query import ask as ask_dns
+from coordd.resolver.dns_query import query as ask_dns
 from tests.e2e.cluster import wait_for
 from tests.support.ports import own_ports
 

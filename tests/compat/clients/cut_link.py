@@ -24,7 +24,7 @@ class Link:
         """What is sent from now on arrives when the link is mended."""
         self._whole.clear()
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         self._whole.set()
 
     def close(self) -> None:
@@ -40,9 +40,9 @@ class Link:
                 near, _ = self._listener.accept()
                 far = socket.create_connection(("127.0.0.1", self._target))
                 for source, sink in ((near, far), (far, near)):
-                    threading.Thread(target=self._pass_on, args=(source, sink), daemon=True).start()
+                    threading.Thread(target=self._forward, args=(source, sink), daemon=True).start()
 
-    def _pass_on(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(CHUNK):
                 self._whole.wait()

@@ -193,7 +193,7 @@ def _fail_over(cluster: ServerCluster, first: _Node, second: _Node, roles: Calla
 
     first.link.cut()
     _until("the second takes over from one that is cut off", lambda: bool(second.writes()), FAILOVER_S)
-    first.link.mend()
+    first.link.reconnect()
     _until("the first follows", lambda: roles(first).get("a") == "replica", FAILOVER_S)
 
     seen = len(first.writes())

@@ -220,7 +220,7 @@ class Stage:
         self.play.deliver(*self._selected(words), copies="copies" in words)
 
     def _drop(self, words: list[str]) -> None:
-        for message in self.play.drop(*self._selected(words)):
+        for message in self.play.invalidate(*self._selected(words)):
             self._say(f"{describe_message(message)} (dropped)")
 
     def _forge(self, words: list[str]) -> None:

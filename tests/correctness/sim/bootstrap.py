@@ -6,9 +6,9 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from coordd.messages.bootstrap import FoundingAnswer, FoundingNote, FoundingQuestion
+from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapMessage, BootstrapReply
 from coordd.messages.peer import RequestVote
-from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.server.members.server_discovery import misses_leader
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, server_name
@@ -40,7 +40,7 @@ class Bootstrap:
         self._chance = chance
         self._records = {name: BootstrapRecord() for name in self._members}
         """On disk."""
-        self._talks: dict[tuple[str, int], BootstrapTalk] = {}
+        self._talks: dict[tuple[str, int], BootstrapParticipant] = {}
         """By name and life."""
         self.configuration: Configuration | None = None
         """The first that somebody has acted on."""
@@ -63,24 +63,28 @@ class Bootstrap:
         server = self._world.servers.get(name)
         if isinstance(message, RequestVote):  # as in `PeerHandler`
             return server is not None and server.up and server.node.configuration is None
-        if not isinstance(message, FoundingNote) or server is None:
+        if not isinstance(message, BootstrapEnvelope) or server is None:
             return False
         if server.up and not server.paused:
             self._guarded(server, lambda talk: self._hear(talk, name, message))
         return True
 
-    def _hear(self, talk: BootstrapTalk, name: str, note: FoundingNote) -> list[tuple[str, FoundingQuestion]]:
+    def _hear(
+        self, talk: BootstrapParticipant, name: str, note: BootstrapEnvelope
+    ) -> list[tuple[str, BootstrapMessage]]:
         sender = server_name(note.sender)
-        if not isinstance(note.message, FoundingQuestion):
+        if not isinstance(note.message, BootstrapMessage):
             return talk.answered(sender, note.message)
         if (answer := talk.heard(note.message)) is not None:
             self._say(name, sender, answer)
         return []
 
-    def _say(self, name: str, to: str, message: FoundingQuestion | FoundingAnswer) -> None:
-        self._around.network.send(name, to, FoundingNote(self._members[name].id, message))
+    def _say(self, name: str, to: str, message: BootstrapMessage | BootstrapReply) -> None:
+        self._around.network.send(name, to, BootstrapEnvelope(self._members[name].id, message))
 
-    def _guarded(self, server: Server, step: Callable[[BootstrapTalk], list[tuple[str, FoundingQuestion]]]) -> None:
+    def _guarded(
+        self, server: Server, step: Callable[[BootstrapParticipant], list[tuple[str, BootstrapMessage]]]
+    ) -> None:
         talk = self._talks.setdefault((server.name, server.life), self._new_talk(server))
         try:
             said = step(talk)
@@ -93,7 +97,7 @@ class Bootstrap:
         if server.node.configuration is None and talk.configuration is not None:
             server.found(talk.configuration)
 
-    def _new_talk(self, server: Server) -> BootstrapTalk:
+    def _new_talk(self, server: Server) -> BootstrapParticipant:
         def write(record: BootstrapRecord) -> None:
             is_killed = not self.calm and self._chance.happens(0.15)
             if not is_killed or self._chance.happens(0.5):
@@ -102,7 +106,7 @@ class Bootstrap:
             if is_killed:
                 raise KilledError
 
-        talk = BootstrapTalk(
+        talk = BootstrapParticipant(
             me=self._members[server.name],
             cluster_name="sim",
             names=list(self._members),

@@ -8,7 +8,7 @@ others. All that was acknowledged must then survive, whatever else goes wrong.
 from typing import TYPE_CHECKING
 
 from coordd.messages import levels
-from coordd.messages.bootstrap import Here
+from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.peer import Hello
 from coordd.types import Member, ServerId
 from tests.correctness.sim.checkers.ledger import majorities
@@ -77,7 +77,7 @@ class Emptied:
                 continue
             key = (name + identity.rpartition("#")[2] + "0" * 40)[:40]
             own = server.node.configuration
-            here = Here(
+            here = JoinRequest(
                 Member(identity, f"{name}:1", f"{name}:2", key, voter=True),
                 own.cluster_id if own else "",
                 1,

@@ -214,7 +214,7 @@ class Faults:
         leader.pause()
         asleep = election * chance.uniform(1.0, 4.0)
         self._later(wake, asleep)
-        self._later(lambda: network.mend(links), asleep + chance.uniform(0.0, election))
+        self._later(lambda: network.reconnect(links), asleep + chance.uniform(0.0, election))
         return True
 
     # --- network -----------------------------------------------------------------------------------------------------
@@ -232,7 +232,7 @@ class Faults:
         self._around.counts[f"partition {shape}"] += 1
 
         def mend() -> None:
-            network.mend(links)
+            network.reconnect(links)
             self._around.say("net", f"mend {shape}")
 
         self._later(mend)
@@ -244,7 +244,9 @@ class Faults:
         network.cut(links)
         self._around.counts["faults"] += 1
         self._around.counts["fault isolation"] += 1
-        self._later(lambda: network.mend(links), self._around.tuning.raft.election_timeout * self._chance.uniform(1, 5))
+        self._later(
+            lambda: network.reconnect(links), self._around.tuning.raft.election_timeout * self._chance.uniform(1, 5)
+        )
 
     def _bad_links(self) -> bool:
         """Everything around one server becomes slow and unreliable."""
@@ -288,7 +290,7 @@ class Faults:
             unheard = others if more == "mute" else [chance.choice(others)]
             from_leader = [(leader.name, other) for other in unheard]
             self._later(lambda: network.cut(from_leader), delay * chance.uniform(0, 1.5))
-            self._later(lambda: network.mend(from_leader), lasting + election * chance.uniform(1, 3))
+            self._later(lambda: network.reconnect(from_leader), lasting + election * chance.uniform(1, 3))
         return True
 
     # --- disks -------------------------------------------------------------------------------------------------------
@@ -388,5 +390,5 @@ class Faults:
             network = self._around.network
             links = between([leader.name], list(self._world.servers))
             self._later(lambda: network.cut(links), self._chance.uniform(0.0005, 0.008))
-            self._later(lambda: network.mend(links), 0.01 + self._lasting())
+            self._later(lambda: network.reconnect(links), 0.01 + self._lasting())
         return done

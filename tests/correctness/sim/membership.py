@@ -123,7 +123,7 @@ class Operator:
         if not self._ask(leader, kind, ChangeRequested(change, force=force)):
             return
         if self._chance.happens(0.25):
-            self._world.faults.isolate(leader)
+            self._world.errors.isolate(leader)
         if kind in ("add", "replace") and self._twice.happens(0.5):
             self._around.schedule.after(SOON, self._add_another)
 
@@ -169,7 +169,7 @@ class Operator:
             server for server in self._world.servers.values() if server.id not in mentioned and not server.refused
         ]
         for server, spare in zip(broken, spares, strict=False):
-            if server.id not in self._replaced and self._chance.happens(0.5) and server.disk.refill():
+            if server.id not in self._replaced and self._chance.happens(0.5) and server.disk.resync():
                 self._around.counts["refills by order"] += 1
                 self._around.say("op", "refill", server.name)
                 server.start()

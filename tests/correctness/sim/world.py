@@ -106,12 +106,12 @@ class World:
         if self._witness is not None:
             network.overhear = self._witness.hearsay.overhear
         self.operator = Operator(self, chance.branch("operator"))
-        self.faults = Faults(self, chance.branch("faults"))
+        self.errors = Faults(self, chance.branch("faults"))
         self.emptied = Emptied(self, chance.branch("emptied"))
         self._choose_minority(chance.branch("minority"))
         self.patience = PATIENCE + LONGEST_TIMER * self.around.tuning.raft.max_election_timeout
         self._bootstrapped: Bootstrap | None = None
-        self._led = self._sampled = 0
+        self._run_if_leader = self._sampled = 0
         self._core: set[str] = set()
 
     def _choose_minority(self, chance: Chance) -> None:
@@ -128,7 +128,7 @@ class World:
         for name in chance.sample(hosts, min(maximum, chance.choice([0, 1, 2, 2]))):
             self.servers[name].disk.condition.faulty = True
         for server in self.servers.values():
-            server.on_death, server.on_office = self.faults.died, self._elected
+            server.on_death, server.on_office = self.errors.died, self._elected
             server.is_up = lambda name: self.servers[name].up
 
     def _elected(self, server: Server) -> None:
@@ -184,18 +184,18 @@ class World:
             client.begin()
         for watcher in self.watchers.values():
             watcher.begin()
-        self.faults.begin()
+        self.errors.begin()
         self.operator.begin()
         if self.around.options.admit:
             self.emptied.begin()
         schedule.after(SAMPLE, self._sample)
         schedule.run(self.around.options.seconds)
-        self.around.counts["leader permille"] = 1000 * self._led // max(1, self._sampled)
+        self.around.counts["leader permille"] = 1000 * self._run_if_leader // max(1, self._sampled)
         self._heal()
         if not schedule.run(schedule.now + self.patience, self._finished):
             raise Violation(17, "not everything was finished after healing", open=self._unfinished())
         self._converge()
-        self.history.judge(self.around.oracle.written_at)
+        self.history.update(self.around.oracle.written_at)
         if self._witness is not None:
             self._witness.conclude(list(self.clients), self.around.options.seconds, self.patience)
         self.around.counts["histories judged"] += len(self.history.operations) - self.history.undecided
@@ -240,14 +240,14 @@ class World:
         leader = self.leader()
         terms = [server.term for server in self.servers.values() if server.up]
         if leader is not None and not leader.paused and leader.term >= max(terms):
-            self._led += 1
+            self._run_if_leader += 1
         self.around.schedule.after(SAMPLE, self._sample)
 
     # --- phase two ---------------------------------------------------------------------------------------------------
 
     def _heal(self) -> None:
         """Mend a set of servers that can decide; the others stay cut off from everybody, or down."""
-        self.faults.over = self.operator.over = self.attached.over = self.emptied.over = True
+        self.errors.over = self.operator.over = self.attached.over = self.emptied.over = True
         chance = self.around.chance.branch("heal")
         self._core = self._choose_core(chance)
         names = list(self.servers)

@@ -13,7 +13,7 @@ import pytest
 from coordd.client import Client, request_types
 from coordd.errors import DeniedError, LockTakenError, NoPathError, OutcomeUnknownError
 from coordd.messages.client import Info, InfoRequest, Read, ReadResult
-from coordd.messages.codec import elsewhere as elsewhere_body
+from coordd.messages.codec import wrap_for_forwarding as elsewhere_body
 from coordd.messages.command import AclPutPolicy, AclPutToken, KvPut, Register, ServiceDefinition
 from coordd.messages.datacenter import Datacenters, DatacentersRequest
 from coordd.messages.query import Health, KvGet, KvPairs, ListTokens, ServiceHealth
@@ -47,7 +47,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
 
 def there(client: Client, datacenter: str, key: str = "a") -> bytes | None:
     """The value of a key there."""
-    found = client.ask(request_types.remote(datacenter, request_types.kv_get(key, "default")))
+    found = client.ask(request_types.forward_to_datacenter(datacenter, request_types.kv_get(key, "default")))
     return None if found is None else found.value
 
 
@@ -81,7 +81,7 @@ def test_two_clusters_join_by_one_file_and_ask_each_other(pair: tuple[Cluster, C
     with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
         remote.kv_put("a", "of dc2")
         soon(lambda: there(here, "dc2"), b"of dc2")
-        here.ask(request_types.remote("dc2", request_types.write(KvPut("b", b"from dc1"))))
+        here.ask(request_types.forward_to_datacenter("dc2", request_types.write(KvPut("b", b"from dc1"))))
         assert there(remote, "dc1") is None
         found = remote.kv_get("b")
         assert found is not None
@@ -107,14 +107,16 @@ def test_partition_fails_remote_requests_at_once_and_costs_nothing_locally(pair:
     with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
         remote.kv_put("a", "1")
         soon(lambda: there(here, "dc2"), b"1")
-        waiting = here.start(request_types.remote("dc2", request_types.read(KvGet("a"), index=1 << 40, wait=50)))
+        waiting = here.start(
+            request_types.forward_to_datacenter("dc2", request_types.read(KvGet("a"), index=1 << 40, wait=50))
+        )
         other.servers[0].partition()
         with pytest.raises((NoPathError, OutcomeUnknownError)):
             waiting.result(timeout=PATIENCE)
         with pytest.raises(NoPathError, match=r"^No path to datacenter$"):
             there(here, "dc2")
         here.kv_put("here", "works")
-        other.servers[0].mend()
+        other.servers[0].reconnect()
         soon(lambda: there(here, "dc2"), b"1")
 
 
@@ -219,7 +221,9 @@ def test_a_waiting_read_ends_with_the_change_there(pair: tuple[Cluster, Cluster]
     with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
         index = remote.kv_put("a", "1").index
         soon(lambda: there(here, "dc2"), b"1")
-        waiting = here.start(request_types.remote("dc2", request_types.read(KvGet("a"), index=index, wait=50)))
+        waiting = here.start(
+            request_types.forward_to_datacenter("dc2", request_types.read(KvGet("a"), index=index, wait=50))
+        )
         time.sleep(0.2)
         remote.kv_put("a", "2")
         found = waiting.result(timeout=PATIENCE)
@@ -240,7 +244,7 @@ def test_heavy_waiter_leaves_link_capacity_to_others_and_its_waits_end_with_it(
         remote.kv_put("a", "1")
         soon(lambda: there(here, "dc2"), b"1")
         before = watches()
-        waiting = request_types.remote(
+        waiting = request_types.forward_to_datacenter(
             "dc2", request_types.read(KvGet("a"), index=remote.read(KvGet("a")).index, wait=600)
         )
         with one.client(timeout=PATIENCE) as greedy:
@@ -298,7 +302,7 @@ def test_template_keeps_the_last_remote_value_during_a_partition(pair: tuple[Clu
                 other.servers[0].partition()
                 here.kv_put("a", "goes on")
                 shows("changed goes on")
-                other.servers[0].mend()
+                other.servers[0].reconnect()
                 remote.kv_put("a", "back")
                 shows("back goes on")
             finally:

@@ -75,7 +75,7 @@ def test_prefix_is_mirrored_through_a_partition_and_kills_at_both_ends(pair: tup
         writer = Writer(client)
         writer.start()
         one.servers[0].partition()
-        one.servers[0].mend()
+        one.servers[0].reconnect()
         other.servers[0].kill()
         other.servers[0].start()
         client.kv_delete("app/77")

@@ -102,7 +102,7 @@ class Campaign:
             self._try("snapshot", when, partial(self._patient.hurt_stopped, injury))
 
     def _flipped(self, kind: str, looked_at: Path, directory: Path) -> str:
-        """`looked_at` is the folder, or a copy that stands still."""
+        """`refreshed_at` is the folder, or a copy that stands still."""
         [path] = looked_at.glob(KINDS[kind])
         return self._flip_one(path, directory / path.relative_to(looked_at))
 
@@ -145,7 +145,7 @@ class Campaign:
         return "\n".join(rows)
 
     @property
-    def faults(self) -> int:
+    def errors(self) -> int:
         """Flips after which something was wrong."""
         return self.wrong + sum(counts["untidy"] for counts in self.counts.values())
 
@@ -226,7 +226,7 @@ def _told(text: str) -> None:
 def _closed(campaign: Campaign, patient: Patient) -> int:
     infected = patient.contagion()
     print(campaign.table(), *infected, sep="\n", flush=True)
-    return campaign.faults + len(infected)
+    return campaign.errors + len(infected)
 
 
 if __name__ == "__main__":

@@ -69,7 +69,7 @@ class Faulty:
         try:
             progress(writers)
             yield writers
-            self.mend()
+            self.reconnect()
             progress(writers)
         finally:
             writers.stop()
@@ -79,7 +79,7 @@ class Faulty:
         with self.cluster.client(timeout=30.0) as client:
             assert not violations(books, client.kv_list(prefix, consistency="consistent"))
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         for each in self._shims.values():
             each.clear()
         for server in self.cluster.servers:
@@ -109,7 +109,7 @@ def shared(library: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 @pytest.fixture
 def faulty(shared: Faulty) -> Faulty:
-    shared.mend()
+    shared.reconnect()
     return shared
 
 

@@ -64,7 +64,7 @@ def test_bit_flips_never_cause_a_wrong_answer(patient: Patient, chance: random.R
         campaign.flip(kind, count)
     assert not patient.contagion()
     print(campaign.table())
-    assert campaign.faults == 0
+    assert campaign.errors == 0
 
 
 @pytest.mark.timeout(600)
@@ -74,7 +74,7 @@ def test_bit_flips_in_a_snapshot_never_cause_a_wrong_answer(chance: random.Rando
         campaign.flip_snapshots(IN_SNAPSHOTS)
         assert not patient.contagion()
     print(campaign.table())
-    assert campaign.faults == 0
+    assert campaign.errors == 0
 
 
 def test_bit_flip_is_detected_where_nothing_is_checksummed(tmp_path: Path) -> None:
@@ -148,7 +148,7 @@ def test_truncated_file(patient: Patient, chance: random.Random, kind: str) -> N
 
         campaign.note(kind, "cut", patient.hurt_stopped(cut))
     assert not patient.contagion()
-    assert campaign.faults == 0
+    assert campaign.errors == 0
 
 
 # --- which bits are flipped -------------------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ STATE = "state-0-" + "0" * 32 + ".db"
 
 
 class Disk(LoopDisk):
-    """Its image is held in memory, where blocks that are taken away can't be had again before `mend`."""
+    """Its image is held in memory, where blocks that are taken away can't be had again before `reconnect`."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -75,7 +75,7 @@ class Disk(LoopDisk):
         filler.unlink()
         os.sync()
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         self._rest.unlink()
 
     def reboot(self) -> None:
@@ -151,7 +151,7 @@ def state_goes_on(disk: Disk) -> None:
 def test_rule_8_a_state_that_could_not_be_synced_is_not_built_on(disk: Disk, reader: bool) -> None:
     """Nor does an operator's shell, connected all the while, keep an index of what is gone."""
     assert "can't be written" in _life("state_fails", disk), "a checkpoint must be told what has failed before it"
-    disk.mend()
+    disk.reconnect()
     with (
         closing(sqlite3.connect(f"{(disk.data / STATE).as_uri()}?mode=ro", uri=True))
         if reader
@@ -201,7 +201,7 @@ def log_goes_on(disk: Disk) -> None:
 
 def test_rule_8_a_log_that_could_not_be_moved_into_its_file_loses_nothing(disk: Disk) -> None:
     assert "can't be used" in _life("log_fails", disk)
-    disk.mend()
+    disk.reconnect()
     if refusal := _life(
         "log_goes_on", disk
     ):  # some kernels read no block that they could not write, until the next mount

@@ -88,12 +88,12 @@ class Writer(threading.Thread):
         super().__init__(daemon=True)
         self.put, self.key = put, key
         self.number = 0
-        self.ending = threading.Event()
+        self.suffix = threading.Event()
         self.failure: Exception | None = None
 
     def run(self) -> None:
         try:
-            while not self.ending.wait(0.002):
+            while not self.suffix.wait(0.002):
                 self.put(self.key, b"%d" % (self.number + 1))
                 self.number += 1
         except Exception as error:
@@ -147,7 +147,7 @@ def more(writers: list[Writer]) -> None:
 def finish(writers: list[Writer]) -> dict[str, bytes]:
     """Return what the keys must hold now."""
     for writer in writers:
-        writer.ending.set()
+        writer.suffix.set()
         writer.join()
         assert writer.failure is None, (writer.key, writer.failure)
     return {writer.key: b"%d" % writer.number for writer in writers}

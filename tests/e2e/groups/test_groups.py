@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from coordd.backups.recovery import found_anew, look
+from coordd.backups.recovery import force_new_cluster, inspect_server
 from coordd.client import Client, request_types
 from coordd.errors import DeniedError
 from coordd.messages.client import AddServerRequest, Error, Read, Servers, ServersRequest
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
 from coordd.messages.groups import Groups, ListGroups, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
-from coordd.messages.mirror import Copies, FollowKeys, ListCopies
+from coordd.messages.mirror import FollowKeys, ListCopies, Mirrors
 from coordd.messages.query import KvGet
 from tests.e2e.cluster import PATIENCE, ask_once, wait_for
 from tests.e2e.datacenters.test_datacenters import processes
@@ -35,7 +35,7 @@ def has_everything(one: Client) -> bool:
     """Whether this server of the group knows that the keys live there, and nothing is left of them elsewhere."""
     homes, copies = (one.read(query, consistency="stale").value for query in (ListGroups(), ListCopies()))
     assert isinstance(homes, Groups)
-    assert isinstance(copies, Copies)
+    assert isinstance(copies, Mirrors)
     return METRICS in [home.prefix for home in homes.homes] and not copies.copies
 
 
@@ -176,8 +176,8 @@ def test_group_is_rebootstrapped_like_its_root_cluster(tmp_path: Path) -> None:
             shutil.rmtree(server.data)
         (of_group,) = (left.data / "groups").glob("metrics-*/server.toml")
         for config, name in ((left.config, "test"), (of_group, "metrics")):
-            found_anew(look(config))
-            assert look(config).configuration.cluster_name == name
+            force_new_cluster(inspect_server(config))
+            assert inspect_server(config).configuration.cluster_name == name
         left.start()
         with cluster.client(only=left) as main, cluster.group_client("metrics", only=left.name) as group:
             wait_for(lambda: cluster.groups()["metrics"].cluster_id != before.cluster_id, "the group's new id")

@@ -90,7 +90,7 @@ class Site:
         self.http, self.etcd = (f"http://127.0.0.1:{first_port + more}" for more in (21, 22))
         self.dns = f"127.0.0.3:{first_port + 20}"  # at 127.0.0.1 the port is held, by UDP
         raft, client = (f"127.0.0.1:{first_port + more}" for more in range(2))
-        secret, pair = ClusterSecret.draw(), generate()
+        secret, pair = ClusterSecret.generate(), generate()
         for file, text in (("secret", secret), ("token", "")):
             (directory / file).write_text(text)
             (directory / file).chmod(0o600)
@@ -153,7 +153,7 @@ class Site:
         self.start()
 
     def found_with_clock(self, ahead: str) -> None:
-        """As `found_anew`, while the clocks were wrong. They are right from the next start on."""
+        """As `force_new_cluster`, while the clocks were wrong. They are right from the next start on."""
         for server in self.servers.values():
             server.ahead = int(ahead)
         self.found_anew()

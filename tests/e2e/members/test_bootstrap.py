@@ -17,7 +17,7 @@ def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], Cl
     """One file for all, but for what differs on loopback. Returns `join` and the secret."""
     ports = own_ports(len(cluster.servers))
     names = [f"{server.name}=127.0.0.1:{port}" for server, port in zip(cluster.servers, ports, strict=True)]
-    secret, text = cluster.directory / "secret", ClusterSecret.draw()
+    secret, text = cluster.directory / "secret", ClusterSecret.generate()
     secret.write_text(text)
     for server, port in zip(cluster.servers, ports, strict=True):
         own = {"secret_file": secret, "expect": expect, "join": names, "meeting_address": f"127.0.0.1:{port}"}

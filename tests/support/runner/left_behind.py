@@ -19,7 +19,7 @@ class LeftBehind:
 
     def __init__(self, patience: float = 20.0) -> None:
         """`patience`: seconds that something may take to end. A busy machine needs them."""
-        self._patience = patience
+        self._late_vote_timeout = patience
         self._before = _threads()
         self._since: dict[int, str] = {}
 
@@ -36,7 +36,7 @@ class LeftBehind:
         suspects = {(own, thread): f"a thread, since {test}" for thread, test in self._since.items()}
         for program in psutil.Process().children(recursive=True):
             suspects |= {(program.pid, thread): str(program) for thread in _threads(program.pid)}
-        until = time.monotonic() + self._patience
+        until = time.monotonic() + self._late_vote_timeout
         while suspects and time.monotonic() < until:
             suspects = {place: text for place, text in suspects.items() if _stat(*place)[1] == "R"}
             time.sleep(0.02)

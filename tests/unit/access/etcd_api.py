@@ -5,8 +5,8 @@ from typing import Any
 
 from coordd.messages.command import Command
 from coordd.types import make_server_id
-from coordd_agent.etcd.audit import READING
-from coordd_agent.etcd.caller import number_of
+from coordd_agent.etcd.audit import READ_ONLY_METHODS
+from coordd_agent.etcd.caller import numeric_id
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import DENIED, NO_USER, NOT_FOUND, UNAUTHENTICATED, UNIMPLEMENTED, EtcdError
@@ -30,7 +30,7 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "Txn": {"success": [{"request_put": KEY}]},
     "Compact": {"revision": 9},
     "Watch": {"create_request": KEY},
-    "MoveLeader": {"targetID": number_of(make_server_id("a", "0" * 32))},
+    "MoveLeader": {"targetID": numeric_id(make_server_id("a", "0" * 32))},
     "LeaseGrant": {"TTL": 60},
     "LeaseRevoke": LEASE,
     "LeaseKeepAlive": LEASE,
@@ -87,11 +87,11 @@ async def rows(
         service, _, name = method.name.rpartition(".")[2].partition("/")
         told = []
         for token in tokens.values():
-            etcd = readers if method.name in READING else await served(commands)
+            etcd = readers if method.name in READ_ONLY_METHODS else await served(commands)
             told.append(await _told(etcd, method.name, token))
         if told[0] != "not there":
             assert told[0] != "no", f"{method.name} can't be tried"
-            looks = method.name in READING
+            looks = method.name in READ_ONLY_METHODS
             words = [one if isinstance(one, str) else "some" if looks and one != told[0] else "yes" for one in told]
             yield f"`{service}.{name}`", words
 

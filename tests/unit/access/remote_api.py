@@ -57,12 +57,12 @@ class Doors:
         """What each token gets, by the columns."""
         found = []
         for place, tokens in PLACES.items():
-            answers = [await self._tried(endpoint, place, token) for token in tokens.values()]
+            answers = [await self._attempted_generation(endpoint, place, token) for token in tokens.values()]
             whole = answers[1 if endpoint.goes_remote and place == JOINED else 2]
             found += [self._word(endpoint, one, whole) for one in answers]
         return found
 
-    async def _tried(self, endpoint: Endpoint, datacenter: str, token: str) -> Got:
+    async def _attempted_generation(self, endpoint: Endpoint, datacenter: str, token: str) -> Got:
         if self._made is None:
             self._made = await self._make()
             self._before = _everything(self._made)

@@ -7,7 +7,7 @@ import pytest
 
 from coordd.messages.client import InfoRequest
 from coordd.messages.local import LocalBody
-from coordd_agent.etcd.audit import READING
+from coordd_agent.etcd.audit import READ_ONLY_METHODS
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.errors import EtcdError
 from tests.unit.access import etcd_api, permission_matrix
@@ -86,7 +86,7 @@ async def test_without_a_token_nothing_changes_through_etcds_api() -> None:
     etcd = await etcd_api.served(permission_matrix._tokens)
     before = etcd.state.world.content()
     for method in METHODS:
-        if method.name not in READING:
+        if method.name not in READ_ONLY_METHODS:
             with suppress(EtcdError):
                 await etcd.call(
                     method.name.partition("/")[2], **etcd_api.REQUESTS.get(method.name.partition("/")[2], {})

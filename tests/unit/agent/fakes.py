@@ -8,7 +8,7 @@ from typing import Any
 
 from coordd.client import ClientRequest, request_types
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
-from coordd.messages.client import AgentBeat, BeatTaken, Body, Keepalive, Read, ReadResult, ReplyBody, View
+from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Keepalive, Read, ReadResult, ReplyBody, View
 from coordd.messages.command import CheckDefinition, Command, Deregister, Done, Register, ServiceDefinition
 from coordd.messages.local import CheckSpec
 from coordd.messages.query import (
@@ -76,7 +76,7 @@ class FakeCluster:
     def deny(self) -> None:
         """Refuse everything from now on, subscriptions that are under way too."""
         self.fault = lambda thing: DeniedError("no")
-        self.break_off(DeniedError("no"))
+        self.reset(DeniedError("no"))
 
     def _may(self, thing: object) -> None:
         if error := self.fault(thing):
@@ -122,7 +122,7 @@ class FakeCluster:
         self._may(body)
         self.asked.append(body)
         if isinstance(body, AgentBeat):
-            return BeatTaken(100)
+            return HeartbeatAck(100)
         if isinstance(body, Read) and isinstance(body.query, ResolveToken):
             return ReadResult(1, self.rules or TokenRules("", False, False, ()))
         assert self.reply is not None
@@ -169,7 +169,7 @@ class FakeCluster:
         for queue in self.watchers.get(query, ()):
             queue.put_nowait(self._view(query))
 
-    def break_off(self, error: CoorddError) -> None:
+    def reset(self, error: CoorddError) -> None:
         for queues in self.watchers.values():
             for queue in queues:
                 queue.put_nowait(error)

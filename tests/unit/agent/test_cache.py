@@ -78,7 +78,7 @@ async def test_a_view_comes_and_follows() -> None:
 async def test_views_stay_while_the_servers_are_away_and_follow_again(clock: Clock) -> None:
     async with caching(WEB, idle_s=1) as (cluster, cache, _):
         cluster.down()
-        cluster.break_off(NoLeaderError("gone"))
+        cluster.reset(NoLeaderError("gone"))
         await eventually(lambda: not cluster.watched())
         clock.now += 1.1
         cache.sweep(())
@@ -231,9 +231,9 @@ async def test_callers_leave_quota_for_the_agent_and_no_token_takes_all(monkeypa
         with pytest.raises(BusyError):
             await follow("b", "modest")
         await follow("d", "greedy", own=True)
-        assert len(subscriptions.places) == 4
+        assert len(subscriptions.quota) == 4
         await stack.aclose()
-        assert len(subscriptions.places) == 0
+        assert len(subscriptions.quota) == 0
 
 
 async def test_programs_get_what_dns_was_asked_for_while_no_server_answers() -> None:

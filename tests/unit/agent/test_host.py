@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import pytest
 
 from coordd.errors import ConflictError
-from coordd.messages.client import AgentBeat, BeatTaken, ReadResult
+from coordd.messages.client import AgentBeat, HeartbeatAck, ReadResult
 from coordd.messages.command import CheckDefinition
 from coordd.messages.coordinate import ORIGIN, Coordinate, UpdateCoordinates, moved, round_trip
 from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, ListNodes, NodeInfo, Nodes, Query, QueryResult
@@ -16,7 +16,7 @@ from coordd.server.leader.heartbeats import Position as ServerPosition
 from coordd.types import ServerId
 from coordd.version import version
 from coordd_agent.catalog import host as module
-from coordd_agent.catalog.heartbeats import MIN_PAUSE_S, Position
+from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S, Position
 from coordd_agent.catalog.host import Host, describe_node
 from coordd_agent.settings import AgentSettings, HttpSettings, ServerEntry
 from tests.unit.agent.fakes import FakeCluster, eventually, running
@@ -62,7 +62,7 @@ class Network:
         self.ways: Mapping[str, str] = {}
         self.default = "127.0.0.1"
         monkeypatch.setattr(module, "source_towards", lambda server: self.ways.get(server, ""))
-        monkeypatch.setattr(module, "present_host_address", lambda: self.default)
+        monkeypatch.setattr(module, "current_host_address", lambda: self.default)
 
 
 @pytest.fixture
@@ -75,36 +75,36 @@ def test_the_address_is_that_of_the_connection_and_follows_it(network: Network) 
     assert host.node.address == "127.0.0.1"  # the network is not up yet, and no server is reached
     network.default = "10.0.2.15"  # behind NAT
     network.ways = {"10.9.0.1:1": "10.9.0.5", "10.9.0.2:1": "10.9.0.5"}
-    assert host.follow({"10.9.0.1:1"}, LISTED)
+    assert host.update_address({"10.9.0.1:1"}, LISTED)
     assert host.node.address == "10.9.0.5"
-    assert not host.follow({"10.9.0.1:1"}, LISTED)
+    assert not host.update_address({"10.9.0.1:1"}, LISTED)
     network.ways = {"10.9.0.1:1": "10.9.0.77"}
-    assert host.follow({"10.9.0.1:1"}, LISTED)
+    assert host.update_address({"10.9.0.1:1"}, LISTED)
     assert host.node.address == "10.9.0.77"
     network.ways = {}
-    assert not host.follow(set(), LISTED), "a host that is cut off keeps its address"
+    assert not host.update_address(set(), LISTED), "a host that is cut off keeps its address"
 
 
 def test_a_server_on_the_same_host_does_not_make_it_a_loopback_address(network: Network) -> None:
     host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
     network.ways = {"127.0.0.1:1": "127.0.0.1", "10.9.0.1:1": "10.9.0.1", "10.9.0.2:1": "10.9.0.1"}
-    assert host.follow({"127.0.0.1:1"}, LISTED)
+    assert host.update_address({"127.0.0.1:1"}, LISTED)
     assert host.node.address == "10.9.0.1"
 
 
 def test_if_all_servers_are_on_this_host_its_default_interface_counts(network: Network) -> None:
     host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
     network.ways = {"127.0.0.1:1": "127.0.0.1"}
-    assert not host.follow({"127.0.0.1:1"}, ["127.0.0.1:1"])
+    assert not host.update_address({"127.0.0.1:1"}, ["127.0.0.1:1"])
     network.default = "192.0.2.7"
-    assert host.follow({"127.0.0.1:1"}, ["127.0.0.1:1"])
+    assert host.update_address({"127.0.0.1:1"}, ["127.0.0.1:1"])
     assert host.node.address == "192.0.2.7"
 
 
 def test_an_address_in_the_settings_stays(network: Network) -> None:
     host = Host(AgentSettings(node="h1", address="192.0.2.1", servers=SERVERS), "id", ())
     network.ways = {"10.9.0.1:1": "10.9.0.5"}
-    assert not host.follow({"10.9.0.1:1"}, LISTED)
+    assert not host.update_address({"10.9.0.1:1"}, LISTED)
     assert host.node.address == "192.0.2.1"
 
 
@@ -131,8 +131,8 @@ class _Catalog(FakeCluster):
 
 async def test_duplicate_host_address_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     host = Host(AgentSettings(node="h1", address="10.0.2.15", servers=SERVERS), "id-h1", ())
-    async with running(host.look_for_twins(_Catalog())):
-        host.look_for_twins_soon()
+    async with running(host.watch_duplicates(_Catalog())):
+        host.check_duplicates_soon()
         await eventually(lambda: "10.0.2.15" in caplog.text)
     assert "h2 has the address 10.0.2.15 too" in caplog.text
     assert "dead" not in caplog.text
@@ -187,7 +187,7 @@ async def test_catalog_gets_coordinate_updates_rarely_and_only_after_moves() -> 
     await position.report(1.0)
     assert cluster.commands == []
     for _ in range(20):
-        position.answered(BeatTaken(1000, "s1", ORIGIN), 0.010)
+        position.answered(HeartbeatAck(1000, "s1", ORIGIN), 0.010)
     heartbeat = position.added_to(AgentBeat("n1"))
     assert (heartbeat.node, heartbeat.measured_server, heartbeat.round_trip_us) == ("n1", "s1", 10_000)
     await position.report(1.0)
@@ -196,20 +196,20 @@ async def test_catalog_gets_coordinate_updates_rarely_and_only_after_moves() -> 
     await position.report(1.0)
     assert cluster.commands == [UpdateCoordinates((("n1", heartbeat.coordinate or ORIGIN),))]
     for _ in range(20):
-        position.answered(BeatTaken(1000, "s1", ORIGIN), 0.100)
+        position.answered(HeartbeatAck(1000, "s1", ORIGIN), 0.100)
     await position.report(1.0)
-    now += MIN_PAUSE_S
+    now += MIN_REPORT_INTERVAL_S
     cluster.fault = lambda thing: ConflictError("not until every server has been upgraded")
     await position.report(1.0)
     assert len(cluster.commands) == 1
     cluster.up()
     for _ in range(2):
-        now += MIN_PAUSE_S
+        now += MIN_REPORT_INTERVAL_S
         await position.report(1.0)
     assert len(cluster.commands) == 2
 
 
 async def test_released_server_reports_no_coordinate() -> None:
     position = Position("n1", FakeCluster())
-    position.answered(BeatTaken(1000), 0.010)
+    position.answered(HeartbeatAck(1000), 0.010)
     assert position.added_to(AgentBeat("n1")) == AgentBeat("n1", coordinate=ORIGIN)

@@ -30,7 +30,7 @@ class Agent:
     def __init__(self, directory: Path, group: asyncio.TaskGroup, token: str = "of dns") -> None:
         self.cluster = FakeCluster()
         self.cluster_id = ""
-        self.was_held = self.was_held_before = False
+        self.was_claimed = self.was_claimed_before = False
         self.cluster.rules = TokenRules("a", True, False, ('{"service_prefix": {"": "read"}}',), salt="salt")
         self.cache = Cache(self.cluster, CacheSettings(), group.create_task)
         self.authorizers = Authorizers(self.cluster)
@@ -53,7 +53,7 @@ async def run_once(directory: Path, **views: Health) -> None:
         await agent.authorizers.of("own")
         group.create_task(agent.known.run())
         agent.cluster_id = "c1"
-        agent.was_held = True
+        agent.was_claimed = True
         agent.known.changed()
         await eventually(lambda: (directory / FILE).exists())
 
@@ -67,7 +67,7 @@ async def test_views_and_permissions_survive_a_restart_without_servers(tmp_path:
         agent = Agent(tmp_path, group)
         agent.cut_off()
         agent.known.restore()
-        assert (agent.cluster_id, agent.was_held_before) == ("c1", True)
+        assert (agent.cluster_id, agent.was_claimed_before) == ("c1", True)
         assert agent.cache.peek(WEB).entries[0].node.address == "10.0.0.2"
         assert agent.cache.peek(LENT) is None, "it may have the rights of another token"
         own = await agent.authorizers.of("own")

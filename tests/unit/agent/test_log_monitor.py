@@ -10,7 +10,7 @@ import pytest
 
 from coordd.errors import CoorddError, InternalError
 from coordd_agent import internal_errors, log_monitor
-from coordd_agent.internal_errors import FAULTS, answerable
+from coordd_agent.internal_errors import INTERNAL_ERRORS, to_client_error
 from coordd_agent.log_monitor import RecentLog
 
 log = logging.getLogger("test")
@@ -72,14 +72,14 @@ def broken(text: str) -> None:
 
 
 def test_internal_error_is_counted_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    before = FAULTS.count
+    before = INTERNAL_ERRORS.count
     with caplog.at_level(logging.ERROR, logger=internal_errors.__name__):
         for number in range(3):
             with pytest.raises(RecursionError) as raised:
                 broken(str(number))
-            assert isinstance(answerable(raised.value), InternalError)
-    assert FAULTS.count == before + 3
+            assert isinstance(to_client_error(raised.value), InternalError)
+    assert INTERNAL_ERRORS.count == before + 3
     assert len(caplog.records) == 1
     expected: Any = CoorddError("known")
-    assert answerable(expected) is expected
-    assert FAULTS.count == before + 3
+    assert to_client_error(expected) is expected
+    assert INTERNAL_ERRORS.count == before + 3

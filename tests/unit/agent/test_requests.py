@@ -202,10 +202,10 @@ async def test_waits_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_reads_that_block_at_a_server_hold_quota_meanwhile() -> None:
     async with asked() as (requests, _, subscriptions):
-        waiting = asyncio.ensure_future(requests.wait_there(Read(KvGet("k"), index=9, wait_ms=60_000), "t", 99))
-        await eventually(lambda: len(subscriptions.places) == 1)
+        waiting = asyncio.ensure_future(requests.wait_at_server(Read(KvGet("k"), index=9, wait_ms=60_000), "t", 99))
+        await eventually(lambda: len(subscriptions.quota) == 1)
         waiting.cancel()
-        await eventually(lambda: len(subscriptions.places) == 0)
+        await eventually(lambda: len(subscriptions.quota) == 0)
 
 
 async def test_callers_that_one_change_wakes_read_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -284,7 +284,7 @@ async def test_request_to_a_starting_agent_waits_for_its_connection(
     cluster = StateCluster()
     cluster.connected = frozenset()
     assert (await Authorizers(cluster).of("")).unrestricted
-    monkeypatch.setattr(authorizers_module, "_ASK_S", -1.0)
+    monkeypatch.setattr(authorizers_module, "_LOOKUP_TIMEOUT_S", -1.0)
     with pytest.raises(NoLeaderError, match="no server can be asked"):
         await Authorizers(cluster).of("")
 
@@ -298,7 +298,7 @@ async def test_only_a_few_tokens_at_a_time_are_asked_for_management() -> None:
     asked = reads(cluster)
     wrong = [authorizers.proves_management(f"wrong {number}") for number in range(100)]
     assert not any(await asyncio.gather(*wrong))
-    assert reads(cluster) - asked <= 2 * authorizers_module.MAX_ASKED  # of any server, then of the leader
+    assert reads(cluster) - asked <= 2 * authorizers_module.MAX_MANAGEMENT_CHECKS  # of any server, then of the leader
 
 
 async def test_a_token_that_only_the_leader_knows_yet_may_be_used() -> None:

@@ -61,8 +61,8 @@ def test_the_example_services_can_be_registered() -> None:
 def test_what_is_wrong_is_named(tmp_path: Path, text: str, complaint: str) -> None:
     (tmp_path / "x.toml").write_text(text)
     files = read_files(tmp_path)
-    _, refused = apply_files(NO_REGISTRATIONS, files.contents, files.faults)
-    faults = {**files.faults, **refused}
+    _, refused = apply_files(NO_REGISTRATIONS, files.contents, files.errors)
+    faults = {**files.errors, **refused}
     assert list(faults) == [str(tmp_path / "x.toml")]
     assert complaint in faults[str(tmp_path / "x.toml")]
 

@@ -30,17 +30,17 @@ from coordd.messages.query import NodeCatalog, NodeInfo
 from coordd.services.check_kinds import CONFLICT_CHECK, REFUSED_CHECK
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import (
-    MAX_S,
-    MIN_S,
+    MAX_BACKOFF_S,
+    MIN_BACKOFF_S,
     CatalogCopy,
     Item,
     LocalNode,
     Refusals,
-    apart,
+    apply_command,
     catalog_copy,
     difference,
-    misled_by,
-    take_over,
+    misleading_service,
+    split_command,
 )
 from coordd_agent.services.registrations import register, set_maintenance
 from coordd_agent.services.registry import Registry, catalog_check
@@ -70,7 +70,7 @@ def test_nothing_to_do_costs_nothing() -> None:
     registry = registered(WEB)
     copy = CatalogCopy(None, {}, {})
     for command in difference(NODE, registry, copy):
-        take_over(copy, command)
+        apply_command(copy, command)
     assert difference(NODE, registry, copy) == []
 
 
@@ -81,8 +81,12 @@ def test_critical_service_in_the_catalog_is_not_shown_as_healthy() -> None:
         return CatalogCopy(NODE, {"web": WEB}, {"c": CheckDefinition("c", "", status, service_id="web")})
 
     fails = Register("h1", "", checks=(CheckDefinition("c", "", "critical", output="still refused", service_id="web"),))
-    assert [misled_by(fails, catalog(status)) for status in ("passing", "warning", "critical")] == ["web", "web", ""]
-    assert misled_by(fails, CatalogCopy(NODE, {"web": WEB}, {})) == "web"
+    assert [misleading_service(fails, catalog(status)) for status in ("passing", "warning", "critical")] == [
+        "web",
+        "web",
+        "",
+    ]
+    assert misleading_service(fails, CatalogCopy(NODE, {"web": WEB}, {})) == "web"
 
 
 def test_later_fields_go_with_their_service_and_are_compared() -> None:
@@ -91,12 +95,12 @@ def test_later_fields_go_with_their_service_and_are_compared() -> None:
     copy = CatalogCopy(None, {}, {})
     [command] = difference(NODE, registry, copy)
     assert command.later_fields == (LaterFields("service", "web", {"new": "a"}),)
-    take_over(copy, command)
+    apply_command(copy, command)
     assert difference(NODE, registry, copy) == []
     registry.adopt(register(registry.registered, WEB))
     [command] = difference(NODE, registry, copy)
     assert (command.services, command.later_fields) == ((WEB,), ())
-    take_over(copy, command)
+    apply_command(copy, command)
     assert difference(NODE, registry, copy) == []
 
 
@@ -111,7 +115,7 @@ def test_services_inherit_the_locality_of_their_host_by_default() -> None:
 def test_a_nodes_later_fields_are_compared_too() -> None:
     node, copy = msgspec.structs.replace(NODE, later={"zone": "a"}), CatalogCopy(None, {}, {})
     for command in difference(node, registered(WEB), copy):
-        take_over(copy, command)
+        apply_command(copy, command)
     assert copy.node == node
     [command] = difference(NODE, registered(WEB), copy)
     assert (command.skip_node_update, command.later_fields) == (False, ())
@@ -123,13 +127,13 @@ def test_new_output_alone_can_wait_but_a_status_takes_it_along() -> None:
         NODE, {"web": WEB}, {"service:web": catalog_check("service:web", registry.checks["service:web"])}
     )
     registry.report("service:web", "critical", "refused")
-    [first] = difference(NODE, registry, copy, held={"service:web"})  # until now nobody could see why
-    take_over(copy, first)
+    [first] = difference(NODE, registry, copy, throttled={"service:web"})  # until now nobody could see why
+    apply_command(copy, first)
     registry.report("service:web", "critical", "another text")
-    assert difference(NODE, registry, copy, held={"service:web"}) == []
+    assert difference(NODE, registry, copy, throttled={"service:web"}) == []
     assert len(difference(NODE, registry, copy)) == 1
     registry.report("service:web", "passing", "fine")
-    [command] = difference(NODE, registry, copy, held={"service:web"})
+    [command] = difference(NODE, registry, copy, throttled={"service:web"})
     assert (command.checks[0].status, command.checks[0].output, command.skip_node_update) == ("passing", "fine", True)
 
 
@@ -171,7 +175,7 @@ def test_random_catalogs_become_equal() -> None:
         copy = CatalogCopy(rng.choice([None, NODE, LocalNode("h1", "other")]), services, checks)
         commands = difference(NODE, registry, copy)
         for command in commands:
-            take_over(copy, command)
+            apply_command(copy, command)
         assert copy.services == {key: one.definition for key, one in registry.services.items()}, f"seed {seed}"
         assert copy.checks == {k: catalog_check(k, state) for k, state in registry.checks.items()}, f"seed {seed}"
         assert copy.node == NODE, f"seed {seed}"
@@ -188,12 +192,12 @@ def test_many_services_come_in_bounded_commands() -> None:
 def test_apart_keeps_a_service_with_its_checks() -> None:
     registry = registered(WEB, ServiceDefinition("db", "db"))
     [command] = difference(NODE, registry, CatalogCopy(NODE, {}, {}))
-    pieces = apart(command)
+    pieces = split_command(command)
     assert [([s.id for s in p.services], [c.id for c in p.checks]) for p in pieces if isinstance(p, Register)] == [
         (["db"], ["service:db"]),
         (["web"], ["service:web"]),
     ]
-    assert apart(Deregister("h1", service_id="x")) == [Deregister("h1", service_id="x")]
+    assert split_command(Deregister("h1", service_id="x")) == [Deregister("h1", service_id="x")]
 
 
 # --- the task ---------------------------------------------------------------------------------------------------------
@@ -230,7 +234,7 @@ async def test_changes_are_pushed_and_folded() -> None:
 
 
 async def test_awaited_change_is_not_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_agent.catalog.anti_entropy.FOLD_S", 60.0)
+    monkeypatch.setattr("coordd_agent.catalog.anti_entropy.DEBOUNCE_S", 60.0)
     cluster, registry = FakeCluster(), Registry()
     async with syncing(cluster, registry) as syncer:
         await eventually(lambda: syncer.synced_at is not None)
@@ -281,7 +285,7 @@ async def test_external_changes_are_repaired() -> None:
 
 async def test_waiter_gets_more_time_once_there_is_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent that has just started has none yet."""
-    monkeypatch.setattr("coordd_agent.catalog.anti_entropy._UNCONNECTED_PATIENCE_S", 0.01)
+    monkeypatch.setattr("coordd_agent.catalog.anti_entropy._DISCONNECTED_TIMEOUT_S", 0.01)
     cluster, registry = FakeCluster(), registered(WEB)
     connected, cluster.connected = cluster.connected, frozenset()
     syncer = a_syncer(cluster, registry)
@@ -311,7 +315,7 @@ async def test_externally_changed_tags_stay_until_the_service_is_registered_agai
 async def test_one_denied_service_does_not_hold_up_the_others(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_S", 0.01)
+    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_BACKOFF_S", 0.01)
     cluster, registry = FakeCluster(), registered(WEB, ServiceDefinition("secret", "secret"))
     attempts: list[object] = []
 
@@ -331,7 +335,7 @@ async def test_one_denied_service_does_not_hold_up_the_others(
         assert cluster.reads == 1
         assert sum("not up to date" in record.message for record in caplog.records) == 1
         cluster.fault = lambda thing: None
-        syncer.look_again()
+        syncer.request_full_sync()
         await eventually(lambda: set(cluster.services) == {"web", "secret"})
         assert not syncer.denied
 
@@ -341,8 +345,8 @@ async def test_an_agent_that_replaces_another_says_nothing_at_first(
     patience: float, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The former one counts as alive for some seconds after its end."""
-    monkeypatch.setattr("coordd_agent.catalog.anti_entropy._REPLACED_S", patience)
-    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_S", 0.01)
+    monkeypatch.setattr("coordd_agent.catalog.anti_entropy._CONFLICT_GRACE_S", patience)
+    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_BACKOFF_S", 0.01)
     cluster, registry = FakeCluster(), registered(WEB)
     cluster.node = NodeInfo("h1", "10.0.0.9", "another", {}, {}, 1, 1)
     tried: list[object] = []
@@ -364,7 +368,7 @@ async def test_a_service_that_no_token_may_change_does_not_mislead_others(
     event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The program's own token has ended, and that of the agent is for the node alone."""
-    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_S", 0.01)
+    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_BACKOFF_S", 0.01)
     cluster, registry = FakeCluster(), Registry()
     put_service(registry, WEB, [CheckSpec(tcp="h:1")])
     registry.report("service:web", "passing", "")
@@ -394,7 +398,7 @@ async def test_a_service_that_no_token_may_change_does_not_mislead_others(
         await eventually(lambda: ("web" in cluster.services) == (event == "warns"))
         assert "web" not in cluster.checks[REFUSED_CHECK].output
         cluster.fault = lambda thing: None
-        syncer.look_again()
+        syncer.request_full_sync()
         await eventually(lambda: "web" in cluster.services and REFUSED_CHECK not in cluster.checks)
 
 
@@ -431,12 +435,12 @@ def test_catalog_gets_the_deregistration_timeout_of_a_critical_service() -> None
     copy = CatalogCopy(NODE, {}, {})
     [command] = difference(NODE, registry, copy)
     assert command.check_details == (CheckDetails("service:web", '{"DeregisterCriticalServiceAfter":"1m30s"}'),)
-    take_over(copy, command)
+    apply_command(copy, command)
     assert difference(NODE, registry, copy) == []
     put_service(registry, WEB, [CheckSpec(tcp="h:1"), CheckSpec(tcp="h:2")])
     [command] = difference(NODE, registry, copy)
     assert (len(command.checks), command.check_details) == (1, ())
-    take_over(copy, command)
+    apply_command(copy, command)
     assert difference(NODE, registry, copy) == []
 
 
@@ -445,7 +449,7 @@ async def test_a_node_that_is_unknown_is_claimed_again_though_nothing_differs() 
     async with syncing(cluster, registry) as syncer:
         await eventually(lambda: "web" in cluster.services)
         written = len(cluster.commands)
-        syncer.look_again()
+        syncer.request_full_sync()
         await syncer.push(60)
         assert len(cluster.commands) == written
         syncer.node_unknown()
@@ -464,7 +468,7 @@ async def test_cached_catalog_entry_may_be_invalidated_at_any_moment() -> None:
         nonlocal doubts
         if doubts < 20:
             doubts += 1
-            syncer.look_again()
+            syncer.request_full_sync()
 
     cluster.fault = doubt
     async with running(syncer.run()):
@@ -477,7 +481,7 @@ async def test_at_its_end_the_host_is_in_maintenance_until_the_next_run() -> Non
     for _ in range(2):
         async with syncing(cluster, registry) as syncer:
             await eventually(lambda: set(cluster.checks) == {"service:web"})
-            await syncer.end()
+            await syncer.shut_down()
         assert cluster.checks["_node_maintenance"].status == "critical"
 
 
@@ -496,7 +500,7 @@ async def test_shutdown_writes_nothing_needless_or_forbidden(why: str) -> None:
         if why == "down":
             cluster.down()
         written = len(cluster.commands)
-        await syncer.end()
+        await syncer.shut_down()
         assert len(cluster.commands) == written
 
 
@@ -549,8 +553,8 @@ def test_backoff_grows_up_to_a_limit() -> None:
         assert refusals.begin_round(lambda item: "definition", now) == {ITEM}
         now = refusals.next_attempt
         assert refusals.begin_round(lambda item: "definition", now) == frozenset()
-    assert pauses[:3] == [MIN_S, MIN_S * 2, MIN_S * 4]
-    assert pauses[-1] == MAX_S
+    assert pauses[:3] == [MIN_BACKOFF_S, MIN_BACKOFF_S * 2, MIN_BACKOFF_S * 4]
+    assert pauses[-1] == MAX_BACKOFF_S
 
 
 def test_a_changed_definition_is_tried_at_once() -> None:
@@ -563,7 +567,7 @@ def test_a_changed_definition_is_tried_at_once() -> None:
 def test_what_is_tried_again_counts_as_refused_until_there_is_an_answer() -> None:
     refusals = Refusals()
     refusals.add(ITEM, "definition", ERROR, 0.0)
-    assert refusals.begin_round(lambda item: "definition", MIN_S) == frozenset()
+    assert refusals.begin_round(lambda item: "definition", MIN_BACKOFF_S) == frozenset()
     assert refusals.error_of(ITEM) is ERROR
     refusals.end_round()
     assert refusals.error_of(ITEM) is None

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.backups.recovery import DirectoryContent, Survivor, found_anew, look, plan
+from coordd.backups.recovery import DirectoryContent, Survivor, force_new_cluster, inspect_server, plan
 from coordd.errors import ConflictError, CoorddError, InUseError, InvalidError, NotFoundError
 from coordd.messages.command import KvPut, encode
 from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
@@ -17,7 +17,7 @@ from coordd.messages.query import ResolveToken, TokenRules
 from coordd.state.machine import Machine
 from coordd.storage import identity as identities
 from coordd.storage.log_store import LogStore
-from coordd.storage.resync import forget_log
+from coordd.storage.resync import discard_log
 from coordd.types import Base, Configuration, HardState, LogSlice, LogWrite, Member, ServerId, Term
 
 SECOND = 10**9
@@ -54,7 +54,7 @@ class Disk:
         store.close()
 
     def look(self) -> DirectoryContent:
-        return look(self.config)
+        return inspect_server(self.config)
 
     def files(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in self.data.iterdir() if path.is_file()}
@@ -174,7 +174,7 @@ def reopened(disk: Disk) -> tuple[identities.Identity, Configuration | None, Ter
 
 def test_rule_75_76_the_new_cluster_and_its_server_have_new_identities(disk: Disk) -> None:
     before, found = disk.files(), disk.look()
-    kept = found_anew(found)
+    kept = force_new_cluster(found)
     assert {path.name: path.read_bytes() for path in kept.iterdir()} == {
         name: content for name, content in before.items() if name != "lock"
     }
@@ -188,7 +188,7 @@ def test_rule_75_76_the_new_cluster_and_its_server_have_new_identities(disk: Dis
 
 def test_passwords_of_etcd_users_keep_working(disk: Disk) -> None:
     """They are salted with the old cluster's id, which a state below feature level 7 does not hold."""
-    found_anew(disk.look())
+    force_new_cluster(disk.look())
     store = LogStore.open(disk.data, "s1")
     tail = store.recover().tail
     store.close()
@@ -209,8 +209,8 @@ def test_interrupted_it_is_done_again(disk: Disk, monkeypatch: pytest.MonkeyPatc
     with monkeypatch.context() as patched:
         patched.setattr("coordd.backups.recovery._append", killed)
         with pytest.raises(KeyboardInterrupt):
-            found_anew(found)
-    assert found_anew(disk.look()).name == "before-recovery-2"
+            force_new_cluster(found)
+    assert force_new_cluster(disk.look()).name == "before-recovery-2"
     identity, configuration, _ = reopened(disk)
     assert configuration is not None
     assert configuration.voters == (identity.server,)
@@ -220,17 +220,19 @@ def test_what_is_damaged_or_has_changed_is_refused_as_it_is(disk: Disk) -> None:
     found = disk.look()
     before = disk.files()
     with pytest.raises(ConflictError, match="has changed"):
-        found_anew(msgspec.structs.replace(found, committed=3))
+        force_new_cluster(msgspec.structs.replace(found, committed=3))
     Machine.open(str(disk.data / "state-0-a.db")).close()
     state = disk.data / "state-0-a.db"
     state.write_bytes(state.read_bytes()[:5000])
     with pytest.raises(ConflictError, match="choose the next newest"):
-        found_anew(disk.look())
+        force_new_cluster(disk.look())
     assert {name: content for name, content in disk.files().items() if not name.startswith("state")} == before
 
 
 @pytest.mark.needs("root")
-@pytest.mark.parametrize("repair", [lambda disk: found_anew(disk.look()), lambda disk: forget_log(disk.data, "s1")])
+@pytest.mark.parametrize(
+    "repair", [lambda disk: force_new_cluster(disk.look()), lambda disk: discard_log(disk.data, "s1")]
+)
 def test_what_root_does_leaves_files_that_the_server_can_open(repair) -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)

@@ -35,7 +35,7 @@ PATIENT = """
 from coordd.client import request_types
 from coordd_cli import connect
 from coordd_cli.parsing import completion
-completion.SECONDS = connect.ASK_EACH_SECONDS = request_types._LEAVE_SECONDS = 60.0
+completion.SECONDS = connect.SERVER_TIMEOUT_SECONDS = request_types._LEAVE_SECONDS = 60.0
 """
 """Python code that runs before coordctl: on a busy machine an answer may take longer than a person would wait for it."""
 

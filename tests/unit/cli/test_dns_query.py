@@ -14,7 +14,7 @@ from coordd.messages.client import DnsTrace, InstanceTrace, Read, ReadResult
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import ListLocalServices, TraceQuestion
 from coordd.messages.query import Health, HealthEntry, NodeInfo, Registered, RegisteredService, ServiceInfo
-from coordd.resolver.dns_query import ask
+from coordd.resolver.dns_query import query
 from tests.support.name_server import name_server, reply
 from tests.support.ports import own_ports
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
@@ -24,7 +24,7 @@ PATIENCE = 60.0
 
 def test_an_answer() -> None:
     with name_server(lambda question, tcp: [reply(question, "10.0.0.1", "10.0.0.2").to_wire()]) as port:
-        answer = ask("127.0.0.1", port, "Web.service.coord", "A", PATIENCE)
+        answer = query("127.0.0.1", port, "Web.service.coord", "A", PATIENCE)
     assert (answer.status, answer.tcp) == ("NOERROR", False)
     assert sorted((one.name, one.type, one.ttl, one.data) for one in answer.answers) == [
         ("Web.service.coord.", "A", 7, "10.0.0.1"),
@@ -40,7 +40,7 @@ def test_a_lost_question_is_asked_again() -> None:
         return [reply(question, "10.0.0.1").to_wire()] if len(asked) > 1 else []
 
     with name_server(answer) as port:
-        assert ask("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers
+        assert query("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers
     assert len(asked) > 1
 
 
@@ -53,7 +53,7 @@ def test_a_truncated_answer_is_fetched_over_tcp() -> None:
         return [answer.to_wire()]
 
     with name_server(answer) as port:
-        found = ask("127.0.0.1", port, "_web._tcp.service.coord", "SRV", PATIENCE)
+        found = query("127.0.0.1", port, "_web._tcp.service.coord", "SRV", PATIENCE)
     assert found.tcp
     assert [one.data for one in found.answers] == ["1 1 80 a.coord."]
 
@@ -71,7 +71,9 @@ def test_answers_to_others_do_not_count() -> None:
         ]
 
     with name_server(answer) as port:
-        assert [one.data for one in ask("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers] == ["10.0.0.1"]
+        assert [one.data for one in query("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers] == [
+            "10.0.0.1"
+        ]
 
 
 def endless(question: dns.message.Message) -> bytes:
@@ -88,7 +90,9 @@ def endless(question: dns.message.Message) -> bytes:
 
 def test_an_answer_with_an_endless_name_is_unreadable() -> None:
     with name_server(lambda question, tcp: [endless(question), reply(question, "10.0.0.1").to_wire()]) as port:
-        assert [one.data for one in ask("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers] == ["10.0.0.1"]
+        assert [one.data for one in query("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers] == [
+            "10.0.0.1"
+        ]
 
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
         truncated = reply(question)
@@ -96,7 +100,7 @@ def test_an_answer_with_an_endless_name_is_unreadable() -> None:
         return [endless(question) if tcp else truncated.to_wire()]
 
     with name_server(answer) as port, pytest.raises(TransportError, match="invalid DNS response"):
-        ask("127.0.0.1", port, "web.service.coord", "A", PATIENCE)
+        query("127.0.0.1", port, "web.service.coord", "A", PATIENCE)
 
 
 @pytest.mark.parametrize(
@@ -114,20 +118,20 @@ def test_answer_with_an_invalid_string_is_unreadable(
         return [answer.to_wire()]
 
     with name_server(answer) as port, pytest.raises(error, match=r"DNS (answer|response)"):
-        ask("127.0.0.1", port, "web.service.coord", kind, seconds)
+        query("127.0.0.1", port, "web.service.coord", kind, seconds)
 
 
 def test_no_answer() -> None:
     with name_server(lambda question, tcp: []) as port, pytest.raises(TimedOutError, match="no DNS answer"):
-        ask("127.0.0.1", port, "web.service.coord", "A", 0.2)
+        query("127.0.0.1", port, "web.service.coord", "A", 0.2)
     with pytest.raises(TransportError, match="no DNS server is listening"):
-        ask("127.0.0.1", *own_ports(1), "web.service.coord", "A", PATIENCE)
+        query("127.0.0.1", *own_ports(1), "web.service.coord", "A", PATIENCE)
 
 
 @pytest.mark.parametrize(("name", "kind"), [("web.coord", "NO"), ("a" * 64 + ".coord", "A"), ("a" * 300, "A")])
 def test_what_can_not_be_asked(name: str, kind: str) -> None:
     with pytest.raises(InvalidError):
-        ask("127.0.0.1", 9, name, kind, 1)
+        query("127.0.0.1", 9, name, kind, 1)
 
 
 def test_the_command(environment: dict[str, str]) -> None:

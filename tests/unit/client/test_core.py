@@ -39,7 +39,7 @@ from coordd.messages.client import (
     Write,
     Written,
 )
-from coordd.messages.codec import asked_remote, decode_request, elsewhere, encode_reply
+from coordd.messages.codec import decode_request, encode_reply, unwrap_forwarded, wrap_for_forwarding
 from coordd.messages.command import Done, Failure, KvPut, RegisterClient, command_decoder, encode
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import DeregisterService, ListLocalChecks, ListLocalServices, TraceQuestion
@@ -499,7 +499,7 @@ def test_lowest_outstanding_sequence_number_is_sent() -> None:
 
 
 @pytest.mark.parametrize(
-    "body", [Read(KvGet("a"), index=7, wait_ms=9_000), elsewhere("dc2", READ)], ids=["wait", "elsewhere"]
+    "body", [Read(KvGet("a"), index=7, wait_ms=9_000), wrap_for_forwarding("dc2", READ)], ids=["wait", "elsewhere"]
 )
 def test_servers_are_notified_of_an_abandoned_wait(body: Body) -> None:
     world = World("a")
@@ -1347,10 +1347,10 @@ def test_lists_of_the_agent_change_nothing() -> None:
 
 
 def test_a_request_to_another_datacenter_is_repeated_only_if_the_one_in_it_may_be() -> None:
-    assert policy_of(elsewhere("dc2", READ)) is Policy.REPEAT
-    assert policy_of(elsewhere("dc2", put())) is Policy.ONCE
-    assert policy_of(elsewhere("dc2", Write(put().command, 7, 1))) is Policy.NUMBERED
-    assert policy_of(elsewhere("dc2", elsewhere("dc3", READ))) is Policy.ONCE
+    assert policy_of(wrap_for_forwarding("dc2", READ)) is Policy.REPEAT
+    assert policy_of(wrap_for_forwarding("dc2", put())) is Policy.ONCE
+    assert policy_of(wrap_for_forwarding("dc2", Write(put().command, 7, 1))) is Policy.NUMBERED
+    assert policy_of(wrap_for_forwarding("dc2", wrap_for_forwarding("dc3", READ))) is Policy.ONCE
     assert policy_of(Elsewhere("dc2", msgspec.Raw(b"\xc0"))) is Policy.ONCE
 
 
@@ -1359,19 +1359,19 @@ def test_a_client_of_another_datacenter_asks_it_through_the_servers_here() -> No
     world = World("a", "b", datacenter="dc2")
     call = world.submit(READ, timeout=10)
     server, request = world.one()
-    assert request.body == elsewhere("dc2", READ)
+    assert request.body == wrap_for_forwarding("dc2", READ)
     world.reply(server, request, FOUND)
     assert world.done[call] == FOUND
     world.submit(put(), timeout=10, numbered=True)
     server, request = world.one()
     assert isinstance(request.body, Elsewhere)
-    inner = asked_remote(request.body)
+    inner = unwrap_forwarded(request.body)
     assert isinstance(inner, Write)
     assert isinstance(command_decoder.decode(inner.command), RegisterClient)
     world.reply(server, request, Written(Done(7)))
     server, request = world.one()
     assert isinstance(request.body, Elsewhere)
-    assert asked_remote(request.body) == Write(put().command, 7, 1, 1)
+    assert unwrap_forwarded(request.body) == Write(put().command, 7, 1, 1)
     world.core.lost(server, world.now)  # the other server has a way there, too, and the number makes it safe
     other, again = world.one()
     assert other != server

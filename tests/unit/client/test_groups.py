@@ -49,7 +49,7 @@ from coordd.messages.client import (
     Write,
     Written,
 )
-from coordd.messages.codec import decode_body, decode_request, elsewhere, encode_reply
+from coordd.messages.codec import decode_body, decode_request, encode_reply, wrap_for_forwarding
 from coordd.messages.command import (
     Done,
     Expect,
@@ -62,9 +62,9 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.datacenter import Elsewhere, ServerElsewhere
-from coordd.messages.groups import GroupInfo, Groups, Home, ListGroups
+from coordd.messages.groups import GroupInfo, Groups, ListGroups, PrefixOwner
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListNodes
-from coordd.messages.shard_map import Homes
+from coordd.messages.shard_map import ShardMap
 from coordd.state.views import folded_keys
 from tests.unit.client.fake_server import fake_server, listing
 
@@ -103,12 +103,12 @@ class Cluster:
         self.seen.append(request)
         match body:
             case Read(query=ListGroups()):
-                return ReadResult(self.index, Groups(self.groups, tuple(Home(*one) for one in self.homes)))
+                return ReadResult(self.index, Groups(self.groups, tuple(PrefixOwner(*one) for one in self.homes)))
             case Write():
                 return Written(self._write(body))
             case Read(query=query) | Subscribe(query=query):
                 try:
-                    if Homes(self.homes).of(query):
+                    if ShardMap(self.homes).of(query):
                         return Error("moved", MOVED)
                 except ConflictError as error:
                     paged = isinstance(query, KvList) and query.after is not None
@@ -145,7 +145,7 @@ class Cluster:
         return result
 
     def _run(self, command: object) -> Done | Failure:
-        if Homes(self.homes).of(command):  # type: ignore[arg-type]
+        if ShardMap(self.homes).of(command):  # type: ignore[arg-type]
             return Failure(self.index, "moved", MOVED)
         assert isinstance(command, KvPut)
         self.applied.append(command)
@@ -378,7 +378,7 @@ def test_write_sequenced_by_another_client_is_left_to_that_client() -> None:
     assert not world.group.applied
     world.wait(1)
     world.group.results[8] = {}
-    assert isinstance(world.ask(elsewhere("metrics", Write(body.command, 8, 1, 1)), numbered=False), Written)
+    assert isinstance(world.ask(wrap_for_forwarding("metrics", Write(body.command, 8, 1, 1)), numbered=False), Written)
     assert len(world.group.applied) == 1, "which then asks for the group by name"
     assert isinstance(world.group.seen[-1].body, Write), "it is asked directly"
 

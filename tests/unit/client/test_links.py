@@ -14,7 +14,7 @@ from coordd.client.calls import Call
 from coordd.client.core import ClientCore
 from coordd.client.links import Links
 from coordd.errors import ConfigError
-from coordd.messages.client import AgentBeat, BeatTaken, Reply
+from coordd.messages.client import AgentBeat, HeartbeatAck, Reply
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.resolver.hosts import Resolver
 from coordd.transport.clients import ClientSocket, close_context, open_context
@@ -115,8 +115,8 @@ def test_an_answer_that_is_here_counts_however_late_it_is_looked_for(
     call = begin_heartbeat(core)
     links.turn(NOW)
     ((client, frame),) = collect(lambda: server.receive(10, 1000))
-    assert server.send(client, encode_reply(Reply(decode_request(frame).id, BeatTaken(100))))
+    assert server.send(client, encode_reply(Reply(decode_request(frame).id, HeartbeatAck(100))))
     (connection,) = (link.connection for link in links._links.values())
     wait_until(lambda: readable(connection._dealer))
     links.turn(NOW + 60)
-    assert core.take_completed() == [(call, BeatTaken(100))]
+    assert core.take_completed() == [(call, HeartbeatAck(100))]

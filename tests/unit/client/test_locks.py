@@ -699,9 +699,9 @@ def test_unanswered_renewal_blocks_no_other(clock: Clock, monkeypatch: pytest.Mo
 
     with fake_server(script) as server, Client([server.target]) as client, client.lock("job", ttl=86_400.0):
         clock.now += 30_000
-        monkeypatch.setattr(renewals, "_LONGEST_SECONDS", 0.2)
+        monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 0.2)
         wait_until(lambda: asked(2))  # each is asked for anew, long before the lock is lost
-        monkeypatch.setattr(renewals, "_LONGEST_SECONDS", 3600.0)
+        monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 3600.0)
         wait_until(lambda: asked(4))  # whoever waited for the last one would wait for an hour
     assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 
@@ -756,7 +756,7 @@ async def test_async_waiter_whose_session_expired_queues_again() -> None:
 def test_a_waiter_keeps_its_place_while_no_server_answers_for_longer_than_its_ttl(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock_steps, "_LONGEST_READ_SECONDS", 0.1)
+    monkeypatch.setattr(lock_steps, "_MAX_WAIT_SECONDS", 0.1)
     script, back = LockServer(), threading.Event()
     script.granted = script.renew = False
 

@@ -5,9 +5,9 @@ import pytest
 from coordd.client.calls import Call, Policy
 from coordd.messages.client import (
     AgentBeat,
-    BeatTaken,
     Body,
     Error,
+    HeartbeatAck,
     Read,
     Request,
     ServerInfo,
@@ -16,7 +16,7 @@ from coordd.messages.client import (
     Subscribe,
     Written,
 )
-from coordd.messages.codec import decode_request, elsewhere
+from coordd.messages.codec import decode_request, wrap_for_forwarding
 from coordd.messages.command import Done
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
@@ -100,7 +100,7 @@ class Probed(World):
         return fresh
 
 
-@pytest.mark.parametrize("body", [BLOCKING_READ, elsewhere("dc2", BLOCKING_READ)], ids=["local", "remote"])
+@pytest.mark.parametrize("body", [BLOCKING_READ, wrap_for_forwarding("dc2", BLOCKING_READ)], ids=["local", "remote"])
 def test_blocking_read_moves_when_its_server_goes_silent(body: Body) -> None:
     world = Probed("a", "b")
     call = world.submit(body, timeout=70, patience=31)
@@ -148,6 +148,6 @@ def test_agent_heartbeats_replace_probes(interval: int) -> None:
     before = world.probes
     for _ in range(2):
         world.submit(AgentBeat("node"))
-        world.reply(*world.one(), BeatTaken(interval * 1000))
+        world.reply(*world.one(), HeartbeatAck(interval * 1000))
         world.wait(interval / 2 + 0.5)
     assert world.probes == before

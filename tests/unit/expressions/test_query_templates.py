@@ -5,7 +5,7 @@ import pytest
 from coordd.errors import InvalidError
 from coordd.expressions.patterns import Pattern
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.services.query_templates import fill
+from coordd.services.query_templates import render
 
 
 def test_every_text_is_filled_in_for_the_name() -> None:
@@ -18,12 +18,12 @@ def test_every_text_is_filled_in_for_the_name() -> None:
         regexp="^geo-(.*?)-(.*)$",
         template=True,
     )
-    filled = fill(template, "geo-r1-web")
+    filled = render(template, "geo-r1-web")
     assert filled.service == "web"
     assert filled.tags == ("r1-web", "", "${kept}", "text12")
     assert filled.node_meta == {"rack": "r1"}
     assert filled.datacenters == ("geo-r1-web",)
-    assert fill(template, "geo-x").service == ""
+    assert render(template, "geo-x").service == ""
 
 
 @pytest.mark.parametrize(
@@ -37,12 +37,12 @@ def test_every_text_is_filled_in_for_the_name() -> None:
     ],
 )
 def test_numbers_can_be_reckoned_with(text: str, filled: str) -> None:
-    assert fill(PreparedQuery(text, regexp="x([0-9])"), "x7").service == filled
+    assert render(PreparedQuery(text, regexp="x([0-9])"), "x7").service == filled
 
 
 def test_empty_tags_can_be_removed() -> None:
     template = PreparedQuery("x", tags=("${match(1)}", "a"), template=True, remove_empty_tags=True)
-    assert fill(template, "x").tags == ("a",)
+    assert render(template, "x").tags == ("a",)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_empty_tags_can_be_removed() -> None:
 )
 def test_a_faulty_text_is_named(text: str, fault: str) -> None:
     with pytest.raises(InvalidError) as raised:
-        fill(PreparedQuery(text), "x")
+        render(PreparedQuery(text), "x")
     assert raised.value.text == f"Bad format '{text}' in Service.Service: {fault}"
 
 

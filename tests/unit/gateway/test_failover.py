@@ -14,7 +14,7 @@ from coordd.gateway.stale_cache import StaleCache
 from coordd.messages import command as c
 from coordd.messages import gateway as g
 from coordd.messages.client import Body, Consistency, Read, ReadResult, View
-from coordd.messages.codec import elsewhere
+from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, ListChecks, Query, ServiceHealth
 from coordd.transport.pipe import Pipe
@@ -73,15 +73,15 @@ def stage(make_desk: MakeDesk) -> Iterator[Stage]:
 
 async def instances(stage: Stage, remote: Remote, body: Read, token: str, prepared: str = "") -> list[tuple[str, str]]:
     """Pass a request through the server and the gateway, and return the nodes and services."""
-    stage.desk.ask(elsewhere("dc2", body, "db", prepared), token=token)
+    stage.desk.ask(wrap_for_forwarding("dc2", body, "db", prepared), token=token)
     ours, theirs = map(Pipe, socket.socketpair())
     answers = StaleCache(None)
     gateway = Gateway(theirs, answers)
-    gateway._lines["dc2"] = remote  # type: ignore[assignment]
+    gateway._links["dc2"] = remote  # type: ignore[assignment]
     try:
-        reply = expect(ReadResult, await gateway._reply(expect(g.Ask, *stage.children[-1].heard())))
+        reply = expect(ReadResult, await gateway._reply(expect(g.Forward, *stage.children[-1].heard())))
     finally:
-        answers.leave(remote)  # type: ignore[arg-type]
+        answers.detach(remote)  # type: ignore[arg-type]
         asyncio.get_running_loop().remove_reader(theirs.poll_target)
         ours.close()
         theirs.close()
@@ -112,5 +112,5 @@ async def test_cache_counts_the_bytes_of_queries() -> None:
         reading = asyncio.ensure_future(read(answers, there, body))
         await there.say(view(1))
         await reading
-    assert len(answers._kept) * 1_000_000 <= stale_cache.MAX_BYTES / 4
-    answers.leave(there)  # type: ignore[arg-type]
+    assert len(answers._entries) * 1_000_000 <= stale_cache.MAX_BYTES / 4
+    answers.detach(there)  # type: ignore[arg-type]

@@ -49,7 +49,7 @@ class There:
     async def settled(self, budget: float) -> None:
         pass
 
-    async def unless_cut(self, reply: "asyncio.Future[Any]", *, has_effect: bool) -> Any:
+    async def unless_down(self, reply: "asyncio.Future[Any]", *, has_effect: bool) -> Any:
         return await reply
 
     async def say(self, one: View | CoorddError, number: int = -1) -> None:
@@ -147,7 +147,7 @@ async def test_answers_serve_after_a_restart_until_there_is_news(tmp_path: Path)
     found = await read(answers, there)
     assert (value(found), found.age_ms // 1000) == (b"new", 1)  # as the line of the test says
     path.write_bytes(b"\xc1 damaged")
-    assert StaleCache(path)._old == {}
+    assert StaleCache(path)._loaded == {}
 
 
 async def test_a_token_that_was_deleted_sees_nothing_from_before_a_restart(tmp_path: Path) -> None:
@@ -180,7 +180,7 @@ async def test_made_up_names_push_out_no_answer_of_others(
     await told(answers, there, "known", "t")
     for number in range(100):
         await told(answers, there, f"made up {number}", token, size)
-    assert len(answers._kept) < 25
+    assert len(answers._entries) < 25
     there.cut(7)
     assert (await read(answers, there, Read(KvGet("known"), "stale"))).age_ms == 7_000
     for number in range(100):  # what was never answered leaves nothing behind
@@ -199,7 +199,7 @@ async def test_waiters_for_many_missing_services_are_each_woken(monkeypatch: pyt
     for number in range(100):
         await there.say(view(6), number)
     assert {one.index for one in await asyncio.gather(*asked)} == {6}
-    assert len(answers._kept) < 25
+    assert len(answers._entries) < 25
 
 
 async def test_answers_are_bounded_and_expire_when_unused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -207,13 +207,13 @@ async def test_answers_are_bounded_and_expire_when_unused(monkeypatch: pytest.Mo
     answers, there = StaleCache(None), There()
     for number in range(200):
         await told(answers, there, f"key {number}", f"token {number % 9}")
-    assert 70 < len(answers._kept) < 80
+    assert 70 < len(answers._entries) < 80
     await there.say(view(6, bytes(10**6)))  # the last one grows
-    assert answers._places.taken <= module.MAX_BYTES
+    assert answers._quota.taken <= module.MAX_BYTES
     monkeypatch.setattr(module, "_UNUSED_SECONDS", -1.0)
     there.up = False
     answers.tick()
-    assert answers._kept  # they could not be fetched again
+    assert answers._entries  # they could not be fetched again
     there.up = True
     answers.tick()
-    assert (len(answers._kept), answers._places.taken) == (0, 0)
+    assert (len(answers._entries), answers._quota.taken) == (0, 0)

@@ -14,7 +14,7 @@ from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, InvalidError, NoAnswerError, NoPathError, OutcomeUnknownError
 from coordd.gateway import wan_link as module
 from coordd.gateway.main import Gateway
-from coordd.gateway.mirror import BYTES_PER_SECOND, rest_after
+from coordd.gateway.mirror import BYTES_PER_SECOND, throttle_delay
 from coordd.gateway.stale_cache import StaleCache
 from coordd.gateway.wan_link import WanLink
 from coordd.messages import gateway as g
@@ -89,7 +89,7 @@ async def until(condition: Callable[[], object]) -> None:
 async def there(monkeypatch: pytest.MonkeyPatch) -> There:
     there = There()
     monkeypatch.setattr(module, "AsyncClient", there)
-    monkeypatch.setattr(module, "_LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(module, "_PROBE_SECONDS", 0.05)
     return there
 
 
@@ -115,11 +115,11 @@ async def test_link_reports_its_round_trip_and_current_servers(line: WanLink) ->
 
 
 async def test_partition_fails_pending_requests_and_refuses_new_ones(line: WanLink, there: There) -> None:
-    asked = [asyncio.ensure_future(line.ask(body, "", 50)) for body in (READ, WRITE)]
+    asked = [asyncio.ensure_future(line.forward(body, "", 50)) for body in (READ, WRITE)]
     await until(lambda: len(there.open) == 2)
     there.connected = frozenset()
     assert [await failure(one) for one in asked] == [NoPathError, OutcomeUnknownError]
-    assert await failure(asyncio.ensure_future(line.ask(READ, "", 50))) is NoPathError
+    assert await failure(asyncio.ensure_future(line.forward(READ, "", 50))) is NoPathError
     assert len(there.open) == 2
     there.connected = frozenset({"another"})
     await until(lambda: line.up)
@@ -139,7 +139,7 @@ async def test_hanging_or_foreign_servers_are_not_a_path(line: WanLink, there: T
 async def test_writes_get_a_number_but_a_registration_does_not(line: WanLink, there: There) -> None:
     register = Write(msgspec.Raw(encode(RegisterClient("x", 7))))
     for body in (WRITE, register):
-        asked = asyncio.ensure_future(line.ask(body, "", 50))
+        asked = asyncio.ensure_future(line.forward(body, "", 50))
         await until(lambda: there.open)
         there.open.pop().set_result(Ok())
         assert await asked == Ok()
@@ -148,7 +148,7 @@ async def test_writes_get_a_number_but_a_registration_does_not(line: WanLink, th
 
 async def test_what_belongs_to_one_connection_does_not_cross(line: WanLink) -> None:
     for body in (Subscribe(1, KvGet("a")), Keepalive(), AgentBeat("n1"), SaveRequest()):
-        assert await failure(asyncio.ensure_future(line.ask(body, "", 50))) is InvalidError
+        assert await failure(asyncio.ensure_future(line.forward(body, "", 50))) is InvalidError
 
 
 async def test_a_new_groups_id_is_learned_from_its_first_answer(there: There) -> None:
@@ -179,7 +179,7 @@ async def test_invalid_datacenter_entry_stops_no_other_link(tmp_path: Path) -> N
         while True:
             await asyncio.sleep(0.01)
             for one in map(g.from_gateway.decode, server.receive()):
-                if isinstance(one, g.Told) and {line.name for line in one.lines} == expected:
+                if isinstance(one, g.StatusReport) and {line.name for line in one.lines} == expected:
                     return {line.name: line.fault for line in one.lines}
 
     async with asyncio.timeout(60):
@@ -204,4 +204,4 @@ async def test_invalid_datacenter_entry_stops_no_other_link(tmp_path: Path) -> N
     ],
 )
 def test_mirroring_leaves_half_of_the_time_to_others(size: int, worked: float, rest: float) -> None:
-    assert rest_after(size, worked) == rest
+    assert throttle_delay(size, worked) == rest

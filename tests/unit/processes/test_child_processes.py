@@ -54,7 +54,7 @@ def test_waiting_for_readiness_and_ending(tmp_path: Path) -> None:
     daemon = Daemon.start("d", python(READY), tmp_path / "d.log", os.environ)
     daemon.wait_ready(60)
     assert daemon.alive
-    assert daemon.end(60) == -signal.SIGTERM
+    assert daemon.stop(60) == -signal.SIGTERM
     again = Daemon.start("d", python("import time; time.sleep(60)"), tmp_path / "d.log", os.environ)
     with pytest.raises(ProcessError, match=r"becoming ready did not happen within 0\.1 s"):
         again.wait_ready(0.1)  # the line of the first run does not count
@@ -83,7 +83,7 @@ def test_one_that_will_not_end_is_killed(tmp_path: Path) -> None:
     deaf = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {READY}"
     daemon = Daemon.start("d", python(deaf), tmp_path / "d.log", os.environ)
     daemon.wait_ready(60)
-    assert daemon.end(0.1) == -signal.SIGKILL
+    assert daemon.stop(0.1) == -signal.SIGKILL
 
 
 def test_children_die_with_their_parent(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.processes.data_dir import AGENT, SERVER, close_to_others, find_data
+from coordd.processes.data_dir import AGENT, SERVER, find_data, make_private
 
 SERVICE = 8310
 
@@ -24,7 +24,7 @@ def test_data_gets_its_own_directory_in_a_volume_of_another_user(volume: Path, m
     assert find_data(volume, SERVER) == volume / "server"
     assert find_data(volume / "server", SERVER) == volume / "server"
     assert find_data(volume, AGENT) == volume / "agent"
-    assert close_to_others(volume, SERVER) == "all users", "it can't be closed, so nothing secret is kept in it"
+    assert make_private(volume, SERVER) == "all users", "it can't be closed, so nothing secret is kept in it"
 
 
 def test_directory_of_another_user_is_used_if_only_the_service_can_read_it(
@@ -32,7 +32,7 @@ def test_directory_of_another_user_is_used_if_only_the_service_can_read_it(
 ) -> None:
     volume.chmod(0o2770)
     monkeypatch.setattr(os, "getgroups", lambda: [volume.stat().st_gid])
-    assert close_to_others(volume, SERVER) == ""
+    assert make_private(volume, SERVER) == ""
     assert volume.stat().st_mode & 0o7777 == 0o2770
 
 
@@ -77,7 +77,7 @@ def test_what_was_opened_to_a_group_is_closed_again(tmp_path: Path) -> None:
         file.touch()
         file.chmod(0o660)
     directory.chmod(0o2770)
-    assert close_to_others(directory, SERVER) == ""
+    assert make_private(directory, SERVER) == ""
     assert directory.stat().st_mode & 0o7777 == 0o700
     assert {file.stat().st_mode & 0o7777 for file in files} == {0o600}
 
@@ -85,5 +85,5 @@ def test_what_was_opened_to_a_group_is_closed_again(tmp_path: Path) -> None:
 def test_shared_directory_stays_open(tmp_path: Path) -> None:
     (tmp_path / "letters").touch()
     tmp_path.chmod(0o755)
-    assert close_to_others(tmp_path, SERVER) == "all users"
+    assert make_private(tmp_path, SERVER) == "all users"
     assert tmp_path.stat().st_mode & 0o7777 == 0o755

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.processes.file_access import exists, exposure, is_directory, is_file, strangers
+from coordd.processes.file_access import exists, exposure, is_directory, is_file, others_with_access
 
 
 def test_each_kind_of_path_is_detected(tmp_path: Path) -> None:
@@ -32,7 +32,7 @@ def test_group_of_the_service_is_trusted(monkeypatch: pytest.MonkeyPatch, mode: 
     """Kubernetes gives secrets to it with mode 0440; systemd does so to root's, and names the user in a list beside that."""
     monkeypatch.setattr(os, "getgroups", lambda: [8310])
     monkeypatch.setattr(os, "getegid", lambda: 8311)
-    assert strangers(os.stat_result((mode, 0, 0, 1, 0, group, 0, 0, 0, 0))) == who
+    assert others_with_access(os.stat_result((mode, 0, 0, 1, 0, group, 0, 0, 0, 0))) == who
 
 
 def test_a_secret_that_others_may_read_is_named_with_the_cure(tmp_path: Path) -> None:

@@ -164,7 +164,7 @@ class Cluster:
         server.wanted_snapshots += output.send_snapshot
         server.expected = output.expect_snapshot or server.expected
         server.deadline = output.next_deadline
-        server.facts += [fact.name for fact in output.facts]
+        server.facts += [fact.name for fact in output.log_events]
 
     def _release(self, server: Server) -> None:
         while server.held and server.held[0][0] <= server.finished:
@@ -223,7 +223,7 @@ class Cluster:
             return None
         return self.step(receiver, events.Received(message))
 
-    def drop(
+    def invalidate(
         self, kind: type | tuple[type, ...] = object, sender: str | None = None, receiver: str | None = None
     ) -> list[RaftMessage]:
         found = self.pending(kind, sender, receiver)
@@ -321,7 +321,7 @@ class Cluster:
     def compact(self, name: str, index: Index) -> Index:
         """Drop a server's log up to `index` if the core allows; returns up to where it did."""
         server = self[name]
-        allowed = self.step(server, events.CompactionAsked(index)).compact
+        allowed = self.step(server, events.CompactionRequested(index)).compact
         if allowed:
             at, in_force = server.replica.configuration_at(allowed)
             term = server.disk.term(allowed) or 0
@@ -398,7 +398,7 @@ class Cluster:
     def stand(self, name: str) -> Server:
         """Bring this server as far as asking for real votes: the others answer its pre-vote, and its own vote is durable."""
         self.campaign(name)
-        asked = self.drop(RequestVote, sender=name)
+        asked = self.invalidate(RequestVote, sender=name)
         for message in asked:
             self.receive(VoteResponse(message.term, message.receiver, message.sender, True, True))
         self.persist(name)
@@ -408,7 +408,7 @@ class Cluster:
     def lead(self, name: str) -> Server:
         """Make this server leader by votes of peers that may not know of it: nothing of what it sent is delivered."""
         server = self.stand(name)
-        for message in self.drop(RequestVote, sender=name):
+        for message in self.invalidate(RequestVote, sender=name):
             if server.role is not Role.LEADER:
                 self.receive(VoteResponse(message.term, message.receiver, message.sender, True))
         assert server.role is Role.LEADER

@@ -433,7 +433,7 @@ def test_a_leader_that_came_back_with_a_shorter_log_is_asked_for_the_vote_that_o
     cluster.deliver()
     cluster.persist("b")
     cluster.crash("a")
-    cluster.drop()
+    cluster.invalidate()
     cluster.advance(cluster.settings.promise)
     cluster.tick("b", leader_gone=True)
     cluster.restart("a")
@@ -459,7 +459,7 @@ def test_rule_25_higher_term_alone_does_not_end_the_lease_grant(what: str) -> No
     cluster = Cluster(terms=dict.fromkeys("abc", 1))
     cluster.advance(1)
     cluster.receive(heartbeat(1, "a", "b"))
-    assert [type(m) for m in cluster.drop()] == [HeartbeatResponse]
+    assert [type(m) for m in cluster.invalidate()] == [HeartbeatResponse]
     messages: dict[str, RaftMessage] = {
         "pre-vote refusal": refusal(2, "c", "b", pre=True),
         "refused vote": refusal(2, "c", "b"),
@@ -572,7 +572,7 @@ def test_rule_61_lease_granted_in_a_term_that_was_not_yet_durable_is_honoured() 
     """A heartbeat is answered before the term is on disk; the restarted server must be deaf all the same."""
     cluster = Cluster()
     cluster.receive(heartbeat(1, "a", "b"))
-    assert [m.term for m in cluster.drop(HeartbeatResponse)] == [1]
+    assert [m.term for m in cluster.invalidate(HeartbeatResponse)] == [1]
     cluster.crash("b")
     cluster.restart("b")
     assert cluster["b"].replica.term == 0

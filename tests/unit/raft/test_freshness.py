@@ -21,16 +21,16 @@ def known(cluster: Cluster, name: str) -> tuple[int, float]:
 def test_rule_63_heartbeat_carries_the_leaders_commit_whatever_the_follower_has() -> None:
     cluster, _ = with_leader()
     cluster.propose("a", "x")
-    cluster.drop(AppendEntries, receiver="b")
+    cluster.invalidate(AppendEntries, receiver="b")
     cluster.settle()
     began = cluster.now
     for _ in range(2):
         cluster.heartbeat("a")
-        cluster.drop(AppendEntries)
+        cluster.invalidate(AppendEntries)
         cluster.deliver()
-        cluster.drop(AppendEntries)
+        cluster.invalidate(AppendEntries)
         cluster.deliver()
-        cluster.drop()
+        cluster.invalidate()
     assert cluster["b"].replica.log.commit == 1
     index, at = known(cluster, "b")
     assert index == 2
@@ -130,7 +130,7 @@ def test_rule_63_leader_names_the_boot_of_the_follower_that_it_heard() -> None:
     cluster.heartbeat("a")
     (before,) = cluster.sent(Heartbeat, receiver="b")
     assert (before.heard, before.heard_in) == (told, 1)
-    cluster.drop()
+    cluster.invalidate()
     cluster.receive(accepted(cluster, "a", "b", 1, boot=2))
     cluster.heartbeat("a")
     (after,) = cluster.sent(Heartbeat, receiver="b")

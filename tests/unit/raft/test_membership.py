@@ -470,7 +470,7 @@ def in_joint(cluster: Cluster) -> Server:
         cluster.heartbeat("a")
         if not joint(leader):
             cluster.settle()
-    cluster.drop()
+    cluster.invalidate()
     return leader
 
 
@@ -483,7 +483,7 @@ def test_rule_67_a_joint_entry_needs_both_majorities() -> None:
         cluster.heartbeat("a")
         if not joint(leader):
             cluster.settle()
-    cluster.drop()
+    cluster.invalidate()
     cluster.persist("a")
     at = leader.replica.configuration_index
     assert (leader.replica.voter_sets, at) == ((("a", "f"), ("a", "b")), 3)
@@ -517,7 +517,7 @@ def test_rule_67_reads_and_check_quorum_need_both_majorities() -> None:
     if not joint(leader):
         cluster.settle()
         cluster.heartbeat("a")
-    cluster.drop()
+    cluster.invalidate()
     assert leader.replica.voter_sets == (("a", "b", "f"), ("a", "b"))
     cluster.read("a", 1)
     cluster.receive(heartbeat_answered(cluster, "a", "f", leader.leading.round))
@@ -546,7 +546,7 @@ def test_rule_67_a_new_leader_ends_what_it_finds_joint() -> None:
     cluster.deliver(AppendEntries)
     for name in "bcd":
         cluster.persist(name)
-    cluster.drop()
+    cluster.invalidate()
     cluster.crash("a")
     cluster.run(10 * T)
     leader = next(s for s in cluster.servers.values() if s.up and s.role is Role.LEADER)
@@ -741,14 +741,14 @@ def test_rule_71_111_resyncing_learner_is_not_promoted() -> None:
     cluster, leader = with_leader(learners=("d",))
     change(cluster, promote("d"))
     cluster.settle()
-    leader.progress("d").refilling = True
+    leader.progress("d").resyncing = True
     cluster.heartbeat("a")
     assert voters(leader) == "abc"
 
 
 def test_rule_71_111_resyncing_voter_is_not_healthy() -> None:
     cluster, leader = with_leader()
-    leader.progress("c").refilling = True
+    leader.progress("c").resyncing = True
     assert change(cluster, remove("b")).change is Refusal.WOULD_LOSE_QUORUM
 
 
@@ -757,10 +757,10 @@ def test_rule_71_111_no_promotion_while_the_voters_are_resyncing() -> None:
     change(cluster, promote("d"))
     cluster.settle()
     for name in "bc":
-        leader.progress(name).refilling = True
+        leader.progress(name).resyncing = True
     cluster.heartbeat("a")
     assert voters(leader) == "abc", "a and d would be two of four"
-    leader.progress("b").refilling = False
+    leader.progress("b").resyncing = False
     cluster.heartbeat("a")
     assert voters(leader) == "abcd"
 
@@ -874,12 +874,12 @@ def test_departing_server_can_still_lead_while_only_it_has_the_final_entry() -> 
     cluster.add("d", empty=True)
     change(cluster, add("d", promote=True, replaces="c"))
     end_appended(cluster)
-    cluster.drop(AppendEntries, receiver="b")
-    cluster.drop(AppendEntries, receiver="d")
+    cluster.invalidate(AppendEntries, receiver="b")
+    cluster.invalidate(AppendEntries, receiver="d")
     cluster.deliver(AppendEntries, receiver="c")
     cluster.persist("c")
     cluster.crash("a")
-    cluster.drop()
+    cluster.invalidate()
     cluster.run(20 * T)
     assert {members(cluster[name]) for name in "bcd"} == {"abd"}
     assert sorted(str(cluster.role(name)) for name in "bd") == ["follower", "leader"]
@@ -892,7 +892,7 @@ def test_the_only_server_that_is_replaced_finishes_the_change_after_a_restart() 
     change(cluster, add("b", promote=True, replaces="a"))
     end_appended(cluster)
     cluster.persist("a")
-    cluster.drop()
+    cluster.invalidate()
     cluster.crash("a")
     cluster.restart("a")
     cluster.run(20 * T)
@@ -1006,7 +1006,7 @@ def test_bootstrapping_server_may_hear_a_leader_before_it_has_the_first_entry() 
 def test_rule_77_disk_that_lost_its_log_does_not_bootstrap() -> None:
     cluster = Cluster(())
     cluster.add("a", empty=True)
-    cluster["a"].replica.owe((3, 7))
+    cluster["a"].replica.note_acked_before_restart((3, 7))
     assert cluster.step("a", events.Bootstrapped(configuration("a"))).change is Refusal.HAS_LOG
 
 

@@ -63,7 +63,7 @@ def test_a_leader_sends_heartbeats_to_all_followers_at_intervals() -> None:
     for _ in range(3):
         assert leader.deadline == pytest.approx(cluster.now + cluster.settings.heartbeat_interval)
         cluster.heartbeat("a")
-        heartbeats = cluster.drop(Heartbeat)
+        heartbeats = cluster.invalidate(Heartbeat)
         assert [message.receiver for message in heartbeats] == ["b", "c"]
         assert {message.term for message in heartbeats} == {leader.replica.term}
 

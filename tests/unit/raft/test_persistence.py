@@ -321,7 +321,7 @@ def forgetful(cluster: Cluster, last: int = 3, promised: int = 6) -> Server:
     cluster.forget("b", last)
     cluster["b"].disk.applied = min(cluster["b"].disk.applied, last)
     cluster.restart("b", promised=promised)
-    assert cluster["b"].replica.refilling
+    assert cluster["b"].replica.resyncing
     return cluster["b"]
 
 
@@ -354,15 +354,15 @@ def test_rule_111_server_with_all_acked_entries_is_elected_by_those_that_lost_th
     for name in forgot:
         cluster.forget(name, 3)
         cluster[name].disk.applied = 3
-    cluster.drop()
+    cluster.invalidate()
     up = sorted(set(voters) - set(down))
     for name in up:
         cluster.restart(name)
-        assert cluster[name].replica.refilling is (name in forgot)
+        assert cluster[name].replica.resyncing is (name in forgot)
     cluster.run(100 * T)
     assert cluster.role("a") is Role.LEADER
     assert {tuple(cluster[name].log()[:6]) for name in up} == {(1,) * 6}
-    assert not any(cluster[name].replica.refilling for name in up)
+    assert not any(cluster[name].replica.resyncing for name in up)
 
 
 def test_rule_111_a_server_that_forgot_does_not_campaign() -> None:
@@ -384,11 +384,11 @@ def test_rule_111_its_acknowledgements_do_not_count_until_it_holds_what_it_once_
     cluster.settle()
     cluster.propose("a", "7")
     cluster.settle()
-    assert (leader.progress("b").match, leader.progress("b").refilling) == (7, True)
+    assert (leader.progress("b").match, leader.progress("b").resyncing) == (7, True)
     assert leader.replica.log.commit == 6, "its copy of 7 may be what lets it forget 8"
     cluster.propose("a", "8")
     cluster.settle()
-    assert (leader.progress("b").refilling, leader.replica.log.commit) == (False, 8)
+    assert (leader.progress("b").resyncing, leader.replica.log.commit) == (False, 8)
 
 
 def test_rule_111_rejection_also_reports_the_lost_entries() -> None:
@@ -403,7 +403,7 @@ def test_rule_111_server_is_whole_after_its_resync() -> None:
     b = forgetful(cluster)
     cluster.heartbeat("a")
     cluster.settle()
-    assert (b.log(), b.replica.refilling) == ([1] * 6, False)
+    assert (b.log(), b.replica.resyncing) == ([1] * 6, False)
     cluster.crash("a")
     cluster.run(3)
     assert {cluster.role("b"), cluster.role("c")} == {Role.LEADER, Role.FOLLOWER}
@@ -419,14 +419,14 @@ def test_rule_111_it_is_whole_with_an_entry_of_a_later_term() -> None:
     cluster.crash("b")
     cluster.forget("b", 1)
     cluster.heal()
-    cluster.drop()
+    cluster.invalidate()
     cluster.elect("a")
     cluster.settle()
     cluster.restart("b")
-    assert cluster["b"].replica.refilling
+    assert cluster["b"].replica.resyncing
     cluster.run(3 * T)
-    assert (cluster["b"].log(), cluster["b"].replica.refilling) == (cluster["a"].log(), False)
-    assert not cluster["a"].progress("b").refilling
+    assert (cluster["b"].log(), cluster["b"].replica.resyncing) == (cluster["a"].log(), False)
+    assert not cluster["a"].progress("b").resyncing
     cluster.crash("a")
     cluster.run(20 * T)
     assert Role.LEADER in (cluster.role("b"), cluster.role("c"))
@@ -448,7 +448,7 @@ def test_rule_111_server_is_whole_with_such_an_entry_even_if_it_knew_that_term(f
     if forgot_before:
         cluster.restart("b")
     cluster.heal()
-    cluster.drop()
+    cluster.invalidate()
     cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     cluster.persist("b")
@@ -457,9 +457,9 @@ def test_rule_111_server_is_whole_with_such_an_entry_even_if_it_knew_that_term(f
     if not forgot_before:
         cluster.forget("b", 1)
     cluster.restart("b", promised=6)
-    assert cluster["b"].replica.refilling
+    assert cluster["b"].replica.resyncing
     cluster.run(3 * T)
-    assert (cluster["b"].log(), cluster["b"].replica.refilling) == (cluster["a"].log(), False)
+    assert (cluster["b"].log(), cluster["b"].replica.resyncing) == (cluster["a"].log(), False)
 
 
 def give_older_terms(cluster: Cluster) -> None:
@@ -498,7 +498,7 @@ def owing_newer_entries() -> Cluster:
     cluster.forget("b", 3)
     cluster.isolate("b")
     cluster.restart("b")
-    assert cluster["b"].replica.refilling
+    assert cluster["b"].replica.resyncing
     return cluster
 
 
@@ -506,7 +506,7 @@ def test_rule_111_server_with_all_committed_entries_needs_no_resync() -> None:
     """What it had was of a later term than all that it was given; yet b and c must be able to elect."""
     cluster = owing_newer_entries()
     refilled_by_older_terms(cluster)
-    cluster.drop()
+    cluster.invalidate()
     cluster.crash("a")
     cluster.run(100 * T)
     assert Role.LEADER in (cluster.role("b"), cluster.role("c"))
@@ -521,20 +521,20 @@ def test_rule_111_heartbeat_that_confirms_all_committed_entries_ends_the_resync(
         cluster.deliver()
     cluster.heal()
     give_older_terms(cluster)
-    assert cluster["b"].replica.refilling
+    assert cluster["b"].replica.resyncing
     assert cluster["a"].replica.log.commit == 3
-    cluster.drop(receiver="b")  # the append with a's own entry is lost
+    cluster.invalidate(receiver="b")  # the append with a's own entry is lost
     while cluster["a"].replica.log.commit < 10:
         cluster.heartbeat("a")
-        cluster.drop(receiver="b")
+        cluster.invalidate(receiver="b")
         cluster.deliver(sender="a", receiver="c")
         cluster.persist("a")
         cluster.persist("c")
         cluster.deliver(sender="c", receiver="a")
-    cluster.drop()
+    cluster.invalidate()
     cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
-    cluster.drop()
+    cluster.invalidate()
     cluster.crash("a")
     cluster.run(200 * T)
     assert Role.LEADER in (cluster.role("b"), cluster.role("c"))
@@ -548,7 +548,7 @@ def test_rule_36_111_acks_of_an_earlier_boot_commit_nothing() -> None:
     refilled_by_older_terms(cluster)
     cluster.deliver(AppendResponse, receiver="a")
     assert cluster["a"].progress("b").match == 9
-    cluster.drop()
+    cluster.invalidate()
     cluster.crash("b")
     cluster["b"].disk, cluster["b"].trusted = before, False
     cluster.restart("b")
@@ -570,7 +570,7 @@ def put_back(cluster: Cluster) -> Server:
     cluster.crash("b")
     cluster["b"].disk, cluster["b"].trusted = before, False
     cluster.restart("b")
-    assert not cluster["b"].replica.refilling, "its disk knows nothing of entry 2"
+    assert not cluster["b"].replica.resyncing, "its disk knows nothing of entry 2"
     return cluster["b"]
 
 
@@ -581,8 +581,8 @@ def test_rule_111_rolled_back_disk_learns_from_the_leader_what_it_had_acked() ->
         cluster.heartbeat("a")
         cluster.deliver(Heartbeat, receiver="b")
         cluster.deliver(HeartbeatResponse, sender="b")
-        cluster.drop()
-    assert b.replica.refilling
+        cluster.invalidate()
+    assert b.replica.resyncing
     assert "acknowledged entries are missing" in b.facts
     assert cluster["a"].progress("b").forgotten == 0, "it has not answered yet"
     cluster.crash("a")
@@ -606,7 +606,7 @@ def test_rule_112_no_log_without_what_is_known_to_be_committed_wins() -> None:
         cluster.heartbeat("a")
         cluster.deliver(Heartbeat, receiver="c")
         cluster.deliver(HeartbeatResponse, sender="c")
-        cluster.drop()
+        cluster.invalidate()
     assert (cluster["c"].replica.freshness.commit, cluster["c"].replica.log.last) == (2, 1)
     cluster.crash("a")
     cluster.crash("b")
@@ -627,7 +627,7 @@ def test_rule_111_what_was_put_back_is_whole_once_the_leader_has_given_it_the_re
     cluster = Cluster()
     b = put_back(cluster)
     cluster.run(3 * T)
-    assert (b.log(), b.replica.refilling) == ([1, 1], False)
+    assert (b.log(), b.replica.resyncing) == ([1, 1], False)
     assert cluster["a"].progress("b").forgotten == 1
     assert b.facts.count("acknowledged entries are missing") == 1
     cluster.crash("a")
@@ -652,7 +652,7 @@ def back_to_another_leader(old: bool) -> Cluster:
     cluster.restart("b")
     cluster.run(20 * T)
     assert cluster["b"].log()[:2] == [1, 1]
-    assert not cluster["b"].replica.refilling
+    assert not cluster["b"].replica.resyncing
     return cluster
 
 
@@ -682,7 +682,7 @@ def test_rule_111_partitioned_server_still_must_recover_what_an_earlier_leader_k
     cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     cluster.deliver(HeartbeatResponse, sender="b")
-    cluster.drop()
+    cluster.invalidate()
     assert cluster["a"].progress("b").match == 0
     cluster.crash("b")
     cluster["b"].disk, cluster["b"].trusted = before, False
@@ -698,10 +698,10 @@ def test_rule_111_plain_restart_needs_no_resync() -> None:
     cluster.crash("b")
     cluster.restart("b")
     cluster.run(3 * T)
-    assert cluster["a"].progress("b").owed == (1, 2)
+    assert cluster["a"].progress("b").acked_before_restart == (1, 2)
     assert cluster["a"].progress("b").forgotten == 0
     assert "acknowledged entries are missing" not in cluster["b"].facts
-    assert not cluster["b"].replica.refilling
+    assert not cluster["b"].replica.resyncing
 
 
 def test_rule_111_old_response_does_not_restart_a_resync() -> None:
@@ -710,10 +710,10 @@ def test_rule_111_old_response_does_not_restart_a_resync() -> None:
     cluster.heartbeat("a")
     cluster.settle()
     leader = cluster["a"]
-    assert not leader.progress("b").refilling
+    assert not leader.progress("b").resyncing
     answer = msgspec.structs.replace(accepted(cluster, "a", "b", 4, refilling=True), boot=leader.progress("b").boot)
     cluster.receive(answer)
-    assert not leader.progress("b").refilling
+    assert not leader.progress("b").resyncing
 
 
 def test_rule_111_resynced_server_stays_whole_when_a_leader_truncates_its_log() -> None:
@@ -724,12 +724,12 @@ def test_rule_111_resynced_server_stays_whole_when_a_leader_truncates_its_log() 
     cluster.settle()
     cluster.propose("a", "7", "8")
     cluster.settle()
-    assert (b.log(), b.replica.refilling) == ([1] * 8, False)
+    assert (b.log(), b.replica.resyncing) == ([1] * 8, False)
     cluster.elect("c")
     cluster.heal()
     cluster.heartbeat("c")
     cluster.settle()
-    assert (b.log(), b.replica.refilling) == ([1] * 6 + [2], False)
+    assert (b.log(), b.replica.resyncing) == ([1] * 6 + [2], False)
 
 
 def test_rule_111_snapshot_completes_a_resync() -> None:
@@ -739,7 +739,7 @@ def test_rule_111_snapshot_completes_a_resync() -> None:
     for _ in range(3):
         cluster.heartbeat("a")
         cluster.settle()
-    assert (b.replica.log.base_index, b.replica.refilling) == (6, False)
+    assert (b.replica.log.base_index, b.replica.resyncing) == (6, False)
 
 
 def test_rule_111_state_ahead_of_a_log_that_lost_entries_is_resynced() -> None:
@@ -763,7 +763,7 @@ def test_rule_111_applied_entries_count_as_acked() -> None:
     cluster.crash("b")
     cluster.forget("b", 1)
     cluster.restart("b", promised=1)
-    assert cluster["b"].replica.refilling
+    assert cluster["b"].replica.resyncing
 
 
 def with_replaced_entries_again(*, applied: Index) -> Cluster:
@@ -781,7 +781,7 @@ def with_replaced_entries_again(*, applied: Index) -> Cluster:
     for name in names:
         cluster.persist(name)
     cluster.deliver(AppendResponse)
-    cluster.drop()
+    cluster.invalidate()
     assert (cluster["a"].replica.log.commit, cluster["a"].progress("b").match) == (9, 9)
     cluster.crash("b")
     disk = cluster["b"].disk
@@ -810,7 +810,7 @@ def test_rule_37_111_what_the_state_has_applied_vouches_for_no_log_that_forgot_i
     cluster.crash("c")
     cluster.propose("a", "new")
     cluster.run(3 * T)
-    assert (b.entries(), b.replica.refilling) == (cluster["a"].entries(), False)
+    assert (b.entries(), b.replica.resyncing) == (cluster["a"].entries(), False)
     assert cluster["a"].replica.log.commit == cluster["a"].replica.log.last
 
 

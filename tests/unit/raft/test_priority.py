@@ -30,7 +30,7 @@ def hold(cluster: Cluster, seconds: float, **priorities: int) -> None:
     end = cluster.now + seconds
     while cluster.now < end and cluster.role("a") is Role.LEADER:
         cluster.heartbeat("a")
-        cluster.drop()
+        cluster.invalidate()
         for peer, priority in priorities.items():
             answer = heartbeat_answered(cluster, "a", peer, cluster["a"].leading.round, priority=priority)
             cluster.receive(answer)
@@ -125,7 +125,7 @@ def test_hold_time_restarts_after_silence() -> None:
 def test_no_transfer_to_a_lagging_server_or_learner() -> None:
     cluster = led_by("a", {"a": 1, "b": 5, "d": 9}, "abc", "d")
     cluster.propose("a", "x")
-    cluster.drop(receiver="b")
+    cluster.invalidate(receiver="b")
     cluster.settle()
     hold(cluster, 2 * HOLD, b=5, c=0, d=9)
     assert "transfer" not in cluster["a"].facts

@@ -235,10 +235,10 @@ def test_rule_62_non_leader_refuses_a_read_index_request() -> None:
 def test_rule_62_a_lost_question_is_given_back_after_an_election_timeout() -> None:
     cluster, _ = with_leader()
     cluster.read("b", 1)
-    cluster.drop(ReadIndexRequest)
+    cluster.invalidate(ReadIndexRequest)
     cluster.advance(T / 2)
     cluster.read("b", 2)
-    cluster.drop(ReadIndexRequest)
+    cluster.invalidate(ReadIndexRequest)
     assert cluster["b"].deadline <= cluster.now + T / 2 + 1e-9
     cluster.heartbeat("a")
     cluster.settle()
@@ -253,7 +253,7 @@ def test_rule_62_a_lost_question_is_given_back_after_an_election_timeout() -> No
 def test_rule_57_questions_to_a_leader_that_is_gone_are_given_back() -> None:
     cluster, _ = with_leader()
     cluster.read("b", 1)
-    cluster.drop()
+    cluster.invalidate()
     cluster.elect("c")
     assert cluster["b"].reads == {1: None}
 

@@ -133,7 +133,7 @@ def test_rule_38_a_rejection_skips_a_whole_term(
     """etcd's FastLogRejection: the follower's hint is its last entry with a term not above the probe's."""
     cluster = Cluster(logs={"a": leader, "b": follower}, terms={"a": 9, "b": 9})
     cluster.lead("a")
-    cluster.drop(receiver="c")
+    cluster.invalidate(receiver="c")
     cluster.deliver(AppendEntries)
     cluster.persist("b")
     (answer,) = cluster.sent(AppendResponse)
@@ -154,10 +154,10 @@ def test_rule_38_at_most_one_probe_for_each_term(common: list[Term], ours: list[
     follower = [*common, *(base + 2 * term - 1 for term in theirs)]
     cluster = Cluster(logs={"a": leader, "b": follower}, terms=dict.fromkeys("abc", 99))
     cluster.lead("a")
-    cluster.drop(receiver="c")
+    cluster.invalidate(receiver="c")
     cluster.settle()
     rejections = [
-        output for who, _, output in cluster.trace if who == "a" for f in output.facts if f.name == "rejected"
+        output for who, _, output in cluster.trace if who == "a" for f in output.log_events if f.name == "rejected"
     ]
     assert len(rejections) <= len({*leader} | {*follower}) + 1
     assert cluster["b"].entries() == cluster["a"].entries()
@@ -302,7 +302,7 @@ def test_rule_40_47_a_stream_recovers_when_all_in_flight_is_lost(window: int) ->
     cluster, leader = streaming(settings=fixed(window))
     for text in "12345":
         cluster.propose("a", text)
-    cluster.drop(receiver="b")
+    cluster.invalidate(receiver="b")
     cluster.persist("a")
     cluster.heartbeat("a")
     cluster.settle()
@@ -323,10 +323,10 @@ def test_rule_40_47_a_stream_from_disk_recovers_too() -> None:
     cluster.network.clear()
     cluster.receive(rejected(cluster, "a", "b", 30, (5, 1)))
     cluster.read_entries("a")
-    assert cluster.drop(AppendEntries, receiver="b")
+    assert cluster.invalidate(AppendEntries, receiver="b")
     cluster.receive(accepted(cluster, "a", "b", 6))
     while cluster.read_entries("a"):
-        cluster.drop(AppendEntries)
+        cluster.invalidate(AppendEntries)
     assert (leader.progress("b").window.full, leader.progress("b").next) == (True, 11)
     cluster["b"].disk.entries += cluster["a"].disk.entries[5:6]
     cluster.crash("b")
@@ -496,7 +496,7 @@ def probing_from_disk(cluster: Cluster) -> Server:
     for _ in range(4):
         cluster.deliver()
         cluster.persist("c")
-    cluster.drop()
+    cluster.invalidate()
     leader = cluster["a"]
     assert [ask.first for ask in leader.wanted_reads] == [leader.progress("c").next]
     return leader

@@ -8,7 +8,7 @@ from coordd.messages.peer import AppendEntries, AppendResponse, Heartbeat, Reque
 from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.progress import ProgressState
-from coordd.raft.snapshots import streamed_behind
+from coordd.raft.snapshots import follower_positions
 from coordd.types import Member, SnapshotMeta
 from tests.unit.raft.builders import (
     SESSION,
@@ -144,7 +144,7 @@ def test_rule_80_nothing_else_touches_the_log_while_a_snapshot_is_installed() ->
     cluster.receive(heartbeat(1, "b", "a", commit=2))
     assert cluster["a"].replica.log.commit == 1
     assert cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(7))).install_snapshot is None
-    assert cluster.step("a", events.CompactionAsked(1)).compact == 0
+    assert cluster.step("a", events.CompactionRequested(1)).compact == 0
     assert cluster["a"].log() == [1, 1]
     cluster.persist("a")
     assert cluster["a"].replica.log.last == 5
@@ -300,25 +300,25 @@ def test_rule_10_only_what_is_applied_and_durable_is_dropped() -> None:
     cluster = Cluster()
     leader = cluster.elect("a")
     cluster.propose("a", "x", "y", "z")
-    assert cluster.step("a", events.CompactionAsked(9)).compact == 1
+    assert cluster.step("a", events.CompactionRequested(9)).compact == 1
     leader.auto_apply = False
     cluster.settle()
-    assert cluster.step("a", events.CompactionAsked(9)).compact == 1, "committed, but not applied"
+    assert cluster.step("a", events.CompactionRequested(9)).compact == 1, "committed, but not applied"
     cluster.apply("a")
-    assert cluster.step("a", events.CompactionAsked(3)).compact == 3
-    assert cluster.step("a", events.CompactionAsked(9)).compact == 4
+    assert cluster.step("a", events.CompactionRequested(3)).compact == 3
+    assert cluster.step("a", events.CompactionRequested(9)).compact == 4
     assert cluster.compact("a", 4) == 4
-    assert cluster.step("a", events.CompactionAsked(4)).compact == 0, "nothing more to drop"
+    assert cluster.step("a", events.CompactionRequested(4)).compact == 0, "nothing more to drop"
 
 
 def test_rule_83_leader_reports_the_first_index_that_responsive_followers_need() -> None:
     cluster, leader = needing()
     cluster.propose("a", "x")
-    assert streamed_behind(leader.replica, cluster.now) == [10, 1], "b lacks the last one, c what is compacted"
+    assert follower_positions(leader.replica, cluster.now) == [10, 1], "b lacks the last one, c what is compacted"
     cluster.step("a", events.SnapshotSent(sid("c"), leader.progress("c").session, 9))
-    assert streamed_behind(leader.replica, cluster.now) == [10, 9], "c may still be installing"
-    assert streamed_behind(leader.replica, cluster.now + 10.0) == []
-    assert streamed_behind(cluster["b"].replica, cluster.now) == []
+    assert follower_positions(leader.replica, cluster.now) == [10, 9], "c may still be installing"
+    assert follower_positions(leader.replica, cluster.now + 10.0) == []
+    assert follower_positions(cluster["b"].replica, cluster.now) == []
 
 
 def test_rule_85_the_term_at_the_base_stays_known() -> None:

@@ -36,7 +36,7 @@ def test_leader_without_a_state_steps_down_if_no_server_takes_over() -> None:
     cluster.heartbeat("a")
     cluster.settle()
     cluster.step("a", events.StateLost())
-    cluster.drop(TimeoutNow)
+    cluster.invalidate(TimeoutNow)
     cluster.run(T / 2)
     assert "resigned" not in leader.facts
     cluster.run(T)

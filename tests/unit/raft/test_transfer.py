@@ -116,7 +116,7 @@ def test_rule_90_silent_and_resyncing_followers_are_not_chosen() -> None:
 
 def test_rule_87_111_resyncing_target_gets_no_timeout_now() -> None:
     cluster, leader = with_leader()
-    leader.progress("b").refilling = True
+    leader.progress("b").resyncing = True
     transfer(cluster, "b")
     assert cluster.sent(TimeoutNow) == []
 

@@ -40,7 +40,7 @@ def test_numeric_address_resolves_to_itself() -> None:
         assert names.resolver.addresses(address) == (address,)
         assert names.resolver.choose(address) == address
         names.resolver.failed(address, address)
-        assert names.resolver.fault(address) == ""
+        assert names.resolver.error(address) == ""
     assert names.asked == []
 
 
@@ -143,18 +143,18 @@ def test_what_is_not_found_keeps_its_earlier_address_and_says_why() -> None:
     names.now += 60
     names.resolver.failed("s1:1", "10.0.0.1:1")
     assert names.resolver.choose("s1:1") == "10.0.0.1:1"
-    assert "s1" in names.resolver.fault("s1:1")
+    assert "s1" in names.resolver.error("s1:1")
 
 
 def test_a_name_that_comes_later_is_found_by_asking_again() -> None:
     names = Names()
     assert names.resolver.choose("s1:1") == ""
-    assert "s1" in names.resolver.fault("s1:1")
+    assert "s1" in names.resolver.error("s1:1")
     names.known["s1"] = ("10.0.0.1",)
     names.now += 1.1
     names.resolver.choose("s1:1")
     assert names.resolver.choose("s1:1") == "10.0.0.1:1"
-    assert names.resolver.fault("s1:1") == ""
+    assert names.resolver.error("s1:1") == ""
 
 
 def test_limits() -> None:
@@ -164,7 +164,7 @@ def test_limits() -> None:
             names.resolver.addresses(f"s{n}:1")
     assert len(names.resolver.addresses("s0:1")) == MAX_ADDRESSES
     assert names.resolver.addresses(f"s{MAX_NAMES}:1") == ()
-    assert "names" in names.resolver.fault(f"s{MAX_NAMES}:1")
+    assert "names" in names.resolver.error(f"s{MAX_NAMES}:1")
     assert len(names.asked) == MAX_NAMES
     names.now += 61
     names.resolver.addresses(f"s{MAX_NAMES}:1")
@@ -190,7 +190,7 @@ def test_without_a_thread_it_is_tried_again() -> None:
 
     resolver = Resolver(start=none)
     assert resolver.addresses("s1:1") == ()
-    assert "thread" in resolver.fault("s1:1")
+    assert "thread" in resolver.error("s1:1")
 
 
 @pytest.mark.parametrize(
@@ -236,10 +236,10 @@ def test_the_systems_name_servers_are_read(tmp_path: Path) -> None:
 
 def test_forms() -> None:
     for good in ("10.0.0.1:8310", "[fd00::1]:8310", "s1:8310", "s_1.example.com:8310"):
-        assert SERVER_ADDRESS.find_fault(good) is None
-        assert SEED_ADDRESS.find_fault(good) is None
-    assert SERVER_ADDRESS.find_fault("_coordd._tcp.example.com") is not None
-    assert SEED_ADDRESS.find_fault("_coordd._tcp.example.com") is None
+        assert SERVER_ADDRESS.find_error(good) is None
+        assert SEED_ADDRESS.find_error(good) is None
+    assert SERVER_ADDRESS.find_error("_coordd._tcp.example.com") is not None
+    assert SEED_ADDRESS.find_error("_coordd._tcp.example.com") is None
 
 
 @pytest.mark.parametrize(

@@ -19,9 +19,9 @@ from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Req
 from coordd.messages.codec import encode_request
 from coordd.messages.command import Command
 from coordd.messages.peer import (
+    AgentHeartbeats,
     AppendEntries,
     AppendResponse,
-    Beats,
     Heartbeat,
     HeartbeatResponse,
     Hello,
@@ -150,11 +150,11 @@ class Wire:
         """How often the roster has changed."""
         self.sent: list[RaftMessage] = []
         self.wanted: list[StateWanted] = []
-        self.heartbeats: list[Beats] = []
+        self.heartbeats: list[AgentHeartbeats] = []
         self.cut: set[ServerId] = set()
 
     def send(self, message: PeerMessage) -> bool:
-        if isinstance(message, Beats):
+        if isinstance(message, AgentHeartbeats):
             self.heartbeats.append(message)
             return True
         assert not isinstance(message, Hello | SnapshotChunk | SnapshotCredit | StateDigest)
@@ -219,7 +219,7 @@ class Shelf:
         return self.arrived
 
     def set_aside(self, state_file: str) -> None:
-        self.files.set_aside(state_file)
+        self.files.quarantine(state_file)
 
     def open(self, state_file: str, then: Callable[[Machine], None], full: Callable[[DiskFullError], None]) -> None:
         self.full = full
@@ -271,7 +271,7 @@ class World:
         if bootstrapped:
             members = (member(self.me), *map(member, self.peers))
             self.configuration = Configuration("c1", "test", tuple(sorted(members, key=lambda m: m.id)))
-            self.node.found(Bootstrapped(self.configuration), self.now)
+            self.node.bootstrap(Bootstrapped(self.configuration), self.now)
             self.settle()
 
     def open(self) -> None:
@@ -432,7 +432,7 @@ class Mailbox:
         for _ in self.frames[:max_messages]:
             yield self.frames.pop(0)
 
-    def relieved(self) -> list[bytes]:
+    def decongested(self) -> list[bytes]:
         relieved, self.relief = self.relief, []
         return relieved
 

@@ -10,7 +10,7 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages import gateway as g
 from coordd.messages.client import Error, ReadResult, ServersRequest, Unsubscribe, Written
-from coordd.messages.codec import elsewhere
+from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.datacenter import (
     Datacenters,
     DatacentersRequest,
@@ -33,7 +33,7 @@ from tests.unit.server.requests.test_api import NOBODY, ROOT, Read, hashed, rais
 from tests.unit.server.support import Desk
 
 DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
-ASKED = elsewhere("dc2", Read(KvGet("a")))
+ASKED = wrap_for_forwarding("dc2", Read(KvGet("a")))
 
 
 class Child:
@@ -83,7 +83,7 @@ class Stage:
         assert isinstance(self.desk.answer(write(DC2), token=token), Written)
         self.tick()
         child = self.children[-1]
-        child.say(g.Told((line(up=up),)))
+        child.say(g.StatusReport((line(up=up),)))
         self.tick()
         return child
 
@@ -91,8 +91,8 @@ class Stage:
         return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.desk.told.to(request)]
 
 
-def line(*, up: bool = True, key: str = "k" * 40) -> g.Line:
-    return g.Line("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
+def line(*, up: bool = True, key: str = "k" * 40) -> g.LinkStatus:
+    return g.LinkStatus("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
 
 
 def staged(desk: Desk) -> Iterator[Stage]:
@@ -126,7 +126,7 @@ def test_a_request_passes_with_the_token_of_its_caller_and_comes_back_as_it_is(s
     (configured,) = child.heard()
     assert configured == g.Configure((g.Joined("dc2", "c2", DC2.servers, "its token"),), leads=True)
     number = stage.desk.ask(ASKED, token="caller's", budget_ms=10_000)
-    asked = expect(g.Ask, *child.heard())
+    asked = expect(g.Forward, *child.heard())
     assert (asked.datacenter, asked.token, asked.body) == ("dc2", "caller's", ASKED.body)
     assert 9_000 <= asked.budget_ms < 10_000
     reply = msgspec.Raw(msgspec.msgpack.encode(ReadResult(5, KvPairs(()))))
@@ -140,11 +140,11 @@ def test_what_finds_no_path_is_counted(stage: Stage) -> None:
     child = stage.joined(up=False)
     child.heard()
     number = stage.desk.ask(ASKED)  # the gateway may have a copy of the answer
-    asked = expect(g.Ask, *child.heard())
+    asked = expect(g.Forward, *child.heard())
     child.say(g.Failed(asked.number, Error("no-path", "No path to datacenter")))
     stage.tick()
     assert stage.code(number) == ["no-path"]
-    assert stage.code(stage.desk.ask(elsewhere("dc3", Read(KvGet("a"))))) == ["no-path"]
+    assert stage.code(stage.desk.ask(wrap_for_forwarding("dc3", Read(KvGet("a"))))) == ["no-path"]
     assert child.heard() == []
     shown = expect(Datacenters, stage.desk.answer(DatacentersRequest()))
     assert (shown.name, [(one.name, one.up, one.refused, one.fault) for one in shown.joined]) == (
@@ -158,8 +158,8 @@ def test_what_finds_no_path_is_counted(stage: Stage) -> None:
 def test_connecting_link_is_not_reported_as_lost(stage: Stage) -> None:
     assert isinstance(stage.desk.answer(write(DC2)), Written)
     stage.tick()
-    for told in (g.Line("dc2", False, 0, -1, "", ()), line(), line(up=False)):
-        stage.children[-1].say(g.Told((told,)))
+    for told in (g.LinkStatus("dc2", False, 0, -1, "", ()), line(), line(up=False)):
+        stage.children[-1].say(g.StatusReport((told,)))
         stage.tick()
     assert stage.logged == ["datacenter reached", "datacenter lost"]
 
@@ -206,7 +206,7 @@ def test_requests_end_with_their_time(stage: Stage) -> None:
 
 def waits(stage: Stage, count: int, connection: bytes, token: str = "") -> list[str]:
     """Reads that wait in dc2 for a change. How those end that did not pass."""
-    asked = elsewhere("dc2", Read(KvGet("a"), "stale", index=7, wait_ms=600_000))
+    asked = wrap_for_forwarding("dc2", Read(KvGet("a"), "stale", index=7, wait_ms=600_000))
     numbers = [stage.desk.put_in(asked, token=token, connection=connection, budget_ms=3_600_000) for _ in range(count)]
     stage.desk.run()
     return [code for number in numbers for code in stage.code(number)]
@@ -225,7 +225,7 @@ def test_remote_blocking_reads_leave_capacity_and_end_with_their_clients(
     assert waits(stage, 16, b"modest") == []
     child.heard()
     assert stage.code(stage.desk.ask(ASKED, connection=b"greedy")) == []  # it passes, and is no wait
-    quick = expect(g.Ask, *child.heard())
+    quick = expect(g.Forward, *child.heard())
     assert stage.code(stage.desk.ask(Unsubscribe(0, quick.number), connection=b"stranger")) == ["Ok"]
     assert forgotten(child) == 0
     stage.desk.mailbox.lost.add(b"greedy")
@@ -245,14 +245,14 @@ def test_clients_without_a_token_leave_capacity_for_tokens_accepted_remotely(
     child = guarded.joined(token=ROOT)
     child.heard()
     guarded.desk.ask(ASKED, token="of dc2")
-    asked = expect(g.Ask, *child.heard())
+    asked = expect(g.Forward, *child.heard())
     child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
     guarded.tick()
     assert [len(waits(guarded, 8, b"%d" % number, f"guess {number}")) for number in range(4)] == [0, 0, 8, 8]
     assert waits(guarded, 8, b"honest", "of dc2") == []
     child.heard()
-    guarded.desk.ask(elsewhere("dc2", ServersRequest()), token="guess 4")  # whose token is not looked at
-    asked = expect(g.Ask, *child.heard())
+    guarded.desk.ask(wrap_for_forwarding("dc2", ServersRequest()), token="guess 4")  # whose token is not looked at
+    asked = expect(g.Forward, *child.heard())
     child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
     guarded.tick()
     assert len(waits(guarded, 8, b"4", "guess 4")) == 8
@@ -261,7 +261,7 @@ def test_clients_without_a_token_leave_capacity_for_tokens_accepted_remotely(
 def test_the_leader_keeps_the_present_servers_of_the_other_side(stage: Stage) -> None:
     child = stage.joined()
     stage.tick(11)
-    child.say(g.Told((line(key="n" * 40),)))
+    child.say(g.StatusReport((line(key="n" * 40),)))
     stage.tick()
     stage.tick(0.1)
     ((row, servers),) = stage.desk.world.node.machine.datacenters()
@@ -278,19 +278,19 @@ def test_the_gateway_reads_here_and_writes_only_what_is_meant_for_it(stage: Stag
         DatacentersRequest(),
     )
     for number, body in enumerate(bodies):
-        child.say(g.Own(number, msgspec.Raw(msgspec.msgpack.encode(body))))
+        child.say(g.GatewayRequest(number, msgspec.Raw(msgspec.msgpack.encode(body))))
     stage.tick()
-    answers = {one.number: one.body for one in child.heard() if isinstance(one, g.OwnAnswer)}
+    answers = {one.number: one.body for one in child.heard() if isinstance(one, g.GatewayReply)}
     assert [type(answers[number]) for number in range(4)] == [ReadResult, Written, Error, Error]
 
 
 def test_local_token_is_authorized_locally_for_failover(guarded: Stage) -> None:
     child = guarded.joined(token=ROOT)
     child.heard()
-    asked = elsewhere("dc2", Read(ServiceHealth("web")), "web")
+    asked = wrap_for_forwarding("dc2", Read(ServiceHealth("web")), "web")
     assert guarded.code(guarded.desk.ask(asked, token=NOBODY)) == ["denied"]
     guarded.desk.ask(asked, token=ROOT)
-    assert expect(g.Ask, *child.heard()).service == "web"
+    assert expect(g.Forward, *child.heard()).service == "web"
 
 
 def test_a_prepared_query_fails_over_with_its_own_token(guarded: Stage) -> None:
@@ -299,11 +299,14 @@ def test_a_prepared_query_fails_over_with_its_own_token(guarded: Stage) -> None:
     assert isinstance(guarded.desk.answer(write(stored), token=ROOT), Written)
     child = guarded.joined(token=ROOT)
     child.heard()
-    guarded.desk.ask(elsewhere("dc2", Read(ServiceHealth("web")), "web", "best"), token=NOBODY)
-    passed = expect(g.Ask, *child.heard())
+    guarded.desk.ask(wrap_for_forwarding("dc2", Read(ServiceHealth("web")), "web", "best"), token=NOBODY)
+    passed = expect(g.Forward, *child.heard())
     assert passed.choice is not None
     assert (passed.service, passed.choice.name) == ("web", "best")
-    for other in (elsewhere("dc2", Read(ServiceHealth("db")), "db", "best"), elsewhere("dc2", ASKED, "web", "best")):
+    for other in (
+        wrap_for_forwarding("dc2", Read(ServiceHealth("db")), "db", "best"),
+        wrap_for_forwarding("dc2", ASKED, "web", "best"),
+    ):
         assert guarded.code(guarded.desk.ask(other, token=NOBODY)) == ["denied"]
 
 
@@ -322,7 +325,7 @@ def test_group_is_not_a_datacenter_and_its_id_is_learned(stage: Stage) -> None:
     (child,) = stage.children
     configured = expect(g.Configure, *child.heard())
     assert configured.joined[0].cluster_id == ""
-    child.say(g.Told((g.Line("metrics", True, 1000, 10, "", configured.joined[0].servers, "c9"),)))
+    child.say(g.StatusReport((g.LinkStatus("metrics", True, 1000, 10, "", configured.joined[0].servers, "c9"),)))
     stage.tick()
     stage.tick()
     ((row, _),) = stage.desk.world.node.machine.datacenters()
@@ -332,12 +335,12 @@ def test_group_is_not_a_datacenter_and_its_id_is_learned(stage: Stage) -> None:
         assert [one.name for one in shown.joined] == names
     metrics = stage.gateway.metrics()
     assert [metrics[name] for name in ("datacenters_joined", "groups", "groups_cut")] == [0, 1, 0]
-    child.say(g.Told((g.Line("metrics", False, 0, 9000, "cut", configured.joined[0].servers, "c9"),)))
+    child.say(g.StatusReport((g.LinkStatus("metrics", False, 0, 9000, "cut", configured.joined[0].servers, "c9"),)))
     stage.tick()
     assert stage.gateway.metrics()["groups_cut"] == 1
     stage.tick(12)
     fault = "its servers belong to another cluster now"
-    child.say(g.Told((g.Line("metrics", False, 1000, 10, fault, configured.joined[0].servers, "c10"),)))
+    child.say(g.StatusReport((g.LinkStatus("metrics", False, 1000, 10, fault, configured.joined[0].servers, "c10"),)))
     stage.tick()
     stage.tick()
     ((row, _),) = stage.desk.world.node.machine.datacenters()
@@ -350,7 +353,7 @@ def test_what_the_server_itself_asks_comes_back_to_it(stage: Stage) -> None:
     answers: list[object] = []
     waiter = Waiter(b"", 0, stage.desk.now + 5, then=answers.append)
     stage.gateway.ask("t", ASKED, waiter, stage.desk.now)
-    asked = expect(g.Ask, *child.heard())
+    asked = expect(g.Forward, *child.heard())
     child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
     stage.tick()
     assert answers == [msgspec.Raw(b"\x01")]
@@ -371,7 +374,7 @@ def test_token_of_another_cluster_is_not_confused_with_a_similar_one(stage: Stag
 
 def test_addresses_announced_by_a_datacenter_outlive_those_of_its_lost_link(stage: Stage) -> None:
     child = stage.joined()
-    child.say(g.Told((line(up=False),)))
+    child.say(g.StatusReport((line(up=False),)))
     stage.tick()
     moved = (ServerElsewhere("10.2.0.99:8311", "k" * 40),)
     assert isinstance(stage.desk.answer(write(RenewDatacenter("dc2", "c2", moved))), Written)

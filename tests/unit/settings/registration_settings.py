@@ -46,7 +46,7 @@ def _service_rows() -> Iterator[str]:
     yield "|---|---|---|---|"
     for one in SERVICE:
         option = f"`--{(one.option or one.name).replace('_', '-')}`" if not one.setting.required else "the argument"
-        yield f"| `{one.name}` | {option if one.by_hand else 'only over HTTP'} | `{one.consul}` | {one.setting.help} |"
+        yield f"| `{one.name}` | {option if one.is_native else 'only over HTTP'} | `{one.consul}` | {one.setting.help} |"
 
 
 def _check_rows() -> Iterator[str]:

@@ -13,7 +13,7 @@ from coordd.client import settings as client_settings
 from coordd.errors import ConfigError
 from coordd.processes.children import unset_environment
 from coordd.server.settings import ServerSettings
-from coordd.settings.config import describe, from_text, is_table, setting, table
+from coordd.settings.config import describe, from_string, is_table, setting, table
 from coordd.settings.environment import AGENT, SERVER, load_settings, unknown_variables
 from coordd.transport.security import generate, write_key_file
 from coordd_agent.settings import AgentSettings
@@ -174,8 +174,8 @@ def test_strings_of_other_types() -> None:
         name: str = setting("its name")
         size: int = setting("its size", default=0)
 
-    assert from_text(tuple[Row, ...], "name=a size=3,name=b=c") == [{"name": "a", "size": 3}, {"name": "b=c"}]
-    assert from_text(dict[str, str], "a=1,b") == "a=1,b"
+    assert from_string(tuple[Row, ...], "name=a size=3,name=b=c") == [{"name": "a", "size": 3}, {"name": "b=c"}]
+    assert from_string(dict[str, str], "a=1,b") == "a=1,b"
     kinds: list[Any] = [Row, Row | None, tuple[Row, ...], Row | tuple[str, ...], str]
     assert [is_table(kind) for kind in kinds] == [True, True, False, False, False]
 

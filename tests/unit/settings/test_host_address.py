@@ -7,7 +7,7 @@ import pytest
 
 from coordd.errors import ConfigError
 from coordd.settings import host_address
-from coordd.settings.host_address import await_own, reached_at
+from coordd.settings.host_address import advertise_address, await_bind_address
 
 
 class Host:
@@ -29,7 +29,7 @@ class Host:
         self.said.append({"event": event, **facts})
 
     def address(self, address: str = "s1:1") -> str:
-        return await_own(address, cast(Any, self), look_up=self.look_up, pause=self.pause)
+        return await_bind_address(address, cast(Any, self), look_up=self.look_up, pause=self.pause)
 
 
 @pytest.fixture(autouse=True)
@@ -58,7 +58,7 @@ def test_others_reach_the_interface_with_the_default_route(monkeypatch: pytest.M
     for interfaces, address in ((["eth1"], "10.1.0.1"), ([], "10.0.0.1")):
         monkeypatch.setattr(host_address, "_default_interfaces", lambda interfaces=interfaces: interfaces)
         assert find() == address
-        assert host_address.outside_address() == (address if interfaces else "")
+        assert host_address.default_route_address() == (address if interfaces else "")
     del hosts["eth0"], hosts["eth1"]
     assert find() == "127.0.0.1"
 
@@ -66,7 +66,7 @@ def test_others_reach_the_interface_with_the_default_route(monkeypatch: pytest.M
 def test_an_address_of_all_interfaces_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_address, "find_host_address", lambda: "10.0.0.1")
     given = ("0.0.0.0:8310", "[::]:8310", "10.9.9.9:1", "s1:1")
-    assert [reached_at(one) for one in given] == ["10.0.0.1:8310", "10.0.0.1:8310", "10.9.9.9:1", "s1:1"]
+    assert [advertise_address(one) for one in given] == ["10.0.0.1:8310", "10.0.0.1:8310", "10.9.9.9:1", "s1:1"]
 
 
 @pytest.mark.parametrize(
@@ -86,16 +86,16 @@ def test_where_a_server_is_reached_whose_settings_name_no_address(
     monkeypatch: pytest.MonkeyPatch, known: str, named: list[str], default: str, place: str
 ) -> None:
     monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1", "10.0.0.1", "10.9.0.1"})
-    monkeypatch.setattr(host_address, "outside_address", lambda: default)
-    monkeypatch.setattr(host_address, "present_host_address", lambda: "10.0.0.1")
-    assert host_address.seen_from_outside(known, named) == place
+    monkeypatch.setattr(host_address, "default_route_address", lambda: default)
+    monkeypatch.setattr(host_address, "current_host_address", lambda: "10.0.0.1")
+    assert host_address.readvertise_address(known, named) == place
 
 
 def test_a_host_without_a_network_keeps_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_address, "_addresses_by_interface", lambda: {"lo": ["127.0.0.1"]})
     monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1"})
     monkeypatch.setattr(host_address, "_default_interfaces", list)
-    assert host_address.seen_from_outside("10.0.0.1:1", []) == "10.0.0.1:1"
+    assert host_address.readvertise_address("10.0.0.1:1", []) == "10.0.0.1:1"
 
 
 def test_a_numeric_address_is_taken_as_it_is() -> None:

@@ -11,11 +11,11 @@ from coordd.settings.config import (
     FQDN,
     NAME,
     PUBLIC_KEY,
-    Form,
+    Format,
     build,
     describe,
     differences,
-    from_text,
+    from_string,
     load,
     read_toml,
     setting,
@@ -90,7 +90,7 @@ def test_list_of_strings_may_replace_a_table(tmp_path: Path) -> None:
     for text, value in {"": None, "place = ['a', 'b']": ("a", "b"), "[place]\nsize = 7": Inner(size=7)}.items():
         file.write_text(text)
         assert load(Either, file) == Either(place=value)
-    assert from_text(Inner | tuple[str, ...] | None, "a, b") == ["a", "b"]
+    assert from_string(Inner | tuple[str, ...] | None, "a, b") == ["a", "b"]
     assert differences(Either(place=("a",)), Either(place=Inner())) == ("place",)
     assert differences(Either(place=Inner()), Either(place=Inner(size=7))) == ("place.size",)
     for wrong in (["a b"], [7], 7):
@@ -206,9 +206,9 @@ def test_a_file_without_permission(tmp_path: Path) -> None:
         (PUBLIC_KEY, ["rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"], ["", "x" * 39, "x" * 41, "\\" * 40]),
     ],
 )
-def test_forms(form: Form, good: list[str], bad: list[str]) -> None:
-    assert [text for text in good if form.find_fault(text) is not None] == []
-    assert [text for text in bad if form.find_fault(text) is None] == []
+def test_forms(form: Format, good: list[str], bad: list[str]) -> None:
+    assert [text for text in good if form.find_error(text) is not None] == []
+    assert [text for text in bad if form.find_error(text) is None] == []
 
 
 def test_an_address_is_split() -> None:
@@ -230,7 +230,7 @@ def test_an_address_is_split() -> None:
     ],
 )
 def test_string_is_converted_or_left_for_validation(kind: object, text: str, value: object) -> None:
-    assert from_text(kind, text) == value
+    assert from_string(kind, text) == value
 
 
 def test_every_setting_is_described() -> None:

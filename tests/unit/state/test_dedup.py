@@ -172,7 +172,7 @@ def test_leader_sees_the_registered_clients_and_their_limit() -> None:
     assert client in world.machine.clients
     assert client + 1 not in world.machine.clients
     assert 1 << 63 not in world.machine.clients
-    assert world.machine.clients.room == (1, 2)
+    assert world.machine.clients.usage == (1, 2)
     world.done(ExpireClients(1, (client,)))
     assert client not in world.machine.clients
-    assert world.machine.clients.room == (0, 2)
+    assert world.machine.clients.usage == (0, 2)

@@ -19,9 +19,9 @@ from coordd.messages.groups import (
     EndMove,
     GroupInfo,
     Groups,
-    Home,
     ListGroups,
     MoveKeys,
+    PrefixOwner,
     RemoveGroup,
 )
 from coordd.messages.mirror import (
@@ -36,7 +36,7 @@ from coordd.messages.mirror import (
 )
 from coordd.messages.query import KvGet, KvList, Query, ReadTransaction, Transacted
 from coordd.messages.usage import GetUsage
-from coordd.state.groups import MAX_HOMES
+from coordd.state.groups import MAX_SHARDS
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
 from tests.unit.state.datacenters.test_mirror import info, pairs, part, pull
@@ -128,8 +128,8 @@ def test_a_server_knows_what_runs_beside_it(main: World, group: World) -> None:
     main.done(JoinDatacenter("dc2", "id-of-dc2", (GROUPS_SERVER,), "main"))
     assert (main.machine.has_groups, group.machine.has_groups) == (True, False)
     assert [one.name for one in main.machine.groups()] == ["metrics"]
-    assert [main.machine.is_together_with(name) for name in ("metrics", "dc2")] == [True, False]
-    assert group.machine.is_together_with("main")
+    assert [main.machine.is_colocated_with(name) for name in ("metrics", "dc2")] == [True, False]
+    assert group.machine.is_colocated_with("main")
 
 
 def test_group_list_watcher_learns_the_server_addresses(main: World) -> None:
@@ -208,7 +208,7 @@ def test_a_group_belongs_to_one_cluster(group: World) -> None:
     group.done(BelongTo("main", "id-of-main", (GROUPS_SERVER,), "metrics", SECRET))
     assert code(group, BelongTo("other", "id", first, "metrics", SECRET)) == "conflict"
     assert code(group, AddGroup("inner", "metrics", SECRET)) == "conflict"
-    assert known(group).homes == (Home("", "main", 2),)
+    assert known(group).homes == (PrefixOwner("", "main", 2),)
     assert code(group, c.KvPut("app/a", b"")) == "moved"
 
 
@@ -254,14 +254,14 @@ def test_keys_move_and_come_back(main: World, group: World) -> None:
     before = pairs(main, P)
     move(main, group, "main", "metrics")
     assert pairs(group, P) == before
-    assert known(main).homes == (Home(P, "metrics", 2),)
-    assert known(group).homes == (Home("", "main", 2), Home(P, "", 2))
+    assert known(main).homes == (PrefixOwner(P, "metrics", 2),)
+    assert known(group).homes == (PrefixOwner("", "main", 2), PrefixOwner(P, "", 2))
     assert main.machine.row_counts["kv"] == 1
     assert code(main, RemoveGroup("metrics")) == "conflict"
     group.done(c.KvPut(f"{P}0", b"there"))
     move(group, main, "metrics", "main")
     assert pairs(main, P) == {**before, f"{P}0": (b"there", 0)}
-    assert known(main).homes == (Home(P, "", 2),)
+    assert known(main).homes == (PrefixOwner(P, "", 2),)
     assert group.machine.row_counts["kv"] == 0
     assert code(group, c.KvPut(f"{P}0", b"")) == "moved"
     main.done(c.KvPut(f"{P}0", b"here again"))
@@ -425,7 +425,7 @@ def test_permanently_lost_group_keeps_no_keys_locked(main: World) -> None:
 
 
 def test_few_prefixes_can_move(main: World) -> None:
-    for number in range(MAX_HOMES):
+    for number in range(MAX_SHARDS):
         main.done(MoveKeys(f"{number}/", "metrics"))
     assert code(main, MoveKeys(P, "metrics")) == "busy"
 

@@ -92,7 +92,7 @@ def test_the_copy_that_a_killed_start_has_left_is_deleted_by_the_next_one(
         raise CrashError
 
     with monkeypatch.context() as patch:
-        patch.setattr("coordd.storage.examine._judge_file", killed)
+        patch.setattr("coordd.storage.examine._verify_file", killed)
         with pytest.raises(CrashError):
             LogStore.open(crashed, NAME)
     assert len(list(aside.glob("*/raft.db"))) == 1

@@ -252,6 +252,6 @@ def test_start_without_space_reports_how_much_it_needs(tmp_path: Path, monkeypat
     directory = copy_of(tmp_path / "data")
     store.close()
 
-    monkeypatch.setattr(LogStore, "_take_over", Mock(side_effect=DiskFullError("no space")))
+    monkeypatch.setattr(LogStore, "_apply_verdict", Mock(side_effect=DiskFullError("no space")))
     with pytest.raises(DiskFullError, match=r"raft.db: free \d MiB on its disk, or make that larger"):
         LogStore.open(directory, NAME)

@@ -20,7 +20,7 @@ from coordd.storage.examine import examine
 from coordd.storage.journal import COPY_BYTES, JOURNAL, Journal, read_journal
 from coordd.storage.journaled_log import JournaledLog
 from coordd.storage.log_store import LogStore
-from coordd.storage.resync import forget_log
+from coordd.storage.resync import discard_log
 from coordd.types import Base, HardState, LogSlice, LogWrite, ServerId
 from tests.unit.storage.support import (
     CANDIDATE,
@@ -194,7 +194,7 @@ def test_log_reader_misses_no_entry_that_moves(tmp_path: Path, monkeypatch: pyte
     def copyfile(source: Path, target: Path) -> None:
         copy(source, target)
         if source.name == name:
-            log._settle()
+            log._flush()
             log.write([append(log.last + 1, log.last + 1, ["new"])])
 
     monkeypatch.setattr(shutil, "copyfile", copyfile)
@@ -412,7 +412,7 @@ def test_a_journal_that_is_gone_is_refused(killed: Path) -> None:
     with pytest.raises(DamagedError, match=r"journal is missing.* --resync"):
         LogStore.open(killed, NAME)
     with pytest.raises(DamagedError, match="journal is missing"):
-        forget_log(killed, NAME)
+        discard_log(killed, NAME)
     (killed / JOURNAL).write_bytes(content)
     whole(killed)
 
@@ -426,7 +426,7 @@ def test_versions_without_a_journal_refuse_the_data_dir(killed: Path) -> None:
 
 
 def test_a_log_given_up_keeps_the_word_of_its_journal(killed: Path) -> None:
-    assert forget_log(killed, NAME) == 8
+    assert discard_log(killed, NAME) == 8
     forgot(killed, last=0)
 
 
@@ -442,7 +442,7 @@ def test_client_data_is_not_mistaken_for_a_record(tmp_path: Path) -> None:
     for start in (0, COPY_BYTES):
         scribble(directory / JOURNAL, start + BLOCK + 30)
     mark = mark_of(directory)
-    assert len(read_journal(directory / JOURNAL, mark).found) == 1
+    assert len(read_journal(directory / JOURNAL, mark).intact) == 1
     assert not read_journal(directory / JOURNAL, mark).gap
 
 
@@ -541,7 +541,7 @@ def test_the_mark_is_not_lowered_to_store_the_same_again(tmp_path: Path, monkeyp
 
     monkeypatch.setattr(high_water.HighWater, "write", write)
     with pytest.raises(DiskFullError):
-        log._settle()
+        log._flush()
     log.write([append(9, 9, ["e9"])])
     assert marked == [8] * 5
     whole(copy_of(tmp_path / "data"), 9)
@@ -593,9 +593,9 @@ def test_a_journal_is_named_before_its_first_record(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr(high_water.HighWater, "write", write)
     with pytest.raises(CrashError):
-        log._settle()
+        log._flush()
     monkeypatch.undo()
-    assert not log._journal.takes(b"")  # type: ignore[union-attr]
+    assert not log._journal.can_append(b"")  # type: ignore[union-attr]
     for slot in (0, BLOCK):
         directory = copy_of(tmp_path / "data")
         scribble(directory / MARK, slot + 20)

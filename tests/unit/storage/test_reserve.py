@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.errors import DiskFullError
-from coordd.storage.reserve import Reserve, reserve_bytes, room_beside
+from coordd.storage.reserve import Reserve, available_bytes, reserve_bytes
 from tests.support.descriptors import no_descriptors
 from tests.support.small_disk import fill, free, small_disk
 
@@ -58,14 +58,14 @@ def test_it_comes_back_when_there_is_space_for_others_too(disk: Path) -> None:
 
 @pytest.mark.needs("mounts")
 def test_its_own_space_is_not_for_others_even_while_it_is_given_up(disk: Path) -> None:
-    assert room_beside(disk, 64 * MIB) == 14 * MIB
+    assert available_bytes(disk, 64 * MIB) == 14 * MIB
     reserve = Reserve(disk, 64 * MIB)
     reserve.renew(1.0)
-    assert room_beside(disk, 64 * MIB) == free(disk) == 14 * MIB
+    assert available_bytes(disk, 64 * MIB) == free(disk) == 14 * MIB
     fill(disk)
     reserve.give_up()
-    assert (room_beside(disk, 64 * MIB), free(disk)) == (0, 2 * MIB)
-    assert room_beside(disk, 0) == 2 * MIB
+    assert (available_bytes(disk, 64 * MIB), free(disk)) == (0, 2 * MIB)
+    assert available_bytes(disk, 0) == 2 * MIB
 
 
 @pytest.mark.needs("mounts")

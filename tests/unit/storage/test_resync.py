@@ -11,7 +11,7 @@ from coordd.messages.entry import encode_configuration
 from coordd.storage import resync
 from coordd.storage.high_water import HighWater, Mark
 from coordd.storage.log_store import LogStore
-from coordd.storage.resync import KEPT, forget_log
+from coordd.storage.resync import KEPT, discard_log
 from coordd.types import Configuration, HardState, LogSlice, LogWrite, make_server_id
 from tests.unit.server.support import member
 from tests.unit.storage.support import CANDIDATE, NAME, append, crash_at, filled, fingerprint, reopen, scribble
@@ -34,7 +34,7 @@ def test_resync_empties_the_log_and_keeps_the_acked_index(damaged: Path) -> None
     before = fingerprint(damaged)
     with pytest.raises(DamagedError, match="--resync"):
         LogStore.open(damaged, NAME)
-    assert forget_log(damaged, NAME) == 9
+    assert discard_log(damaged, NAME) == 9
     kept = fingerprint(damaged / KEPT)
     assert kept == {name: before[name] for name in before if name.startswith(("raft.db", "state-"))}
     assert not list(damaged.glob("state-*"))
@@ -59,12 +59,12 @@ def test_the_only_server_of_a_cluster_keeps_its_log(tmp_path: Path, lost: str, t
         (tmp_path / "data" / lost).unlink()
     before = fingerprint(tmp_path / "data")
     with pytest.raises(StorageError, match=told):
-        forget_log(tmp_path / "data", NAME)
+        discard_log(tmp_path / "data", NAME)
     assert fingerprint(tmp_path / "data") == before
 
 
 def test_entry_of_a_later_term_completes_the_resync_even_if_that_term_was_known(damaged: Path) -> None:
-    forget_log(damaged, NAME)
+    discard_log(damaged, NAME)
     store = LogStore.open(damaged, NAME)
     store.write([append(1, 1, ["e1"], term=3)])
     store = reopen(store, damaged)
@@ -72,9 +72,9 @@ def test_entry_of_a_later_term_completes_the_resync_even_if_that_term_was_known(
 
 
 def test_what_was_kept_last_time_goes(damaged: Path) -> None:
-    forget_log(damaged, NAME)
+    discard_log(damaged, NAME)
     LogStore.open(damaged, NAME).close()
-    forget_log(damaged, NAME)
+    discard_log(damaged, NAME)
     assert not list((damaged / KEPT).glob("state-*"))
     assert (damaged / KEPT / "raft.db").exists()
 
@@ -84,10 +84,10 @@ def test_killed_in_the_middle_it_is_done_again(damaged: Path, survived: str) -> 
     original = (damaged / "raft.db").read_bytes()
 
     with crash_at(resync, survived):
-        forget_log(damaged, NAME)
+        discard_log(damaged, NAME)
     with pytest.raises(DamagedError, match=r"missing.*--resync"):
         LogStore.open(damaged, NAME)
-    assert forget_log(damaged, NAME) == 9
+    assert discard_log(damaged, NAME) == 9
     assert (damaged / KEPT / "raft.db").read_bytes() == original
     LogStore.open(damaged, NAME).close()
 
@@ -104,28 +104,28 @@ def test_with_a_damaged_slot_of_the_mark_it_is_refused(damaged: Path, offset: in
         scribble(damaged / "high_water", offset + 20)
     before = fingerprint(damaged)
     with pytest.raises(DamagedError, match="remove the server from its cluster"):
-        forget_log(damaged, NAME)
+        discard_log(damaged, NAME)
     assert fingerprint(damaged) == before
 
 
 def test_without_a_mark_it_is_refused(damaged: Path) -> None:
     (damaged / "high_water").unlink()
     with pytest.raises(DamagedError, match="add it again"):
-        forget_log(damaged, NAME)
+        discard_log(damaged, NAME)
 
 
 def test_a_mark_with_one_slot_that_was_never_used_is_certain(damaged: Path) -> None:
     HighWater.create(damaged / "high_water", Mark(last=4, term=2))
-    assert forget_log(damaged, NAME) == 4
+    assert discard_log(damaged, NAME) == 4
 
 
 def test_data_dir_in_use_is_refused(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 1)
     with pytest.raises(InUseError):
-        forget_log(tmp_path / "data", NAME)
+        discard_log(tmp_path / "data", NAME)
     store.close()
 
 
 def test_unused_data_dir_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="never used"):
-        forget_log(tmp_path / "data", NAME)
+        discard_log(tmp_path / "data", NAME)

@@ -15,7 +15,7 @@ import pytest
 from coordd.errors import DamagedError, DiskFullError, InvariantError, StorageError
 from coordd.storage import snapshot_store
 from coordd.storage.snapshot_store import SnapshotFile, SnapshotStore, digest_of
-from coordd.storage.throttle import Pace
+from coordd.storage.throttle import Throttle
 from coordd.types import Configuration, SnapshotMeta
 from tests.support.descriptors import no_descriptors
 from tests.unit.storage.support import rows, scribble
@@ -59,7 +59,7 @@ def test_a_build_holds_what_was_committed_while_others_write(
     built = store.build(name)
     connection.execute("ROLLBACK")
     path = store.path(built.name)
-    assert (built.size, built.digest) == (path.stat().st_size, digest_of(path, Pace()))
+    assert (built.size, built.digest) == (path.stat().st_size, digest_of(path, Throttle()))
     assert path.stat().st_mode & 0o777 == 0o600
     assert rows(path, "SELECT count(*) FROM kv") == [(2000,)]
 
@@ -291,8 +291,8 @@ class Waits:
     def wait(self, seconds: float) -> None:
         self.now += seconds
 
-    def pace(self, bytes_per_second: float) -> Pace:
-        return Pace(bytes_per_second, clock=lambda: self.now, wait=self.wait)
+    def pace(self, bytes_per_second: float) -> Throttle:
+        return Throttle(bytes_per_second, clock=lambda: self.now, wait=self.wait)
 
 
 def outgrow_caches(source: sqlite3.Connection) -> None:
@@ -314,7 +314,7 @@ class Writing(Waits):
 
 @pytest.fixture
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd.storage.snapshot_store._STEPS_BETWEEN_LOOKS", 100)
+    monkeypatch.setattr("coordd.storage.snapshot_store._PROGRESS_STEPS", 100)
 
 
 def test_rule_100_a_copy_keeps_to_the_rate(
@@ -356,7 +356,7 @@ def test_rule_100_a_copy_hurries_when_changes_pile_up(
 def test_a_paced_work_ends_with_the_server(tmp_path: Path, live: tuple[str, sqlite3.Connection], often: None) -> None:
     store = SnapshotStore(tmp_path)
     whole = store.path(store.build(live[0]).name)
-    pace = Pace(1.0)
+    pace = Throttle(1.0)
     pace.stop()
     with pytest.raises(StorageError, match="given up: the server ends"):
         SnapshotStore(tmp_path, pace).build(live[0])

@@ -108,7 +108,7 @@ def test_partitioned_server_is_reachable_after_healing() -> None:
         client.timeout = 1
         with pytest.raises((TimedOutError, NoLeaderError)):
             client.kv_get("a")
-        cluster.servers[0].mend()
+        cluster.servers[0].reconnect()
         client.timeout = 60
         assert client.kv_get("a")
 

@@ -92,12 +92,12 @@ def test_whether_a_client_is_still_there(inside: tuple[Context, Gate], outside: 
     connection = connect(outside, clients)
     connection.send(b"question")
     [(who, _)] = take(clients)
-    assert clients.reaches(who)
+    assert clients.is_connected(who)
     assert clients.send(who, b"answer")
     assert collect(lambda: connection.receive(10), 1) == [b"answer"]
-    assert not clients.reaches(b"nobody")
+    assert not clients.is_connected(b"nobody")
     connection.close()
-    wait_until(lambda: not clients.reaches(who))
+    wait_until(lambda: not clients.is_connected(who))
     clients.close()
 
 
@@ -133,13 +133,13 @@ def test_unread_large_answers_are_bounded_in_bytes(inside: tuple[Context, Gate],
         return not any(tried)
 
     wait_until(full)
-    assert clients.relieved() == []
+    assert clients.decongested() == []
     assert clients.send(who, b"small")
     for _ in range(taken):
         assert reader.poll(60_000)
         assert len(reader.recv()) == 100_000
-    assert collect(clients.relieved) == [who]
-    assert clients.relieved() == []
+    assert collect(clients.decongested) == [who]
+    assert clients.decongested() == []
     assert clients.send(who, bytes(100_000))
     reader.close()
     clients.close()
@@ -168,14 +168,14 @@ def test_pending_handshake_is_not_restarted(
     inside: tuple[Context, Gate], outside: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when a thousand agents come at once: else none would ever get in."""
-    judge, judged = inside[1]._judge, []
+    judge, judged = inside[1]._authenticate, []
 
     def judge_late(request: list[bytes]) -> str | None:
         judged.append(request)
         time.sleep(3)
         return judge(request)
 
-    monkeypatch.setattr(inside[1], "_judge", judge_late)
+    monkeypatch.setattr(inside[1], "_authenticate", judge_late)
     clients = ClientSocket.on_network(inside[0], PAIR, "127.0.0.1:0", inside[1])
     connect(outside, clients).close()
     assert len(judged) == 1

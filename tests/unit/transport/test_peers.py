@@ -177,7 +177,7 @@ def test_messages_of_several_parts_are_dropped(servers: list[Server]) -> None:
 
 
 def test_a_frame_without_a_proof_has_no_sender() -> None:
-    assert peers_module._proved_key(zmq.Frame(b"from nowhere")) is None
+    assert peers_module._authenticated_key(zmq.Frame(b"from nowhere")) is None
 
 
 def test_a_taken_address_is_named(servers: list[Server]) -> None:

@@ -43,7 +43,7 @@ def test_a_key_file_gives_back_the_pair(tmp_path: Path) -> None:
 
 def test_secret_yields_the_same_key_pair_everywhere_and_proves_its_knowledge() -> None:
     """The key is written down, since servers of all versions must meet."""
-    secret, other = ClusterSecret("0123456789abcdef" * 4), ClusterSecret(ClusterSecret.draw())
+    secret, other = ClusterSecret("0123456789abcdef" * 4), ClusterSecret(ClusterSecret.generate())
     assert secret.pair.public == PUBLIC_OF_SECRET
     assert zmq.curve_public(secret.pair.secret.encode()).decode() == secret.pair.public != other.pair.public
     one, two = generate().public, generate().public
@@ -59,7 +59,7 @@ def test_a_secret_that_could_be_guessed_is_refused(text: str) -> None:
 
 
 def test_a_secret_is_read_from_a_file(tmp_path: Path) -> None:
-    path, secret = tmp_path / "secret", ClusterSecret.draw()
+    path, secret = tmp_path / "secret", ClusterSecret.generate()
     write_secret_file(path, secret + "\n")
     assert read_cluster_secret(path).pair == ClusterSecret(secret).pair
     path.write_text("x")
@@ -192,10 +192,10 @@ def test_ever_new_keys_do_not_fill_the_log(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(security, "time", SimpleNamespace(monotonic=lambda: now))
     with gated_context(lambda domain, key: told.append(key)) as (_, gate):
         for number in range(200):
-            gate._tell("raft", f"{number}")
+            gate._log_refusal("raft", f"{number}")
         assert told == [f"{number}" for number in range(16)]
         now += 60.0
-        gate._tell("raft", "0")
+        gate._log_refusal("raft", "0")
     assert told[16:] == ["0"]
 
 
@@ -276,14 +276,14 @@ def test_nothing_ends_the_gate(monkeypatch: pytest.MonkeyPatch) -> None:
     with gated_context(failing) as (context, gate), zmq_context() as outside:
         gate.accept([theirs.public])
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
-        judge = gate._judge
+        judge = gate._authenticate
 
         def failing_judge(request: list[bytes]) -> str | None:
             failed.append(request)
-            monkeypatch.setattr(gate, "_judge", judge)
+            monkeypatch.setattr(gate, "_authenticate", judge)
             raise RuntimeError("planted")
 
-        monkeypatch.setattr(gate, "_judge", failing_judge)
+        monkeypatch.setattr(gate, "_authenticate", failing_judge)
         dial(outside, peers.address, mine.public, theirs)
         wait_until(lambda: bool(failed))
         # Malformed ZAP requests, the shapes that indexing and decoding would stumble over.

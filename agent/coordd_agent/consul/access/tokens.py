@@ -36,7 +36,7 @@ from coordd_agent.consul.access.shared import (
     with_hash,
 )
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.replies import ABOUT_NO_READ
+from coordd_agent.consul.replies import FAILED_READ_HEADERS
 from coordd_agent.httpserver.errors import HttpError
 
 _MICROSECOND, MINUTE, DAY = 1000, 60 * 10**9, 24 * 3600 * 10**9
@@ -156,7 +156,7 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
         known = False
     if not known:
         # In Consul only this read asks the leader about the token; others refuse it before. So a leader is known here.
-        about = ABOUT_NO_READ | {"X-Consul-KnownLeader": "true"}
+        about = FAILED_READ_HEADERS | {"X-Consul-KnownLeader": "true"}
         return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about)
 
     def show(found: Tokens) -> Json:

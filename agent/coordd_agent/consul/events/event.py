@@ -17,7 +17,7 @@ from coordd.messages.event import EventInfo, Events, FireEvent, ListEvents, even
 from coordd.types import Index
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request, Write
 from coordd_agent.consul.parameters import read_options
-from coordd_agent.consul.replies import INDEX, about_permissions
+from coordd_agent.consul.replies import INDEX, acl_filter_headers
 from coordd_agent.consul.schemas import Event
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
@@ -69,16 +69,16 @@ async def _list(request: Request) -> Answer[list[Event]]:
 
     def listed(found: ReadResult) -> list[EventInfo]:
         events = expect(found.value, Events).events
-        return [event for event in events if _is_for(event.event, node, services) and _is_asked_for(event, *wanted)]
+        return [event for event in events if _is_for(event.event, node, services) and _matches_request(event, *wanted)]
 
     known, seen = read_options(request.parameters).index, 0
     found = await request.cluster.read(query)
     events = await asyncio.to_thread(listed, found)  # in a thread, as clients' patterns may be slow
     while _index(events) == known and found.index > seen:
         seen = found.index
-        found = await request.cluster.read_behind(query, seen)
+        found = await request.cluster.read_after(query, seen)
         events = await asyncio.to_thread(listed, found)
-    headers = {INDEX: str(_index(events)), **about_permissions(found.filtered, request.token)}
+    headers = {INDEX: str(_index(events)), **acl_filter_headers(found.filtered, request.token)}
     return Answer([_event(event.event, event.index) for event in events], headers=headers)
 
 
@@ -88,22 +88,22 @@ def _index(events: Sequence[EventInfo]) -> Index:
 
 def _is_for(event: FireEvent, node: str, services: Iterable[ServiceDefinition]) -> bool:
     """Return whether the event's filters match this host."""
-    if not _fits(event.node_filter, [node]):
+    if not _matches(event.node_filter, [node]):
         return False
     return not event.service_filter or any(
-        _fits(event.service_filter, [service.name, service.id]) and _fits(event.tag_filter, service.tags)
+        _matches(event.service_filter, [service.name, service.id]) and _matches(event.tag_filter, service.tags)
         for service in services
     )
 
 
-def _is_asked_for(one: EventInfo, node: str, service: str, tag: str) -> bool:
+def _matches_request(one: EventInfo, node: str, service: str, tag: str) -> bool:
     """Return whether the event would reach the node, service and tag that the request names."""
     event = one.event
     pairs = ((event.node_filter, node), (event.service_filter, service), (event.tag_filter, tag))
-    return all(not given or _fits(pattern, [given]) for pattern, given in pairs)
+    return all(not given or _matches(pattern, [given]) for pattern, given in pairs)
 
 
-def _fits(pattern: str, names: Iterable[str]) -> bool:
+def _matches(pattern: str, names: Iterable[str]) -> bool:
     """Return whether the pattern matches any of the names. An invalid pattern from another client
     matches nothing."""
     try:

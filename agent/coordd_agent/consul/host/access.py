@@ -7,11 +7,11 @@ from typing import TypeVar
 
 from coordd.errors import CoorddError
 from coordd.messages.check import CheckSpec
-from coordd_agent.access.local_permissions import judged
+from coordd_agent.access.local_permissions import authorized
 from coordd_agent.consul.endpoint import Access, Request
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_checks import ConsulCheck
-from coordd_agent.services.consul_definitions import IN_REQUESTS, ConsulService
+from coordd_agent.services.consul_definitions import REQUEST_ALIASES, ConsulService
 from coordd_agent.services.registrar import Change
 
 T = TypeVar("T", ConsulService, ConsulCheck)
@@ -27,7 +27,7 @@ _NO_SCRIPTS = (
 
 def definition(request: Request, shape: type[T]) -> T:
     """Decode the service or check in the request's body. Raises: HttpError."""
-    payload = request.decoded(shape, aliases=IN_REQUESTS)
+    payload = request.decoded(shape, aliases=REQUEST_ALIASES)
     for name, value in (("Namespace", payload.namespace), ("Partition", payload.partition)):
         if value not in ("", "default"):  # there are no others, and it must not be registered here instead
             raise HttpError(400, f'Request decode failed: json: unknown field "{name}"')
@@ -40,7 +40,7 @@ async def change_if_allowed(request: Request, require: Callable[..., None], chan
     local, node = request.agent.local, request.agent.node
     judge = partial(require, await request.cluster.authorizer(), node=node)
     judge(local.registered)
-    await local.change(judged(judge, change))
+    await local.change(authorized(judge, change))
 
 
 def require_takes(request: Request, checks: Iterable[CheckSpec]) -> None:

@@ -23,7 +23,7 @@ from coordd_agent.consul.host.checks import ENDPOINTS as OF_CHECKS
 from coordd_agent.consul.host.services import ENABLE, REASON, flag
 from coordd_agent.consul.host.services import ENDPOINTS as OF_SERVICES
 from coordd_agent.consul.locks.session import MIN_TTL_NS
-from coordd_agent.consul.replies import about_permissions
+from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import Member
 from coordd_agent.consul.services.coordinate import coord
 from coordd_agent.host import describe_host
@@ -191,7 +191,7 @@ async def _members(request: Request) -> Answer[list[Member]]:
             members.append(_member(request, shown, split_host_port(server.raft_address)[0], _ALIVE, server))
         else:
             hidden = True
-    return Answer(members, filter="member", headers=about_permissions(hidden, request.token))
+    return Answer(members, filter="member", headers=acl_filter_headers(hidden, request.token))
 
 
 async def _join(request: Request) -> Answer:

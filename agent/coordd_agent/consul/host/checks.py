@@ -9,7 +9,7 @@ from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import CheckStatus
 from coordd.messages.definition import in_maintenance
 from coordd_agent.access.local_permissions import (
-    judged,
+    authorized,
     may_see_check,
     owner_of,
     require_change,
@@ -24,7 +24,7 @@ from coordd_agent.consul.host.access import (
     definition,
     require_takes,
 )
-from coordd_agent.consul.replies import about_permissions
+from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import Check
 from coordd_agent.consul.services import documents
 from coordd_agent.httpserver.errors import HttpError
@@ -36,7 +36,7 @@ from coordd_agent.services.registrations import (
     checks_with,
     remove_check,
     set_maintenance,
-    with_own_ids,
+    with_unique_ids,
 )
 
 
@@ -49,7 +49,7 @@ async def _list(request: Request) -> Answer[dict[str, Check]]:
     authorizer = await request.cluster.authorizer()
     checks = request.agent.local.checks()
     found = {check.check.id: documents.check(check) for check in checks if may_see_check(authorizer, check)}
-    return Answer(found, filter="check", headers=about_permissions(len(found) < len(checks), request.token))
+    return Answer(found, filter="check", headers=acl_filter_headers(len(found) < len(checks), request.token))
 
 
 async def _register(request: Request) -> Answer:
@@ -74,10 +74,10 @@ async def _register(request: Request) -> Answer:
         the same service, both are kept."""
         before = known.checks.get(spec.id)
         from_another = before and owner_of(before.service_id, known, node) != owner_of(service_id, known, node)
-        (own,) = [spec] if from_another else with_own_ids(known, service_id, [spec])
-        return add_check(known, local.standing(own), service_id)
+        (own,) = [spec] if from_another else with_unique_ids(known, service_id, [spec])
+        return add_check(known, local.with_existing_status(own), service_id)
 
-    await local.change(judged(judge, change))
+    await local.change(authorized(judge, change))
     return Answer()
 
 
@@ -98,7 +98,7 @@ def _meant(request: Request, authorizer: Authorizer) -> dict[str, LocalCheck]:
     """Return the checks that the path names, by their stored ids.
 
     Of several services that have registered a check with the same id only one can have it
-    (`with_own_ids`), and clients can't know which. So all are meant that the caller may change, or
+    (`with_unique_ids`), and clients can't know which. So all are meant that the caller may change, or
     else all. Raises: NotFoundError.
     """
     known, node = request.agent.local.registered, request.agent.node

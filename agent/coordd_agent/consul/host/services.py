@@ -14,15 +14,15 @@ from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.definition import worst_of
 from coordd.messages.results import status_of
-from coordd_agent.access.local_permissions import judged, may_see_service, require_change, require_registration
+from coordd_agent.access.local_permissions import authorized, may_see_service, require_change, require_registration
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, require_takes
 from coordd_agent.consul.parameters import waiting
-from coordd_agent.consul.replies import about_permissions
+from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import AgentService
 from coordd_agent.consul.services import documents
 from coordd_agent.httpserver.errors import HttpError
-from coordd_agent.services.consul_definitions import ConsulService, tagged_address_fault, to_service
+from coordd_agent.services.consul_definitions import ConsulService, tagged_address_error, to_service
 from coordd_agent.services.consul_fields import document
 from coordd_agent.services.consul_json import JsonError, parse_bool
 from coordd_agent.services.registrations import (
@@ -31,7 +31,7 @@ from coordd_agent.services.registrations import (
     register,
     remove_service,
     set_maintenance,
-    with_own_ids,
+    with_unique_ids,
 )
 
 log = logging.getLogger(__name__)
@@ -68,18 +68,18 @@ async def _register(request: Request) -> Answer:
         require_registration(authorizer, known, request.agent.node, service, chosen)
 
     judge(local.registered)
-    if problem := tagged_address_fault(service):
+    if problem := tagged_address_error(service):
         raise HttpError(500, problem)
     require_takes(request, wanted.checks)
     replace = request.first("replace-existing-checks", "false") in ("", "true")
 
     def change(known: Registrations) -> Registrations:
-        specs = tuple(map(local.standing, with_own_ids(known, service.id, wanted.checks)))
+        specs = tuple(map(local.with_existing_status, with_unique_ids(known, service.id, wanted.checks)))
         return register(
             known, service, specs, keep_checks=not replace, as_consul=True, token=request.token, later=wanted.later
         )
 
-    await local.change(judged(judge, change))
+    await local.change(authorized(judge, change))
     return Answer()
 
 
@@ -117,7 +117,7 @@ async def _list(request: Request) -> Answer[dict[str, AgentService]]:
     shown = {
         key: _shown(request, one) for key, one in services.items() if may_see_service(authorizer, one.definition.name)
     }
-    return Answer(shown, filter="service", headers=about_permissions(len(shown) < len(services), request.token))
+    return Answer(shown, filter="service", headers=acl_filter_headers(len(shown) < len(services), request.token))
 
 
 async def _one(request: Request) -> Answer[AgentService]:

@@ -243,7 +243,7 @@ ENDPOINTS = (
             Parameter("separator", "With `keys`: names up to this text, each once"),
             Parameter("raw", "The value as it is", "boolean"),
         ),
-        looks_first=True,
+        handles_unclean_path=True,
     ),
     Endpoint(
         "PUT",
@@ -258,7 +258,7 @@ ENDPOINTS = (
             Parameter("release", "Unlock the key that this session holds"),
         ),
         general=True,
-        looks_first=True,
+        handles_unclean_path=True,
         body_limit=MAX_VALUE_BYTES,
         limit_help="https://www.consul.io/docs/agent/options.html#kv_max_value_size",
     ),
@@ -274,7 +274,7 @@ ENDPOINTS = (
             Parameter("until", "With `recurse`: spare the keys that were written after this index", "integer"),
         ),
         general=True,
-        looks_first=True,
+        handles_unclean_path=True,
     ),
     Endpoint(
         "GET",

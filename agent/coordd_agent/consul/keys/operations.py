@@ -17,7 +17,7 @@ from coordd.messages.command import Deregister, Expect, KvDelete, KvDeleteTree, 
 from coordd_agent.consul import tenancy
 from coordd_agent.consul.services.registration import Check, Service, check_definition, described_service, uuid_fault
 from coordd_agent.httpserver.errors import HttpError
-from coordd_agent.services.consul_fields import GivenNode, read_node
+from coordd_agent.services.consul_fields import NodeInput, read_node
 from coordd_agent.services.consul_json import JsonError, Unsigned
 
 _BASE64 = frozenset(f"{string.ascii_letters}{string.digits}+/")
@@ -35,7 +35,7 @@ class _Kv(msgspec.Struct, rename="pascal"):
     partition: str = ""
 
 
-class _Node(GivenNode, msgspec.Struct, frozen=True, rename="pascal"):
+class _Node(NodeInput, msgspec.Struct, frozen=True, rename="pascal"):
     datacenter: str = ""
     create_index: int = 0
     modify_index: int = 0
@@ -148,10 +148,10 @@ def _decoded(value: str) -> bytes:
     if len(text) % 4 == 0:
         with suppress(ValueError):
             return binascii.a2b_base64(text, strict_mode=True)
-    raise JsonError(f"illegal base64 data at input byte {_fault_at(text)}")
+    raise JsonError(f"illegal base64 data at input byte {_error_position(text)}")
 
 
-def _fault_at(text: str) -> int:
+def _error_position(text: str) -> int:
     """Return the error position that Go reports. For an incomplete group of four, that is its first
     byte."""
     end = next((place for place, sign in enumerate(text) if sign not in _BASE64), len(text))

@@ -9,7 +9,7 @@ from coordd.messages.client import Read, ReadResult, Written
 from coordd.messages.command import Done, Failure, Step, Transaction
 from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
 from coordd.types import Index
-from coordd_agent.cluster.client import understood
+from coordd_agent.cluster.client import send_with_downgrade
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.keys import kv, txn_recovery
 from coordd_agent.consul.keys.operations import Operation, TxnOp, operation
@@ -46,7 +46,7 @@ async def _txn(request: Request) -> Answer:
 async def _write(request: Request, steps: tuple[Step, ...]) -> Transacted:
     """Commit a transaction and return its results, even if the first response is lost."""
     for _ in range(_ATTEMPTS):
-        done = request_types.expect(await understood(request.cluster.send, Transaction(steps)), Written).result
+        done = request_types.expect(await send_with_downgrade(request.cluster.send, Transaction(steps)), Written).result
         if isinstance(done, Transacted):
             return done
         if isinstance(done, Failure):

@@ -25,7 +25,7 @@ _DELAY_IN_SECONDS = 1000
 """A lock delay below this number is in seconds, any other in nanoseconds."""
 _UUID_LENGTH, _UUID_HYPHENS = 36, 4
 _NO_NODE = "missing node registration"
-_NOT_NOW = re.compile(f"{_NO_NODE}|missing check .* registration|check .* is in critical state")
+_TRANSIENT_ERRORS = re.compile(f"{_NO_NODE}|missing check .* registration|check .* is in critical state")
 """Matches transient errors. They become a 500, so that clients retry."""
 
 
@@ -69,7 +69,7 @@ async def _create(request: Request) -> Answer[Identity]:
     try:
         await _write(request, command)
     except InvalidError as error:
-        if match := _NOT_NOW.match(error.text):
+        if match := _TRANSIENT_ERRORS.match(error.text):
             raise HttpError(500, match[0][0].upper() + match[0][1:]) from error
         raise
     return Answer({"ID": session})
@@ -141,7 +141,7 @@ def _id(request: Request) -> str:
     session = request.arguments["id"]
     if not session:
         raise HttpError(400, "Missing session")
-    if problem := _fault(session):
+    if problem := _uuid_error(session):
         raise HttpError(400, _LOOKUP + problem, read=True)
     return session.lower()
 
@@ -149,10 +149,10 @@ def _id(request: Request) -> str:
 def unknown_session(session: str) -> str:
     """Return the error text for a lock with a session that does not exist."""
     # Patroni looks for this text in a 500.
-    return _LOOKUP + problem if (problem := _fault(session)) else f'invalid session "{session}"'
+    return _LOOKUP + problem if (problem := _uuid_error(session)) else f'invalid session "{session}"'
 
 
-def _fault(identity: str) -> str:
+def _uuid_error(identity: str) -> str:
     """Return why a UUID is invalid, or "". As in Consul, hyphens may appear anywhere."""
     digits = identity.replace("-", "")
     if len(identity) != _UUID_LENGTH:

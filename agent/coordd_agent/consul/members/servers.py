@@ -163,11 +163,11 @@ async def _peers(request: Request) -> Answer[list[str]]:
 
 
 async def _ready(request: Request) -> Answer[str]:
-    syncer = request.agent.local.syncer
-    if not syncer.is_taken_in:
+    syncer = request.agent.local.anti_entropy
+    if not syncer.is_admitted:
         return Answer("the cluster has not taken this agent in yet: the agent's log says why", status=503)
     # An agent that restarts while no server is reachable stays ready: it answers from its cache.
-    if syncer.was_held and request.agent.metrics().get("etcd_ready") is False:
+    if syncer.was_claimed and request.agent.metrics().get("etcd_ready") is False:
         return Answer("the cluster has not enabled the key history for etcd's API yet", status=503)
     return Answer("ready")
 

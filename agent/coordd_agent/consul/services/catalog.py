@@ -27,11 +27,11 @@ from coordd.messages.query import (
 from coordd.services.check_kinds import RESERVED_CHECKS
 from coordd.services.server_instances import SERVERS
 from coordd_agent.access.local_permissions import may_see_service
-from coordd_agent.catalog.node_ids import is_id, is_part_of_id, of_id
+from coordd_agent.catalog.node_ids import find_by_id, is_id, is_id_prefix
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Read, Request
 from coordd_agent.consul.filtering import compiled
 from coordd_agent.consul.parameters import cache_age, consistency, read_options
-from coordd_agent.consul.replies import about_read
+from coordd_agent.consul.replies import query_meta_headers
 from coordd_agent.consul.schemas import CatalogService, Node, NodeWithServices, Service
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.registration import (
@@ -167,7 +167,9 @@ async def _services_that_fit(request: Request, wanted: dict[str, str], expressio
     for one in await asyncio.to_thread(keep, instances):
         tags.setdefault(one["ServiceName"], set()).update(one["ServiceTags"])
     shown: Json = {name: sorted(found) for name, found in tags.items()}
-    return Answer(shown, headers=about_read(listed, read_options(request.parameters).consistency, request.token))
+    return Answer(
+        shown, headers=query_meta_headers(listed, read_options(request.parameters).consistency, request.token)
+    )
 
 
 async def _instances(request: Request, *, mesh: bool = False) -> Read[list[CatalogService]]:
@@ -212,7 +214,7 @@ async def _one_node(
     request: Request, absent: Json, shape: Callable[[list[Service]], Json]
 ) -> Read[NodeWithServices | None]:
     name = named(request, "node", "Missing node name")
-    if is_part_of_id(name):
+    if is_id_prefix(name):
         name = await _name_of(request, name)
     authorizer = await request.cluster.authorizer()
 
@@ -238,7 +240,7 @@ async def _name_of(request: Request, name: str) -> str:
     if (await request.cluster.find(NodeCatalog(name), Catalog)).entries:
         return name
     result = await request.cluster.find(ListNodes(name.lower() if is_id(name) else ""), Nodes)
-    node = of_id(result.nodes, name, lambda one: one.node_id)
+    node = find_by_id(result.nodes, name, lambda one: one.node_id)
     return node.node if node else name
 
 

@@ -3,7 +3,7 @@
 import msgspec
 
 from coordd.messages.command import UpdateCoordinates
-from coordd.messages.coordinate import ORIGIN, Coordinate, coordinate_fault
+from coordd.messages.coordinate import ORIGIN, Coordinate, coordinate_problem
 from coordd.messages.query import Coordinates, ListCoordinates
 from coordd.services.server_instances import SERVERS
 from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Json, Read, Request
@@ -61,7 +61,7 @@ async def _update(request: Request) -> Answer:
     request = await request.at(payload.datacenter)
     one = payload.coord or Place()
     coordinate = Coordinate(one.vec, one.error, one.adjustment, one.height)
-    if problem := coordinate_fault(coordinate):
+    if problem := coordinate_problem(coordinate):
         raise HttpError(500, problem)  # as Consul has it
     await request.cluster.write(UpdateCoordinates(((payload.node, coordinate),)))
     return Answer(content_type="")

@@ -12,7 +12,7 @@ from coordd.messages.query import CheckInfo, HealthEntry, NodeInfo, ServiceInfo
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Json
 from coordd_agent.consul.schemas import CatalogService, Check, Mesh, Node, Service
-from coordd_agent.services.consul_checks import shown_definition
+from coordd_agent.services.consul_checks import definition_json
 from coordd_agent.services.consul_fields import document
 
 _NO_MESH: Mesh = {"Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}}, "Connect": {}}
@@ -86,7 +86,7 @@ def check(found: CheckInfo) -> Check:
         "Interval": _duration(one.interval),
         "Timeout": _duration(one.timeout),
         "ExposedPort": 0,
-        "Definition": shown_definition(found.definition) if found.definition else {},
+        "Definition": definition_json(found.definition) if found.definition else {},
         "CreateIndex": found.create_index,
         "ModifyIndex": found.modify_index,
     }

@@ -16,7 +16,7 @@ from functools import partial
 from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult
 from coordd_agent.consul.caller import REQUEST_S
-from coordd_agent.consul.filtering import Aside
+from coordd_agent.consul.filtering import SerialWorker
 from coordd_agent.future import Future
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.requests.dispatch import Requests
@@ -62,7 +62,7 @@ class Plan:
         if self._shown is None or found != self._last:
             self._last, self._shown = found, self._show(found)
             self.on_reply(self._shown)
-        shared.come(self._shown)
+        shared.set_result(self._shown)
 
 
 class Plans:
@@ -74,7 +74,7 @@ class Plans:
         self._written: dict[Hashable, tuple[ReadResult, Reply]] = {}
         self._slow: dict[Hashable, tuple[ReadResult, asyncio.Task[Reply]]] = {}
         self._bytes = 0
-        self.aside = Aside()
+        self.aside = SerialWorker()
 
     def get(self, key: Hashable) -> Plan | None:
         return self._plans.get(key)

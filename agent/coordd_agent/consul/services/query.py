@@ -19,8 +19,8 @@ from coordd.messages.prepared_query import (
     PutPreparedQuery,
 )
 from coordd.messages.query import Health
-from coordd.services.query_selection import chosen
-from coordd.services.query_templates import fill
+from coordd.services.query_selection import select_instances
+from coordd.services.query_templates import render
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.cluster.prepared_queries import instances_query
 from coordd_agent.consul import schemas
@@ -34,12 +34,12 @@ from coordd_agent.consul.services.server_service import entries
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
 from coordd_agent.requests.datacenters import Failover
-from coordd_agent.services.consul_definitions import meta_fault
+from coordd_agent.services.consul_definitions import meta_error
 from coordd_agent.services.consul_json import JsonError, parse_bool, parse_duration, parse_int
 
 _NO_UUID = "failed prepared query lookup: index error: UUID must be 36 characters"
 _NOT_FOUND = "Query not found"
-_DELETED = Answer(_NOT_FOUND.encode(), 404, TEXT, tells_read=False)
+_DELETED = Answer(_NOT_FOUND.encode(), 404, TEXT, has_query_meta=False)
 """The reply if the query was deleted while the client waited for a change."""
 _TAKEN = re.compile("query template with name '(.*)' already exists", re.DOTALL)
 _TEMPLATE_TYPE = "name_prefix_match"
@@ -76,7 +76,7 @@ def _query(given: schemas.PreparedQuery) -> PreparedQuery:
         raise _not_applied(f"failed compiling template: Bad Template.Type '{template.type}'")
     if query.template:
         try:
-            fill(query, query.name)
+            render(query, query.name)
         except InvalidError as error:
             raise _not_applied(f"failed compiling template: {_as_regexp(error.text)}") from error
     return query
@@ -101,7 +101,7 @@ def _fault(given: schemas.PreparedQuery) -> str:
         return f"Bad NearestN '{failover.nearest_n}', must be >= 0"
     if failover.targets and (failover.nearest_n or failover.datacenters):
         return "Targets cannot be populated with NearestN or Datacenters"
-    if problem := meta_fault(given.service.node_meta or {}, reserved=True):
+    if problem := meta_error(given.service.node_meta or {}, reserved=True):
         return problem
     try:
         ttl = parse_duration(given.dns.ttl) if given.dns.ttl else 0
@@ -273,7 +273,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
     remote = await _failover(request, result) if query.datacenters or query.nearest_datacenters else None
 
     def show(health: Health) -> schemas.QueryResult:
-        known, datacenter = chosen(query, Health(health.entries or servers)), request.agent.datacenter
+        known, datacenter = select_instances(query, Health(health.entries or servers)), request.agent.datacenter
         if not known and remote is not None:
             known, datacenter = remote.instances, remote.datacenter or datacenter
         shown = [health_entry(one, datacenter) for one in known]
@@ -284,7 +284,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
             "Nodes": ordered[:limit] if limit > 0 else ordered,
             "DNS": schemas.QueryDns(query.ttl),
             "Datacenter": datacenter,
-            "Failovers": remote.asked if remote is not None else 0,
+            "Failovers": remote.attempts if remote is not None else 0,
             **_about(request),
         }
 
@@ -294,7 +294,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
 async def _failover(request: Request, found: PreparedQueryInfo) -> Failover | None:
     """Fail over to the datacenters that the query names, if it has no local results."""
     health = await request.cluster.find(instances_query(found), Health)
-    if chosen(found.query, health):
+    if select_instances(found.query, health):
         return None
     return await request.agent.datacenters.fail_over(found, request.token, request.agent.datacenter)
 

@@ -25,8 +25,15 @@ from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul import schemas
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_checks import Definition, definition_text, kind_name
-from coordd_agent.services.consul_definitions import NamedPort, weights_fault, with_default_port, with_possible_ports
-from coordd_agent.services.consul_fields import GivenCheck, GivenToCatalog, GivenWithService, document, read, read_node
+from coordd_agent.services.consul_definitions import NamedPort, weights_error, with_default_port, with_valid_ports
+from coordd_agent.services.consul_fields import (
+    CatalogServiceInput,
+    CheckInput,
+    RegistrationNodeInput,
+    document,
+    read,
+    read_node,
+)
 
 _STATUSES: dict[str, CheckStatus] = {"": "critical", "critical": "critical", "passing": "passing"}
 _UUID_LENGTH = 36
@@ -34,7 +41,7 @@ _PROXY = "connect-proxy"
 _GATEWAYS = ("mesh-gateway", "terminating-gateway")
 
 
-class Check(GivenCheck, msgspec.Struct, frozen=True, rename="pascal"):
+class Check(CheckInput, msgspec.Struct, frozen=True, rename="pascal"):
     consul_name: ClassVar[str] = "HealthCheck"
     node: str = ""
     service_name: str = ""
@@ -48,7 +55,7 @@ class Check(GivenCheck, msgspec.Struct, frozen=True, rename="pascal"):
     peer_name: str = ""
 
 
-class Service(GivenToCatalog, msgspec.Struct, frozen=True, rename="pascal"):
+class Service(CatalogServiceInput, msgspec.Struct, frozen=True, rename="pascal"):
     consul_name: ClassVar[str] = "NodeService"
     kind: str = ""
     socket_path: str = ""
@@ -65,7 +72,7 @@ class Service(GivenToCatalog, msgspec.Struct, frozen=True, rename="pascal"):
     peer_name: str = ""
 
 
-class Registration(GivenWithService, msgspec.Struct, frozen=True, rename="pascal"):
+class Registration(RegistrationNodeInput, msgspec.Struct, frozen=True, rename="pascal"):
     consul_name: ClassVar[str] = "RegisterRequest"
     datacenter: str = ""
     service: Service | None = None
@@ -129,12 +136,12 @@ def uuid_fault(text: str) -> str:
 
 def described_service(given: Service) -> dict[str, Any]:
     described = read(given)
-    service = with_possible_ports(with_default_port(described.definition, given.ports))
+    service = with_valid_ports(with_default_port(described.definition, given.ports))
     if not service.name:
         raise HttpError(400, "Must provide service name with ID")
     if is_unspecified(service.address):
         raise HttpError(400, "Invalid service address")
-    if weights_fault(service):  # Consul accepts any weights here, and ignores invalid ones
+    if weights_error(service):  # Consul accepts any weights here, and ignores invalid ones
         service = msgspec.structs.replace(service, weight_passing=1, weight_warning=1)
     details = ServiceDetails(service.id, given.kind, _mesh_for(given, service), _mesh(given, described))
     return {

@@ -16,7 +16,7 @@ from coordd.messages.query import (
     Nodes,
     ServiceHealth,
 )
-from coordd_agent.catalog.locality import seconds_from
+from coordd_agent.catalog.locality import rtt_from
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Json, Parameter, Request
 
@@ -45,7 +45,7 @@ async def by_distance(request: Request, near: str | None = None, *, itself_first
     near = await _node_of(request, near)
     result = await request.cluster.find(ListCoordinates(), Coordinates)
     places = {node.lower(): one for node, one in result.nodes}
-    seconds = seconds_from(near, places, itself_first=itself_first)
+    seconds = rtt_from(near, places, itself_first=itself_first)
     return lambda items, node_of: sorted(items, key=lambda item: seconds(node_of(item)))
 
 

@@ -26,13 +26,13 @@ from coordd.messages.results import Trouble, Troubles, status_of, trouble_of
 from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Request
 from coordd_agent.consul.parameters import read_options
-from coordd_agent.consul.replies import about_read
+from coordd_agent.consul.replies import query_meta_headers
 from coordd_agent.consul.services.selection import instances_of
 
-_TOGETHER_S = 0.5
+_COALESCE_S = 0.5
 """Requests woken by a change wait for the next multiple of this interval and share one read. So an
 agent queries at most twice a second per token."""
-_MOST = 200
+_MAX_FALLBACK_READS = 200
 """How many nodes, and how many services, are read one by one from servers of an earlier version.
 The status of further services comes from their checks alone."""
 
@@ -40,7 +40,7 @@ The status of further services comes from their checks alone."""
 async def _troubles(request: Request) -> Answer:
     changed = await _next_change(request)
     if read_options(request.parameters).index:
-        await asyncio.sleep(-time.monotonic() % _TOGETHER_S)
+        await asyncio.sleep(-time.monotonic() % _COALESCE_S)
         request.cluster.allow(REQUEST_S)  # the wait has used up the deadline
     result = (await request.cluster.find(ListServices(troubles=True), ServiceNames)).troubles
     if result is None:
@@ -62,7 +62,9 @@ async def _troubles(request: Request) -> Answer:
             for service in result.services
         ],
     }
-    return Answer(shown, headers=about_read(changed, read_options(request.parameters).consistency, request.token))
+    return Answer(
+        shown, headers=query_meta_headers(changed, read_options(request.parameters).consistency, request.token)
+    )
 
 
 async def _of_older_servers(request: Request) -> Troubles:
@@ -74,9 +76,9 @@ async def _of_older_servers(request: Request) -> Troubles:
             named, name = (services, one.service_name) if one.check.service_id else (nodes, one.node)
             named.setdefault(name, []).append(one)
     out = [name for name, of in nodes.items() if any(map(_counts, of))]
-    for name in await _services_on(request, out[:_MOST]):
+    for name in await _services_on(request, out[:_MAX_FALLBACK_READS]):
         services.setdefault(name, [])
-    instances = await instances_of(request.cluster, list(services)[:_MOST])
+    instances = await instances_of(request.cluster, list(services)[:_MAX_FALLBACK_READS])
     return Troubles(
         tuple(Trouble(name, status_of(of), _reason(of)) for name, of in sorted(nodes.items())),
         tuple(_service(name, of, instances.get(name, ())) for name, of in sorted(services.items())),

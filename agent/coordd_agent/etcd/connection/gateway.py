@@ -11,13 +11,13 @@ from coordd.quotas import Held
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, admit, too_large
-from coordd_agent.etcd.connection.json_form import Json, JsonFormError, read_all, read_one, to_json, to_json_in_turns
+from coordd_agent.etcd.connection.json_form import Json, JsonFormError, read_all, read_one, to_json, to_json_async
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, http_status
 from coordd_agent.etcd.members import CLUSTER_VERSION, VERSION
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import fields_of
-from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
 
@@ -30,14 +30,14 @@ _JSON = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"
 class JsonGateway:
     """Answers requests to the JSON gateway. Implements `http.connection.protocol.Answers`."""
 
-    def __init__(self, cluster: Backend, methods: Mapping[str, Method], browsers: Browsers) -> None:
+    def __init__(self, cluster: Backend, methods: Mapping[str, Method], browsers: CrossOriginGuard) -> None:
         """`methods` maps each gateway path to its method."""
         self._cluster = cluster
         self._methods = methods
         self._browsers = browsers
 
     def answer(self, incoming: Incoming) -> Reply | Coroutine[None, None, Reply]:
-        if problem := self._browsers.fault(incoming.headers):
+        if problem := self._browsers.rejection_reason(incoming.headers):
             return plain(403, problem)
         if incoming.crowded is not None:
             incoming.keep_alive = False
@@ -45,26 +45,26 @@ class JsonGateway:
         path = incoming.path.decode("latin-1")
         if path == "/version":
             versions = {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}
-            return _shown(versions) if incoming.method == "GET" else _text(405, "Method Not Allowed\n")
+            return _json_reply(versions) if incoming.method == "GET" else _text_reply(405, "Method Not Allowed\n")
         method = next((self._methods.get(path[len(prefix) :]) for prefix in _PREFIXES if path.startswith(prefix)), None)
         if method is None:
-            return _text(404, "404 page not found\n")
+            return _text_reply(404, "404 page not found\n")
         if incoming.method == "OPTIONS":
             return Reply(200)
         if incoming.method != "POST":
-            return _text(405, "Method Not Allowed\n")
-        incoming.ends_with_client = method.is_stream or method.waits
+            return _text_reply(405, "Method Not Allowed\n")
+        incoming.cancel_on_disconnect = method.is_stream or method.waits
         token = incoming.headers.get("authorization", "")
         caller = Caller(self._cluster, token, method.seconds, incoming.address, method.name)
-        return self._stream(method, caller, incoming) if method.is_stream else self._one(method, caller, incoming)
+        return self._stream(method, caller, incoming) if method.is_stream else self._unary(method, caller, incoming)
 
     def body_limit(self, incoming: Incoming) -> int:
         return MAX_BODY_BYTES
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
-        return _failed(too_large(size))
+        return _error_reply(too_large(size))
 
-    async def _one(self, method: Method, caller: Caller, incoming: Incoming) -> Reply:
+    async def _unary(self, method: Method, caller: Caller, incoming: Incoming) -> Reply:
         try:
             await admit(caller, method)
             request = read_one(method.request, incoming.body)
@@ -73,21 +73,21 @@ class JsonGateway:
             response = await method.answer(caller, request)
             if isinstance(response, Chunk):
                 return Reply(200, _chunked(response, caller.held), dict(_JSON))
-            return _shown(await to_json_in_turns(response))
+            return _json_reply(await to_json_async(response))
         except JsonFormError as error:
-            return _failed(EtcdError(INVALID, str(error)))
+            return _error_reply(EtcdError(INVALID, str(error)))
         except Exception as error:
-            return _failed(caller.status(error))
+            return _error_reply(caller.status(error))
 
     async def _stream(self, method: Method, caller: Caller, incoming: Incoming) -> Reply:
         """Serve a streaming method. The first response determines the HTTP status; a later error is
         sent as a line of the body."""
-        responses = method.run(caller, _each(read_all(method.request, incoming.body)))
+        responses = method.run(caller, _iter_requests(read_all(method.request, incoming.body)))
         try:
             await caller.require_admission()
             first = await anext(responses, None)
         except Exception as error:
-            return _failed(await method.failure(caller, error))
+            return _error_reply(await method.failure(caller, error))
         return Reply(200, _lines(method, caller, first, responses), dict(_JSON))
 
 
@@ -98,19 +98,19 @@ async def _chunked(first: Chunk, held: Held) -> AsyncGenerator[bytes]:
     yield b'{"%s":[' % name.encode()
     separator, fields = b"", dict[str, Json]()
     async for message in messages(first):
-        fields = await to_json_in_turns(message)
+        fields = await to_json_async(message)
         if pairs := fields.pop(name, None):
             pairs = separator + msgspec.json.encode(pairs)[1:-1]
             separator = b","
-            held.take(len(pairs))
+            held.acquire(len(pairs))
             try:
                 yield pairs
             finally:
-                held.leave(len(pairs))
+                held.release(len(pairs))
     yield b"]," + msgspec.json.encode(fields)[1:]
 
 
-async def _each(requests: Iterator[Message]) -> AsyncIterator[Message]:
+async def _iter_requests(requests: Iterator[Message]) -> AsyncIterator[Message]:
     """Yield the requests in a body. Raises: EtcdError if a request is malformed."""
     try:
         for request in requests:
@@ -137,25 +137,25 @@ def _line(document: object) -> bytes:
     return msgspec.json.encode(document) + b"\n"
 
 
-def _told(error: EtcdError) -> dict[str, object]:
+def _error_fields(error: EtcdError) -> dict[str, object]:
     return {"error": error.text, "message": error.text, "code": error.code}
 
 
 def _stream_error(error: EtcdError) -> dict[str, object]:
     """Return an error with the fields of both etcd 3.5 and later versions."""
     status = HTTPStatus(http_status(error))
-    return {**_told(error), "grpc_code": error.code, "http_code": status.value, "http_status": status.phrase}
+    return {**_error_fields(error), "grpc_code": error.code, "http_code": status.value, "http_status": status.phrase}
 
 
-def _failed(error: EtcdError) -> Reply:
-    return Reply(http_status(error), msgspec.json.encode(_told(error)), dict(_JSON))
+def _error_reply(error: EtcdError) -> Reply:
+    return Reply(http_status(error), msgspec.json.encode(_error_fields(error)), dict(_JSON))
 
 
-def _shown(document: object) -> Reply:
+def _json_reply(document: object) -> Reply:
     return Reply(200, msgspec.json.encode(document), dict(_JSON))
 
 
-def _text(status: int, text: str) -> Reply:
+def _text_reply(status: int, text: str) -> Reply:
     return Reply(
         status, text.encode(), {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
     )

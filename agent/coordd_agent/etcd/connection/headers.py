@@ -10,7 +10,7 @@ import hpack
 
 __all__ = ["Headers"]
 
-MAX_KNOWN, LONGEST_KNOWN = 8, 512
+MAX_CACHED_BLOCKS, MAX_CACHED_BLOCK_BYTES = 8, 512
 """Maximum number of cached blocks, and the maximum size of one in bytes."""
 
 
@@ -18,19 +18,19 @@ class Headers:
     def __init__(self, max_bytes: int) -> None:
         """Accept header blocks of at most this size."""
         self._decoder = hpack.Decoder(max_bytes)
-        self._known: dict[bytes, Mapping[str, str]] = {}
+        self._cache: dict[bytes, Mapping[str, str]] = {}
 
     def read(self, block: bytes) -> Mapping[str, str]:
         """Return the headers by name. Raises: hpack.HPACKError, UnicodeDecodeError."""
-        if (cached := self._known.get(block)) is not None:
+        if (cached := self._cache.get(block)) is not None:
             return cached
         newest, size = self._table()
         headers = {str(name): str(value) for name, value in self._decoder.decode(block)}
         newest_now, size_now = self._table()
-        if newest_now is not newest or size_now != size or len(self._known) >= MAX_KNOWN:
-            self._known.clear()
-        elif len(block) <= LONGEST_KNOWN:
-            self._known[block] = headers
+        if newest_now is not newest or size_now != size or len(self._cache) >= MAX_CACHED_BLOCKS:
+            self._cache.clear()
+        elif len(block) <= MAX_CACHED_BLOCK_BYTES:
+            self._cache[block] = headers
         return headers
 
     def _table(self) -> tuple[object, tuple[int, int]]:

@@ -29,15 +29,15 @@ import hpack
 from coordd.errors import BusyError
 from coordd_agent.etcd.connection.headers import Headers
 from coordd_agent.etcd.connection.stream import (
+    CANCEL,
     END_HEADERS,
     END_STREAM,
     FLOW_CONTROL,
-    GIVEN_UP,
+    HIGH_WATER_BYTES,
     MAX_WINDOW,
-    MUCH_UNSENT,
+    REQUEST_TIMEOUT_S,
     STREAM_WINDOW,
-    WHOLE_S,
-    ConnectionFaultError,
+    Http2ConnectionError,
     Receiver,
     Stream,
     frame,
@@ -58,7 +58,7 @@ MAX_UPLOADS = 8
 MAX_RANGES = 128
 """Maximum concurrent range calls per connection; further ones wait, because responses would pile up
 at a slow client. This many maximum-size values fit in the memory quota."""
-FRAMES_PER_TURN = 1024
+FRAMES_PER_ITERATION = 1024
 _BYTES_PER_FRAME = 16
 """Parsing this many bytes of headers or settings costs about as much as handling one frame."""
 MAX_FRAME = 16 * 1024
@@ -67,7 +67,7 @@ CONNECTION_WINDOW = 4 * 1024 * 1024
 """The connection's flow-control window for incoming data."""
 WRITE_S = 60.0
 """A client that is too slow to read its replies is disconnected after this time."""
-LOOK_S = 20.0
+KEEPALIVE_S = 20.0
 """Keepalive interval of a connection with streams. A client that was silent for one interval gets a
 PING."""
 
@@ -75,7 +75,7 @@ _DATA, _HEADERS, _PRIORITY_FRAME, _RESET, _SETTINGS, _PUSH, _PING, _GOAWAY, _WIN
 _ACK = 0x1
 _PADDED, _PRIORITY = 0x8, 0x20
 _ENABLE_PUSH, _INITIAL_WINDOW, _MAX_FRAME_SIZE, _MAX_HEAD = 2, 4, 5, 6
-_PROTOCOL_ERROR, _STREAM_CLOSED, _FRAME_SIZE, _COMPRESSION, _CALM = 1, 5, 6, 9, 11
+_PROTOCOL_ERROR, _STREAM_CLOSED, _FRAME_SIZE, _COMPRESSION, _ENHANCE_YOUR_CALM = 1, 5, 6, 9, 11
 _FIXED_SIZES = {_PRIORITY_FRAME: 5, _RESET: 4, _PING: 8, _WINDOW: 4}
 
 
@@ -104,7 +104,7 @@ class Http2(asyncio.Protocol):
         self._on_begin = on_begin
         self._on_end = on_end
         self._transport: asyncio.Transport | None = None
-        self._rest = b""
+        self._buffer = b""
         self._prefaced = self._has_settings = False
         self._headers = Headers(MAX_HEAD_BYTES)
         self._block: tuple[int, int, bytes] | None = None
@@ -120,15 +120,15 @@ class Http2(asyncio.Protocol):
         self._ranges: set[int] = set()
         self._uploads: set[int] = set()
         self._queued_uploads: dict[int, Stream] = {}
-        self._budget = FRAMES_PER_TURN
+        self._budget = FRAMES_PER_ITERATION
         """Frames that may still be handled before yielding to other connections."""
         self._is_paused = self._will_resume = False
-        self._last = 0
-        self._widened = self._settings_widened = False
+        self._last_stream_id = 0
+        self._window_grew = self._initial_window_grew = False
         """Whether a shared window has grown. All streams are flushed once the received data is
         processed."""
         self._closed = False
-        self._heard = self._pinged = 0.0
+        self._received_at = self._pinged_at = 0.0
         """When data was last received, and when the last PING was sent."""
         self._received = 0
         self._out: list[bytes] = []
@@ -143,30 +143,30 @@ class Http2(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         self.address = str(peer[0]) if peer else ""
         self.user = common_name(transport)
-        self._rest_from_now()
+        self._reset_idle_deadline()
         self.write(frame(_SETTINGS, 0, 0, _MAX_HEAD.to_bytes(2, "big") + MAX_HEAD_BYTES.to_bytes(4, "big")))
         self.write(frame(_WINDOW, 0, 0, (CONNECTION_WINDOW - STREAM_WINDOW).to_bytes(4, "big")))
         self._on_begin(self)
         if self.crowded is not None:
-            self.close(_CALM)
+            self.close(_ENHANCE_YOUR_CALM)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport, self._closed = None, True
         for stream in list(self._streams.values()):
-            self._forget(stream)
+            self._remove_stream(stream)
             stream.abandon()
         self._on_end(self)
 
     def data_received(self, data: bytes) -> None:
         if self._closed:
             return
-        self._heard = time.monotonic()
+        self._received_at = time.monotonic()
         try:
-            self._read(self._rest + data if self._rest else data)
-            if self._widened:
+            self._read(self._buffer + data if self._buffer else data)
+            if self._window_grew:
                 self._flush_all()
-        except ConnectionFaultError as error:
-            if error.code == _CALM:
+        except Http2ConnectionError as error:
+            if error.code == _ENHANCE_YOUR_CALM:
                 record_refusal("header_bytes", f"headers exceed {MAX_HEAD_BYTES} bytes")
             self.close(error.code)
         self._write_out()
@@ -178,9 +178,9 @@ class Http2(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.is_slow = False
-        self.deadline = time.monotonic() + LOOK_S
-        self._rest_from_now()
-        self._flush_in_turn()
+        self.deadline = time.monotonic() + KEEPALIVE_S
+        self._reset_idle_deadline()
+        self._flush_blocked()
         for stream in self._streams.values():
             stream.wake()
         self._resume_soon()
@@ -206,7 +206,7 @@ class Http2(asyncio.Protocol):
     def _resume(self) -> None:
         """Handle the buffered frames, and resume reading unless backpressure still applies."""
         self._will_resume = False
-        self._budget = FRAMES_PER_TURN
+        self._budget = FRAMES_PER_ITERATION
         self.data_received(b"")
         if self._closed or self._will_resume or self._is_congested or self._transport is None:
             return
@@ -244,8 +244,8 @@ class Http2(asyncio.Protocol):
         self._uploads.discard(stream.id)
         if self._queued_uploads and len(self._uploads) < MAX_UPLOADS:
             next_stream = self._queued_uploads.pop(next(iter(self._queued_uploads)))
-            next_stream.due = time.monotonic() + WHOLE_S
-            next_stream.allow_all()
+            next_stream.due = time.monotonic() + REQUEST_TIMEOUT_S
+            next_stream.replenish_window()
 
     # --- frames -------------------------------------------------------------------------------------------------------
 
@@ -254,10 +254,10 @@ class Http2(asyncio.Protocol):
         position = 0
         if not self._prefaced:
             if len(data) < len(PREFACE):
-                self._rest = data
+                self._buffer = data
                 return
             if not data.startswith(PREFACE):
-                raise ConnectionFaultError(_PROTOCOL_ERROR)
+                raise Http2ConnectionError(_PROTOCOL_ERROR)
             self._prefaced, position = True, len(PREFACE)
         while len(data) - position >= 9:
             if self._budget <= 0 or self._is_congested:
@@ -266,7 +266,7 @@ class Http2(asyncio.Protocol):
                 break
             size = int.from_bytes(data[position : position + 3], "big")
             if size > MAX_FRAME:
-                raise ConnectionFaultError(_FRAME_SIZE)
+                raise Http2ConnectionError(_FRAME_SIZE)
             end = position + 9 + size
             if len(data) < end:
                 break
@@ -274,94 +274,94 @@ class Http2(asyncio.Protocol):
             self._frame(data[position + 3], data[position + 4], stream_id, data[position + 9 : end])
             self._budget -= 1
             position = end
-        self._rest = data[position:]
+        self._buffer = data[position:]
 
-    def _frame(self, kind: int, flags: int, number: int, content: bytes) -> None:
-        if self._block is not None and (kind != _CONTINUATION or number != self._block[0]):
-            raise ConnectionFaultError(_PROTOCOL_ERROR)
+    def _frame(self, kind: int, flags: int, stream_id: int, content: bytes) -> None:
+        if self._block is not None and (kind != _CONTINUATION or stream_id != self._block[0]):
+            raise Http2ConnectionError(_PROTOCOL_ERROR)
         if not self._has_settings and kind != _SETTINGS:
-            raise ConnectionFaultError(_PROTOCOL_ERROR)
+            raise Http2ConnectionError(_PROTOCOL_ERROR)
         if kind == _DATA:
-            self._data(flags, number, content)
+            self._data(flags, stream_id, content)
         elif kind == _HEADERS:
             content = _without_padding(flags, content)
             if flags & _PRIORITY and len(content) < 5:
-                raise ConnectionFaultError(_FRAME_SIZE)
-            self._head(number, flags, content[5:] if flags & _PRIORITY else content)
+                raise Http2ConnectionError(_FRAME_SIZE)
+            self._header_block(stream_id, flags, content[5:] if flags & _PRIORITY else content)
         elif kind == _CONTINUATION:
             if self._block is None:
-                raise ConnectionFaultError(_PROTOCOL_ERROR)
+                raise Http2ConnectionError(_PROTOCOL_ERROR)
             _, first_flags, partial_block = self._block
-            self._head(number, first_flags & END_STREAM | flags & END_HEADERS, partial_block + content)
+            self._header_block(stream_id, first_flags & END_STREAM | flags & END_HEADERS, partial_block + content)
         else:
-            _validate_control(kind, flags, number, len(content))
+            _validate_control(kind, flags, stream_id, len(content))
             if kind == _WINDOW:
-                self._widen(number, content)
-            elif kind == _RESET and (stream := self._streams.get(number)) is not None:
-                self._forget(stream)
+                self._window_update(stream_id, content)
+            elif kind == _RESET and (stream := self._streams.get(stream_id)) is not None:
+                self._remove_stream(stream)
                 stream.abandon()
             elif kind == _SETTINGS and not flags & _ACK:
                 self._settings(content)
             elif kind == _PING and not flags & _ACK:
-                self._rest_from_now()
+                self._reset_idle_deadline()
                 self.write(frame(_PING, _ACK, 0, content))
 
-    def _head(self, number: int, flags: int, block: bytes) -> None:
-        if not number % 2:
-            raise ConnectionFaultError(_PROTOCOL_ERROR)
+    def _header_block(self, stream_id: int, flags: int, block: bytes) -> None:
+        if not stream_id % 2:
+            raise Http2ConnectionError(_PROTOCOL_ERROR)
         if len(block) > MAX_HEAD_BYTES:
-            raise ConnectionFaultError(_CALM)
+            raise Http2ConnectionError(_ENHANCE_YOUR_CALM)
         if not flags & END_HEADERS:
             if self._block is not None and len(block) == len(self._block[2]):
-                raise ConnectionFaultError(_PROTOCOL_ERROR)  # a client could send empty frames forever
-            self._block = number, flags, block
+                raise Http2ConnectionError(_PROTOCOL_ERROR)  # a client could send empty frames forever
+            self._block = stream_id, flags, block
             return
         self._block = None
         self._budget -= len(block) // _BYTES_PER_FRAME
         try:
             headers = self._headers.read(block)
         except hpack.OversizedHeaderListError as error:
-            raise ConnectionFaultError(_CALM) from error
+            raise Http2ConnectionError(_ENHANCE_YOUR_CALM) from error
         except (hpack.HPACKError, UnicodeDecodeError) as error:
-            raise ConnectionFaultError(_COMPRESSION) from error
-        if number > self._last:
-            self._open(number, headers, ended=bool(flags & END_STREAM))
+            raise Http2ConnectionError(_COMPRESSION) from error
+        if stream_id > self._last_stream_id:
+            self._open(stream_id, headers, ended=bool(flags & END_STREAM))
         elif not flags & END_STREAM or ":method" in headers:
-            raise ConnectionFaultError(_PROTOCOL_ERROR)
-        elif (stream := self._streams.get(number)) is not None:  # trailers, which no method uses
+            raise Http2ConnectionError(_PROTOCOL_ERROR)
+        elif (stream := self._streams.get(stream_id)) is not None:  # trailers, which no method uses
             self._deliver(stream, b"", ended=True)
 
-    def _open(self, number: int, headers: Mapping[str, str], *, ended: bool) -> None:
-        self._last = number
+    def _open(self, stream_id: int, headers: Mapping[str, str], *, ended: bool) -> None:
+        self._last_stream_id = stream_id
         if ":method" not in headers or ":path" not in headers:
-            self.write(frame(_RESET, 0, number, _PROTOCOL_ERROR.to_bytes(4, "big")))
+            self.write(frame(_RESET, 0, stream_id, _PROTOCOL_ERROR.to_bytes(4, "big")))
             return
         if not self._streams and not self.is_slow:
-            self.deadline = self._heard + LOOK_S
-        stream = self._streams[number] = Stream(self, number, headers)
+            self.deadline = self._received_at + KEEPALIVE_S
+        stream = self._streams[stream_id] = Stream(self, stream_id, headers)
         stream.receiver = self._on_request(stream)
-        if number not in self._streams:
+        if stream_id not in self._streams:
             stream.receiver.gone()  # the receiver has already replied
             return
         try:
             if stream.held is not None:
-                stream.held.take(STREAM_BYTES + _size_of(headers))
+                stream.held.acquire(STREAM_BYTES + _size_of(headers))
         except BusyError:
-            self._reset(stream, _CALM)
+            self._reset(stream, _ENHANCE_YOUR_CALM)
             return
         if ended:
             self._deliver(stream, b"", ended=True)
 
-    def _data(self, flags: int, number: int, content: bytes) -> None:
-        if not number % 2 or number > self._last:
-            raise ConnectionFaultError(_PROTOCOL_ERROR)
+    def _data(self, flags: int, stream_id: int, content: bytes) -> None:
+        if not stream_id % 2 or stream_id > self._last_stream_id:
+            raise Http2ConnectionError(_PROTOCOL_ERROR)
         self._received += len(content)
         if self._received >= CONNECTION_WINDOW // 2:
             self.write(frame(_WINDOW, 0, 0, self._received.to_bytes(4, "big")))
             self._received = 0
         data = _without_padding(flags, content)
-        if (stream := self._streams.get(number)) is not None:
-            stream.take(len(content))
+        if (stream := self._streams.get(stream_id)) is not None:
+            stream.consume_window(len(content))
             self._deliver(stream, data, ended=bool(flags & END_STREAM))
 
     def _deliver(self, stream: Stream, data: bytes, *, ended: bool) -> None:
@@ -374,28 +374,28 @@ class Http2(asyncio.Protocol):
         if stream.receiver is not None:
             stream.receiver.received(data, ended)
 
-    def _widen(self, number: int, content: bytes) -> None:
+    def _window_update(self, stream_id: int, content: bytes) -> None:
         if not (size := int.from_bytes(content, "big") & MAX_WINDOW):
-            raise ConnectionFaultError(_PROTOCOL_ERROR)
-        if number:
-            if (stream := self._streams.get(number)) is not None:
-                stream.widen(size)
+            raise Http2ConnectionError(_PROTOCOL_ERROR)
+        if stream_id:
+            if (stream := self._streams.get(stream_id)) is not None:
+                stream.grow_window(size)
                 stream.flush()
             return
         self.window += size
         if self.window > MAX_WINDOW:
-            raise ConnectionFaultError(FLOW_CONTROL)
-        self._widened = True
+            raise Http2ConnectionError(FLOW_CONTROL)
+        self._window_grew = True
 
     def _flush_all(self) -> None:
         """Flush all streams after a shared window has grown. Raises: ConnectionFaultError."""
-        if self._settings_widened:
+        if self._initial_window_grew:
             for stream in self._streams.values():
                 stream.require_window()
-        self._widened = self._settings_widened = False
-        self._flush_in_turn()
+        self._window_grew = self._initial_window_grew = False
+        self._flush_blocked()
 
-    def _flush_in_turn(self) -> None:
+    def _flush_blocked(self) -> None:
         """Flush the blocked streams round-robin."""
         for stream_id, stream in list(self._blocked.items()):
             if self.is_slow or self.window <= 0:
@@ -412,24 +412,24 @@ class Http2(asyncio.Protocol):
             value = int.from_bytes(content[position + 2 : position + 6], "big")
             if name == _INITIAL_WINDOW:
                 if value > MAX_WINDOW:
-                    raise ConnectionFaultError(FLOW_CONTROL)
+                    raise Http2ConnectionError(FLOW_CONTROL)
                 if value > self.stream_window:
-                    self._widened = self._settings_widened = True
+                    self._window_grew = self._initial_window_grew = True
                 self.stream_window = value
             elif name == _MAX_FRAME_SIZE:
                 if not MAX_FRAME <= value < 1 << 24:
-                    raise ConnectionFaultError(_PROTOCOL_ERROR)
+                    raise Http2ConnectionError(_PROTOCOL_ERROR)
                 self.max_frame = min(value, 1 << 20)
             elif name == _ENABLE_PUSH and value > 1:
-                raise ConnectionFaultError(_PROTOCOL_ERROR)
+                raise Http2ConnectionError(_PROTOCOL_ERROR)
         self.write(frame(_SETTINGS, _ACK, 0, b""))
 
     def _reset(self, stream: Stream, code: int) -> None:
         self.write(frame(_RESET, 0, stream.id, code.to_bytes(4, "big")))
-        self._forget(stream)
+        self._remove_stream(stream)
         stream.abandon()
 
-    def _forget(self, stream: Stream) -> None:
+    def _remove_stream(self, stream: Stream) -> None:
         del self._streams[stream.id]
         self._blocked.pop(stream.id, None)
         self._backlog_weight -= self._backlog.pop(stream.id, 0)
@@ -439,7 +439,7 @@ class Http2(asyncio.Protocol):
         if self._uploads:
             self._end_upload(stream)
         self._resume_soon()
-        self._rest_from_now()
+        self._reset_idle_deadline()
 
     # --- for streams --------------------------------------------------------------------------------------------------
 
@@ -448,7 +448,7 @@ class Http2(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._write_out)
         self._out.append(data)
         self._out_bytes += len(data)
-        if self._out_bytes > MUCH_UNSENT:  # so that a client that does not read is noticed at once
+        if self._out_bytes > HIGH_WATER_BYTES:  # so that a client that does not read is noticed at once
             self._write_out()
 
     def _write_out(self) -> None:
@@ -468,13 +468,13 @@ class Http2(asyncio.Protocol):
     def finish(self, stream: Stream) -> None:
         """Remove a stream whose reply is complete."""
         if stream.id in self._streams:
-            self._forget(stream)
+            self._remove_stream(stream)
             if not stream.ended:
                 self.write(frame(_RESET, 0, stream.id, bytes(4)))  # NO_ERROR: tells the client to stop sending
         if stream.receiver is not None:
             stream.receiver.gone()
 
-    def _rest_from_now(self) -> None:
+    def _reset_idle_deadline(self) -> None:
         if not self._streams and not self.is_slow:
             self.deadline = time.monotonic() + self._idle_s
 
@@ -484,7 +484,7 @@ class Http2(asyncio.Protocol):
         """Send GOAWAY with the last stream id and close the connection. Clients retry later streams
         at another endpoint."""
         self._closed = True
-        self.write(frame(_GOAWAY, 0, 0, self._last.to_bytes(4, "big") + code.to_bytes(4, "big")))
+        self.write(frame(_GOAWAY, 0, 0, self._last_stream_id.to_bytes(4, "big") + code.to_bytes(4, "big")))
         self._write_out()
         self.deadline = time.monotonic() + WRITE_S
         if self._transport is not None:
@@ -498,22 +498,22 @@ class Http2(asyncio.Protocol):
         elif not self._streams:
             self.close()
         elif self._is_paused:  # whatever the client has sent is still unread
-            self.deadline = time.monotonic() + LOOK_S
-        elif self._pinged > self._heard:
+            self.deadline = time.monotonic() + KEEPALIVE_S
+        elif self._pinged_at > self._received_at:
             self.abort()
         else:
-            self._look(time.monotonic())
+            self._check_timeouts(time.monotonic())
 
-    def _look(self, now: float) -> None:
+    def _check_timeouts(self, now: float) -> None:
         """Abort streams that have timed out, and PING a silent client."""
         waiting = (stream for stream in self._streams.values() if stream.id not in self._queued_uploads)
-        for stream in [stream for stream in waiting if stream.is_late(now, WRITE_S)]:
-            self._reset(stream, GIVEN_UP)
-        if now - self._heard >= LOOK_S:
-            self._pinged = now
+        for stream in [stream for stream in waiting if stream.has_timed_out(now, WRITE_S)]:
+            self._reset(stream, CANCEL)
+        if now - self._received_at >= KEEPALIVE_S:
+            self._pinged_at = now
             self.write(frame(_PING, 0, 0, bytes(8)))
-        self.deadline = now + LOOK_S
-        self._rest_from_now()
+        self.deadline = now + KEEPALIVE_S
+        self._reset_idle_deadline()
 
     def refuse(self, reply: Reply) -> None:
         self.crowded = reply
@@ -528,28 +528,28 @@ def _size_of(headers: Mapping[str, str]) -> int:
     return sum(map(len, chain.from_iterable(headers.items()))) + 128 * len(headers)
 
 
-def _validate_control(kind: int, flags: int, number: int, size: int) -> None:
+def _validate_control(kind: int, flags: int, stream_id: int, size: int) -> None:
     """Check the stream and size of a frame without data or headers, as RFC 9113 section 6 requires.
     Frames for a client's stream that was never opened are allowed, because gRPC's C core resets such
     a stream if a call is cancelled at once. Raises: ConnectionFaultError."""
     if (
         kind == _PUSH
-        or (kind in (_SETTINGS, _PING, _GOAWAY) and number)
-        or (kind == _PRIORITY_FRAME and not number)
-        or (not number % 2 and (kind == _RESET or (kind == _WINDOW and number)))
+        or (kind in (_SETTINGS, _PING, _GOAWAY) and stream_id)
+        or (kind == _PRIORITY_FRAME and not stream_id)
+        or (not stream_id % 2 and (kind == _RESET or (kind == _WINDOW and stream_id)))
     ):
-        raise ConnectionFaultError(_PROTOCOL_ERROR)
+        raise Http2ConnectionError(_PROTOCOL_ERROR)
     if (
         size != _FIXED_SIZES.get(kind, size)
         or (kind == _GOAWAY and size < 8)
         or (kind == _SETTINGS and (size if flags & _ACK else size % 6))
     ):
-        raise ConnectionFaultError(_FRAME_SIZE)
+        raise Http2ConnectionError(_FRAME_SIZE)
 
 
 def _without_padding(flags: int, content: bytes) -> bytes:
     if not flags & _PADDED:
         return content
     if not content or content[0] >= len(content):
-        raise ConnectionFaultError(_PROTOCOL_ERROR)
+        raise Http2ConnectionError(_PROTOCOL_ERROR)
     return content[1 : len(content) - content[0]]

@@ -22,9 +22,9 @@ Json: TypeAlias = Any
 MAX_ITEMS, MAX_MESSAGES = 4096, 32_768
 """Maximum list items in one request, and maximum requests in one body. A transaction may have 1,024
 operations."""
-DEEPEST = 100
+MAX_DEPTH = 100
 """Maximum nesting depth. The `protobuf` package allows no more than 100."""
-MADE_AT_ONCE = 256
+BATCH_SIZE = 256
 """Number of flat messages, such as keys, to convert before yielding to the event loop."""
 _BOUNDS = {"int64": (-(1 << 63), 1 << 63), "uint64": (0, 1 << 64), "uint32": (0, 1 << 32)}
 _SPACE = re.compile(r"\s*")
@@ -38,24 +38,24 @@ class JsonFormError(ValueError):
 
 
 def to_json(message: Message) -> dict[str, Json]:
-    encoders = _shown(message.DESCRIPTOR.name)
+    encoders = _encoders(message.DESCRIPTOR.name)
     return {field.name: encoders[field.name](value) for field, value in message.ListFields()}
 
 
-async def to_json_in_turns(message: Message) -> Json:
+async def to_json_async(message: Message) -> Json:
     """Like `to_json`, but yield to the event loop periodically. Thousands of keys take a second."""
-    encoders, converted = _shown(message.DESCRIPTOR.name), dict[str, Json]()
+    encoders, converted = _encoders(message.DESCRIPTOR.name), dict[str, Json]()
     for field, value in message.ListFields():
         if field.message_type is None:
             converted[field.name] = encoders[field.name](value)
         elif not isinstance(value, Sequence):
-            converted[field.name] = await to_json_in_turns(value)
+            converted[field.name] = await to_json_async(value)
         elif any(inner.message_type is not None for inner in field.message_type.fields):
-            converted[field.name] = [await to_json_in_turns(item) for item in value]
+            converted[field.name] = [await to_json_async(item) for item in value]
         else:
             converted[field.name] = parts = list[Json]()
-            for begin in range(0, len(value), MADE_AT_ONCE):
-                parts += map(to_json, value[begin : begin + MADE_AT_ONCE])
+            for begin in range(0, len(value), BATCH_SIZE):
+                parts += map(to_json, value[begin : begin + BATCH_SIZE])
                 await asyncio.sleep(0)
     return converted
 
@@ -74,33 +74,34 @@ def read_all(kind: str, text: bytes) -> Iterator[Message]:
         body = text.decode()
     except UnicodeDecodeError as error:
         raise JsonFormError(f"the request is not valid UTF-8: {error}") from error
-    position = _after_space(body, 0)
+    position = _skip_whitespace(body, 0)
     while position < len(body):
         try:
             value, position = _decoder.raw_decode(body, position)
         except (ValueError, RecursionError) as error:
             raise JsonFormError(f"the request is not valid JSON: {error}") from error
-        yield _Reading().message(kind, value, "the request")
-        position = _after_space(body, position)
+        yield _RequestDecoder().message(kind, value, "the request")
+        position = _skip_whitespace(body, position)
 
 
-def _after_space(text: str, position: int) -> int:
+def _skip_whitespace(text: str, position: int) -> int:
     whitespace = _SPACE.match(text, position)
     return whitespace.end() if whitespace else position
 
 
 @cache
-def _shown(message: str) -> dict[str, Callable[[Any], Json]]:
+def _encoders(message: str) -> dict[str, Callable[[Any], Json]]:
     return {
-        field.name: _all_of(_one(field.type)) if field.is_list else _one(field.type) for field in fields_of(message)
+        field.name: _list_encoder(_encoder(field.type)) if field.is_list else _encoder(field.type)
+        for field in fields_of(message)
     }
 
 
-def _all_of(one: Callable[[Any], Json]) -> Callable[[Any], Json]:
-    return lambda values: [one(value) for value in values]
+def _list_encoder(encode: Callable[[Any], Json]) -> Callable[[Any], Json]:
+    return lambda values: [encode(value) for value in values]
 
 
-def _one(kind: str) -> Callable[[Any], Json]:
+def _encoder(kind: str) -> Callable[[Any], Json]:
     if kind in MESSAGES:
         return to_json
     if kind in ENUMS:
@@ -122,7 +123,7 @@ def _camel(name: str) -> str:
     return re.sub(r"_(\w)", lambda letter: letter[1].upper(), name)
 
 
-class _Reading:
+class _RequestDecoder:
     """Converts one request from JSON. Items and depth are limited, as short JSON can become many
     messages."""
 
@@ -130,15 +131,15 @@ class _Reading:
         self._items = 0
         self._depth = 0
 
-    def message(self, kind: str, value: Json, place: str) -> Message:
+    def message(self, kind: str, value: Json, path: str) -> Message:
         """Convert a JSON object. `path` identifies it in errors. Raises: JsonFormError."""
         if value is None:
             return message_class(kind)()
         if not isinstance(value, dict):
-            raise JsonFormError(f"{place} must be an object")
+            raise JsonFormError(f"{path} must be an object")
         self._depth += 1
-        if self._depth > DEEPEST:
-            raise JsonFormError(f"{place} is nested more than {DEEPEST} messages deep")
+        if self._depth > MAX_DEPTH:
+            raise JsonFormError(f"{path} is nested more than {MAX_DEPTH} messages deep")
         fields, arguments = _fields(kind), dict[str, Any]()
         for name, content in value.items():
             field = fields.get(name)

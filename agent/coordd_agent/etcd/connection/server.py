@@ -12,11 +12,11 @@ from coordd_agent.etcd import auth, grpc_health, history, kv, lease, lock, membe
 from coordd_agent.etcd.caller import Backend
 from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.grpc import Calls
-from coordd_agent.etcd.connection.multiplexer import FirstBytes
+from coordd_agent.etcd.connection.multiplexer import ProtocolDetector
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.probes import Probes
 from coordd_agent.httpserver.audit import Audit
-from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.server import HttpServer, for_etcd
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.requests.dispatch import Requests
@@ -62,7 +62,11 @@ class Api:
         self._cluster.health.is_starting = True
 
     def server(
-        self, listener: socket.socket, limits: HttpSettings, browsers: Browsers, certificates: Certificates | None
+        self,
+        listener: socket.socket,
+        limits: HttpSettings,
+        browsers: CrossOriginGuard,
+        certificates: Certificates | None,
     ) -> HttpServer:
         """Return the etcd API server. It uses the HTTP API's connection `limits`."""
         gateway = JsonGateway(
@@ -71,7 +75,7 @@ class Api:
         answers = Probes(self._cluster, gateway)
         calls = Calls(self._cluster, {method.name: method for method in METHODS}, answers)
         tls = certificates.context if certificates is not None else None
-        protocol_factory = partial(FirstBytes, calls, Probes(self._cluster, None))
+        protocol_factory = partial(ProtocolDetector, calls, Probes(self._cluster, None))
         return HttpServer(
             answers,
             for_etcd(limits),

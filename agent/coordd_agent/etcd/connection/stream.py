@@ -15,17 +15,17 @@ from coordd.quotas import Held
 STREAM_WINDOW = 65_535
 """The flow-control window of a stream for incoming data."""
 MAX_WINDOW = (1 << 31) - 1
-MUCH_UNSENT = 64 * 1024
+HIGH_WATER_BYTES = 64 * 1024
 DATA, HEADERS, RESET, WINDOW = 0, 1, 3, 8
 END_STREAM, END_HEADERS = 0x1, 0x4
-INTERNAL, FLOW_CONTROL, GIVEN_UP = 2, 3, 8
-WHOLE_S = 60.0
+INTERNAL, FLOW_CONTROL, CANCEL = 2, 3, 8
+REQUEST_TIMEOUT_S = 60.0
 """Timeout for receiving a unary request."""
 HIGH_LOAD = 1 / 4
 """Fraction of the API's memory quota from which connections apply stronger backpressure."""
 
 
-class ConnectionFaultError(Exception):
+class Http2ConnectionError(Exception):
     """An HTTP/2 connection error caused by the client. The connection is closed with this code."""
 
     def __init__(self, code: int) -> None:
@@ -102,8 +102,8 @@ class Stream:
         "receiver",
     )
 
-    def __init__(self, connection: "Connection", number: int, headers: Mapping[str, str]) -> None:
-        self.id = number
+    def __init__(self, connection: "Connection", stream_id: int, headers: Mapping[str, str]) -> None:
+        self.id = stream_id
         self.headers = headers
         self.receiver: Receiver | None = None
         self.ended = False
@@ -148,14 +148,14 @@ class Stream:
         stream ends."""
         await self._connection.acquire_range_slot(self)
 
-    def take(self, size: int) -> None:
+    def consume_window(self, size: int) -> None:
         """Charge received data to the window. Raises: Http2ConnectionError if it exceeds the
         window."""
         self._taken += size
         if self._taken > STREAM_WINDOW:
-            raise ConnectionFaultError(FLOW_CONTROL)
+            raise Http2ConnectionError(FLOW_CONTROL)
 
-    def allow_all(self) -> None:
+    def replenish_window(self) -> None:
         """Replenish the client's window."""
         if self._taken < STREAM_WINDOW // 2 or self.ended:
             return
@@ -166,8 +166,8 @@ class Stream:
     def send(self, data: bytes, head: bytes = b"") -> None:
         """Send the header block `head`, if any, and then `data`. Data that must be buffered is
         charged to the client's memory quota. Raises: BusyError, in which case nothing is sent."""
-        if self.held is not None and not self._flows(len(data)):
-            self.held.take(len(data))
+        if self.held is not None and not self._can_send_now(len(data)):
+            self.held.acquire(len(data))
             self._counted += len(data)
         if head:
             self._connection.write(frame(HEADERS, END_HEADERS, self.id, head))
@@ -177,7 +177,7 @@ class Stream:
     def reply(self, head: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole reply: headers, data and trailers. Raises: BusyError; then nothing is sent."""
         size = len(data)
-        if self._flows(size) and size <= self._connection.max_frame:
+        if self._can_send_now(size) and size <= self._connection.max_frame:
             frames = frame(HEADERS, END_HEADERS, self.id, head) + frame(DATA, 0, self.id, data)
             self._connection.window -= size
             self._connection.complete(self, frames + frame(HEADERS, END_HEADERS | END_STREAM, self.id, trailers))
@@ -185,9 +185,9 @@ class Stream:
             self.send(data, head)
             self.end(trailers)
 
-    def _flows(self, size: int) -> bool:
+    def _can_send_now(self, size: int) -> bool:
         connection = self._connection
-        allowed = min(connection.stream_window + self._widened, connection.window, MUCH_UNSENT)
+        allowed = min(connection.stream_window + self._widened, connection.window, HIGH_WATER_BYTES)
         return not self._unsent and not connection.is_slow and size <= allowed
 
     def end(self, trailers: bytes) -> None:
@@ -200,7 +200,7 @@ class Stream:
         self._end = frame(DATA, END_STREAM, self.id, b"")
         self.flush()
 
-    def break_off(self) -> None:
+    def reset(self) -> None:
         """Reset the stream, so that the client does not mistake a partial reply for a complete
         one."""
         self._unsent.clear()
@@ -208,24 +208,24 @@ class Stream:
         self._connection.write(frame(RESET, 0, self.id, INTERNAL.to_bytes(4, "big")))
         self._connection.finish(self)
 
-    async def sent(self) -> None:
+    async def drain(self) -> None:
         """Wait until at most 64 KiB remain buffered."""
-        while self._connection.is_slow or len(self._unsent) > MUCH_UNSENT:
+        while self._connection.is_slow or len(self._unsent) > HIGH_WATER_BYTES:
             self._writable = self._writable or asyncio.Event()
             await self._writable.wait()
 
-    def widen(self, size: int) -> None:
+    def grow_window(self, size: int) -> None:
         self._widened += size
         self.require_window()
 
     def require_window(self) -> None:
         """Validate the send window. Raises: Http2ConnectionError if it exceeds HTTP/2's maximum."""
         if self._connection.stream_window + self._widened > MAX_WINDOW:
-            raise ConnectionFaultError(FLOW_CONTROL)
+            raise Http2ConnectionError(FLOW_CONTROL)
 
-    def is_late(self, now: float, patience_s: float) -> bool:
+    def has_timed_out(self, now: float, timeout_s: float) -> bool:
         """Return whether receiving the request or sending the reply has timed out."""
-        return self._stuck + patience_s < now if self.ended or self._end else self.due < now
+        return self._stuck + timeout_s < now if self.ended or self._end else self.due < now
 
     def flush(self) -> None:
         """Send as much as the windows allow."""
@@ -246,7 +246,7 @@ class Stream:
         elif len(unsent) < initial_size or self._stuck == math.inf:
             self._stuck = time.monotonic()
         if self._counted > len(unsent) and self.held is not None:
-            self.held.leave(self._counted - len(unsent))
+            self.held.release(self._counted - len(unsent))
             self._counted = len(unsent)
         if not unsent and self._end:
             connection.write(self._end)
@@ -255,7 +255,7 @@ class Stream:
         self.wake()
 
     def wake(self) -> None:
-        if self._writable is not None and not self._connection.is_slow and len(self._unsent) <= MUCH_UNSENT:
+        if self._writable is not None and not self._connection.is_slow and len(self._unsent) <= HIGH_WATER_BYTES:
             self._writable.set()
             self._writable = None
 

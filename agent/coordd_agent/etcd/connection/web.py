@@ -7,20 +7,20 @@ from contextlib import aclosing
 from typing import cast
 
 from coordd.errors import BusyError
-from coordd.quotas import Held, Places
+from coordd.quotas import Held, Quota
 from coordd_agent.access.quotas import memory_caller
-from coordd_agent.etcd.connection.stream import WHOLE_S, Stream, head, header
-from coordd_agent.httpserver.protocol import Answers
+from coordd_agent.etcd.connection.stream import REQUEST_TIMEOUT_S, Stream, head, header
+from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.httpserver.rate_limit import other_host
-from coordd_agent.httpserver.reply import Reply, plain, settled
+from coordd_agent.httpserver.reply import Reply, await_reply, plain
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.internal_errors import answerable
+from coordd_agent.internal_errors import to_client_error
 
 
 class Exchange:
     """One request and its reply. Implements `stream.Receiver`."""
 
-    def __init__(self, stream: Stream, answers: Answers, memory: Places) -> None:
+    def __init__(self, stream: Stream, answers: Handler, memory: Quota) -> None:
         request_headers = stream.headers
         path, _, query = request_headers.get(":path", "").encode("latin-1", "replace").partition(b"?")
         headers = {name: text for name, text in request_headers.items() if not name.startswith(":")}
@@ -34,11 +34,11 @@ class Exchange:
         self._task: asyncio.Task[None] | None = None
         self._is_dispatched = False
         """Whether the request was passed on or refused. Further data is ignored."""
-        self._begun = False
+        self._headers_sent = False
         """Whether the headers of a streamed reply were sent."""
         self._is_gone = False
         """Whether the client has stopped accepting a reply."""
-        stream.due = time.monotonic() + WHOLE_S
+        stream.due = time.monotonic() + REQUEST_TIMEOUT_S
 
     def received(self, data: bytes, ended: bool) -> None:
         if self._is_dispatched:
@@ -49,10 +49,10 @@ class Exchange:
             refused = self._answers.refuse_body(self._incoming, len(self._body))
         else:
             try:
-                self._held.take(len(data))
+                self._held.acquire(len(data))
             except BusyError as error:
                 refused = plain(503, error.text)
-        self._stream.allow_all()
+        self._stream.replenish_window()
         if ended or refused is not None:
             self._is_dispatched = True
             self._incoming.body = bytes(self._body)
@@ -61,18 +61,18 @@ class Exchange:
 
     async def _answer(self, refused: Reply | None) -> None:
         try:
-            reply = refused or await settled(self._answers.answer(self._incoming))
+            reply = refused or await await_reply(self._answers.answer(self._incoming))
         except Exception as error:
-            reply = plain(500, str(answerable(error)))
+            reply = plain(500, str(to_client_error(error)))
         if self._is_gone:
             return
         try:
             await self._send(reply)
         except Exception as error:
-            failure = answerable(error)
-            if self._begun:
+            failure = to_client_error(error)
+            if self._headers_sent:
                 self._task = None
-                self._stream.break_off()
+                self._stream.reset()
                 return
             await self._send(plain(503, str(failure)))
         self._task = None
@@ -86,18 +86,18 @@ class Exchange:
             self._stream.send(reply.body if self._incoming.method != "HEAD" else b"", header_block)
             return
         self._stream.send(b"", header_block)
-        self._begun = True
+        self._headers_sent = True
         async with aclosing(cast(AsyncGenerator[bytes], reply.body)) as parts:
             async for part in parts:
                 self._stream.send(part)
-                await self._stream.sent()
+                await self._stream.drain()
 
     def gone(self) -> None:
         """Cancel a read. A write continues, so that it is not left half done."""
         self._is_gone = True
         if self._task is None or self._task.done():
-            self._held.leave(self._held.count)
+            self._held.release(self._held.count)
             return
-        self._task.add_done_callback(lambda _: self._held.leave(self._held.count))
-        if self._begun or self._incoming.method == "GET" or self._incoming.ends_with_client:
+        self._task.add_done_callback(lambda _: self._held.release(self._held.count))
+        if self._headers_sent or self._incoming.method == "GET" or self._incoming.cancel_on_disconnect:
             self._task.cancel()

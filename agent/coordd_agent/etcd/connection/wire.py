@@ -47,14 +47,14 @@ def _classes() -> dict[str, Message]:
     }
 
 
-_MADE = _classes()
+_CLASSES = _classes()
 
 
 def message_class(name: str) -> Message:
-    return _MADE[name]
+    return _CLASSES[name]
 
 
-globals().update(_MADE)
+globals().update(_CLASSES)
 
 
 def __getattr__(name: str) -> Message:

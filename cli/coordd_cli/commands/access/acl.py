@@ -33,7 +33,7 @@ from coordd_cli.parsing.token_options import (
     PolicyNames,
     RoleNames,
     ServiceNames,
-    end_of,
+    expiry_of,
     identities,
     in_cells,
     role_ids,
@@ -69,7 +69,7 @@ def bootstrap(call: Call, out: Out = None) -> None:
     _require_new(out)
     from coordd.access.sealing import first_token
 
-    accessor, secret = _draw()
+    accessor, secret = _generate_token()
     try:
         _start(call, first_token(accessor, secret, "Bootstrap Token"))
     except (ConflictError, BusyError):  # there are still servers of the first version
@@ -164,7 +164,7 @@ def join_token(
     from coordd.access.builtin import JOIN, JOIN_ONCE
 
     _require_new(out)
-    accessor, secret = _draw()
+    accessor, secret = _generate_token()
     expires = time.time_ns() + int(hours * 3600) * 10**9
     method = JOIN if reusable else JOIN_ONCE
     call.link.write(AclSetToken(accessor, _hash(secret), "Join token", expires=expires, method=method), Done)
@@ -186,9 +186,9 @@ def create(
 ) -> None:
     """Create a token with the combined permissions of its policies, roles and identities."""
     _require_new(out)
-    grants, expires = identities(policy or (), service_identity or (), node_identity or ()), end_of(expires_after)
+    grants, expires = identities(policy or (), service_identity or (), node_identity or ()), expiry_of(expires_after)
     roles = role_ids(call, role or ())
-    accessor, secret = _draw()
+    accessor, secret = _generate_token()
     write_token(call, AclSetToken(accessor, _hash(secret), description, management, grants, roles, expires=expires))
     _hand_over(call, accessor, secret, out)
 
@@ -357,7 +357,7 @@ def delete_policy(call: Call, name: PolicyName) -> None:
     call.render.done(f"policy {name} is deleted", name=name, index=done.index)
 
 
-def _draw() -> tuple[str, str]:
+def _generate_token() -> tuple[str, str]:
     """Generate the accessor and secret of a new token. Only the secret is confidential."""
     import secrets
     import uuid

@@ -51,7 +51,7 @@ def cluster(
         public = read_cluster_secret(secret_file).pair.public
         call.render.done(public, cluster_key=public)
         return
-    secret = ClusterSecret.draw()
+    secret = ClusterSecret.generate()
     public = ClusterSecret(secret).pair.public
     if out is None:
         call.render.one({"secret": secret, "cluster_key": public})

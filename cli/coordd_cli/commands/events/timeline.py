@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from coordd.errors import HistoryOffError
 from coordd.messages.durations import moment
-from coordd.messages.timeline import MAX_ROWS, Happening, ListTimeline, Timeline
+from coordd.messages.timeline import MAX_ROWS, ListTimeline, Timeline, TimelineEvent
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.values import duration
@@ -61,8 +61,10 @@ def timeline(
     call.render.rows(rows, _COLUMNS)
 
 
-def _pages(read: Callable[[ListTimeline], Timeline], asked: ListTimeline, since: int, limit: int) -> list[Happening]:
-    found = list[Happening]()
+def _pages(
+    read: Callable[[ListTimeline], Timeline], asked: ListTimeline, since: int, limit: int
+) -> list[TimelineEvent]:
+    found = list[TimelineEvent]()
     while len(found) < limit:
         page = read(replace(asked, limit=min(limit - len(found), MAX_ROWS)))
         found += [one for one in page.rows if one.time >= since]
@@ -72,13 +74,13 @@ def _pages(read: Callable[[ListTimeline], Timeline], asked: ListTimeline, since:
     return found
 
 
-def _in_groups(call: Call, key: str, since: int, limit: int) -> Iterator[Happening]:
+def _in_groups(call: Call, key: str, since: int, limit: int) -> Iterator[TimelineEvent]:
     """Yield the changes made to keys after they moved to groups. Each entry's text names the
     group."""
-    from coordd_cli.backups.groups import Places, places
+    from coordd_cli.backups.groups import ShardMap, places
     from coordd_cli.commands.groups.moves import Side
 
-    for group in (places(call.link) or Places()).with_keys:
+    for group in (places(call.link) or ShardMap()).with_keys:
         if any(one.startswith(key) or key.startswith(one) for one in group.prefixes):
             there = Side(call, group.name, first=False)
             with suppress(HistoryOffError):

@@ -15,8 +15,8 @@ import typer
 from coordd.errors import ConflictError, CoorddError, InvalidError, NotFoundError
 from coordd.messages.client import ServerInfo, Servers
 from coordd.messages.command import Done
-from coordd.messages.groups import AddGroup, GroupInfo, Home, RemoveGroup
-from coordd.messages.mirror import Copies, CopyInfo, ListCopies
+from coordd.messages.groups import AddGroup, GroupInfo, PrefixOwner, RemoveGroup
+from coordd.messages.mirror import ListCopies, MirrorInfo, Mirrors
 from coordd.types import server_name
 from coordd_cli.call import Call, command
 from coordd_cli.parsing import completion
@@ -37,7 +37,7 @@ def list_groups(call: Call) -> None:
     from coordd_cli.commands.groups.moves import Clusters
 
     clusters = Clusters(call)
-    back = call.link.read(ListCopies(), Copies).copies if clusters.groups else ()
+    back = call.link.read(ListCopies(), Mirrors).copies if clusters.groups else ()
     rows = [_document(clusters, one, back) for one in clusters.groups.values()]
     if not call.render.json:
         for row in rows:
@@ -51,12 +51,12 @@ def list_groups(call: Call) -> None:
 _HERE = "here"
 
 
-def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[CopyInfo]) -> dict[str, Any]:
+def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[MirrorInfo]) -> dict[str, Any]:
     """Return a group's entry in `group list`. `back` holds the root cluster's mirrors."""
-    from coordd_cli.commands.groups.moves import how_far
+    from coordd_cli.commands.groups.moves import describe_progress
 
     there = clusters.named(group.name)
-    found, copies, fault = Servers("", "", ()), tuple[CopyInfo, ...](), ""
+    found, copies, fault = Servers("", "", ()), tuple[MirrorInfo, ...](), ""
     if not group.cluster_id:
         fault = "not reached yet"
     else:
@@ -68,10 +68,10 @@ def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[CopyInfo]) 
     stages = {one.prefix: _stage(one, first) for one in clusters.homes if one.cluster == group.name}
     for one in copies:
         if not one.in_charge and one.prefix not in stages:
-            stages[one.prefix] = f"copied from {first}{how_far(one)}"
+            stages[one.prefix] = f"copied from {first}{describe_progress(one)}"
     for one in back:
         if not one.in_charge and one.datacenter == group.name:
-            stages[one.prefix] = f"copied to {first}{how_far(one)}"
+            stages[one.prefix] = f"copied to {first}{describe_progress(one)}"
     return {
         "name": group.name,
         "leader": next((server_name(one.id) for one in found.servers if one.leader), ""),
@@ -84,7 +84,7 @@ def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[CopyInfo]) 
     }
 
 
-def _stage(home: Home, first: str) -> str:
+def _stage(home: PrefixOwner, first: str) -> str:
     return ("the last keys come", f"here, {first} deletes its old keys", _HERE)[min(home.stage, 2)]
 
 
@@ -130,7 +130,7 @@ def add(
     call.render.done(f"group {name} runs{told}", group=name, prefixes=prefixes)
 
 
-def _require_apart(prefixes: Sequence[str], homes: Sequence[Home]) -> None:
+def _require_apart(prefixes: Sequence[str], homes: Sequence[PrefixOwner]) -> None:
     """Check prefixes before anything is done. Raises: InvalidError, ConflictError."""
     if "" in prefixes:
         raise InvalidError("a group gets keys with a prefix, not all keys")
@@ -198,7 +198,7 @@ def merge(call: Call, name: Name) -> None:
 
     clusters = Clusters(call)
     clusters.group(name)
-    copies = call.link.read(ListCopies(), Copies).copies
+    copies = call.link.read(ListCopies(), Mirrors).copies
     prefixes = {one.prefix for one in clusters.homes if one.cluster == name}
     prefixes |= {one.prefix for one in copies if one.datacenter == name}
     for prefix in sorted(prefixes):

@@ -28,12 +28,12 @@ from coordd.errors import (
 )
 from coordd.messages.client import Info, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Command, Done
-from coordd.messages.groups import AddGroup, GroupInfo, Groups, Home, ListGroups, MoveKeys
+from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups, MoveKeys, PrefixOwner
 from coordd.messages.keyspace import SetHistory
-from coordd.messages.mirror import Copies, CopyInfo, FollowKeys, ListCopies, UnfollowKeys
+from coordd.messages.mirror import FollowKeys, ListCopies, MirrorInfo, Mirrors, UnfollowKeys
 from coordd.messages.query import Query
 from coordd.types import ServerId, server_name
-from coordd_cli.connect import ASK_EACH_SECONDS
+from coordd_cli.connect import SERVER_TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
     from coordd_cli.call import Call
@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 GROUPS_LEVEL = AddGroup.introduced
 """The feature level that introduced groups."""
-PATIENCE_SECONDS = 60.0
+STALL_TIMEOUT_SECONDS = 60.0
 """How long to wait without progress before timing out."""
 _DELETION_SECONDS = 600.0
 """The timeout while old keys are deleted, since their number is unknown."""
@@ -50,20 +50,20 @@ _ANSWER_SECONDS = 5.0
 _PAUSE_SECONDS = 0.2
 _SILENCE_SECONDS = 3.0
 """How long to wait before reporting what the command is waiting for."""
-_PASSING = (BusyError, NoLeaderError, NoPathError, OutcomeUnknownError, TimedOutError)
+_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NoPathError, OutcomeUnknownError, TimedOutError)
 """Transient errors, after which a request is retried. All commands here are idempotent."""
 
 
 def wait(call: "Call", missing: Callable[[], str], patience: float | None = None) -> None:
     """Wait until `missing` returns "". Raises: TimedOutError if its result stays the same for too
     long."""
-    patience = PATIENCE_SECONDS if patience is None else patience
+    patience = STALL_TIMEOUT_SECONDS if patience is None else patience
     moved_at = told_at = time.monotonic()
     last = told = trouble = ""
     while True:
         try:
             sentence, trouble = missing(), ""
-        except _PASSING as error:
+        except _TRANSIENT_ERRORS as error:
             sentence, trouble = last, f" ({error})"
         if not sentence and not trouble:
             return
@@ -89,7 +89,7 @@ class Side:
         self._first = first
 
     def ask(self, ask: ClientRequest[T]) -> T:
-        return self._call.link.client.ask(ask if self._first else request_types.remote(self.name, ask))
+        return self._call.link.client.ask(ask if self._first else request_types.forward_to_datacenter(self.name, ask))
 
     def read(self, query: Query, kind: type[T]) -> T:
         return request_types.expect(self._patiently(request_types.read(query, timeout=_ANSWER_SECONDS)).value, kind)
@@ -102,25 +102,25 @@ class Side:
         """Return the servers. The request is not retried, so this may raise NoPathError."""
         return request_types.expect(self.ask(request_types.request(ServersRequest(), timeout)), Servers)
 
-    def copies(self) -> tuple[CopyInfo, ...]:
+    def copies(self) -> tuple[MirrorInfo, ...]:
         """Return all prefixes that this cluster mirrors. Like `servers`, this does not retry."""
         found = self.ask(request_types.read(ListCopies(), timeout=_ANSWER_SECONDS)).value
-        return request_types.expect(found, Copies).copies
+        return request_types.expect(found, Mirrors).copies
 
-    def home(self, prefix: str) -> Home:
+    def home(self, prefix: str) -> PrefixOwner:
         found = self.read(ListGroups(), Groups).homes
-        return next((one for one in found if one.prefix == prefix), Home(prefix, "", 2))
+        return next((one for one in found if one.prefix == prefix), PrefixOwner(prefix, "", 2))
 
-    def copy(self, prefix: str) -> CopyInfo | None:
+    def copy(self, prefix: str) -> MirrorInfo | None:
         """Return the progress of this cluster's mirror of the prefix, or None if it has none."""
-        return next(iter(self.read(ListCopies(prefix), Copies).copies), None)
+        return next(iter(self.read(ListCopies(prefix), Mirrors).copies), None)
 
     def _patiently(self, ask: ClientRequest[T]) -> T:
-        until = time.monotonic() + PATIENCE_SECONDS / 2
+        until = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
         while True:
             try:
                 return self.ask(ask)
-            except _PASSING:
+            except _TRANSIENT_ERRORS:
                 if time.monotonic() > until:
                     raise
                 time.sleep(_PAUSE_SECONDS)
@@ -245,7 +245,7 @@ def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[st
     levels = [one.figures.get("feature_level", GROUPS_LEVEL) for one in answers.values()]
     if all(isinstance(level, int) and level < GROUPS_LEVEL for level in levels):
         return []  # servers of earlier versions would not answer
-    patience = min(ASK_EACH_SECONDS, call.settings.timeout_s)
+    patience = min(SERVER_TIMEOUT_SECONDS, call.settings.timeout_s)
     groups: tuple[GroupInfo, ...] = ()
     for consistency in ("default", "stale"):  # a server that has lost its data would know none
         with suppress(RequestError):
@@ -280,10 +280,10 @@ def _to_copy(prefix: str, source: Side, target: Side) -> str:
         return ""
     if copy.whole and not copy.trouble:
         return f"{target.name} has not caught up with what programs write below {prefix}"
-    return f"{target.name} copies {prefix} from {source.name}{how_far(copy)}"
+    return f"{target.name} copies {prefix} from {source.name}{describe_progress(copy)}"
 
 
-def how_far(copy: CopyInfo) -> str:
+def describe_progress(copy: MirrorInfo) -> str:
     """Describe the progress of an incomplete mirror."""
     if copy.trouble:
         return f": {copy.trouble}"
@@ -294,7 +294,7 @@ def _to_take(prefix: str, source: Side, target: Side) -> str:
     if source.home(prefix).stage:
         return ""
     copy = target.copy(prefix)
-    trouble = how_far(copy) if copy is not None and copy.trouble else ""
+    trouble = describe_progress(copy) if copy is not None and copy.trouble else ""
     return f"{target.name} copies the last keys of {prefix} from {source.name}{trouble}"
 
 

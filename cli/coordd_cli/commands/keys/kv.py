@@ -227,11 +227,13 @@ def export(call: Call, prefix: Prefix = "") -> None:
 
     Ephemeral keys (bound to a process, session or lease) and keys that record lock holders are omitted.
     """
-    from coordd_cli.key_writes import tells_holders
+    from coordd_cli.key_writes import records_holders
 
     prefix = _own_prefix(call, prefix)
     found = call.link.read(KvList(prefix, lasting=True), KvPairs).pairs
-    pairs = [{"key": one.key, "flags": one.flags, "value": _text(one)} for one in found if not tells_holders(one.flags)]
+    pairs = [
+        {"key": one.key, "flags": one.flags, "value": _text(one)} for one in found if not records_holders(one.flags)
+    ]
     print(escaped(json.dumps(pairs, indent="\t", ensure_ascii=False)))
 
 
@@ -245,7 +247,7 @@ def import_(
     """Import keys from the JSON of `kv export` or GET /v1/kv/PREFIX?recurse. Existing keys are overwritten unless
     locked."""
     from coordd.client.request_types import expect
-    from coordd_cli.key_writes import tells_holders, write_keys
+    from coordd_cli.key_writes import records_holders, write_keys
 
     try:
         pairs = _pairs_in(read_text(data))
@@ -254,7 +256,7 @@ def import_(
     # Not `link.read`: it would tell a token with few rights that the result was filtered.
     locks = expect(call.link.client.read(ListLocks(prefix=prefix, keys=True)).value, Locks).locks
     held = {one.key for one in pairs} & {one.name.removeprefix(prefix) for one in locks if one.key}
-    held |= {one.key for one in pairs if (isinstance(one, _HttpPair) and one.session) or tells_holders(one.flags)}
+    held |= {one.key for one in pairs if (isinstance(one, _HttpPair) and one.session) or records_holders(one.flags)}
     writes = [KvPut(prefix + one.key, one.value or b"", one.flags) for one in pairs if one.key not in held]
     write_keys(call.link, writes)
     call.render.done(f"keys imported: {len(writes)}", keys=len(writes))

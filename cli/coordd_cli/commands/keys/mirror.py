@@ -8,14 +8,14 @@ import typer
 from coordd.errors import ConflictError
 from coordd.messages.command import Command, Done
 from coordd.messages.mirror import (
-    Aside,
-    AsideKey,
-    Copies,
-    CopyInfo,
+    ConflictingKey,
+    Conflicts,
     FollowKeys,
     ForgetAside,
     ListAside,
     ListCopies,
+    MirrorInfo,
+    Mirrors,
     PromoteKeys,
     UnfollowKeys,
 )
@@ -42,7 +42,7 @@ def follow(
     The keys become read-only here. Keys that exist only here are saved as conflicts: see `kv conflicts`.
     """
     _done(call, FollowKeys(prefix, source, delete_missing))
-    if not all(one.returns for one in call.link.read(ListCopies(prefix), Copies).copies):
+    if not all(one.returns for one in call.link.read(ListCopies(prefix), Mirrors).copies):
         call.render.note(
             f"{source} may not read {prefix} here, so it could not follow after `coordctl kv promote {prefix}`. Let it do so"
             f" in its policy: `coordctl acl policy list` shows datacenter-…"
@@ -83,7 +83,7 @@ def unfollow(call: Call, prefix: Copied) -> None:
 @command
 def copies(call: Call) -> None:
     """List the prefixes that are mirrored from another datacenter, or were promoted here."""
-    found = call.link.read(ListCopies(), Copies).copies
+    found = call.link.read(ListCopies(), Mirrors).copies
     columns = ["prefix", "written in", "state", "behind", "last contact", "aside"]
     if call.render.json:
         call.render.rows([_document(one) for one in found], columns)
@@ -91,7 +91,7 @@ def copies(call: Call) -> None:
         call.render.rows([_line(one) for one in found], columns)
 
 
-def _document(one: CopyInfo) -> dict[str, object]:
+def _document(one: MirrorInfo) -> dict[str, object]:
     return {
         "prefix": one.prefix,
         "datacenter": one.datacenter,
@@ -107,7 +107,7 @@ def _document(one: CopyInfo) -> dict[str, object]:
     }
 
 
-def _line(one: CopyInfo) -> dict[str, object]:
+def _line(one: MirrorInfo) -> dict[str, object]:
     behind = "" if one.in_charge else _shown(one.current_at)
     written = "here" if one.in_charge else one.datacenter
     return dict(
@@ -141,11 +141,11 @@ def aside(
             pass
         call.render.done(f"{prefix}: all conflicts are deleted", prefix=prefix)
         return
-    found = list[AsideKey]()
-    page = call.link.read(ListAside(prefix), Aside)
+    found = list[ConflictingKey]()
+    page = call.link.read(ListAside(prefix), Conflicts)
     while page.more and page.keys:
         found += page.keys
-        page = call.link.read(ListAside(prefix, page.keys[-1].key), Aside)
+        page = call.link.read(ListAside(prefix, page.keys[-1].key), Conflicts)
     found += page.keys
     rows = [
         {

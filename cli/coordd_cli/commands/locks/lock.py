@@ -18,7 +18,7 @@ from coordd.messages.command import Done
 from coordd.messages.lock import ForceLockRelease, GetLockGraph, LockGraph, WantedLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.documents import described_session, lock_document, past_document, where_places_are
+from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import Noun, without_verb
 from coordd_cli.parsing.values import duration
@@ -221,7 +221,7 @@ def _refuse_semaphore(call: Call, name: str) -> None:
     with suppress(DeniedError):
         key = call.link.client.kv_get(f"{name}/.lock")
         if key is not None and key.flags == FLAGS:
-            raise ConflictError(f"{name!r} is a semaphore of Consul's clients; {where_places_are(name)}")
+            raise ConflictError(f"{name!r} is a semaphore of Consul's clients; {semaphore_holders_hint(name)}")
 
 
 @app.command("graph")

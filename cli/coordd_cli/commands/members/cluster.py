@@ -8,7 +8,7 @@ import typer
 from coordd.errors import NotFoundError, RequestError
 from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Deregister, Done
-from coordd.messages.diagnosis import troubles_of
+from coordd.messages.diagnosis import problems_of
 from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCatalog, NodeInfo, Nodes
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
@@ -82,7 +82,7 @@ def members(call: Call) -> None:
         )
     for one in servers:
         if one.public_key in answers:
-            for sentence in troubles_of(server_name(one.id), answers[one.public_key].figures):
+            for sentence in problems_of(server_name(one.id), answers[one.public_key].figures):
                 call.render.note(sentence)
 
 

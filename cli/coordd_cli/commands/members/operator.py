@@ -264,11 +264,11 @@ def recover(
     Without arguments, the command shows this server's state. Given that output from every surviving host, it shows
     which server is most up to date, what may be lost, and what to run on each host. Only --write changes anything.
     """
-    from coordd.backups.recovery import Survivor, found_anew, look, plan
+    from coordd.backups.recovery import Survivor, force_new_cluster, inspect_server, plan
 
     if write and not survivors:
         raise UsageError("--write needs all servers whose disk is left: run it without arguments on each host first")
-    found = look(config)
+    found = inspect_server(config)
     again = "coordctl operator recover" + ("" if config == _CONFIG else f" --config {shlex.quote(str(config))}")
     if not survivors:
         _show(call, found, again)
@@ -286,7 +286,7 @@ def recover(
     call.render.note(f"Type the cluster's name, {cluster}, to go on:")
     if sys.stdin.readline().strip() != cluster:
         raise UsageError("that is not its name: nothing was changed")
-    kept = found_anew(found)
+    kept = force_new_cluster(found)
     call.render.done(f"Start the server now. The files that it had are in {kept}.", copy=kept)
 
 

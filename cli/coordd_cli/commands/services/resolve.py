@@ -51,7 +51,7 @@ def resolve(
     if trace:
         _trace(call, dns_query.question(full, record_type.upper()))
         return
-    answer = dns_query.ask(host, dns_port or port, full, record_type.upper(), call.settings.timeout_s)
+    answer = dns_query.query(host, dns_port or port, full, record_type.upper(), call.settings.timeout_s)
     if answer.status not in ("NOERROR", "NXDOMAIN"):
         raise InvalidError(
             f"the agent at {host}:{dns_port or port} answers {answer.status} to {full} {record_type.upper()}"

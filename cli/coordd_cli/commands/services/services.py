@@ -60,7 +60,7 @@ def register(call: Call, name: Annotated[str, typer.Argument(help="The service's
     if later and (obstacle := call.link.client.agent_obstacle()):
         raise obstacle  # the agent would leave these fields out without a word
     reply = call.link.local(RegisterService(service, checks, later), Ok)
-    _tell(call, f"service {service.id} is registered", service.id, reply)
+    _print_result(call, f"service {service.id} is registered", service.id, reply)
     if fault := dns_fault(name):
         call.render.note(fault)
     if not checks and given["check_interval_ms"] != SETTINGS["interval_ms"].setting.default:
@@ -73,7 +73,7 @@ def deregister(
     call: Call, id: Annotated[str, typer.Argument(help="The service's id.", autocompletion=completion.instances)]
 ) -> None:
     """Remove a service of this host and its checks."""
-    _tell(call, f"service {id} is deregistered", id, call.link.local(DeregisterService(id), Ok))
+    _print_result(call, f"service {id} is deregistered", id, call.link.local(DeregisterService(id), Ok))
 
 
 @services.command("maintenance")
@@ -93,7 +93,7 @@ def maintenance(
 def set_maintenance(call: Call, id_: str, reason: str | None) -> None:
     """Begin maintenance, or end it if `reason` is None. An empty `id_` means this whole host."""
     reply = call.link.local(SetMaintenance(id_, reason), Ok)
-    _tell(call, f"maintenance of {id_ or 'this host'} is {'off' if reason is None else 'on'}", id_, reply)
+    _print_result(call, f"maintenance of {id_ or 'this host'} is {'off' if reason is None else 'on'}", id_, reply)
 
 
 @services.command("list")
@@ -209,10 +209,10 @@ def fail(call: Call, check: CheckId, note: Note = "") -> None:
 
 
 def _report(call: Call, check: str, status: CheckStatus, note: str) -> None:
-    _tell(call, f"check {check} is {status}", check, call.link.local(UpdateTtlCheck(check, status, note), Ok))
+    _print_result(call, f"check {check} is {status}", check, call.link.local(UpdateTtlCheck(check, status, note), Ok))
 
 
-def _tell(call: Call, sentence: str, id_: str, reply: Ok) -> None:
+def _print_result(call: Call, sentence: str, id_: str, reply: Ok) -> None:
     """Print the agent's result, with a note if it has not been synced to the catalog yet."""
     call.render.done(sentence, id=id_, index=reply.index, text=reply.text)
     if reply.text:

@@ -42,9 +42,9 @@ class AsyncElection(AsyncLock):
             except BaseException:
                 await to_its_end(self._resign_quietly)
                 raise
-        self._watcher = start(partial(self._stay_known, self._held()), "coordd-election")
+        self._watcher = start(partial(self._keep_proclaimed, self._held()), "coordd-election")
 
-    async def _stay_known(self, hold: Hold) -> None:
+    async def _keep_proclaimed(self, hold: Hold) -> None:
         """Proclaim the value again whenever somebody deletes the key by which observers find this
         leader. The lock itself stays held then."""
         while hold.tokens and not hold.guard.lost:

@@ -9,9 +9,9 @@ from coordd.errors import BusyError, NoLeaderError, NotLeaderError, TimedOutErro
 from coordd.messages.client import ReadResult
 from coordd.messages.query import Query
 
-_LONGEST_READ_SECONDS = 30.0
+_MAX_WAIT_SECONDS = 30.0
 _PAUSE_SECONDS = 0.5
-_PASSING = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
+_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
 
 
 async def patiently(
@@ -21,7 +21,7 @@ async def patiently(
     while True:
         try:
             return await ask(wanted)
-        except _PASSING:
+        except _TRANSIENT_ERRORS:
             await sleep(_PAUSE_SECONDS)
 
 
@@ -32,7 +32,7 @@ async def results(
     Raises: permanent errors, such as DeniedError, or TransportError after `close`."""
     index = 0
     while True:
-        wait = _LONGEST_READ_SECONDS if index else 0.0
+        wait = _MAX_WAIT_SECONDS if index else 0.0
         result = await patiently(ask, request_types.read(query, index=index, wait=wait))
         if result.index != index:
             yield result

@@ -40,7 +40,7 @@ PASSING = (TransportError, NoPathError, OutcomeUnknownError)
 link is partitioned."""
 
 
-class _Asker(Protocol):
+class _LockClient(Protocol):
     agent_is_current: bool
 
     @property
@@ -64,7 +64,7 @@ class AsyncLock(LockState):
     releasing the lock fails, because the lock is then released when its session expires.
     """
 
-    def __init__(self, client: _Asker, settings: LockSettings, on_lost: Callable[[], None] | None = None) -> None:
+    def __init__(self, client: _LockClient, settings: LockSettings, on_lost: Callable[[], None] | None = None) -> None:
         super().__init__(settings)
         self.lost = Event()
         self._client = client
@@ -106,9 +106,9 @@ class AsyncLock(LockState):
             self._client.renewer.remove(hold)
             await to_its_end(self._quietly, lock_steps.give_up(hold))
             raise
-        self._client.renewer.add(hold, self._tell_lost)
+        self._client.renewer.add(hold, self._notify_lost)
         if hold.settings.as_consul:
-            self._watcher = start(partial(self._watch_place, hold), "coordd-place")
+            self._watcher = start(partial(self._watch_slot, hold), "coordd-place")
 
     async def _is_granted(self, hold: Hold, attempts: locks.Attempts) -> bool:
         """Wait in the lock's queue. Return False if no server responds and the queue position may
@@ -123,7 +123,7 @@ class AsyncLock(LockState):
             return False
         return True
 
-    async def _watch_place(self, hold: Hold) -> None:
+    async def _watch_slot(self, hold: Hold) -> None:
         """Watch the semaphore slot until the lock is released or lost, and give the lock up if the
         slot is removed or unreadable. The slot is a key, so a delete or a restore can remove it
         while the session stays valid."""
@@ -132,7 +132,7 @@ class AsyncLock(LockState):
             try:
                 async for result in results(self._client.ask, KvList(f"{of.name}/")):
                     pairs = request_types.expect(result.value, KvPairs).pairs
-                    if not semaphores.has_place(of.name, hold.session, of.places, pairs):
+                    if not semaphores.has_slot(of.name, hold.session, of.places, pairs):
                         why = (
                             "the token may no longer read its place"
                             if result.filtered
@@ -148,7 +148,7 @@ class AsyncLock(LockState):
         with suppress(CoorddError):
             await self._client.follow(steps)
 
-    def session_for(self, client: _Asker) -> str:
+    def session_for(self, client: _LockClient) -> str:
         """Return this lock's session, for use by another lock of the same client. The client
         destroys the session when its last lock is released. Raises: LockLostError if this lock is
         not held, InvalidError for another client."""
@@ -200,7 +200,7 @@ class AsyncLock(LockState):
         if lost and kind is None:
             raise LockLostError(f"lock {self.name!r} was lost before the work was done: {guard.why}")
 
-    def _tell_lost(self) -> None:
+    def _notify_lost(self) -> None:
         self.lost.set()
         if self._on_lost is not None:
             notify(self._on_lost, f"lost-{self.name}")

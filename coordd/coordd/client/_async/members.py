@@ -16,7 +16,7 @@ from coordd.messages.lock import LockHolder
 from coordd.messages.query import ListLocks, Locks
 from coordd.types import Index
 
-_OF_BEFORE = "member"
+_LEGACY_PURPOSE = "member"
 """The lock purpose that earlier versions set for every kind of group."""
 
 
@@ -69,4 +69,6 @@ class AsyncMembers:
         return (holder for lock in request_types.expect(result.value, Locks).locks for holder in lock.holders)
 
     def _members(self, holders: Iterable[LockHolder]) -> tuple[str, ...]:
-        return tuple(sorted(holder.session for holder in holders if holder.user.purpose in (self._purpose, _OF_BEFORE)))
+        return tuple(
+            sorted(holder.session for holder in holders if holder.user.purpose in (self._purpose, _LEGACY_PURPOSE))
+        )

@@ -17,7 +17,7 @@ from coordd.client._async.shell import Worker, sleep, start
 from coordd.client.settings import clock
 from coordd.errors import CoorddError, InvalidError, TimedOutError
 
-_LOOK_SECONDS = 10.0
+_WATCH_SECONDS = 10.0
 _PAUSE_SECONDS = 0.5
 
 
@@ -66,6 +66,6 @@ class AsyncRateLimit:
     async def _follow(self) -> None:
         while self._group.lock.left:
             try:
-                self.members = max(1, len(await self._group.look(_LOOK_SECONDS)))
+                self.members = max(1, len(await self._group.look(_WATCH_SECONDS)))
             except CoorddError:
                 await sleep(_PAUSE_SECONDS)

@@ -29,10 +29,10 @@ from coordd.errors import (
 )
 from coordd.types import Index
 
-_LOOK_SECONDS = 5.0
+_WATCH_SECONDS = 5.0
 _HAND_OVER_SECONDS = 0.5
 """Pause between attempts to take a shard that its old owner has not released yet."""
-_PASSING = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
+_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
 
 
 class ShardChange(NamedTuple):
@@ -92,7 +92,7 @@ class AsyncShards:
                 for shard in wanted - self._held.keys():
                     if token := await self._take(shard):
                         taken[shard] = token
-            except _PASSING:
+            except _TRANSIENT_ERRORS:
                 wait = _HAND_OVER_SECONDS
                 continue
             over = [shard for shard, lock in self._held.items() if shard not in wanted or lock.lost.is_set()]
@@ -104,7 +104,7 @@ class AsyncShards:
             for shard in over:
                 with suppress(CoorddError):
                     await self._held.pop(shard).release()
-            wait = _HAND_OVER_SECONDS if wanted - self._held.keys() else _LOOK_SECONDS
+            wait = _HAND_OVER_SECONDS if wanted - self._held.keys() else _WATCH_SECONDS
 
     async def _take(self, shard: int) -> Index:
         """Try to take a shard. Returns its generation, or 0 if another process still has it."""

@@ -22,11 +22,11 @@ from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, LockLostError, NoJobError
 from coordd.messages.query import Keys, KvList
 
-_LONGEST_READ_SECONDS, _SHORTEST_READ_SECONDS = 30.0, 0.01
-_LONGEST_NAME = 98
+_MAX_WAIT_SECONDS, _MIN_WAIT_SECONDS = 30.0, 0.01
+_MAX_NAME_LENGTH = 98
 """Longest name of a queue. The key of each job contains it and is also the name of a lock, which
 has up to 128 characters."""
-_CHOICE = 16
+_SHUFFLE_WINDOW = 16
 """A worker first tries this many of the oldest jobs in random order, so that concurrent workers
 rarely collide."""
 
@@ -85,8 +85,8 @@ class AsyncWorkQueue:
     def __init__(
         self, client: AsyncRequests, name: str, *, ttl: float = 15.0, tries: int | None = 100, backoff: float = 1.0
     ) -> None:
-        if len(name) > _LONGEST_NAME:
-            raise InvalidError(f"the name of a queue has up to {_LONGEST_NAME} characters, not {len(name)}")
+        if len(name) > _MAX_NAME_LENGTH:
+            raise InvalidError(f"the name of a queue has up to {_MAX_NAME_LENGTH} characters, not {len(name)}")
         if tries is not None and tries < 1:
             raise InvalidError(f"queue {name!r}: a job is tried at least once, not {tries} times")
         if not 0 <= backoff <= jobs.LONGEST_PAUSE_SECONDS:
@@ -112,10 +112,10 @@ class AsyncWorkQueue:
         """Wait for a job. Raises: NoJobError after `wait` seconds; NoAnswerError or NoLeaderError
         if the cluster can't be reached."""
         deadline = None if wait is None else clock() + wait
-        index, pause = 0, _LONGEST_READ_SECONDS
+        index, pause = 0, _MAX_WAIT_SECONDS
         while True:
-            left = _LONGEST_READ_SECONDS if deadline is None else deadline - clock()
-            longest = max(min(left, pause, _LONGEST_READ_SECONDS), _SHORTEST_READ_SECONDS)
+            left = _MAX_WAIT_SECONDS if deadline is None else deadline - clock()
+            longest = max(min(left, pause, _MAX_WAIT_SECONDS), _MIN_WAIT_SECONDS)
             query = KvList(f"{self.name}/", keys_only=True)
             result = await self._client.read(query, index=index, wait=longest if index else 0.0)
             free, pause = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())
@@ -132,7 +132,7 @@ class AsyncWorkQueue:
         key, fence, failures = job.lock.name, job.lock.fence, job.failures + 1
         if self._tries is not None and failures >= self._tries:
             with suppress(DeniedError, InvalidError):  # no permission for the queue `failed`, or its name is too long
-                await self._client.transact(jobs.put_aside(self.failed.name, key, job.value, fence))
+                await self._client.transact(jobs.dead_letter(self.failed.name, key, job.value, fence))
                 return
         again = jobs.try_again(self.name, key, job.value, fence, failures, self._pause, time.time_ns())
         await self._client.transact(again)
@@ -155,5 +155,5 @@ class AsyncWorkQueue:
 
 
 def _shuffled(keys: list[str]) -> list[str]:
-    first = keys[:_CHOICE]
-    return random.sample(first, len(first)) + keys[_CHOICE:]
+    first = keys[:_SHUFFLE_WINDOW]
+    return random.sample(first, len(first)) + keys[_SHUFFLE_WINDOW:]

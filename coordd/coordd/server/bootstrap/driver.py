@@ -10,22 +10,22 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from coordd.errors import ConflictError, DamagedError
-from coordd.messages.bootstrap import FoundingNote, FoundingQuestion, Here, Wanted
+from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapMessage, BootstrapRequested, JoinRequest
 from coordd.raft.events import Bootstrapped
 from coordd.raft.output import Accepted
 from coordd.server.assembly import Parts
-from coordd.server.bootstrap.join import Meeting
-from coordd.server.bootstrap.participant import BootstrapTalk, ToSay
+from coordd.server.bootstrap.join import JoinPort
+from coordd.server.bootstrap.participant import BootstrapParticipant, Outgoing
 from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
-from coordd.settings.host_address import reached_at
+from coordd.settings.host_address import advertise_address
 from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
 from coordd.storage.recovery import Recovered
 from coordd.transport.security import KeyPair
 from coordd.types import Configuration, Member, ServerId, server_name
 
-_SAY_SECONDS = 0.5
+_RESEND_SECONDS = 0.5
 
 
 def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> BootstrapRecord:
@@ -47,7 +47,7 @@ def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> Boo
     return record
 
 
-class Founders:
+class BootstrapDriver:
     """Connects this server's `BootstrapParticipant` to the network and to the Raft node."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Founders:
     ) -> None:
         """`pair` is this server's key pair. Raises: ConfigError, DamagedError, StorageError."""
         settings, hello, links, operator = deps.settings, deps.hello, deps.links, parts.operator
-        addresses = reached_at(settings.raft_advertised), reached_at(settings.client_advertised)
+        addresses = advertise_address(settings.raft_advertised), advertise_address(settings.client_advertised)
         self._me = me = Member(deps.me, *addresses, pair.public, voter=True)
         self._node = parts.node
         self._links = links
@@ -70,8 +70,8 @@ class Founders:
         self._doors = doors
         self._log = deps.log
         self._now = 0.0
-        self._say_at = 0.0
-        self._talk = BootstrapTalk(
+        self._resend_at = 0.0
+        self._participant = BootstrapParticipant(
             me=me,
             cluster_name=settings.cluster_name,
             names=[*settings.expected_names, *(entry.name for entry in settings.servers)],
@@ -79,21 +79,21 @@ class Founders:
             write=lambda record: write_bootstrap(settings.data_dir, me.id, record),
             cluster_id=self._cluster_id,
         )
-        self._talk.wanted = me.name in settings.expected_names
-        operator.awaited = lambda: self._talk.missing
-        self._meeting: Meeting | None = None
+        self._participant.wanted = me.name in settings.expected_names
+        operator.awaited = lambda: self._participant.missing
+        self._join_port: JoinPort | None = None
         if doors.meeting is not None:
-            self._meeting = Meeting(
+            self._join_port = JoinPort(
                 deps,
                 doors,
                 pair,
-                self._talk,
+                self._participant,
                 operator,
-                here=lambda: Here(
+                here=lambda: JoinRequest(
                     me if hello.raft_address else self._as_reached(), links.cluster_id, hello.boot, hello.level
                 ),
                 greeted=self._greeted,
-                told=discovery.told,
+                told=discovery.handle_servers,
             )
 
     def turn(self, now: float) -> None:
@@ -101,40 +101,40 @@ class Founders:
         StorageError, ConfigError."""
         self._now = now
         alone = misses_leader(self._node.raft.replica, now)
-        if self._meeting is not None:
-            self._meeting.turn(now, alone=alone)
-        elif alone and now >= self._say_at:
-            self._say_at = now + _SAY_SECONDS
-            self._say(self._talk.turn())
-        self._go_on()
+        if self._join_port is not None:
+            self._join_port.turn(now, alone=alone)
+        elif alone and now >= self._resend_at:
+            self._resend_at = now + _RESEND_SECONDS
+            self._send(self._participant.turn())
+        self._advance()
 
-    def heard(self, key: str, note: FoundingNote, now: float) -> None:
+    def heard(self, key: str, note: BootstrapEnvelope, now: float) -> None:
         """Handle a message from the server with this key. Raises: StorageError."""
         self._now = now
         message = note.message
-        if not isinstance(message, FoundingQuestion):
-            self._say(self._talk.answered(server_name(note.sender), message))
-        elif (answer := self._talk.heard(message)) is not None:
-            self._links.send_to_key(key, FoundingNote(self._me.id, answer))
-            if isinstance(message, Wanted):
-                self._talk.give_up()  # the response carries the reason
-        self._go_on()
+        if not isinstance(message, BootstrapMessage):
+            self._send(self._participant.answered(server_name(note.sender), message))
+        elif (answer := self._participant.heard(message)) is not None:
+            self._links.send_to_key(key, BootstrapEnvelope(self._me.id, answer))
+            if isinstance(message, BootstrapRequested):
+                self._participant.give_up()  # the response carries the reason
+        self._advance()
 
     def close(self) -> None:
-        if self._meeting is not None:
-            self._meeting.hang_up()
+        if self._join_port is not None:
+            self._join_port.hang_up()
 
     def _as_reached(self) -> Member:
         """Return this member with the host at which its peers reach it. They connect to the address
         that it advertises, and its default interface may be unreachable."""
         me = self._me
         address = next(
-            (self._links.place_of(member, self._now) for member in self._node.members if member.id == me.id), ""
+            (self._links.address_of(member, self._now) for member in self._node.members if member.id == me.id), ""
         )
         host, port = (address or me.raft_address).rpartition(":")[0], me.raft_address.rpartition(":")[2]
         return replace(me, raft_address=f"{host}:{port}")
 
-    def _greeted(self, here: Here) -> str:
+    def _greeted(self, here: JoinRequest) -> str:
         """Handle a join request from a server without a leader. Return why it is not admitted, or
         "".
 
@@ -147,28 +147,28 @@ class Founders:
             self._links.follow_roster()
         return self._operator.admissions.greeted(here)
 
-    def _say(self, messages: ToSay) -> None:
+    def _send(self, messages: Outgoing) -> None:
         listed = self._roster.listed()
         for name, message in messages:
             if name in listed:
-                self._links.send_to_key(listed[name].public_key, FoundingNote(self._me.id, message))
+                self._links.send_to_key(listed[name].public_key, BootstrapEnvelope(self._me.id, message))
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         """Initialize the log with the agreed configuration, and report the outcome to the
         operator."""
         if self._node.configuration is not None:
             self._doors.tells_refused = True
             if self._operator.bootstrap_asked:
                 self._operator.bootstrapped()
-        elif self._talk.configuration is not None:
-            self._begin(self._talk.configuration)
+        elif self._participant.configuration is not None:
+            self._begin(self._participant.configuration)
         elif self._operator.bootstrap_asked:
-            self._talk.wanted = True
-            if self._talk.obstacles:
-                reason = "; ".join(self._talk.obstacles.values())
+            self._participant.wanted = True
+            if self._participant.obstacles:
+                reason = "; ".join(self._participant.obstacles.values())
                 self._log.error("founding refused", reason=reason)
                 self._operator.bootstrap_failed(ConflictError(reason))
-                self._talk.give_up()
+                self._participant.give_up()
 
     def _cluster_id(self) -> str:
         replica = self._node.raft.replica
@@ -179,7 +179,8 @@ class Founders:
 
     def _begin(self, configuration: Configuration) -> None:
         if isinstance(
-            self._node.found(Bootstrapped(configuration, campaigns=self._talk.is_founder), self._now), Accepted
+            self._node.bootstrap(Bootstrapped(configuration, campaigns=self._participant.is_proposer), self._now),
+            Accepted,
         ):
             names = [member.name for member in configuration.members]
             self._log.info("founded", cluster=configuration.cluster_id, servers=names)

@@ -1,7 +1,7 @@
 """The join port, where servers that share a secret bootstrap a cluster and learn each other's keys.
 
 While a server has no leader, it connects to the join ports of the servers in `join`. It sends the
-bootstrap messages of `participant.py`, and a join request (`Here`). The response to that is the
+bootstrap messages of `participant.py`, and a join request (`JoinRequest`). The response to that is the
 cluster's server list. Its sender knows the secret and is trusted, so this server then connects to
 and accepts the listed servers under their own keys.
 
@@ -15,17 +15,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from coordd.errors import CoorddError, NoLeaderError, TransportError
-from coordd.messages.bootstrap import FoundingAnswer, FoundingQuestion, Here, Outside
+from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinRejected, JoinRequest
 from coordd.messages.client import Reply, Request, Servers, ServersRequest
 from coordd.messages.codec import encode_reply
 from coordd.messages.join import (
     Greeting,
     GreetingAnswer,
     decode_greeting_answer,
-    decode_meeting,
+    decode_join_message,
     encode_greeting,
 )
-from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
 from coordd.server.requests.operator import Operator
@@ -36,11 +36,11 @@ from coordd.transport.security import KeyPair
 
 _MESSAGES, _BYTES = 64, 1024 * 1024
 """Maximum messages and bytes received per loop iteration."""
-_SAY_SECONDS = 1.0
+_RESEND_SECONDS = 1.0
 _MAX_CALLED = 32
 """Maximum number of outgoing connections."""
 _ANSWER_SECONDS = 3.0
-_TELL_AFTER, _TELL_AGAIN = 5.0, 60.0
+_WARN_AFTER, _WARN_INTERVAL = 5.0, 60.0
 
 
 @dataclass(slots=True)
@@ -52,11 +52,11 @@ class _Call:
     seed: str
     connection: Connection
     begun: float
-    unsaid: list[bytes] = field(default_factory=list)
+    unsent: list[bytes] = field(default_factory=list)
     """The newest messages, which wait for the connection."""
 
 
-class Meeting:
+class JoinPort:
     """One server's join port and its outgoing join connections. Owned by the loop's thread."""
 
     def __init__(
@@ -64,11 +64,11 @@ class Meeting:
         deps: Deps,
         doors: Listeners,
         pair: KeyPair,
-        talk: BootstrapTalk,
+        talk: BootstrapParticipant,
         operator: Operator,
         *,
-        here: Callable[[], Here],
-        greeted: Callable[[Here], str],
+        here: Callable[[], JoinRequest],
+        greeted: Callable[[JoinRequest], str],
         told: Callable[[Servers, float], None],
     ) -> None:
         """The listeners must include a join port and a secret.
@@ -88,23 +88,23 @@ class Meeting:
         self._seeds = [(other, address) for other, address in seeds if other != deps.settings.name]
         self._resolver = deps.resolver
         self._context = doors.context
-        self._talk = talk
+        self._participant = talk
         self._operator = operator
         self._here = here
         self._greeted = greeted
-        self._told = told
+        self._on_servers = told
         self._log = deps.log
         self._calls: dict[str, _Call] = {}
         """Open calls by numeric address."""
-        self._faults: dict[str, str] = {}
+        self._errors: dict[str, str] = {}
         """Why a server was unreachable, keyed by its entry in `join`."""
         self._leader_at = -math.inf
         """When a server last reported a leader. In that case `notices.py` explains how this server
         can join."""
-        self._say_at = 0.0
+        self._resend_at = 0.0
         self._alone_since: float | None = None
-        self._tell_at = 0.0
-        self._said = ""
+        self._warned_at = 0.0
+        self._last_warning = ""
 
     def turn(self, now: float, *, alone: bool) -> None:
         """Serve the join port, and contact the other servers if this one has no leader (`alone`).
@@ -116,15 +116,15 @@ class Meeting:
             return
         if self._alone_since is None:
             self._alone_since = now
-        if now >= self._say_at:
-            self._say_at = now + _SAY_SECONDS
+        if now >= self._resend_at:
+            self._resend_at = now + _RESEND_SECONDS
             self._call(now)
             for call in self._calls.values():
-                call.unsaid = []
-            self._say(self._talk.turn())
-            self._say([("", self._here())])
+                call.unsent = []
+            self._enqueue(self._participant.turn())
+            self._enqueue([("", self._here())])
         for address, call in list(self._calls.items()):
-            self._go_on(address, call, now)
+            self._advance(address, call, now)
         self._explain(now)
 
     def hang_up(self) -> None:
@@ -135,15 +135,15 @@ class Meeting:
     # --- answering ----------------------------------------------------------------------------------------------------
 
     def _answer(self, now: float) -> None:
-        if self._socket.met_another_secret(now):
+        if self._socket.saw_wrong_secret(now):
             self._log.warning(
                 "a server or agent with another secret tried to connect",
                 port=self._socket.address,
                 advice="give all the same secret",
             )
-        for connection, frame in self._socket.take(_MESSAGES, _BYTES):
+        for connection, frame in self._socket.iter_messages(_MESSAGES, _BYTES):
             try:
-                message = decode_meeting(frame)
+                message = decode_join_message(frame)
             except TransportError:
                 continue
             if isinstance(message, Request):
@@ -160,14 +160,14 @@ class Meeting:
             return Reply(request.id, servers)
         return Reply(request.id, error_body(NoLeaderError("this is a join port: send requests to a client port")))
 
-    def _hear(self, message: FoundingQuestion | Here) -> list[FoundingAnswer | Servers | Outside]:
-        if not isinstance(message, Here):
-            answer = self._talk.heard(message)
+    def _hear(self, message: BootstrapMessage | JoinRequest) -> list[BootstrapReply | Servers | JoinRejected]:
+        if not isinstance(message, JoinRequest):
+            answer = self._participant.heard(message)
             return [answer] if answer else []
         if message.member.public_key != self._socket.sender_key():
             return []  # a server may introduce only itself
         reason = self._greeted(message)
-        return [self._operator.overview.servers(), *([Outside(reason)] if reason else [])]
+        return [self._operator.overview.servers(), *([JoinRejected(reason)] if reason else [])]
 
     # --- calling ------------------------------------------------------------------------------------------------------
 
@@ -177,8 +177,8 @@ class Meeting:
         for name, seed in self._seeds:
             addresses = [self._resolver.choose(seed)] if name else self._resolver.addresses(seed)
             wanted |= {address: (name, seed) for address in addresses if address}
-            if fault := self._resolver.fault(seed):
-                self._faults[seed] = fault
+            if fault := self._resolver.error(seed):
+                self._errors[seed] = fault
         for address in [known for known, call in self._calls.items() if wanted.get(known) != (call.name, call.seed)]:
             self._calls.pop(address).connection.close()
         for address, (name, seed) in list(wanted.items())[:_MAX_CALLED]:
@@ -186,32 +186,32 @@ class Meeting:
                 try:
                     connection = Connection.to_server(self._context, address, self._secret.pair.public, self._pair)
                 except CoorddError as error:
-                    self._faults[seed] = str(error)
+                    self._errors[seed] = str(error)
                     continue
                 self._calls[address] = _Call(name, seed, connection, now)
 
-    def _say(self, messages: Sequence[tuple[str, FoundingQuestion | Here]]) -> None:
+    def _enqueue(self, messages: Sequence[tuple[str, BootstrapMessage | JoinRequest]]) -> None:
         """Queue messages, each for the server with that name. "" stands for all servers."""
         for call in self._calls.values():
             addressed = [message for name, message in messages if name in ("", call.name)]
-            call.unsaid += [encode_greeting(Greeting(self._proof, message)) for message in addressed]
+            call.unsent += [encode_greeting(Greeting(self._proof, message)) for message in addressed]
 
-    def _go_on(self, address: str, call: _Call, now: float) -> None:
+    def _advance(self, address: str, call: _Call, now: float) -> None:
         connection = call.connection
         if connection.up:
-            self._faults.pop(call.seed, None)
-            for frame in call.unsaid:
+            self._errors.pop(call.seed, None)
+            for frame in call.unsent:
                 connection.send(frame)
-            call.unsaid = []
+            call.unsent = []
         elif connection.lost or connection.rejected:
             if connection.rejected:
-                self._faults[call.seed] = f"{address} refuses this server: has it the same secret?"
+                self._errors[call.seed] = f"{address} refuses this server: has it the same secret?"
             del self._calls[address]
             connection.close()
             self._resolver.failed(call.seed, address)
             return
         elif now - call.begun > _ANSWER_SECONDS:
-            self._faults[call.seed] = f"nobody answers at {address}"
+            self._errors[call.seed] = f"nobody answers at {address}"
             self._resolver.failed(call.seed, address)
         for frame in connection.receive(_MESSAGES):
             try:
@@ -222,20 +222,20 @@ class Meeting:
             if isinstance(answer, Servers):
                 if any(server.leader for server in answer.servers):
                     self._leader_at = now
-                self._told(answer, now)
-            elif isinstance(answer, Outside):
+                self._on_servers(answer, now)
+            elif isinstance(answer, JoinRejected):
                 self._operator.refused(answer.reason)
             else:
-                self._say(self._talk.answered(call.name, answer))
+                self._enqueue(self._participant.answered(call.name, answer))
 
     def _explain(self, now: float) -> None:
         """Log why this server has not joined yet: after a few seconds, when the reason changes, and
         once a minute."""
-        if now < self._leader_at + _TELL_AGAIN or self._alone_since is None:
+        if now < self._leader_at + _WARN_INTERVAL or self._alone_since is None:
             return
-        if now < max(self._alone_since, self._tell_at) + _TELL_AFTER:
+        if now < max(self._alone_since, self._warned_at) + _WARN_AFTER:
             return
-        reasons = "; ".join(sorted({*self._talk.obstacles.values(), *self._faults.values()}))
-        if reasons and (reasons != self._said or now >= self._tell_at + _TELL_AGAIN):
-            self._said, self._tell_at = reasons, now
+        reasons = "; ".join(sorted({*self._participant.obstacles.values(), *self._errors.values()}))
+        if reasons and (reasons != self._last_warning or now >= self._warned_at + _WARN_INTERVAL):
+            self._last_warning, self._warned_at = reasons, now
             self._log.warning(f"no cluster yet: {reasons}")

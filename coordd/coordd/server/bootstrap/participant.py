@@ -13,30 +13,30 @@ from typing import TypeAlias
 from coordd.errors import DiskFullError
 from coordd.messages.bootstrap import (
     NO_BALLOT,
-    Ask,
+    AlreadyMember,
     Ballot,
-    Belongs,
-    Found,
-    FoundingAnswer,
-    FoundingQuestion,
-    Free,
-    Overtaken,
+    BallotRejected,
+    BootstrapMessage,
+    BootstrapReply,
+    BootstrapRequested,
+    Commit,
+    Prepare,
+    Promise,
     Refused,
-    Wanted,
 )
 from coordd.server.bootstrap import protocol
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, server_name
 
-ToSay: TypeAlias = list[tuple[str, FoundingQuestion]]
+Outgoing: TypeAlias = list[tuple[str, BootstrapMessage]]
 """Messages to send, each with the name of its receiver."""
 
-_FOUNDER = ""
+_PROPOSER = ""
 """Key in `obstacles` for the sender of a prepare, which may claim to be the proposer under any
 name."""
 
 
-class BootstrapTalk:
+class BootstrapParticipant:
     """One server's state in the bootstrap protocol, as proposer or acceptor."""
 
     def __init__(
@@ -66,27 +66,27 @@ class BootstrapTalk:
         self._draw_id = draw_id
         self.wanted = False
         """Whether an operator or another server has requested a bootstrap."""
-        self._asking = False
+        self._preparing = False
         """Whether this process is in the prepare phase of the ballot in its record."""
         self._heard: Ballot = NO_BALLOT
         """The highest ballot seen from another server."""
-        self._acting: set[str] = set()
+        self._committed: set[str] = set()
         """Names of the other servers known to have committed the same configuration."""
-        self._answers: dict[str, Free | Belongs] = {}
+        self._answers: dict[str, Promise | AlreadyMember] = {}
         """Each server's latest response to the proposer's ballot."""
-        self._telling = Found(record.told, record.configuration) if record.configuration else None
+        self._commit_message = Commit(record.told, record.configuration) if record.configuration else None
         self.obstacles: dict[str, str] = {}
         """Problems that block the bootstrap until an operator fixes them, by server name."""
 
     @property
-    def is_founder(self) -> bool:
+    def is_proposer(self) -> bool:
         return self._names[:1] == (self._me.name,)
 
     @property
     def configuration(self) -> Configuration | None:
         """Return the log's initial configuration, or None. The proposer campaigns as soon as it has
         a log, so it waits until a majority has committed the configuration."""
-        waits = self.is_founder and 2 * (1 + len(self._acting)) <= len(self._names)
+        waits = self.is_proposer and 2 * (1 + len(self._committed)) <= len(self._names)
         return None if waits else self._record.configuration
 
     def _cluster_id(self) -> str:
@@ -96,11 +96,11 @@ class BootstrapTalk:
     @property
     def missing(self) -> list[str]:
         """Return the names of the servers that this one waits for."""
-        return [name for name in self._others if name not in self._answers] if self.is_founder else [*self._names[:1]]
+        return [name for name in self._others if name not in self._answers] if self.is_proposer else [*self._names[:1]]
 
     # --- --- proposer -----------------------------------------------------------------------------------------------------
 
-    def turn(self) -> ToSay:
+    def turn(self) -> Outgoing:
         """Return the messages to send now. Raises: StorageError."""
         try:
             return self._turn()
@@ -108,45 +108,45 @@ class BootstrapTalk:
             self.obstacles[self._me.name] = f"server {self._me.name}: {error}"
             return []
 
-    def _turn(self) -> ToSay:
+    def _turn(self) -> Outgoing:
         if self._record.configuration is None and (self._cluster_id() or not self.wanted):
-            self._asking, self._telling = False, None
+            self._preparing, self._commit_message = False, None
             return []
-        if self.is_founder and self._must_ask():
-            self._keep(protocol.ask(self._record, self._me.id, self._heard))
-            self._asking, self._answers, self._telling = True, {}, None
+        if self.is_proposer and self._needs_ballot():
+            self._persist(protocol.prepare(self._record, self._me.id, self._heard))
+            self._preparing, self._answers, self._commit_message = True, {}, None
         self._conclude()
-        if self.wanted and not self.is_founder and self._telling is None:
-            return [(name, Wanted(self._me.id)) for name in self._names[:1]]
-        prepare = Ask(self._record.promised, self._cluster_name, self._names)
-        prepares: ToSay = [(name, prepare) for name in self._others if self._asking]
-        return prepares + self._tell()
+        if self.wanted and not self.is_proposer and self._commit_message is None:
+            return [(name, BootstrapRequested(self._me.id)) for name in self._names[:1]]
+        prepare = Prepare(self._record.promised, self._cluster_name, self._names)
+        prepares: Outgoing = [(name, prepare) for name in self._others if self._preparing]
+        return prepares + self._commits()
 
-    def _must_ask(self) -> bool:
+    def _needs_ballot(self) -> bool:
         """Return whether the proposer needs a new ballot. Each ballot carries only one
         configuration."""
-        if self._asking and self._heard > self._record.promised:
+        if self._preparing and self._heard > self._record.promised:
             return True
         if self._record.configuration is not None:
-            return not self._asking and self._heard > self._record.told
-        if self._telling is not None:  # the configuration belongs to a cluster without this server
-            known = self._telling.configuration.cluster_id
-            return all(isinstance(a, Free) or a.cluster_id != known for a in self._answers.values())
-        return not self._asking
+            return not self._preparing and self._heard > self._record.told
+        if self._commit_message is not None:  # the configuration belongs to a cluster without this server
+            known = self._commit_message.configuration.cluster_id
+            return all(isinstance(a, Promise) or a.cluster_id != known for a in self._answers.values())
+        return not self._preparing
 
     def give_up(self) -> None:
         """Stop proposing until a bootstrap is requested again."""
         self.wanted = False
         self.obstacles.clear()
 
-    def answered(self, name: str, answer: FoundingAnswer) -> ToSay:
+    def answered(self, name: str, answer: BootstrapReply) -> Outgoing:
         """Handle a response from the server reached under this name. Return the messages to send
         immediately. Raises: StorageError."""
-        sender = answer.member.id if isinstance(answer, Free) else answer.sender
+        sender = answer.member.id if isinstance(answer, Promise) else answer.sender
         self.obstacles.pop(name, None)
-        if isinstance(answer, Belongs) and answer.cluster_id == self._cluster_id():
-            self._acting.add(name)
-        elif isinstance(answer, Belongs) and not self._is_to_be_told(answer):
+        if isinstance(answer, AlreadyMember) and answer.cluster_id == self._cluster_id():
+            self._committed.add(name)
+        elif isinstance(answer, AlreadyMember) and not self._awaits_commit(answer):
             self.obstacles[name] = (
                 f"server {name} belongs to a cluster already, {answer.cluster_id}: start the other servers of that cluster;"
                 f" if their disks are lost for good, type `coordctl operator recover` on {name}"
@@ -155,17 +155,17 @@ class BootstrapTalk:
             self.obstacles[name] = f"the name {name} leads to server {server_name(sender)}: correct one of them"
         elif isinstance(answer, Refused):
             self.obstacles[name] = answer.reason
-        elif isinstance(answer, Overtaken):
+        elif isinstance(answer, BallotRejected):
             self._heard = max(self._heard, answer.ballot)
-        elif self._asking and answer.ballot == self._record.promised:
+        elif self._preparing and answer.ballot == self._record.promised:
             self._answers[name] = answer
-            if self._telling is None:
+            if self._commit_message is None:
                 with suppress(DiskFullError):  # the next turn tries again, and reports the full disk
                     self._conclude()
-                return self._tell()
+                return self._commits()
         return []
 
-    def _is_to_be_told(self, answer: Belongs) -> bool:
+    def _awaits_commit(self, answer: AlreadyMember) -> bool:
         """Return whether this server is in the sender's configuration but has not committed it
         yet."""
         bootstrapped = answer.configuration
@@ -176,23 +176,23 @@ class BootstrapTalk:
         )
 
     def _conclude(self) -> None:
-        if not self._asking or self._telling is not None:
+        if not self._preparing or self._commit_message is not None:
             return
         ballot = self._record.promised
         configuration = protocol.conclude(self._record, self._me, self._answers, self._others, self._make)
         if configuration is None:
             return
-        record = protocol.act(self._record, self._me.id, ballot, configuration)
+        record = protocol.commit(self._record, self._me.id, ballot, configuration)
         if record is not None:
-            self._keep(record)
-            self._asking = False
-        self._telling = Found(ballot, configuration)
+            self._persist(record)
+            self._preparing = False
+        self._commit_message = Commit(ballot, configuration)
 
     def _make(self, members: tuple[Member, ...]) -> Configuration:
         return Configuration(self._draw_id(), self._cluster_name, members)
 
-    def _tell(self) -> ToSay:
-        commit = self._telling
+    def _commits(self) -> Outgoing:
+        commit = self._commit_message
         if commit is None:
             return []
         members = {member.name for member in commit.configuration.members}
@@ -200,29 +200,29 @@ class BootstrapTalk:
 
     # --- --- acceptor -----------------------------------------------------------------------------------------------------
 
-    def heard(self, message: FoundingQuestion) -> FoundingAnswer | None:
+    def heard(self, message: BootstrapMessage) -> BootstrapReply | None:
         """Handle a request and return the response, if any. Raises: StorageError."""
-        if isinstance(message, Wanted):
+        if isinstance(message, BootstrapRequested):
             if cluster_id := self._cluster_id():
-                return Belongs(NO_BALLOT, self._me.id, cluster_id, self._record.configuration)
+                return AlreadyMember(NO_BALLOT, self._me.id, cluster_id, self._record.configuration)
             self.wanted = True
             return Refused(self._me.id, "; ".join(self.obstacles.values())) if self.obstacles else None
         try:
-            return self._answer(message) if isinstance(message, Ask) else self._take(message)
+            return self._handle_prepare(message) if isinstance(message, Prepare) else self._handle_commit(message)
         except DiskFullError as error:
             return Refused(self._me.id, f"server {self._me.name}: {error}")
 
-    def _answer(self, message: Ask) -> FoundingAnswer:
+    def _handle_prepare(self, message: Prepare) -> BootstrapReply:
         proposer = server_name(message.ballot[1])
         if reason := self._difference(message, proposer):
-            self.obstacles[_FOUNDER] = reason
+            self.obstacles[_PROPOSER] = reason
             return Refused(self._me.id, reason)
-        self.obstacles.pop(_FOUNDER, None)
-        record, reply = protocol.answer(self._record, self._me, self._cluster_id(), message.ballot)
-        self._keep(record)
+        self.obstacles.pop(_PROPOSER, None)
+        record, reply = protocol.handle_prepare(self._record, self._me, self._cluster_id(), message.ballot)
+        self._persist(record)
         return reply
 
-    def _difference(self, message: Ask, founder: str) -> str:
+    def _difference(self, message: Prepare, founder: str) -> str:
         """Return the mismatch that prevents the two servers from bootstrapping together, or ""."""
         if message.cluster_name != self._cluster_name:
             return (
@@ -238,19 +238,19 @@ class BootstrapTalk:
             )
         return ""
 
-    def _take(self, message: Found) -> FoundingAnswer:
+    def _handle_commit(self, message: Commit) -> BootstrapReply:
         cluster_id, own = self._cluster_id(), self._record.configuration
         if own is None and cluster_id in ("", message.configuration.cluster_id):
-            record = protocol.act(self._record, self._me.id, message.ballot, message.configuration)
+            record = protocol.commit(self._record, self._me.id, message.ballot, message.configuration)
             if record is not None:
-                self._keep(record)
-                self._telling = message
+                self._persist(record)
+                self._commit_message = message
                 cluster_id, own = message.configuration.cluster_id, message.configuration
             elif not cluster_id:
-                return Overtaken(self._record.promised, self._me.id)
-        return Belongs(message.ballot, self._me.id, cluster_id, own)
+                return BallotRejected(self._record.promised, self._me.id)
+        return AlreadyMember(message.ballot, self._me.id, cluster_id, own)
 
-    def _keep(self, record: BootstrapRecord) -> None:
+    def _persist(self, record: BootstrapRecord) -> None:
         """Persist a changed record. A promise is valid only once it is durable."""
         if record != self._record:
             self._write(record)

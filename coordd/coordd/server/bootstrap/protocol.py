@@ -33,35 +33,35 @@ from collections.abc import Callable, Collection, Mapping
 
 from msgspec.structs import replace
 
-from coordd.messages.bootstrap import Ballot, Belongs, Free, Overtaken
+from coordd.messages.bootstrap import AlreadyMember, Ballot, BallotRejected, Promise
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId
 
 
-def ask(record: BootstrapRecord, founder: ServerId, heard: Ballot) -> BootstrapRecord:
+def prepare(record: BootstrapRecord, proposer: ServerId, heard: Ballot) -> BootstrapRecord:
     """Return the proposer's record with a new ballot, higher than any it has used or seen
     (`heard`)."""
-    return replace(record, promised=(max(record.promised[0], heard[0]) + 1, founder))
+    return replace(record, promised=(max(record.promised[0], heard[0]) + 1, proposer))
 
 
-def answer(
+def handle_prepare(
     record: BootstrapRecord, me: Member, cluster_id: str, ballot: Ballot
-) -> tuple[BootstrapRecord, Free | Belongs | Overtaken]:
+) -> tuple[BootstrapRecord, Promise | AlreadyMember | BallotRejected]:
     """Handle a prepare (`Ask`). The returned record must be durable before the response is sent.
     `cluster_id` is this server's cluster, possibly known only from a leader, or ""."""
     if cluster_id:
-        return record, Belongs(ballot, me.id, cluster_id, record.configuration)
+        return record, AlreadyMember(ballot, me.id, cluster_id, record.configuration)
     if ballot < record.promised:
-        return record, Overtaken(record.promised, me.id)
-    return replace(record, promised=ballot), Free(ballot, me)
+        return record, BallotRejected(record.promised, me.id)
+    return replace(record, promised=ballot), Promise(ballot, me)
 
 
 def conclude(
     record: BootstrapRecord,
     me: Member,
-    answers: Mapping[str, Free | Belongs],
+    answers: Mapping[str, Promise | AlreadyMember],
     others: Collection[str],
-    found: Callable[[tuple[Member, ...]], Configuration],
+    create: Callable[[tuple[Member, ...]], Configuration],
 ) -> Configuration | None:
     """Return the configuration that the proposer may send under its latest ballot, or None if there
     is none yet.
@@ -71,7 +71,7 @@ def conclude(
     describes a cluster without this proposer.
     """
     own = record.configuration
-    members = [a for a in answers.values() if isinstance(a, Belongs)]
+    members = [a for a in answers.values() if isinstance(a, AlreadyMember)]
     foreign = [a for a in members if own is None or a.cluster_id != own.cluster_id]
     if foreign:
         return None if own else next((a.configuration for a in foreign if a.configuration), None)
@@ -79,11 +79,13 @@ def conclude(
         return None
     if own is not None:
         return own
-    free = [me, *(a.member for a in answers.values() if isinstance(a, Free))]
-    return found(tuple(sorted(free, key=lambda member: member.id)))
+    free = [me, *(a.member for a in answers.values() if isinstance(a, Promise))]
+    return create(tuple(sorted(free, key=lambda member: member.id)))
 
 
-def act(record: BootstrapRecord, me: ServerId, ballot: Ballot, configuration: Configuration) -> BootstrapRecord | None:
+def commit(
+    record: BootstrapRecord, me: ServerId, ballot: Ballot, configuration: Configuration
+) -> BootstrapRecord | None:
     """Return the record with this configuration committed, or None if the server must not commit
     it."""
     own = record.configuration

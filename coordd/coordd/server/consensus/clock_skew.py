@@ -19,9 +19,9 @@ from coordd.types import ServerId
 
 MAX_SECONDS = 5.0
 """The skew that triggers a warning. It includes message latency."""
-_ANSWERS = 16
+_SAMPLES = 16
 """Samples kept per server. Only the least delayed one is used."""
-_MIN_ANSWERS = 4
+_MIN_SAMPLES = 4
 """Samples that a new leader needs from each server before it reports skew."""
 
 
@@ -48,12 +48,12 @@ class Clocks:
 
     def heard(self, message: RaftMessage) -> None:
         if isinstance(message, HeartbeatResponse) and message.wall:
-            answers = self._answers.setdefault(message.sender, deque(maxlen=_ANSWERS))
+            answers = self._answers.setdefault(message.sender, deque(maxlen=_SAMPLES))
             answers.append(message.wall - self.wall())
-            self._judge(self.ahead_of_others(message.receiver))
+            self._update_skew(self.ahead_of_others(message.receiver))
         elif isinstance(message, Heartbeat):
             self._answers.clear()  # another server leads now
-            self._judge(message.clock_ahead)
+            self._update_skew(message.clock_ahead)
 
     def keep_only(self, members: Collection[ServerId]) -> None:
         for gone in self._answers.keys() - set(members):
@@ -62,13 +62,13 @@ class Clocks:
     def ahead_of_others(self, server: ServerId) -> float | None:
         """Return how many seconds a server's clock is ahead of the median, or None if unknown. Skew
         below the threshold counts as 0."""
-        if not self._answers or any(len(answers) < _MIN_ANSWERS for answers in self._answers.values()):
+        if not self._answers or any(len(answers) < _MIN_SAMPLES for answers in self._answers.values()):
             return None
         clocks = {peer: max(answers) for peer, answers in self._answers.items()}
         ahead = clocks.get(server, 0.0) - median_low([0.0, *clocks.values()])
         return ahead if abs(ahead) >= MAX_SECONDS else 0.0
 
-    def _judge(self, ahead: float | None) -> None:
+    def _update_skew(self, ahead: float | None) -> None:
         if ahead is None:
             return
         before, self._observed.clock_ahead_seconds = self._observed.clock_ahead_seconds, ahead

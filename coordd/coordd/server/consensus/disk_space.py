@@ -37,24 +37,24 @@ def successor(replica: Replica, now: float) -> ServerId | None:
     leading = replica.leading
     if leading is None or leading.transfer is not None:
         return None
-    return replica.fittest([p for p in replica.healthy_voters(leading, now) if p.boot and not p.full])
+    return replica.best_successor([p for p in replica.healthy_voters(leading, now) if p.boot and not p.full])
 
 
-_PAUSE_SECONDS = 0.2
+_RETRY_SECONDS = 0.2
 
 
 class StateSpace:
     """Tracks whether the state is out of disk space. Writes are retried after 0.2 s."""
 
-    def __init__(self, meet: Callable[[DiskFullError], None]) -> None:
+    def __init__(self, on_full: Callable[[DiskFullError], None]) -> None:
         """`on_full` is called once each time space runs out."""
-        self._meet = meet
+        self._meet = on_full
         self.lacking = False
         """Whether there was no space, and no later write has succeeded."""
         self.pausing = False
         self._again_at = 0.0
 
-    def look(self, now: float) -> None:
+    def resume_if_due(self, now: float) -> None:
         if now >= self._again_at:
             self.pausing = False
 
@@ -62,15 +62,15 @@ class StateSpace:
         if not self.lacking:
             self._meet(error)
         self.lacking = self.pausing = True
-        self._again_at = now + _PAUSE_SECONDS
+        self._again_at = now + _RETRY_SECONDS
 
-    def found(self) -> None:
+    def recovered(self) -> None:
         self.lacking = self.pausing = False
 
     def commit(self, machine: Machine, now: float, *, behind: bool) -> bool:
         """Commit the state's changes. Return False if the disk is full. While entries remain to be
         applied (`behind`), success does not prove that there is enough space."""
-        self.look(now)
+        self.resume_if_due(now)
         if self.pausing:
             return False
         try:
@@ -79,5 +79,5 @@ class StateSpace:
             self.refused(error, now)
             return False
         if not behind:
-            self.found()
+            self.recovered()
         return True

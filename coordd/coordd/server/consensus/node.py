@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from coordd.errors import CoorddError, DamagedError, DiskFullError, InvariantError, RequestError, invariant
-from coordd.internal_errors import Faults
+from coordd.internal_errors import InternalErrors
 from coordd.messages.peer import HeartbeatResponse, InstallSnapshot, RaftMessage
 from coordd.raft import events
 from coordd.raft.output import LogEvent, Output, ProposalAnswer, ReadReady, Refusal
@@ -32,7 +32,7 @@ from coordd.server.consensus.role import Role, Staleness
 from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.runtime.metrics import SLOW_WRITE_SECONDS
 from coordd.server.runtime.time_slices import begin_slice, until
-from coordd.server.snapshots.resync import Resync, others_of
+from coordd.server.snapshots.resync import Resync, has_other_voter
 from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.machine import Machine
 from coordd.storage.failures import RESTORE
@@ -72,15 +72,15 @@ class Node(Role):
         self._after_persist: deque[tuple[int, list[RaftMessage]]] = deque()
         """Messages that wait for a write, by its sequence number, in ascending order."""
         self._installing: SnapshotMeta | None = None
-        self.refill = Resync(raft.replica, deps.links, snapshots, deps.writer)
+        self.resync = Resync(raft.replica, deps.links, snapshots, deps.writer)
         self._compacting = False
         self._replay = Replay(raft.replica, deps.writer)
         self._lost: set[ServerId] = set()
         """Peers to which a message was dropped since the last `check_links`."""
         self._unreachable: frozenset[ServerId] = frozenset()
         self._log_full = False
-        self._space = StateSpace(self._meet_full_disk)
-        self._faults = Faults("server", lambda fields: self.on_fact(LogEvent("request failed", {**fields})))
+        self._space = StateSpace(self._on_disk_full)
+        self._faults = InternalErrors("server", lambda fields: self.on_fact(LogEvent("request failed", {**fields})))
         self.committed: Index = 0
         """Index up to which entries may be applied."""
         self.next_deadline = 0.0
@@ -103,8 +103,8 @@ class Node(Role):
         inconsistent and no other server can repair that."""
         machine, base = self.machine, recovered.base
         self.state_file = base.state_file
-        self.refill.lost = machine.applied < base.index
-        if self.refill.lost and not others_of(recovered.newest_configuration, me):
+        self.resync.lost = machine.applied < base.index
+        if self.resync.lost and not has_other_voter(recovered.newest_configuration, me):
             raise DamagedError(
                 f"the state file {base.state_file} holds entries up to {machine.applied}, but the log begins behind"
                 f" {base.index}: {RESTORE}"
@@ -130,8 +130,8 @@ class Node(Role):
             ),
             now,
         )
-        if self.refill.lost:
-            self._tell_lost("it lies below the beginning of the log", now)
+        if self.resync.lost:
+            self._report_state_lost("it lies below the beginning of the log", now)
 
     # --- --- events -------------------------------------------------------------------------------------------------------
 
@@ -139,7 +139,7 @@ class Node(Role):
         """Handle a message. The caller must have authenticated its sender."""
         self.clocks.heard(message)
         self._step(events.Received(message), now)
-        if isinstance(message, InstallSnapshot) and self.refill.helps(message.snapshot):
+        if isinstance(message, InstallSnapshot) and self.resync.can_adopt(message.snapshot):
             self._snapshots.expect(message.sender, message.session, message.term, message.snapshot, now)
 
     def tick(self, now: float) -> None:
@@ -147,14 +147,14 @@ class Node(Role):
         since = self._writer.pending_since
         stalled = since is not None and now - since > self.raft.replica.election_timeout / 2 and not self._log_full
         self._step(events.Ticked(disk_stalled=stalled, leader_gone=self.leader_gone()), now)
-        self._hand_over_if_full(now)
+        self._transfer_if_full(now)
 
     def leader_gone(self) -> bool:
         """Return whether the leader is unreachable, which suggests that its process has exited."""
         replica = self.raft.replica
         return replica.leader not in (None, replica.me) and not self._links.reaches(replica.leader)
 
-    def _hand_over_if_full(self, now: float) -> None:
+    def _transfer_if_full(self, now: float) -> None:
         """Transfer leadership if this disk is full and another server has space. Otherwise stay
         leader and keep serving reads."""
         if self.disk_full and (target := successor(self.raft.replica, now)):
@@ -179,19 +179,19 @@ class Node(Role):
                 self._replay.arrived(completion.slice)
             case LogRead(peer=peer, session=session, previous_term=previous_term, slice=entries):
                 self._step(events.EntriesRead(peer, session, previous_term, entries), now)
-            case LogCompacted(base=base) if self.refill.adopting is None:
+            case LogCompacted(base=base) if self.resync.adopting is None:
                 self._compacting = False
                 self.observed.compactions += 1
                 self._step(events.Compacted(base), now)
             case LogCompacted(base=base) | BaseInstalled(base=base):
-                self._snapshots.open(base.state_file, partial(self._change_over, base.state_file), self._meet_full_disk)
+                self._snapshots.open(base.state_file, partial(self._switch_state, base.state_file), self._on_disk_full)
             case DiskFull(error=error):
                 self._log_full = True
-                self._meet_full_disk(error)
+                self._on_disk_full(error)
             case WriterFailed(error=error):
                 raise error
 
-    def _meet_full_disk(self, error: DiskFullError) -> None:
+    def _on_disk_full(self, error: DiskFullError) -> None:
         self.reserve.give_up()
         self.on_fact(LogEvent("disk full", {"error": str(error)}))
 
@@ -210,7 +210,7 @@ class Node(Role):
         returns."""
         self._step(events.ReadRequested(read), now)
 
-    def found(self, event: events.Bootstrapped, now: float) -> ProposalAnswer:
+    def bootstrap(self, event: events.Bootstrapped, now: float) -> ProposalAnswer:
         """Bootstrap a new cluster by writing entry 1."""
         return self._step(event, now).change or Refusal.HAS_LOG
 
@@ -225,12 +225,12 @@ class Node(Role):
         self._step(event, now)
 
     def snapshot_received(self, event: events.SnapshotReceived, now: float) -> None:
-        if self.refill.helps(event.snapshot) and not self._compacting:
-            self.refill.adopt(event.snapshot)
-        elif self.refill.adopting is None:
+        if self.resync.can_adopt(event.snapshot) and not self._compacting:
+            self.resync.adopt(event.snapshot)
+        elif self.resync.adopting is None:
             self._step(event, now)
 
-    def look_at_links(self, connected: frozenset[ServerId], now: float) -> None:
+    def check_links(self, connected: frozenset[ServerId], now: float) -> None:
         """Report to the core which peers had a message dropped, and which have reconnected."""
         lost, self._lost = self._lost, set()
         for peer in sorted(self._unreachable & connected):
@@ -239,7 +239,7 @@ class Node(Role):
             self._step(events.PeerUnreachable(peer), now)
         self._unreachable = (self._unreachable | lost) - connected
 
-    def answerable(self, error: Exception) -> RequestError:
+    def to_request_error(self, error: Exception) -> RequestError:
         """Convert an exception from a request into the error for the client. Raises: the same
         exception if it is fatal."""
         if isinstance(error, RequestError):
@@ -266,7 +266,7 @@ class Node(Role):
         """Apply up to `max_entries` committed entries within one time slice. Return None if there
         were none."""
         if self._space.pausing:
-            self._space.look(now)
+            self._space.resume_if_due(now)
         if not self.behind:
             return None
         first = self.machine.applied + 1
@@ -286,10 +286,10 @@ class Node(Role):
             self._space.refused(error, now)
             return None
         if self.machine.fault is not None:
-            self.answerable(self.machine.fault)
+            self.to_request_error(self.machine.fault)
             self.machine.fault = None
         if not self.machine.held:  # held changes are not written yet, so they prove nothing
-            self._space.found()
+            self._space.recovered()
         self.raft.applied(self.machine.applied)
         self._staleness.note(self.machine.applied, *self.raft.vouched(now))
         return AppliedBatch(applied, entries[: len(applied)])
@@ -315,7 +315,7 @@ class Node(Role):
         must then retry."""
         if self._compacting:
             return False
-        index = self._step(events.CompactionAsked(up_to), now).compact
+        index = self._step(events.CompactionRequested(up_to), now).compact
         if index:
             at, configuration = self.raft.replica.configuration_at(index)
             term = self.raft.replica.log.term(index)
@@ -325,10 +325,10 @@ class Node(Role):
                 self._writer.submit(CompactLog(base))
         return self._compacting
 
-    def _change_over(self, state_file: str, machine: Machine) -> None:
+    def _switch_state(self, state_file: str, machine: Machine) -> None:
         """Switch to the state of an installed snapshot, once the log refers to it."""
         now = self._clock()
-        snapshot = self._installing or self.refill.adopting
+        snapshot = self._installing or self.resync.adopting
         invariant(snapshot is not None, "a snapshot was installed that nobody asked for", state_file=state_file)
         if snapshot is None:
             return
@@ -340,11 +340,11 @@ class Node(Role):
         invariant(self.machine.applied == snapshot.index, "snapshot and state differ", applied=self.machine.applied)
         self.state_file = state_file
         self._replay.forget()
-        self._space.found()
+        self._space.recovered()
         replaced, self._installing = self._installing is not None, None
         self.committed = snapshot.index  # the step below raises it if the log has later committed entries
         self.observed.snapshots_installed += 1
-        self.refill.done()
+        self.resync.done()
         self._step(events.SnapshotInstalled(snapshot) if replaced else events.StateRestored(snapshot.index), now)
         self.on_machine()
 
@@ -355,17 +355,17 @@ class Node(Role):
         if there is no other server."""
         if not self.has_state:
             return
-        if not others_of(self.configuration, self.raft.replica.me):
+        if not has_other_voter(self.configuration, self.raft.replica.me):
             raise DamagedError(f"the state file {self.state_file} is damaged ({reason}): restore a backup of it")
         self.machine.close()
-        self._snapshots.set_aside(self.state_file)
+        self._snapshots.quarantine(self.state_file)
         self.machine = Machine.open(":memory:")  # an empty placeholder that serves no requests
-        self.refill.lost = True
+        self.resync.lost = True
         self._staleness = Staleness()
-        self._tell_lost(reason, now)
+        self._report_state_lost(reason, now)
         self.on_machine()
 
-    def _tell_lost(self, reason: str, now: float) -> None:
+    def _report_state_lost(self, reason: str, now: float) -> None:
         self.observed.states_lost += 1
         self.on_fact(LogEvent("state lost", {"reason": reason, "base": self.raft.replica.log.base_index}))
         self._step(events.StateLost(), now)
@@ -376,7 +376,7 @@ class Node(Role):
         """Step the core with an event, and carry out its output."""
         try:
             out = self.raft.step(event, now)
-            self._do(out, now)
+            self._handle_output(out, now)
         except CoorddError:
             raise
         except Exception as error:
@@ -384,7 +384,7 @@ class Node(Role):
             raise InvariantError(f"a step of the core failed: {error!r}") from error
         return out
 
-    def _do(self, out: Output, now: float) -> None:
+    def _handle_output(self, out: Output, now: float) -> None:
         """Carry out the core's output in the prescribed order."""
         if out.write is not None:
             self._submitted = out.write.sequence
@@ -409,7 +409,7 @@ class Node(Role):
             self._snapshots.expect(*out.expect_snapshot, now)
         if out.reads_ready:
             self.on_reads(out.reads_ready)
-        for event in out.facts:
+        for event in out.log_events:
             self.observed.count(event)
             self.on_fact(event)
         if out.configuration_changed:

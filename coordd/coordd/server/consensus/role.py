@@ -42,7 +42,7 @@ class Role:
 
     raft: Raft
     machine: Machine
-    refill: Resync
+    resync: Resync
     _staleness: Staleness
     _clock: Callable[[], float]
     _installing: SnapshotMeta | None
@@ -70,12 +70,12 @@ class Role:
     @property
     def has_state(self) -> bool:
         """Return whether there is a state that is neither damaged nor being replaced."""
-        return self._installing is None and not self.refill.lost
+        return self._installing is None and not self.resync.lost
 
     @property
     def taking_state(self) -> bool:
         """Return whether a received snapshot is about to become the state."""
-        return self._installing is not None or self.refill.adopting is not None
+        return self._installing is not None or self.resync.adopting is not None
 
     def lease_still_valid(self) -> bool:
         """Return whether the leader's lease is valid now. Check after reading a value, because the
@@ -85,7 +85,7 @@ class Role:
     def age(self, now: float) -> float | None:
         """Return for how many seconds the state may have lacked committed entries, or None if that
         is unknown (rule 63)."""
-        if self.refill.lost:
+        if self.resync.lost:
             return None
         self._staleness.note(self.machine.applied, *self.raft.vouched(now))
         return self._staleness.age(now)

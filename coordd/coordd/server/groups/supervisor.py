@@ -23,13 +23,13 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from coordd.messages.client import Reply, ReplyBody, Request
 from coordd.messages.codec import decode_request, encode_reply
-from coordd.processes.children import how_ended, toml_lines
+from coordd.processes.children import describe_exit, toml_lines
 from coordd.processes.file_access import exists, is_file
-from coordd.resolver.hosts import means_all
+from coordd.resolver.hosts import is_wildcard
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.groups.settings import DIRECTORY
-from coordd.server.runtime.child_process import LONGEST_PAUSE_SECONDS, Process, Restarts, start_child
+from coordd.server.runtime.child_process import MAX_BACKOFF_SECONDS, Process, Restarts, start_child
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe
@@ -63,7 +63,7 @@ class Plan(NamedTuple):
         return f"{self.group.name}-{self.group.create_index}"
 
     @property
-    def meeting_places(self) -> list[str]:
+    def join_addresses(self) -> list[str]:
         """Return the setting `join`, which must be identical on all servers that bootstrap the
         group."""
         number = self.group.number
@@ -91,7 +91,7 @@ def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
         "meeting_address": meeting_address(own.raft_address, own.client_address, group.number),
     }
     for key, address in (("raft_advertise", own.raft_advertised), ("client_advertise", own.client_advertised)):
-        if not means_all(address):
+        if not is_wildcard(address):
             places[key] = address_of(address, group.number)
     raft = _table(own.raft)
     if group.leader:  # else the group is led where this cluster would rather be led
@@ -103,7 +103,7 @@ def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
         "key_file": "server.key",
         "secret_file": "secret",
         **places,
-        "join": plan.meeting_places,
+        "join": plan.join_addresses,
         "expect": 0 if plan.founded else len(plan.members),
         "admit": True,
         "zone": own.zone,
@@ -191,7 +191,7 @@ class _Server:
 
     def agrees(self, plan: Plan) -> bool:
         """Return whether this plan names the same bootstrap servers."""
-        return plan.founded or plan.meeting_places == self.plan.meeting_places
+        return plan.founded or plan.join_addresses == self.plan.join_addresses
 
     def end(self, now: float) -> None:
         """Ask the child to transfer leadership and exit."""
@@ -336,12 +336,12 @@ class Groups:
         if status is None:
             if server.kill_at is not None and now >= server.kill_at:
                 server.child.process.kill()
-            elif now - server.started_at >= LONGEST_PAUSE_SECONDS:
+            elif now - server.started_at >= MAX_BACKOFF_SECONDS:
                 server.restarts.reset()
             return
         server.let_go(server.child)
         if server.kill_at is None:
-            self._lost(server, f"it has ended with {how_ended(status)}", now)
+            self._lost(server, f"it has ended with {describe_exit(status)}", now)
         server.child = server.kill_at = None
 
     def _begin(self, directory: str, server: _Server, now: float) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from coordd.errors import BusyError, InvalidError, RequestError
-from coordd.messages.bootstrap import Here
+from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.client import AddServerRequest, Error, ReplyBody
 from coordd.raft.output import LogEvent
 from coordd.server.consensus.node import Node
@@ -60,7 +60,7 @@ class Decision(NamedTuple):
     """The request that admits the server."""
 
 
-def judge(here: Here, cluster: Membership) -> Decision | None:
+def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
     """Decide whether to admit a server that greets the leader. Returns None for a member."""
     name = here.member.name
     if any(peer.id == here.member.id for peer in cluster.servers):
@@ -115,7 +115,7 @@ def _addition(new: Member, earlier: Sequence[Server]) -> AddServerRequest:
     )
 
 
-def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[Here]) -> str:
+def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[JoinRequest]) -> str:
     """Return what the operator has to do if too many voters came back with empty disks, or ""."""
     present = {here.member.name: here.member.id for here in greeted}
     voters = tuple(voters)
@@ -151,15 +151,15 @@ class Admissions:
         self._health = health
         self._place_of = place_of
         self._add = add
-        self._greeted: dict[str, tuple[Here, float]] = {}
+        self._greeted: dict[str, tuple[JoinRequest, float]] = {}
         """The last greeting under each name, and its time."""
-        self._unheard: dict[str, Here] = {}
+        self._unheard: dict[str, JoinRequest] = {}
         """Greetings since the last call of `turn`."""
         self._reasons: dict[str, str] = {}
         """Why each server is not admitted, by name."""
         self._logged: dict[str, float] = {}
 
-    def greeted(self, here: Here) -> str:
+    def greeted(self, here: JoinRequest) -> str:
         """Record a greeting from a server without a leader. Returns why it is not admitted, or
         ""."""
         name, new = here.member.name, here.member
@@ -191,14 +191,16 @@ class Admissions:
             else:
                 self._refuse(here.member.name, self._lost_majority(now), now)
 
-    def _judge(self, here: Here, now: float) -> None:
+    def _judge(self, here: JoinRequest, now: float) -> None:
         name, members, configuration = here.member.name, self._node.members, self._node.configuration
         servers = self._health.servers(now)
         if not servers or configuration is None:
             return
         others = [member for member in members if here.member.public_key not in keys_of(member)]
         connected = {member.id for member in others if self._place_of(member, now)}
-        verdict = judge(here, Membership(configuration.cluster_id, self._health.info.admit, servers, connected))
+        verdict = decide_admission(
+            here, Membership(configuration.cluster_id, self._health.info.admit, servers, connected)
+        )
         if verdict is None or verdict.request is None:
             self._refuse(name, verdict.text if verdict else "", now)
             return

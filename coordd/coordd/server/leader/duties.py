@@ -85,8 +85,8 @@ class LeaderDuties:
         self._sessions = SessionTimers(0)
         self._clients = ClientTimers(0, [], clients.expiry_s, 0.0)
         self._heartbeats = HeartbeatTimers(0, {}, clients.heartbeat_timeout_ms / 1000, clients.reap_after_s, 0.0)
-        self._client_shares: Shares[int] = Shares(node.machine.clients.room[1], "clients")
-        self._session_shares: Shares[str] = Shares(node.machine.sessions_room[1], "sessions")
+        self._client_shares: Shares[int] = Shares(node.machine.clients.usage[1], "clients")
+        self._session_shares: Shares[str] = Shares(node.machine.session_usage[1], "sessions")
         self._event_shares = EventShares(node.machine.max_events)
         self._critical = CriticalServiceTimers()
         self._leftovers = RestoreLeftovers()
@@ -212,7 +212,7 @@ class LeaderDuties:
         if rested and (self._nodes_changed or self._heartbeats.in_doubt(now)):
             self._nodes_changed, self._nodes_read_at = False, now
             self._heartbeats.sync(self._node.machine.nodes_alive(), now)
-        registered, maximum = self._node.machine.clients.room
+        registered, maximum = self._node.machine.clients.usage
         crowded = registered > _CROWDED_SHARE * maximum
         self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_SECONDS if crowded else math.inf)
         if now - self._clients_read_at >= self._clients.expiry / _CLIENT_LOOKS:
@@ -309,14 +309,14 @@ class LeaderDuties:
             self._clients.left(client)
             self._client_shares.left(client)
 
-    def take_share(self, changes: Iterable[Command | None], accessor: str) -> None:
+    def charge_quota(self, changes: Iterable[Command | None], accessor: str) -> None:
         """Charge the clients, sessions and events that a command adds to the quota of a token
         without operator:write. Raises: BusyError if the quota is exhausted, InvalidError if a node
         would have more services, checks and sessions than can be removed with it."""
         machine, sessions = self._node.machine, []
         for change in changes:
             if isinstance(change, RegisterClient):
-                self._client_shares.take([change.id], accessor, machine.clients.room[0])
+                self._client_shares.take([change.id], accessor, machine.clients.usage[0])
             elif isinstance(change, FireEvent):
                 self._event_shares.take(accessor, self._ticked_at)
             elif isinstance(change, CreateSession) and len(change.id) <= NAME_LENGTH:  # the state refuses others
@@ -326,7 +326,7 @@ class LeaderDuties:
                     f"node {change.node!a} has as many services, checks and sessions as can be removed with it"
                 )
         if sessions:
-            self._session_shares.take(sessions, accessor, machine.sessions_room[0])
+            self._session_shares.take(sessions, accessor, machine.session_usage[0])
 
     def heartbeat(self, node: str, now: float) -> None:
         if self._term:

@@ -9,7 +9,7 @@ from random import Random
 from coordd.errors import NoLeaderError
 from coordd.messages.client import AgentBeat
 from coordd.messages.coordinate import ORIGIN, moved
-from coordd.messages.peer import Beats
+from coordd.messages.peer import AgentHeartbeats
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
@@ -29,7 +29,7 @@ class Position:
             self.coordinate = moved(self.coordinate, heartbeat.coordinate, heartbeat.round_trip_us / 1e6, self._uniform)
 
 
-_MOST = 16_384
+_MAX_NODES = 16_384
 """Maximum nodes per message."""
 
 
@@ -51,14 +51,14 @@ class HeartbeatRelay:
             self._duties.heartbeat(node, self._clock())
         elif self._node.raft.replica.leader is None:
             raise NoLeaderError("this server knows no leader to tell that the agent lives: ask another server")
-        elif len(self._nodes) < _MOST:
+        elif len(self._nodes) < _MAX_NODES:
             self._nodes.add(node)
             if self._cut_off:
                 raise NoLeaderError(
                     "this server can't reach the leader to tell that the agent lives: ask another server"
                 )
 
-    def taken(self, heartbeats: Beats, now: float) -> None:
+    def taken(self, heartbeats: AgentHeartbeats, now: float) -> None:
         """Handle heartbeats that another server has passed on to this leader."""
         for node in heartbeats.nodes:
             self._duties.heartbeat(node, now)
@@ -68,4 +68,4 @@ class HeartbeatRelay:
         nodes, self._nodes = self._nodes, set()
         replica = self._node.raft.replica
         if nodes and replica.leader is not None and replica.leader != replica.me:
-            self._cut_off = not self._send(Beats(replica.me, replica.leader, tuple(sorted(nodes))))
+            self._cut_off = not self._send(AgentHeartbeats(replica.me, replica.leader, tuple(sorted(nodes))))

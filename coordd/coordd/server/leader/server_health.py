@@ -13,7 +13,7 @@ from typing import NamedTuple
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot
 from coordd.messages.client import ClusterHealth, ServerHealth
-from coordd.messages.diagnosis import troubles_of
+from coordd.messages.diagnosis import problems_of
 from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_SECONDS, Advice, Server, advise
 from coordd.server.members.feature_levels import Levels
@@ -93,10 +93,10 @@ class HealthWatch:
         )
         voters = [entry for entry in servers if entry.voter]
         tolerated = sum(entry.healthy for entry in voters) - (len(voters) // 2 + 1)
-        advice = (*self._troubles(now), *(entry.text for entry in self.advice(now)))
+        advice = (*self._problems(now), *(entry.text for entry in self.advice(now)))
         return ClusterHealth(all(entry.healthy for entry in servers), max(0, tolerated), servers, advice)
 
-    def _troubles(self, now: float) -> Iterator[str]:
+    def _problems(self, now: float) -> Iterator[str]:
         """Yield the problems of each member that this leader knows of."""
         node = self._node
         for member in node.members:
@@ -113,7 +113,7 @@ class HealthWatch:
                 }
             elif node.raft.replica.leading and (progress := node.raft.replica.leading.peers.get(member.id)):
                 metrics["entries_forgotten"] = progress.forgotten
-            yield from troubles_of(member.name, metrics)
+            yield from problems_of(member.name, metrics)
 
     def advice(self, now: float) -> list[Advice]:
         """Return autopilot's advice, or nothing while this server does not lead."""
@@ -136,7 +136,7 @@ class HealthWatch:
 
     def _facts(self, member: Member, now: float) -> Server:
         silent = self._seen(member, now).contact
-        hello = self._levels.said_by(member)
+        hello = self._levels.hello_of(member)
         return Server(
             member.id,
             member.voter,
@@ -153,7 +153,7 @@ class HealthWatch:
         )
 
     def _report_one(self, member: Member, address: str, settings: Autopilot, now: float) -> ServerHealth:
-        replica, seen, hello = self._node.raft.replica, self._seen(member, now), self._levels.said_by(member)
+        replica, seen, hello = self._node.raft.replica, self._seen(member, now), self._levels.hello_of(member)
         return ServerHealth(
             member.id,
             address,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Generic, TypeVar
 
 from coordd.errors import BusyError
-from coordd.quotas import Places, Share
+from coordd.quotas import Quota, Share
 
 _OF_TOKEN = Share(1 / 4, "with this token")
 _EVENT_SECONDS = 10.0
@@ -24,7 +24,7 @@ class Shares(Generic[T]):
     """Per-token quota on the rows of one state table, tracked by ID."""
 
     def __init__(self, maximum: int, what: str) -> None:
-        self._places = Places(maximum, what)
+        self._quota = Quota(maximum, what)
         self._owners: dict[T, str] = {}
         """The accessor of the token that owns each ID."""
 
@@ -34,13 +34,13 @@ class Shares(Generic[T]):
         new = [id_ for id_ in ids if id_ not in self._owners]
         if not new:
             return  # the request is a repetition
-        self._places.taken = max(taken, len(self._owners))
-        self._places.take(((_OF_TOKEN, accessor),), len(new))
+        self._quota.taken = max(taken, len(self._owners))
+        self._quota.acquire(((_OF_TOKEN, accessor),), len(new))
         self._owners |= dict.fromkeys(new, accessor)
 
     def left(self, one: T) -> None:
         if (accessor := self._owners.pop(one, None)) is not None:
-            self._places.leave(((_OF_TOKEN, accessor),))
+            self._quota.release(((_OF_TOKEN, accessor),))
 
     def sync(self, present: Iterable[T]) -> None:
         """Forget all IDs that are not in the state."""
@@ -50,10 +50,10 @@ class Shares(Generic[T]):
     def begin(self, owners: Mapping[T, str]) -> None:
         """Reset the owners to those recorded in the state."""
         self.sync(())
-        self._places.taken = 0
+        self._quota.taken = 0
         with suppress(BusyError):  # there are more than are allowed now
             for id_, accessor in owners.items():
-                self._places.take(((_OF_TOKEN, accessor),), trusted=True)
+                self._quota.acquire(((_OF_TOKEN, accessor),), trusted=True)
                 self._owners[id_] = accessor
 
 

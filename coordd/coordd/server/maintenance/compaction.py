@@ -29,15 +29,15 @@ from collections.abc import Callable
 from functools import partial
 
 from coordd.errors import BusyError, DamagedError, DiskFullError
-from coordd.raft.snapshots import streamed_behind
+from coordd.raft.snapshots import follower_positions
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
-from coordd.state.file.checkpoint import checkpoint_file, log_bytes, owed_bytes, shrink_wal
+from coordd.state.file.checkpoint import checkpoint_file, log_bytes, pending_growth, shrink_wal
 from coordd.storage import vacuum
 from coordd.types import Index
 
 _MAX_PASSES = 5
-_PAUSE_SECONDS = 5.0
+_RETRY_SECONDS = 5.0
 """Delay after a checkpoint hit a full disk, and between attempts to free space."""
 _COMMIT_SECONDS = 1.0
 """Under continuous writes, the maximum delay before a change is visible to other readers of the
@@ -47,7 +47,7 @@ _MARKS = 16
 _MUCH_ENTRIES, _MUCH_BYTES = 500, 4 * 1024 * 1024
 """Applied entries, or their bytes, that trigger WAL writeback. Each entry dirties a few 4 KiB
 pages, and the WAL holds whole pages."""
-_MIN_OWED = 1024 * 1024
+_MIN_PENDING_GROWTH = 1024 * 1024
 _WAL_LIMITS = 4
 """Size that the state's WAL may keep, in multiples of `wal_limit_bytes`."""
 
@@ -80,13 +80,13 @@ class Compaction:
         self._not_before = self._shrink_at = 0.0
         self._min_unused = 0
         """Unused bytes required before the next `vacuum.drop_end`."""
-        self._looked_at: Index = 0
+        self._checked_at: Index = 0
         """The applied index when the log's length was last checked."""
         self._bytes = 0
         """Bytes of the entries that were applied since then."""
         self._half_bytes = raft.compact_after_bytes // 2
         reserve = node.reserve.size
-        self._max_owed = max(reserve // 2, _MIN_OWED) if reserve else raft.compact_after_bytes
+        self._max_pending_growth = max(reserve // 2, _MIN_PENDING_GROWTH) if reserve else raft.compact_after_bytes
         """Limit on how much the next checkpoint may grow the state file. On a full disk the reserve
         must cover it."""
         self._wal_limit = self._wal_kept = _WAL_LIMITS * self._storage.wal_limit_bytes
@@ -102,7 +102,7 @@ class Compaction:
         """Positions (`_position`) of the last WAL writeback, the last pass, and the last call of
         `turn`."""
         self._committed_at = self._last_at
-        self._spared: Index = 0
+        self._deferred: Index = 0
         """The index of a compaction that was deferred for a follower, or 0."""
         self.checkpoints = 0
         self._obstacle = ""
@@ -132,9 +132,9 @@ class Compaction:
         if not committed:
             self._make_space(now)
         elif (self._passes or self._due(now)) and self._fits():
-            self._move_some()
+            self._next_pass()
         elif self._node.disk_full:
-            self._give_back(now)
+            self._reclaim(now)
 
     def _waits_for_more(self, now: float) -> bool:
         """Return whether to delay the next commit, to coalesce changes to the same page. Never
@@ -148,19 +148,19 @@ class Compaction:
         name = self._node.state_file if self._node.has_state else ""
         if self._state_file is None:
             self._state_file = name
-            self._look_at_log()
+            self._estimate_log_size()
         elif name != self._state_file and not self._running:
             self._state_file = name
             self._store.close()
             self._seen = self._node.machine.applied
-            self._passes = self._last_index = self._in_file = self._spared = 0
-            self._look_at_log()
+            self._passes = self._last_index = self._in_file = self._deferred = 0
+            self._estimate_log_size()
 
-    def _look_at_log(self) -> None:
+    def _estimate_log_size(self) -> None:
         """Estimate the log's size after a start or a state change. A log that is not fully in
         memory counts as long, so that compaction is considered soon."""
         log, applied = self._node.raft.replica.log, self._node.machine.applied
-        self._looked_at = log.base_index + self._raft.trailing_entries
+        self._checked_at = log.base_index + self._raft.trailing_entries
         self._bytes = log.memory_bytes if log.first == log.base_index + 1 else self._raft.compact_after_bytes
         self._marks = deque([(applied, self._all_bytes)])
         step = 1 + (applied - log.first) // _MARKS
@@ -171,23 +171,23 @@ class Compaction:
                 break
             self._marks.appendleft((before, size))
 
-    def _move_some(self) -> None:
+    def _next_pass(self) -> None:
         """Begin the next pass of a checkpoint. Everything applied must be committed."""
         little = self._passes > 0 and not self._is_much_since(self._pass_at)
         if little or self._passes == _MAX_PASSES or self._node.machine.applied <= self._seen:
-            self._move(self._moved, last=True)
+            self._run_pass(self._checkpoint_done, last=True)
             return
         self._passes += 1
         self._pass_at = self._position()
-        self._move(self._moved_some, last=False)
+        self._run_pass(self._pass_done, last=False)
 
-    def _moved_some(self, whole: bool) -> None:
+    def _pass_done(self, whole: bool) -> None:
         """Handle the end of a concurrent pass. If a reader blocked it, restart the checkpoint
         rather than pause applying for nothing."""
         if not whole:
             self._passes = 0
 
-    def _move(self, then: Callable[[bool], None], *, last: bool) -> None:
+    def _run_pass(self, then: Callable[[bool], None], *, last: bool) -> None:
         """Run one checkpoint pass. Unless the state is replaced meanwhile, call `then` with whether
         the WAL was fully checkpointed.
 
@@ -221,7 +221,7 @@ class Compaction:
     def _fits(self) -> bool:
         """Return whether the disk has space for the state file's growth, releasing the reserve if
         necessary. A failed checkpoint would consume the space needed to free more."""
-        reserve, growth = self._node.reserve, owed_bytes(self._node.machine)
+        reserve, growth = self._node.reserve, pending_growth(self._node.machine)
         if reserve.has_free(growth) or (reserve.give_up() and reserve.has_free(growth)):
             return True
         path = self._store.path(self._node.state_file)
@@ -233,13 +233,13 @@ class Compaction:
         longer need it, or checkpoint so that the WAL can be reused."""
         machine = self._node.machine
         committed = machine.applied - len(machine.held)
-        if self._spared_in_vain(now):
-            up_to, self._spared = min(self._spared, committed), 0
+        if self._deferred_compaction_due(now):
+            up_to, self._deferred = min(self._deferred, committed), 0
             self._node.compact(up_to, now)
         elif committed > self._in_file and self._fits():
-            self._move(lambda whole: self._made_space(committed) if whole else None, last=True)
+            self._run_pass(lambda whole: self._made_space(committed) if whole else None, last=True)
         else:
-            self._give_back(now)
+            self._reclaim(now)
 
     def _made_space(self, committed: Index) -> None:
         self._in_file = max(self._in_file, committed)
@@ -249,7 +249,7 @@ class Compaction:
         full = self._node.disk_full
         self._wal_kept = shrink_wal(self._node.machine, 0 if full else self._wal_limit, at_once=full)
 
-    def _give_back(self, now: float) -> None:
+    def _reclaim(self, now: float) -> None:
         """Free space on a full disk: compact the log, including the trailing entries, or else
         vacuum the state file."""
         up_to = min([self._in_file, *self._needed(now)])
@@ -266,7 +266,7 @@ class Compaction:
         """
         name = self._node.state_file
         path = self._store.path(name)
-        self._shrink_at = now + _PAUSE_SECONDS
+        self._shrink_at = now + _RETRY_SECONDS
         self._running = self._node.holding = True
 
         def ended(is_more_due: bool) -> None:
@@ -311,34 +311,37 @@ class Compaction:
 
     def _due(self, now: float) -> bool:
         applied = self._node.machine.applied
-        if self._spared_in_vain(now) or (self._node.disk_full and applied > self._in_file):
+        if self._deferred_compaction_due(now) or (self._node.disk_full and applied > self._in_file):
             return True
         if applied == self._last_index:
             return False
         late = now - self._last_at >= self._storage.state_checkpoint_ms / 1000
         many = applied - self._last_index >= self._storage.state_checkpoint_entries
-        return late or many or self._log_is_long() or self._owes_much()
+        return late or many or self._log_is_long() or self._much_growth_pending()
 
-    def _owes_much(self) -> bool:
+    def _much_growth_pending(self) -> bool:
         machine = self._node.machine
-        return owed_bytes(machine) >= self._max_owed or log_bytes(machine) >= self._wal_kept + self._max_owed
+        return (
+            pending_growth(machine) >= self._max_pending_growth
+            or log_bytes(machine) >= self._wal_kept + self._max_pending_growth
+        )
 
     def _log_is_long(self) -> bool:
-        new = self._node.machine.applied - self._looked_at
+        new = self._node.machine.applied - self._checked_at
         return new > self._raft.compact_after_entries or self._bytes > self._half_bytes
 
-    def _spared_in_vain(self, now: float) -> bool:
+    def _deferred_compaction_due(self, now: float) -> bool:
         """Return whether followers no longer need the entries that the last compaction kept for
         them. A full disk may be waiting for that space."""
-        return self._spared > 0 and all(index >= self._spared for index in self._needed(now))
+        return self._deferred > 0 and all(index >= self._deferred for index in self._needed(now))
 
     def _needed(self, now: float) -> list[Index]:
         """Return the indexes after which followers need the log, except those already compacted."""
         replica = self._node.raft.replica
-        needed = [*self._snapshots(), *streamed_behind(replica, now)]
+        needed = [*self._snapshots(), *follower_positions(replica, now)]
         return [index for index in needed if index >= replica.log.base_index]
 
-    def _moved(self, whole: bool) -> None:
+    def _checkpoint_done(self, whole: bool) -> None:
         """Handle the end of a checkpoint. After a complete one, compact the log if it is long."""
         self._passes = 0
         if not whole:
@@ -352,15 +355,15 @@ class Compaction:
             self._report("checkpoints work again", f"the state is in its file up to index {applied}")
         if self._log_is_long():
             wanted = max(applied - self._raft.trailing_entries, self._marks[0][0])
-            up_to = min([wanted, *self._needed_behind(applied, now)])
-            self._spared = wanted if up_to < wanted else 0
-            self._looked_at, self._bytes = applied, 0
+            up_to = min([wanted, *self._needed_within_limit(applied, now)])
+            self._deferred = wanted if up_to < wanted else 0
+            self._checked_at, self._bytes = applied, 0
             self._node.compact(up_to, now)
-        elif self._spared_in_vain(now):
-            up_to, self._spared = min(self._spared, applied), 0
+        elif self._deferred_compaction_due(now):
+            up_to, self._deferred = min(self._deferred, applied), 0
             self._node.compact(up_to, now)
 
-    def _needed_behind(self, applied: Index, now: float) -> list[Index]:
+    def _needed_within_limit(self, applied: Index, now: float) -> list[Index]:
         """Return the indexes from `_needed` that can be retained without the log growing too
         long."""
         first, before = self._marks[0]
@@ -379,9 +382,9 @@ class Compaction:
         if isinstance(error, DamagedError):
             self._node.lose_state(str(error), self._clock())
         elif isinstance(error, DiskFullError):
-            self._wait(error, 0.0 if self._node.reserve.give_up() else _PAUSE_SECONDS)
+            self._wait(error, 0.0 if self._node.reserve.give_up() else _RETRY_SECONDS)
         elif isinstance(error, BusyError):
-            self._wait(error, _PAUSE_SECONDS)
+            self._wait(error, _RETRY_SECONDS)
         else:
             raise error
 

@@ -21,9 +21,9 @@ from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
 _SLICE_SECONDS = 0.0015
 _PAUSE_SECONDS = 0.01
 """Delay between time slices, and between polls of SQLite's check."""
-_LONGEST_SECONDS = 60.0
+_INTEGRITY_TIMEOUT = 60.0
 """Timeout of SQLite's check, in seconds."""
-_LONGEST_FOR_ROWS = 900.0
+_ROWS_TIMEOUT = 900.0
 """Timeout of row verification, in seconds. A million rows take a few minutes."""
 _REST = 9
 """Minimum delay after a scrub, in multiples of its duration."""
@@ -45,7 +45,7 @@ class Scrubbing:
         """Name of the file that is being checked, or ""."""
         self._start: tuple[float, int] | None = None
         """The time and the WAL size when the worker started the check."""
-        self._doubted = ""
+        self._suspect = ""
         """Name of a state file whose snapshot was corrupt, until it has been fully scrubbed."""
         self.next_at = self._clock() + self._interval
         """When `turn` has to be called next."""
@@ -53,7 +53,7 @@ class Scrubbing:
 
     def now(self) -> None:
         """Schedule a full scrub immediately, because a snapshot of the state was corrupt."""
-        self._doubted = self._node.state_file
+        self._suspect = self._node.state_file
         if not self._state_file:
             self.next_at = 0.0
 
@@ -72,9 +72,9 @@ class Scrubbing:
         elif self._replaced:
             self._finish("")
         elif self._takes_too_long(now):
-            self._give_up()
+            self._abort()
         elif self._scrub is not None:
-            self._go_on(self._scrub)
+            self._advance(self._scrub)
 
     @property
     def _replaced(self) -> bool:
@@ -87,8 +87,8 @@ class Scrubbing:
         began, wal = self._start
         if wal_bytes(self._path(self._state_file)) - wal > SOURCE_WAL_LIMIT_BYTES:
             return True
-        timeout = _LONGEST_SECONDS if self._inspection is not None else _LONGEST_FOR_ROWS
-        return now - began > timeout and self._doubted != self._state_file
+        timeout = _INTEGRITY_TIMEOUT if self._inspection is not None else _ROWS_TIMEOUT
+        return now - began > timeout and self._suspect != self._state_file
 
     def _begin(self, now: float) -> None:
         self.next_at = now + self._interval
@@ -104,21 +104,21 @@ class Scrubbing:
 
         self._helper.run(inspect, self._inspected, self._failed)
 
-    def _inspected(self, fault: str | None) -> None:
+    def _inspected(self, problem: str | None) -> None:
         self._inspection = None
-        if fault or self._replaced:
-            self._finish(fault or "")
-        elif fault is None:
-            self._give_up()
+        if problem or self._replaced:
+            self._finish(problem or "")
+        elif problem is None:
+            self._abort()
         else:
             self._scrub = Scrub(self._path(self._state_file), lambda: self._node.machine.digests)
             self.next_at = 0.0
 
-    def _give_up(self) -> None:
+    def _abort(self) -> None:
         self._report("scrub given up", "it held up checkpoints for too long: the state is too large")
-        self._finish("a copy of it was damaged" if self._doubted == self._state_file else "")
+        self._finish("a copy of it was damaged" if self._suspect == self._state_file else "")
 
-    def _go_on(self, scrub: Scrub) -> None:
+    def _advance(self, scrub: Scrub) -> None:
         try:
             problem = scrub.step(begin_slice(self._clock, _SLICE_SECONDS))
         except CoorddError as error:
@@ -126,11 +126,11 @@ class Scrubbing:
             return
         if problem == "":
             self.done += 1
-            self._doubted = ""
+            self._suspect = ""
         if problem is not None:
             self._finish(problem)
 
-    def _finish(self, fault: str) -> None:
+    def _finish(self, problem: str) -> None:
         now, still_current = self._clock(), self._state_file == self._node.state_file
         taken = now - self._start[0] if self._start is not None else 0.0
         if self._scrub is not None:
@@ -138,8 +138,8 @@ class Scrubbing:
         self._inspection = self._scrub = self._start = None
         self._state_file = ""
         self.next_at = now + max(self._interval, _REST * taken)
-        if fault and still_current:
-            self._node.lose_state(fault, now)
+        if problem and still_current:
+            self._node.lose_state(problem, now)
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, CoorddError):

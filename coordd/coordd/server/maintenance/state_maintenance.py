@@ -41,41 +41,41 @@ class Comparison:
         self._me = me
         self._has_quorum = has_quorum
         self._digests: dict[ServerId, dict[Index, bytes]] = {}
-        self._told: set[Index] = set()
+        self._reported: set[Index] = set()
 
     def note(self, server: ServerId, index: Index, digest: bytes) -> Verdict | None:
         """Record a server's digest. Return the verdict if there is one, at most once per index."""
         digests = self._digests.setdefault(server, {})
         digests[index] = digest
-        verdict = self._judge(index)
+        verdict = self._compare(index)
         if len(digests) > _KEPT:
             oldest = min(digests)
-            verdict = verdict or self._judge(oldest, last=server == self._me)
+            verdict = verdict or self._compare(oldest, last=server == self._me)
             del digests[oldest]
             if server == self._me:
-                self._told.discard(oldest)
+                self._reported.discard(oldest)
         return verdict
 
     def forget_own(self) -> None:
         """Forget this server's digests, because its state was replaced. The new state may be wrong
         at the same index."""
         self._digests.pop(self._me, None)
-        self._told.clear()
+        self._reported.clear()
 
     def keep_only(self, members: set[ServerId]) -> None:
         """Forget the digests of servers that are no longer members."""
         for server in self._digests.keys() - members:
             del self._digests[server]
 
-    def _judge(self, index: Index, last: bool = False) -> Verdict | None:
+    def _compare(self, index: Index, last: bool = False) -> Verdict | None:
         """Compare the digests at an index. `last` means that no more of them are expected."""
         known = {server: digests[index] for server, digests in self._digests.items() if index in digests}
         own = known.get(self._me)
-        if own is None or index in self._told or set(known.values()) == {own}:
+        if own is None or index in self._reported or set(known.values()) == {own}:
             return None
         verdict = self._decide(known, own)
         if verdict is not None or last:
-            self._told.add(index)
+            self._reported.add(index)
             return verdict or Verdict.UNDECIDED
         return None
 
@@ -143,7 +143,7 @@ class StateMaintenance:
         for peer in sorted(members - {me}):
             self._deps.links.send(StateDigest(me, peer, index, _KIND, digest))
         self._deps.server_metrics.digests_compared += 1
-        self._judge(self._comparison.note(me, index, digest), index, now)
+        self._handle_verdict(self._comparison.note(me, index, digest), index, now)
 
     def _follow_state(self) -> None:
         """Forget this server's digests if its state was replaced."""
@@ -157,9 +157,9 @@ class StateMaintenance:
         configuration = self._node.configuration
         if message.kind == _KIND and configuration is not None and configuration.member(message.sender) is not None:
             verdict = self._comparison.note(message.sender, message.index, message.digest)
-            self._judge(verdict, message.index, now)
+            self._handle_verdict(verdict, message.index, now)
 
-    def _judge(self, verdict: Verdict | None, index: Index, now: float) -> None:
+    def _handle_verdict(self, verdict: Verdict | None, index: Index, now: float) -> None:
         if verdict is None:
             return
         self._deps.server_metrics.digests_differed += 1

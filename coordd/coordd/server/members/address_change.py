@@ -11,14 +11,14 @@ with the host of its Raft address.
 from collections.abc import Callable, Iterable
 
 from coordd.raft.events import MoveServer
-from coordd.resolver.hosts import Resolver, is_numeric, means_all
+from coordd.resolver.hosts import Resolver, is_numeric, is_wildcard
 from coordd.types import Member
 
 
 def due(
     members: Iterable[Member],
-    place_of: Callable[[Member], str],
-    said_by: Callable[[Member], tuple[str, str]],
+    address_of: Callable[[Member], str],
+    advertised_by: Callable[[Member], tuple[str, str]],
     resolver: Resolver,
     *,
     with_names: bool,
@@ -31,8 +31,8 @@ def due(
     """
     members = tuple(members)
     for member in members:
-        advertised_raft, advertised_client = said_by(member)
-        raft = _raft_address(member.raft_address, place_of(member), advertised_raft, resolver, with_names)
+        advertised_raft, advertised_client = advertised_by(member)
+        raft = _raft_address(member.raft_address, address_of(member), advertised_raft, resolver, with_names)
         client = _client_address(member, raft, advertised_client if with_names or is_numeric(advertised_client) else "")
         taken = {
             address
@@ -46,17 +46,22 @@ def due(
     return None
 
 
-def _raft_address(known: str, place: str, said: str, resolver: Resolver, with_names: bool) -> str:
-    if place and said and place in resolver.addresses(said) and (with_names or is_numeric(said)):
-        return said
-    return known if not place or place in resolver.addresses(known) else place
+def _raft_address(known: str, reached_at: str, advertised: str, resolver: Resolver, with_names: bool) -> str:
+    if (
+        reached_at
+        and advertised
+        and reached_at in resolver.addresses(advertised)
+        and (with_names or is_numeric(advertised))
+    ):
+        return advertised
+    return known if not reached_at or reached_at in resolver.addresses(known) else reached_at
 
 
-def _client_address(member: Member, raft: str, said: str) -> str:
+def _client_address(member: Member, raft: str, advertised: str) -> str:
     """Return where clients reach a member whose Raft address is `raft` now."""
-    if said and not means_all(said):
-        return said
+    if advertised and not is_wildcard(advertised):
+        return advertised
     host, _, port = member.client_address.rpartition(":")
     if host != member.raft_address.rpartition(":")[0]:
         return member.client_address  # an operator has set a separate client host
-    return f"{raft.rpartition(':')[0]}:{said.rpartition(':')[2] or port}"
+    return f"{raft.rpartition(':')[0]}:{advertised.rpartition(':')[2] or port}"

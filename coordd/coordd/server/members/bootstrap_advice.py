@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from coordd.server.settings import ServerSettings
-from coordd.settings.host_address import reached_at
+from coordd.settings.host_address import advertise_address
 from coordd.types import Member, ServerId
 
 
@@ -41,7 +41,10 @@ def next_step(
       response is pending.
     """
     name, by_id = settings.name, {member.id: member for member in members}
-    raft_address, client_address = reached_at(settings.raft_advertised), reached_at(settings.client_advertised)
+    raft_address, client_address = (
+        advertise_address(settings.raft_advertised),
+        advertise_address(settings.client_advertised),
+    )
     own = Member(me, raft_address, client_address, public_key, voter=False)
     if me in by_id or (cluster_id and not by_id):
         empty = "this server has an empty log: it waits for the leader of its cluster, which fills it"

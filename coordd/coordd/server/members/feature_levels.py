@@ -23,7 +23,7 @@ from coordd.server.peers.key_rotation import keys_of
 from coordd.settings.formats import ADDRESS
 from coordd.types import Member, Term, server_name
 
-_TELLS_PLACE = 10
+_REACHED_AT_LEVEL = 10
 """The lowest level at which a hello reports the address where its receiver is reached."""
 
 
@@ -53,7 +53,7 @@ class Levels:
 
     def heard(self, key: str, hello: Hello) -> None:
         self._hellos[key] = hello
-        if ADDRESS.find_fault(hello.reached_at) is None:
+        if ADDRESS.find_error(hello.reached_at) is None:
             self._reached_at[key] = self._node.raft.replica.term, hello.reached_at
 
     def has_heard(self, key: str) -> bool:
@@ -65,10 +65,10 @@ class Levels:
         """Return the level that a member supports, or None if unknown for its current boot."""
         if member.id == self._node.raft.replica.me:
             return levels.SUPPORTED
-        hello = self.said_by(member)
+        hello = self.hello_of(member)
         return hello.level if hello else None
 
-    def said_by(self, member: Member) -> Hello | None:
+    def hello_of(self, member: Member) -> Hello | None:
         """Return the hello of a member's current boot, or None if this leader has not received
         it."""
         if member.id == self._node.raft.replica.me:
@@ -86,7 +86,7 @@ class Levels:
                 return key
         return None
 
-    def places_told(self) -> dict[str, str]:
+    def reported_addresses(self) -> dict[str, str]:
         """Return the addresses at which peers reach this server, by peer key. Reports from earlier
         terms are ignored, since this host's address may have changed."""
         term = self._node.raft.replica.term
@@ -97,14 +97,18 @@ class Levels:
         which they reach this leader."""
         if not self._node.leading:
             return []
-        return [key for member in self._node.members if self._has_to_tell(member) for key in keys_of(member)]
+        return [key for member in self._node.members if self._needs_hello(member) for key in keys_of(member)]
 
-    def _has_to_tell(self, member: Member) -> bool:
+    def _needs_hello(self, member: Member) -> bool:
         level = self.supported_by(member)
         if level is None or member.id == self._node.raft.replica.me:
             return level is None
         in_settings = self._me is None or self._me.raft_address != ""
-        return not in_settings and level >= _TELLS_PLACE and self.places_told().keys().isdisjoint(keys_of(member))
+        return (
+            not in_settings
+            and level >= _REACHED_AT_LEVEL
+            and self.reported_addresses().keys().isdisjoint(keys_of(member))
+        )
 
     def due(self) -> RaiseFeatureLevel | None:
         """Return the command that raises the level, if it can be raised now."""

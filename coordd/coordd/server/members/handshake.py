@@ -16,7 +16,7 @@ import msgspec
 from coordd.messages import levels as features
 from coordd.messages.peer import Hello
 from coordd.raft.replica import Replica
-from coordd.resolver.hosts import means_all
+from coordd.resolver.hosts import is_wildcard
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
@@ -37,7 +37,7 @@ def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
         cluster_id="",
         last_index=0,
         level=features.SUPPORTED,
-        raft_address="" if means_all(settings.raft_advertised) else settings.raft_advertised,
+        raft_address="" if is_wildcard(settings.raft_advertised) else settings.raft_advertised,
         zone=settings.zone,
         client_address=settings.client_advertised,
     )
@@ -61,7 +61,7 @@ class Handshake:
         self._discovery = discovery
         self._log = deps.log
         self._now = self._greet_at = 0.0
-        self._told_strange: set[str] = set()
+        self._logged_foreign: set[str] = set()
         """Keys of servers of another cluster, each logged once. Only accepted keys get this far."""
 
     def turn(self, now: float) -> None:
@@ -88,7 +88,7 @@ class Handshake:
             cluster_id=self._links.cluster_id,
             last_index=self._node.raft.replica.log.last,
             answer=answer,
-            reached_at=self._links.place_under(key, self._now),
+            reached_at=self._links.address_of_key(key, self._now),
         )
 
     def heard(self, key: str, hello: Hello) -> None:
@@ -101,8 +101,8 @@ class Handshake:
         foreign = hello.cluster_name != self._me.cluster_name or (
             hello.cluster_id and self._links.cluster_id and hello.cluster_id != self._links.cluster_id
         )
-        if foreign and key not in self._told_strange:
-            self._told_strange.add(key)
+        if foreign and key not in self._logged_foreign:
+            self._logged_foreign.add(key)
             self._log.warning(
                 "server of another cluster",
                 server=hello.name,

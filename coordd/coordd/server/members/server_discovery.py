@@ -31,12 +31,12 @@ from coordd.types import Index, Member
 
 _TIMEOUTS = 3
 """How many election timeouts without a leader must pass before others are asked."""
-_PAUSE_SECONDS = 2.0
+_ROUND_SECONDS = 2.0
 """Minimum delay between query rounds; jitter adds up to the same again."""
 _ROUNDS_AMONG_MEMBERS = 2
 _SILENT_ROUNDS = 2
 _REPLY_MESSAGES = 16
-_MAX_QUESTIONS = 2 * MAX_VOUCHED
+_MAX_QUERIES = 2 * MAX_VOUCHED
 """Maximum queries per round."""
 
 
@@ -47,30 +47,30 @@ def misses_leader(replica: Replica, now: float) -> bool:
     return replica.leading is None and now - replica.leader_contact > _TIMEOUTS * replica.election_timeout
 
 
-def news(told: Servers, cluster_id: str, committed: Index) -> list[Member]:
+def newer_members(reply: Servers, cluster_id: str, committed: Index) -> list[Member]:
     """Return the members in this reply, or none if it is from another cluster or no newer than the
     locally committed configuration (`committed`). An uncommitted configuration is not compared,
     since it may come from a deposed leader."""
-    if not told.cluster_id or cluster_id not in ("", told.cluster_id) or told.index <= committed:
+    if not reply.cluster_id or cluster_id not in ("", reply.cluster_id) or reply.index <= committed:
         return []
-    return _members_in(told)
+    return _members_in(reply)
 
 
-def _members_in(told: Servers) -> list[Member]:
+def _members_in(reply: Servers) -> list[Member]:
     return [
         Member(s.id, s.raft_address, s.client_address, s.public_key, s.voter, next_key=s.next_key or UNSET)
-        for s in told.servers[:MAX_VOUCHED]
+        for s in reply.servers[:MAX_VOUCHED]
     ]
 
 
-def _is_leader(key: str, told: Servers) -> bool:
+def _is_leader(key: str, reply: Servers) -> bool:
     """Return whether the server with this key, which has sent the list, leads. Other servers may
     not know the newest keys yet."""
-    return any(server.leader and key in (server.public_key, server.next_key) for server in told.servers)
+    return any(server.leader and key in (server.public_key, server.next_key) for server in reply.servers)
 
 
 @dataclass(slots=True)
-class _Question:
+class _Query:
     address: str
     numeric: str
     key: str
@@ -91,23 +91,23 @@ class ServerDiscovery:
         self._context = context
         self._log = deps.log
         self._rng = random.SystemRandom()
-        self._questions: list[_Question] = []
+        self._queries: list[_Query] = []
         self._ask_at = 0.0
         self._rounds = 0
         """Query rounds since a leader was last heard from."""
         self._silent = 0
         """Query rounds since the last reply."""
-        self._told_at = float("-inf")
+        self._learned_at = float("-inf")
         if self._join is not None:
             deps.resolver.addresses(self._join.address)  # begins to look the name up, for the first round
 
     def turn(self, now: float) -> None:
         """Send due queries and handle the replies. Raises: ConfigError if the cluster has another
         name, or has another key for this server."""
-        for query in self._questions:
-            self._go_on(query, now)
+        for query in self._queries:
+            self._advance(query, now)
         if self._roster.vouched and self._is_current(now):
-            self._roster.vouch_no_more()
+            self._roster.clear_vouched()
             self._links.follow_roster()
         if now < self._ask_at:
             return
@@ -115,26 +115,26 @@ class ServerDiscovery:
         if not misses_leader(self._node.raft.replica, now):
             self._rounds = 0
             return
-        self._ask_at = now + _PAUSE_SECONDS * (1 + self._rng.random())
-        self._complain()
-        for address, numeric, key in islice(self._ways(), _MAX_QUESTIONS):
+        self._ask_at = now + _ROUND_SECONDS * (1 + self._rng.random())
+        self._warn_if_silent()
+        for address, numeric, key in islice(self._resolved_targets(), _MAX_QUERIES):
             try:
                 connection = Connection.to_server(self._context, numeric, key, generate())
             except CoorddError as error:
                 self._log.warning("can't be asked", server=self._roster.name_of(key), reason=str(error))
             else:
-                self._questions.append(_Question(address, numeric, key, connection))
+                self._queries.append(_Query(address, numeric, key, connection))
         self._rounds += 1
         self._silent += 1
 
-    def _ways(self) -> Iterator[tuple[str, str, str]]:
+    def _resolved_targets(self) -> Iterator[tuple[str, str, str]]:
         """Yield the client address, the numeric address and the key of each server to ask. A host
         name may stand for several servers, of which only one has the key."""
-        for address, key in self._whom():
+        for address, key in self._targets():
             for numeric in self._resolver.addresses(address):
                 yield address, numeric, key
 
-    def _whom(self) -> set[tuple[str, str]]:
+    def _targets(self) -> set[tuple[str, str]]:
         """Return the client addresses and keys of the servers to query. Later rounds add those in
         the configuration file, which the cluster may have removed."""
         if self._roster.configured and self._rounds < _ROUNDS_AMONG_MEMBERS:
@@ -142,50 +142,50 @@ class ServerDiscovery:
         named = {(self._join.address, self._join.public_key)} if self._join is not None else set()
         return self._roster.to_ask(listed=True) | named
 
-    def _complain(self) -> None:
+    def _warn_if_silent(self) -> None:
         if self._join is not None and not self._roster.configured and self._silent >= _SILENT_ROUNDS:
             self._silent = 0
-            reason = self._resolver.fault(self._join.address) or "is it its client address?"
+            reason = self._resolver.error(self._join.address) or "is it its client address?"
             self._log.warning(f"no answer from the server in [join]: {reason}", address=self._join.address)
 
-    def _go_on(self, question: _Question, now: float) -> None:
+    def _advance(self, question: _Query, now: float) -> None:
         connection = question.connection
         if not question.sent and connection.up:
             question.sent = connection.send(
-                encode_request(Request(PROTOCOL_VERSION, 1, "", int(1000 * _PAUSE_SECONDS), ServersRequest()))
+                encode_request(Request(PROTOCOL_VERSION, 1, "", int(1000 * _ROUND_SECONDS), ServersRequest()))
             )
         for frame in connection.receive(_REPLY_MESSAGES):
             self._silent = 0
             try:
-                self._take(question.key, frame, now)
+                self._handle_reply(question.key, frame, now)
             except ConfigError:
                 raise
             except CoorddError as error:
                 self._log.warning("unreadable list of servers", reason=str(error))
 
-    def _take(self, key: str, frame: bytes, now: float) -> None:
+    def _handle_reply(self, key: str, frame: bytes, now: float) -> None:
         reply = decode_reply(frame).body
         if isinstance(reply, Servers):
-            self.told(reply, now, key)
+            self.handle_servers(reply, now, key)
 
-    def told(self, told: Servers, now: float, key: str = "") -> None:
+    def handle_servers(self, reply: Servers, now: float, key: str = "") -> None:
         """Handle a list of the cluster's servers from a trusted sender. Raises: ConfigError."""
-        if told.cluster_id and told.cluster_name != self._settings.cluster_name:
+        if reply.cluster_id and reply.cluster_name != self._settings.cluster_name:
             if self._join is not None and key == self._join.public_key and not self._roster.configured:
                 raise ConfigError(
-                    f"the server named in [join] belongs to cluster {told.cluster_name},"
+                    f"the server named in [join] belongs to cluster {reply.cluster_name},"
                     f" cluster_name is {self._settings.cluster_name}"
                 )
             return
         replica = self._node.raft.replica
-        if told.cluster_id == self._links.cluster_id and _is_leader(key, told):
-            require_key(self._settings, replica.me, self._roster.key_in_use(), _members_in(told))
-        members = news(told, self._links.cluster_id, replica.configuration_at(replica.log.commit)[0])
+        if reply.cluster_id == self._links.cluster_id and _is_leader(key, reply):
+            require_key(self._settings, replica.me, self._roster.key_in_use(), _members_in(reply))
+        members = newer_members(reply, self._links.cluster_id, replica.configuration_at(replica.log.commit)[0])
         if not members:
             return
         before = self._roster.contacts()
-        self._told_at = now
-        self._roster.vouch(members, told.index)
+        self._learned_at = now
+        self._roster.vouch(members, reply.index)
         self._links.follow_roster()
         if new := self._roster.contacts().keys() - before.keys():
             self._log.info(
@@ -199,12 +199,12 @@ class ServerDiscovery:
         reported. Only a leader with a quorum can prove this."""
         replica = self._node.raft.replica
         commit, at = self._node.raft.vouched(now)
-        return at > self._told_at and replica.log.commit >= commit
+        return at > self._learned_at and replica.log.commit >= commit
 
     def close(self) -> None:
         """Close all open queries."""
-        for query in self._questions:
+        for query in self._queries:
             query.connection.close()
             if not query.sent:
                 self._resolver.failed(query.address, query.numeric)
-        self._questions = []
+        self._queries = []

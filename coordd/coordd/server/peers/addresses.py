@@ -20,16 +20,16 @@ from typing import NamedTuple
 from coordd.resolver.hosts import Resolver
 from coordd.settings.formats import with_port
 
-_PATIENCE_SECONDS, _MAX_PATIENCE = 1.0, 3.0
+_MIN_TIMEOUT, _MAX_TIMEOUT = 1.0, 3.0
 """Seconds for which one candidate is tried. A handshake may take over a second."""
-_PATIENCE_SHARE = 0.5
+_TIMEOUT_FRACTION = 0.5
 """The timeout per candidate, as a fraction of the time without a connection."""
 _SETTLED_SECONDS = 1.0
-_TELL_SECONDS = 10.0
+_WARN_AFTER_SECONDS = 10.0
 """How long a peer may be unreachable before a warning. Restarts take a few seconds."""
 
 
-class Trouble(NamedTuple):
+class UnreachablePeer(NamedTuple):
     """An unreachable peer, with the reason and advice."""
 
     key: str
@@ -39,12 +39,12 @@ class Trouble(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Way:
+class _PeerAddress:
     """The connection attempts to one peer."""
 
     address: str
     """The known address, perhaps with a host name."""
-    place: str = ""
+    current: str = ""
     """The numeric address in use, or "" if there is none."""
     tried_since: float | None = None
     """Since when the current candidate has been tried without success."""
@@ -53,21 +53,21 @@ class _Way:
     """Since when the peer has been unreachable at all candidates."""
     refused_at: str = ""
     """The last candidate that closed the connection during the handshake."""
-    told: bool = False
+    reported: bool = False
 
     @property
-    def patience(self) -> float:
+    def timeout(self) -> float:
         """Return how many seconds to try the current candidate."""
         away = (self.tried_since or 0.0) - (self.lost_since or 0.0)
-        return min(max(_PATIENCE_SECONDS, _PATIENCE_SHARE * away), _MAX_PATIENCE)
+        return min(max(_MIN_TIMEOUT, _TIMEOUT_FRACTION * away), _MAX_TIMEOUT)
 
 
-class Ways:
+class PeerAddresses:
     """The candidate addresses of all of this server's peers."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
-        self._ways: dict[str, _Way] = {}
+        self._peers: dict[str, _PeerAddress] = {}
         self._listed: Mapping[str, Sequence[str]] = {}
         """Addresses in this server's configuration file, by key."""
         self._seen_at: dict[str, str] = {}
@@ -84,18 +84,18 @@ class Ways:
         """Return the numeric address to connect to for each key, or "". `contacts` has each key's
         known address, and `listed` further addresses from the configuration file."""
         self._resolved, self._listed = self._resolver.changes, listed
-        earlier, self._ways = self._ways, {}
+        earlier, self._peers = self._peers, {}
         for key, address in contacts.items():
             peer = earlier.get(key)
             if peer is None or peer.address != address:
-                peer = _Way(address)
-            self._ways[key] = peer
-            if not peer.place or key not in connected:
-                candidates = self._places(key, peer)
-                if peer.place not in candidates:
-                    peer.place, peer.tried_since = next(iter(candidates), ""), None
+                peer = _PeerAddress(address)
+            self._peers[key] = peer
+            if not peer.current or key not in connected:
+                candidates = self._candidates(key, peer)
+                if peer.current not in candidates:
+                    peer.current, peer.tried_since = next(iter(candidates), ""), None
         self._seen_at = {key: host for key, host in self._seen_at.items() if key in contacts}
-        return {key: way.place for key, way in self._ways.items()}
+        return {key: way.current for key, way in self._peers.items()}
 
     def seen(self, key: str, host: str) -> None:
         """Note the host from which a message under this key came."""
@@ -106,41 +106,41 @@ class Ways:
         """Advance each unreachable peer to its next candidate. Return whether `find` must be called
         again. `refused` has the keys of peers that just closed a connection."""
         moved = False
-        for key, peer in self._ways.items():
+        for key, peer in self._peers.items():
             if key in connected:
                 peer.up_since = now if peer.up_since is None else peer.up_since
                 peer.tried_since = peer.lost_since = None
-                peer.refused_at, peer.told = "", False
+                peer.refused_at, peer.reported = "", False
                 continue
             peer.up_since = None
             if key in refused:
-                peer.refused_at = peer.place
+                peer.refused_at = peer.current
             if peer.tried_since is None:
                 peer.tried_since = now
                 peer.lost_since = now if peer.lost_since is None else peer.lost_since
-            elif now - peer.tried_since >= peer.patience:
-                self._resolver.failed(peer.address, peer.place)
-                candidates = self._places(key, peer)
+            elif now - peer.tried_since >= peer.timeout:
+                self._resolver.failed(peer.address, peer.current)
+                candidates = self._candidates(key, peer)
                 if len(candidates) > 1:
-                    position = candidates.index(peer.place) + 1 if peer.place in candidates else 0
-                    peer.place, peer.tried_since, moved = candidates[position % len(candidates)], None, True
+                    position = candidates.index(peer.current) + 1 if peer.current in candidates else 0
+                    peer.current, peer.tried_since, moved = candidates[position % len(candidates)], None, True
         return moved or self._resolver.changes != self._resolved
 
-    def troubles(self, now: float) -> list[Trouble]:
+    def unreachable(self, now: float) -> list[UnreachablePeer]:
         """Return the peers to report as unreachable now. Each is returned once per outage."""
         unreachable = []
-        for key, peer in self._ways.items():
-            if peer.lost_since is not None and now - peer.lost_since >= _TELL_SECONDS and not peer.told:
-                peer.told = True
-                unreachable.append(Trouble(key, peer.address, *self._explain(peer)))
+        for key, peer in self._peers.items():
+            if peer.lost_since is not None and now - peer.lost_since >= _WARN_AFTER_SECONDS and not peer.reported:
+                peer.reported = True
+                unreachable.append(UnreachablePeer(key, peer.address, *self._explain(peer)))
         return unreachable
 
-    def place_of(self, key: str, now: float) -> str:
+    def stable_address(self, key: str, now: float) -> str:
         """Return the numeric address at which this key has been reached for a second, or ""."""
-        peer = self._ways.get(key)
-        return peer.place if peer and peer.up_since is not None and now - peer.up_since >= _SETTLED_SECONDS else ""
+        peer = self._peers.get(key)
+        return peer.current if peer and peer.up_since is not None and now - peer.up_since >= _SETTLED_SECONDS else ""
 
-    def _places(self, key: str, way: _Way) -> list[str]:
+    def _candidates(self, key: str, way: _PeerAddress) -> list[str]:
         candidates = list(self._resolver.addresses(way.address))
         if way.lost_since is not None:
             candidates += [
@@ -150,13 +150,13 @@ class Ways:
             candidates.append(with_port(host, int(way.address.rpartition(":")[2])))
         return list(dict.fromkeys(candidates))
 
-    def _explain(self, way: _Way) -> tuple[str, str]:
+    def _explain(self, way: _PeerAddress) -> tuple[str, str]:
         """Return why a peer is unreachable, and what to do."""
-        if not way.place:
-            reason = self._resolver.fault(way.address) or "its name is still being looked up"
+        if not way.current:
+            reason = self._resolver.error(way.address) or "its name is still being looked up"
             return reason, "give that name an address in DNS or in /etc/hosts, or write the right name"
         if way.refused_at:
             reason = f"who answers at {way.refused_at} has another key, or does not know the key of this server"
             return reason, "correct the address if that is another host, else the public keys"
         advice = "start it, or tell where it is now: in DNS if its address has a name, else by `coordctl operator raft move-peer`"
-        return f"nobody answers at {way.place}", advice
+        return f"nobody answers at {way.current}", advice

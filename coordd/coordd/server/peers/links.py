@@ -4,25 +4,25 @@ connection's key."""
 from collections.abc import Mapping, Sequence
 
 from coordd.errors import TransportError
-from coordd.messages.bootstrap import FoundingNote
+from coordd.messages.bootstrap import BootstrapEnvelope
 from coordd.messages.codec import decode_peer, encode_peer
 from coordd.messages.peer import Hello, PeerMessage, SnapshotChunk, SnapshotCredit
 from coordd.processes.log_output import Log
 from coordd.resolver.hosts import Resolver
-from coordd.server.peers.addresses import Ways
+from coordd.server.peers.addresses import PeerAddresses
 from coordd.server.peers.key_rotation import keys_of
 from coordd.server.peers.roster import Roster
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings
 from coordd.settings.formats import split_address, split_seed
-from coordd.settings.host_address import seen_from_outside
+from coordd.settings.host_address import readvertise_address
 from coordd.transport.peers import PeerSockets
 from coordd.transport.security import Gate
 from coordd.types import Member, ServerId
 
 _BULK = (SnapshotChunk, SnapshotCredit)
-_LOOK_SECONDS = 5.0
-_BEFORE_CLUSTER = (Hello, FoundingNote)
+_REFRESH_SECONDS = 5.0
+_BEFORE_CLUSTER = (Hello, BootstrapEnvelope)
 
 
 def seeds_in(settings: ServerSettings) -> list[tuple[str, str]]:
@@ -59,7 +59,7 @@ class PeerLinks:
         self._sockets = sockets
         self._gate = gate
         self._roster = roster
-        self._ways = Ways(resolver)
+        self._addresses = PeerAddresses(resolver)
         self._resolver = resolver
         self._own_hosts = own_hosts
         self._seeds = seeds
@@ -68,15 +68,15 @@ class PeerLinks:
         self._missing: dict[ServerId, str] = {}
         """Keys of servers to which no connection can be opened, and why."""
         self._listed_otherwise: frozenset[str] = frozenset()
-        self._own_place = "", ""
+        self._own_address = "", ""
         """Cached: this server's known address, and the address at which peers reach it."""
-        self._look_at = 0.0
+        self._refresh_at = 0.0
 
     def follow_roster(self) -> None:
         """Connect to the servers in the roster, and accept exactly these."""
         contacts = self._roster.contacts()
         self._gate.accept(contacts)
-        addresses = self._ways.find(contacts, self._sockets.connected_peers(), self._in_file(contacts))
+        addresses = self._addresses.find(contacts, self._sockets.connected_peers(), self._in_file(contacts))
         # Connections are identified by key, so they survive when the key's server id becomes known.
         earlier = self._missing
         self._missing = self._sockets.set_peers(
@@ -87,7 +87,7 @@ class PeerLinks:
 
         # Without a leader this server queries the servers in its configuration file, so warn about
         # stale keys there.
-        earlier_names, self._listed_otherwise = self._listed_otherwise, self._roster.listed_otherwise()
+        earlier_names, self._listed_otherwise = self._listed_otherwise, self._roster.listed_with_stale_key()
         for name in sorted(self._listed_otherwise - earlier_names):
             self._log.warning(
                 "another key in [[servers]] than the cluster has", server=name, advice="write the new one there"
@@ -106,12 +106,12 @@ class PeerLinks:
 
     def turn(self, now: float) -> None:
         """Try other addresses of unreachable peers, and log those that stay unreachable."""
-        if self._ways.turn(self._sockets.connected_peers(), self._sockets.refused_peers(), now) or self._missing:
+        if self._addresses.turn(self._sockets.connected_peers(), self._sockets.refused_peers(), now) or self._missing:
             self.follow_roster()
         # Members reject connections from a server that is in no configuration, so those failures
         # are not worth logging.
         is_unlisted = not self._roster.configured and not self._roster.listed()
-        for peer in self._ways.troubles(now) if not is_unlisted else ():
+        for peer in self._addresses.unreachable(now) if not is_unlisted else ():
             self._log.warning(
                 "not reached",
                 server=self._roster.name_of(peer.key),
@@ -120,26 +120,26 @@ class PeerLinks:
                 advice=peer.advice,
             )
 
-    def place_of(self, member: Member, now: float) -> str:
+    def address_of(self, member: Member, now: float) -> str:
         """Return the numeric address at which a member has been reached for a second, or "". For
         this server itself, return the address at which others can reach it."""
         if self._roster.key_in_use() in keys_of(member):
             return self._from_outside(member.raft_address, now)
-        return next(filter(None, (self._ways.place_of(key, now) for key in keys_of(member))), "")
+        return next(filter(None, (self._addresses.stable_address(key, now) for key in keys_of(member))), "")
 
-    def place_under(self, key: str, now: float) -> str:
+    def address_of_key(self, key: str, now: float) -> str:
         """Return the numeric address at which the server with this key has been reached for a second, or ""."""
-        return self._ways.place_of(key, now)
+        return self._addresses.stable_address(key, now)
 
     def _from_outside(self, known: str, now: float) -> str:
         """Return the address at which peers most likely reach this server. Its host may have
         changed address, or had none at bootstrap."""
-        if now >= self._look_at or known != self._own_place[0]:
-            self._look_at = now + _LOOK_SECONDS
+        if now >= self._refresh_at or known != self._own_address[0]:
+            self._refresh_at = now + _REFRESH_SECONDS
             port = known.rpartition(":")[2]
             addresses = [address for host in self._own_hosts for address in self._resolver.addresses(f"{host}:{port}")]
-            self._own_place = known, seen_from_outside(known, [split_address(place)[0] for place in addresses])
-        return self._own_place[1]
+            self._own_address = known, readvertise_address(known, [split_address(place)[0] for place in addresses])
+        return self._own_address[1]
 
     def send(self, message: PeerMessage) -> bool:
         """Send a message. Returns False if it was dropped; Raft repeats the messages that matter."""
@@ -152,7 +152,7 @@ class PeerLinks:
             sent = sent or self._sockets.send(ServerId(key), frame, bulk)
         return sent
 
-    def send_to_key(self, key: str, message: Hello | FoundingNote) -> bool:
+    def send_to_key(self, key: str, message: Hello | BootstrapEnvelope) -> bool:
         """Send a hello or a bootstrap message. These do not require the receiver's server id."""
         return self._sockets.send(ServerId(key), encode_peer("", message))
 
@@ -175,12 +175,10 @@ class PeerLinks:
                 self._observed.dropped += 1
                 continue
             message = envelope.message
-            is_authentic = (
-                self._roster.believes_hello if isinstance(message, _BEFORE_CLUSTER) else self._roster.believes
-            )
+            is_authentic = self._roster.accepts_hello if isinstance(message, _BEFORE_CLUSTER) else self._roster.accepts
             if is_authentic(message.sender, key):
                 if isinstance(message, Hello):
-                    self._ways.seen(key, self._sockets.host_of(key))
+                    self._addresses.seen(key, self._sockets.host_of(key))
                 received.append((key, envelope.cluster_id, message))
             else:
                 self._observed.dropped += 1

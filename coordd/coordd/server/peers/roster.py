@@ -65,7 +65,7 @@ class Roster:
         """Servers that are about to be added, by name."""
         self._learned: dict[str, ServerId] = {}
         """The identity that last said hello under each key."""
-        self._said: dict[str, tuple[str, str]] = {}
+        self._advertised: dict[str, tuple[str, str]] = {}
         """For each key: the Raft address known at the time of its hello, and the address that the
         hello advertised. The latter is used until the known address changes."""
 
@@ -95,7 +95,7 @@ class Roster:
         self._vouched = dict(merged[-MAX_VOUCHED:])
         self._vouched_index = max(index, self._vouched_index)
 
-    def vouch_no_more(self) -> None:
+    def clear_vouched(self) -> None:
         """Forget the vouched members, because this server's configuration is up to date."""
         self._keys.clear()
         self._vouched, self._vouched_index = {}, 0
@@ -112,7 +112,7 @@ class Roster:
         incarnation has taken their key. They are also looked up in the `earlier` configurations.
         """
         self._keys.clear()
-        present = {m.id: m for configuration in configurations for m in _later_lives_last(configuration)}
+        present = {m.id: m for configuration in configurations for m in _newest_incarnation_last(configuration)}
         taken = {key for m in present.values() for key in keys_of(m)}
         known = {m.id: m for configuration in earlier for m in configuration.members} | self._configured
         kept = {server: known[server] for server in departing if server in known}
@@ -125,7 +125,7 @@ class Roster:
         self._expected[contact.name] = contact
         self._learned.pop(contact.public_key, None)
 
-    def expect_no_more(self, name: str) -> None:
+    def stop_expecting(self, name: str) -> None:
         self._expected.pop(name, None)
 
     def greeted(self, server: ServerId, key: str, raft_address: str = "") -> bool:
@@ -136,10 +136,10 @@ class Roster:
         if not records and not self._members:
             records = [contact for contact in self._listed.values() if contact.name == server_name(server)]
         known = next((record for record in records if record.public_key == key), None)
-        if known is None or SERVER_ADDRESS.find_fault(raft_address) is not None:
+        if known is None or SERVER_ADDRESS.find_error(raft_address) is not None:
             return False
         before = self.contacts().get(key)
-        self._said[key] = (known.raft_address, raft_address)
+        self._advertised[key] = (known.raft_address, raft_address)
         return self.contacts().get(key) != before
 
     # --- --- queries ------------------------------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ class Roster:
         return member if key == member.public_key else msgspec.structs.replace(member, next_key=key)
 
     def _raft_address(self, known: Member | Contact) -> str:
-        before, advertised = self._said.get(known.public_key, ("", ""))
+        before, advertised = self._advertised.get(known.public_key, ("", ""))
         return advertised if before == known.raft_address else known.raft_address
 
     def contacts(self) -> dict[str, str]:
@@ -204,13 +204,13 @@ class Roster:
         """Return this server's own key."""
         return self._me
 
-    def believes(self, server: ServerId, key: str) -> bool:
+    def accepts(self, server: ServerId, key: str) -> bool:
         """Return whether a Raft message from this sender is accepted under this key. Before there
         is a configuration, listed servers are accepted too."""
         keys = self._keys.get(server) or self.keys_of(server)
         return key in keys and (server in self._members or server in self._vouched or not self._members)
 
-    def believes_hello(self, server: ServerId, key: str) -> bool:
+    def accepts_hello(self, server: ServerId, key: str) -> bool:
         """Return whether a hello from this server is accepted under this key. Any known key is, but
         only with its own server name."""
         names = {contact.name for contact in self._contacts() if contact.public_key == key}
@@ -231,7 +231,7 @@ class Roster:
     def listed(self) -> Mapping[str, Contact]:
         return self._listed
 
-    def listed_otherwise(self) -> frozenset[str]:
+    def listed_with_stale_key(self) -> frozenset[str]:
         """Return the names of members whose key in the configuration file is not the cluster's."""
         keys: dict[str, set[str]] = {}
         for member in self._known():
@@ -291,7 +291,7 @@ def new_keys_in(settings: ServerSettings) -> dict[str, str]:
     return {member.name: member.public_key for member in settings.moved if member.public_key}
 
 
-def _later_lives_last(configuration: Configuration) -> list[Member]:
+def _newest_incarnation_last(configuration: Configuration) -> list[Member]:
     """Return the members with each server's newest incarnation last. After a disk loss the new
     incarnation is a learner, and becomes a voter when the old one is leaving."""
     return sorted(configuration.members, key=lambda m: (m.id not in configuration.leaving, not m.voter))

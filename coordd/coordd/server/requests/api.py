@@ -26,7 +26,7 @@ from coordd.errors import (
 from coordd.messages import client as wire
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FollowLog, SaveRequest
-from coordd.messages.codec import asked_remote, decode_request, request_id
+from coordd.messages.codec import decode_request, request_id, unwrap_forwarded
 from coordd.messages.command import (
     DestroySession,
 )
@@ -49,7 +49,7 @@ from coordd.server.requests.writes import Writes
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.quotas import check_lengths, memory_of
 from coordd.server.rpc.replies import Waiter, error_body
-from coordd.state.access.permissions import OF_REQUESTS, OPERATOR_READ, nothing
+from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, nothing
 
 _LONGEST_BUDGET_MS = 3_600_000
 _MAX_RENEWED = 1000
@@ -63,8 +63,13 @@ _CUT_OFF_SECONDS = 5.0
 """State age at which subscribers are redirected to another server. `client.core` relies on this
 value."""
 _WITH_QUERY = (wire.Read, wire.Subscribe)
-_JUDGED = frozenset(
-    (*_WITH_QUERY, wire.Write, wire.Unsubscribe, *(kind for kind, needs in OF_REQUESTS.items() if needs is not nothing))
+_AUTHORIZED = frozenset(
+    (
+        *_WITH_QUERY,
+        wire.Write,
+        wire.Unsubscribe,
+        *(kind for kind, needs in REQUEST_PERMISSIONS.items() if needs is not nothing),
+    )
 )
 """Requests that need authorization, plus the request that cancels them, which must not overtake
 them."""
@@ -119,7 +124,9 @@ class Api:
             **dict.fromkeys(_FOR_OPERATORS, self._operate),
         }
         kinds = set(get_args(wire.Body))
-        invariant(kinds == set(self._handlers) == set(OF_REQUESTS), "every kind of request has a handler and rights")
+        invariant(
+            kinds == set(self._handlers) == set(REQUEST_PERMISSIONS), "every kind of request has a handler and rights"
+        )
 
     def handle(self, connection: bytes, frame: bytes, now: float) -> None:
         """Handle one request. A frame that can't be decoded belongs to another protocol, and is
@@ -139,7 +146,7 @@ class Api:
         except InvalidError as error:
             self._answers.answer(self._with_audit(waiter, request, source), error_body(error))
             return
-        if self._authority.told is not None and type(request.body) in _JUDGED:
+        if self._authority.told is not None and type(request.body) in _AUTHORIZED:
             self._await_permissions(self._authority.told, request, waiter, size, source)
         else:
             self._begin(request, waiter, size, source, now)
@@ -164,7 +171,7 @@ class Api:
         try:
             body = self._answer(request, waiter, now, may_wait=size <= _LARGEST_FOR_A_LEADER)
         except Exception as error:
-            body = error_body(self._node.answerable(error))
+            body = error_body(self._node.to_request_error(error))
         if body is not None:
             self._answers.answer(waiter, body)
 
@@ -175,7 +182,7 @@ class Api:
         try:
             body = self._answer(request, waiter, now)
         except Exception as error:
-            body = error_body(self._node.answerable(error))
+            body = error_body(self._node.to_request_error(error))
         if body is not None:
             then(body)
 
@@ -213,7 +220,7 @@ class Api:
 
     def _handle(self, request: wire.Request, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         kind = type(request.body)
-        if OF_REQUESTS[kind] is not nothing:  # otherwise no permission is needed
+        if REQUEST_PERMISSIONS[kind] is not nothing:  # otherwise no permission is needed
             self._authority.require(request.token, request.body)
         return self._handlers[kind](request, request.body, waiter, now)
 
@@ -264,16 +271,16 @@ class Api:
     # --- other datacenters --------------------------------------------------------------------------------------------
 
     def _remote(self, request: wire.Request, body: Elsewhere, waiter: Waiter, now: float) -> None:
-        choice, rules = self._judge_failover(request.token, body) if body.service else (None, None)
+        choice, rules = self._authorize_failover(request.token, body) if body.service else (None, None)
         self._gateway.ask(request.token, body, waiter, now, choice, rules)
 
-    def _judge_failover(self, token: str, body: Elsewhere) -> tuple[PreparedQuery | None, TokenRules | None]:
+    def _authorize_failover(self, token: str, body: Elsewhere) -> tuple[PreparedQuery | None, TokenRules | None]:
         """Return the prepared query that lends its token for this request, or None, and the rules
         that filter the instances. Raises: DeniedError if no token is lent and the caller may not
         read the service."""
         machine = self._node.machine
         accessor, authorizer = self._authority.of(token)
-        remote_query = asked_remote(body) if body.prepared else None
+        remote_query = unwrap_forwarded(body) if body.prepared else None
         if isinstance(remote_query, wire.Read) and isinstance(remote_query.query, ServiceHealth):
             query = msgspec.structs.replace(remote_query.query, service=body.service, prepared=body.prepared)
             if (choice := machine.failing_over(query, body.datacenter, self._authority.date())) is not None:
@@ -373,7 +380,7 @@ class Api:
 
     def _agent_heartbeat(
         self, request: wire.Request, body: wire.AgentBeat, waiter: Waiter, now: float
-    ) -> wire.BeatTaken:
+    ) -> wire.HeartbeatAck:
         self._watches.heard(waiter.connection, now)
         owned = self._node.machine.lives_for(body.node, body.node_id, body.run)
         if not owned:
@@ -386,7 +393,7 @@ class Api:
             raise ConflictError(f"node {body.node} belongs to another agent")
         self._heartbeats.heard(body.node)
         self._position.heard(body)
-        return wire.BeatTaken(
+        return wire.HeartbeatAck(
             self._duties.heartbeat_interval_ms(), self._node.raft.replica.me, self._position.coordinate
         )
 
@@ -420,5 +427,5 @@ class Api:
 
 def _check_lengths(request: wire.Request, size: int) -> None:
     check_lengths(request.token, request.body, size)
-    if type(request.body) is Elsewhere and (forwarded := asked_remote(request.body)) is not None:
+    if type(request.body) is Elsewhere and (forwarded := unwrap_forwarded(request.body)) is not None:
         check_lengths("", forwarded, size)

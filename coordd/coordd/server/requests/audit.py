@@ -12,11 +12,11 @@ audit log says more. No line contains a secret or a value.
 from collections.abc import Callable
 
 from coordd.messages import client as wire
-from coordd.messages.archive import LogPiece, StatePortion
+from coordd.messages.archive import LogPiece, StateChunk
 from coordd.messages.summary import changes, described_request, outcome
 from coordd.processes.audit_file import AuditSettings, json_line, open_audit
 
-_READS = (wire.ReadResult, wire.Info, wire.LogTail, StatePortion, LogPiece)
+_READS = (wire.ReadResult, wire.Info, wire.LogTail, StateChunk, LogPiece)
 
 
 def open_log(settings: AuditSettings) -> "Audit | None":

@@ -20,7 +20,7 @@ from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.quotas import Standing
 from coordd.state.access.permissions import refused_steps
 
-_OF_FIRST_CLUSTER: frozenset[type] = frozenset(
+_ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
     (
         command.Register,
         command.UpdateCoordinates,
@@ -88,7 +88,7 @@ class Authority:
 
     def require_state(self) -> None:
         """Raise NoLeaderError if there is no state in which a token could be looked up."""
-        if self._node.refill.lost:
+        if self._node.resync.lost:
             raise NoLeaderError("this server's state was found damaged and is being replaced: ask another server")
 
     def standing(self, token: str) -> Standing:
@@ -109,7 +109,7 @@ class Authority:
         if self.told is not None:
             if not self._node.machine.has_datacenters:
                 raise BusyError("this group is being founded: try again")
-            if type(item) in _OF_FIRST_CLUSTER:
+            if type(item) in _ROOT_CLUSTER_ONLY:
                 raise MovedError("services, sessions, locks and tokens live in the first cluster: ask its servers")
         accessor, authorizer = self.of(token)
         for permission in self._node.machine.required(item):

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from coordd.errors import BusyError, NotFoundError
-from coordd.messages.archive import SaveRequest, StatePortion
+from coordd.messages.archive import SaveRequest, StateChunk
 from coordd.server.consensus.node import Node
 from coordd.state.backups.export import Export
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
@@ -44,7 +44,7 @@ class Saving:
         self._cluster = cluster
         self._saves: dict[str, _Save] = {}
 
-    def begin(self, now: float, *, lag: int = 0, whole: bool = False, stale: bool = False) -> StatePortion:
+    def begin(self, now: float, *, lag: int = 0, whole: bool = False, stale: bool = False) -> StateChunk:
         """Return the first chunk of the current state. For `lag` see `LeaderDuties.clock_lag`. With
         `stale`, the last applied entries may be missing if the disk is full. Raises: BusyError,
         DamagedError, StorageError."""
@@ -60,7 +60,7 @@ class Saving:
         self._saves[name] = save
         return self._chunk(name, save)
 
-    def go_on(self, request: SaveRequest, now: float) -> StatePortion:
+    def go_on(self, request: SaveRequest, now: float) -> StateChunk:
         """Return the next chunk, or repeat the last one. Raises: NotFoundError, DamagedError,
         StorageError."""
         save = self._saves.get(request.save)
@@ -71,10 +71,10 @@ class Saving:
             save.number, save.last = request.number, save.export.next()
         return self._chunk(request.save, save)
 
-    def _chunk(self, name: str, save: _Save) -> StatePortion:
+    def _chunk(self, name: str, save: _Save) -> StateChunk:
         configuration = self._node.configuration
         cluster_id = configuration.cluster_id if configuration else ""
-        return StatePortion(name, save.last, save.export.info, save.export.other, cluster_id)
+        return StateChunk(name, save.last, save.export.info, save.export.other, cluster_id)
 
     def tick(self, now: float) -> None:
         """Abort reads that are idle or take too long."""

@@ -155,7 +155,7 @@ class ClientHandler:
             return
         now = clock()
         end = now + SLICE_SECONDS
-        for connection, frame in self._socket.take(_MESSAGES, _BYTES):
+        for connection, frame in self._socket.iter_messages(_MESSAGES, _BYTES):
             now = clock()
             self.api.handle(connection, frame, now)
             if now >= end:
@@ -221,7 +221,7 @@ class ClientHandler:
         self.watches.tick(now)
         self.api.saving.tick(now)
         self._look_for_clients(now)
-        for connection in self._socket.relieved():
+        for connection in self._socket.decongested():
             self.watches.show_again(connection)
 
     def _look_for_clients(self, now: float) -> None:
@@ -231,7 +231,7 @@ class ClientHandler:
             self._looked_for = [*self.watches.in_doubt(now).union(self.gateway.waiting.connections)]
         looked_for, self._looked_for = self._looked_for[:_LOOKS_A_TICK], self._looked_for[_LOOKS_A_TICK:]
         for connection in looked_for:
-            if not self._socket.reaches(connection):
+            if not self._socket.is_connected(connection):
                 self.watches.gone(connection)
                 self.gateway.gone(connection)
 
@@ -260,7 +260,7 @@ class ClientHandler:
         try:
             duty(*given, **named)
         except Exception as error:
-            self._node.answerable(error)
+            self._node.to_request_error(error)
 
     def _propose(self, now: float) -> None:
         entries = self.proposals.take_batch(now)

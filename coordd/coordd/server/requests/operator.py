@@ -3,7 +3,7 @@
 The reply is sent after the last of several steps. For `add-peer`, for example:
 
   1. `_add` validates the request and allows the new server to connect.
-  2. After that server's handshake, `_go_on_adding` proposes the new configuration.
+  2. After that server's handshake, `_continue_adding` proposes the new configuration.
   3. Once the configuration is committed, `turn` sends the reply.
 
 Every wait ends at the request's deadline. A membership change also fails when this server steps
@@ -94,7 +94,7 @@ class Operator:
         self._log = log
         self.overview = Overview(node, deps, levels, log)
         self._health = HealthWatch(node, levels)
-        self.admissions = Admissions(node, self._health, deps.links.place_of, self._admit)
+        self.admissions = Admissions(node, self._health, deps.links.address_of, self._admit)
         self._adding: list[_Adding] = []
         self._until: list[_Until] = []
         self.bootstrap_asked = deps.settings.bootstrap
@@ -215,7 +215,7 @@ class Operator:
         """Raise ConflictError for unknown host names, BusyError while they are looked up."""
         for address in filter(None, addresses):
             if not self._resolver.choose(address):
-                if fault := self._resolver.fault(address):
+                if fault := self._resolver.error(address):
                     raise ConflictError(f"{fault}; nothing was changed")
                 raise BusyError(f"{address} is being looked up: try again")
 
@@ -354,13 +354,13 @@ class Operator:
                 self._refusal = ""
         for adding in list(self._adding):
             try:
-                settled = self._go_on_adding(adding, now)
+                settled = self._continue_adding(adding, now)
             except Exception as error:
-                self._answers.answer(adding.waiter, error_body(self._node.answerable(error)))
+                self._answers.answer(adding.waiter, error_body(self._node.to_request_error(error)))
                 settled = True
             if settled:
                 self._adding.remove(adding)
-                self._roster.expect_no_more(adding.contact.name)
+                self._roster.stop_expecting(adding.contact.name)
                 self._links.follow_roster()
         still = []
         for until in self._until:
@@ -410,22 +410,22 @@ class Operator:
         me = self._node.raft.replica.me
 
         def said_by(member: Member) -> tuple[str, str]:
-            hello = self._levels.said_by(member)
+            hello = self._levels.hello_of(member)
             return (hello.raft_address, hello.client_address) if hello else ("", "")
 
         def place_of(member: Member) -> str:
             if member.id != me:
-                return self._links.place_of(member, now)
+                return self._links.address_of(member, now)
             if own := said_by(member)[0]:
                 return self._resolver.choose(own)
             # This host may have several networks, and only the others know by which one they reach it.
             addresses = [
                 candidate
-                for candidate in self._levels.places_told().values()
+                for candidate in self._levels.reported_addresses().values()
                 if is_reachable(split_address(candidate)[0])
             ]
             known = [candidate for candidate in addresses if candidate in self._resolver.addresses(member.raft_address)]
-            return next(iter(known or addresses), "") or self._links.place_of(member, now)
+            return next(iter(known or addresses), "") or self._links.address_of(member, now)
 
         with_names = self._node.machine.feature_level >= features.NAMES
         return address_change.due(members, place_of, said_by, self._resolver, with_names=with_names)
@@ -434,12 +434,12 @@ class Operator:
         own = member.id == self._node.raft.replica.me
         return self._roster.key_in_use() if own else self._levels.key_in_use(member)
 
-    def _go_on_adding(self, adding: _Adding, now: float) -> bool:
+    def _continue_adding(self, adding: _Adding, now: float) -> bool:
         """Propose the new server's configuration after its handshake. Returns whether this step is
         finished. Raises: RequestError."""
         self.must_lead()
         if adding.waiter.deadline <= now:
-            fault = self._resolver.fault(adding.contact.raft_address)
+            fault = self._resolver.error(adding.contact.raft_address)
             raise ConflictError(
                 f"server {adding.contact.name} has not said hello from {adding.contact.raft_address} under that key;"
                 f" nothing was changed{f' ({fault})' if fault else ''}"

@@ -32,7 +32,7 @@ from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.server.requests.watches import BlockedRead, Subscription, Watches
 from coordd.server.rpc.delegated_acl import nothing_told
-from coordd.server.rpc.quotas import Quota, caller_of
+from coordd.server.rpc.quotas import RequestQuota, caller_of
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.state.machine import QueryAnswer
@@ -73,8 +73,8 @@ class Reads:
         self.authority = Authority(node, deps.delegated_acl, deps.wall)
         self._answers = deps.answers
         self._watches = watches
-        self.places = Quota(deps.settings.limits.pending_reads, "waiting reads")
-        """Quota for all requests that wait here for a leader, a read index or the state."""
+        self.places = RequestQuota(deps.settings.limits.pending_reads, "waiting reads")
+        """RequestQuota for all requests that wait here for a leader, a read index or the state."""
         self.longest_wait = deps.settings.limits.watch_wait_ms / 1000
         self._next: list[_Waiting] = []
         """Reads that will share the next read index."""
@@ -198,7 +198,7 @@ class Reads:
         over, now = begin_slice(clock), clock()
         while self._for_a_leader and (self._is_decided or self._for_a_leader[0][0] <= now) and not over():
             _, waiting = self._for_a_leader.popleft()
-            self.places.release(waiting.caller, waiting.waiter.size)
+            self.places.finish(waiting.caller, waiting.waiter.size)
             self._go_on(waiting, clock())
         if self._next:
             asked, self._next = self._next, []
@@ -280,7 +280,7 @@ class Reads:
         waiter = asked.waiter
         standing = self.authority.standing(waiter.token)
         caller = caller_of(waiter, waiter.token, standing)
-        self.places.acquire(caller, waiter.size, trusted=standing == "management")
+        self.places.admit(caller, waiter.size, trusted=standing == "management")
         return _Waiting(waiter, asked.then, caller)
 
     def _stale(self, asked: _OpenRead, now: float) -> ReplyBody | None:
@@ -305,19 +305,19 @@ class Reads:
         for index, batch in self._applying:
             while index <= applied and batch:
                 pending = batch.popleft()
-                self.places.release(pending.caller, pending.waiter.size)
+                self.places.finish(pending.caller, pending.waiter.size)
                 yield pending
 
     def _go_on(self, one: _Waiting, now: float) -> None:
         try:
             body = one.then(now)
         except Exception as error:
-            body = error_body(self._node.answerable(error))
+            body = error_body(self._node.to_request_error(error))
         if body is not None:
             self._answers.answer(one.waiter, body)
 
     def _refuse(self, one: _Waiting, error: RequestError) -> None:
-        self.places.release(one.caller, one.waiter.size)
+        self.places.finish(one.caller, one.waiter.size)
         self._answers.answer(one.waiter, error_body(error))
 
     def _evaluate(
@@ -421,7 +421,7 @@ class Reads:
             self._doubt(watch, now)
             return
         except Exception as error:
-            self._end(watch, error_body(self._node.answerable(error)))
+            self._end(watch, error_body(self._node.to_request_error(error)))
             return
         shown = watch.shown if answer is None else (answer.index, answer.filtered)
         if answer is None or watch.shown == shown:
@@ -451,11 +451,11 @@ class Reads:
         watch.doubted = True
         waiter = watch.waiter._replace(deadline=now + DOUBT_SECONDS, then=partial(self._end, watch))
         try:
-            self.once_sure(waiter, watch.token, partial(self._judge, watch))
+            self.once_sure(waiter, watch.token, partial(self._reauthorize, watch))
         except BusyError as error:
             self._end(watch, error_body(error))
 
-    def _judge(self, watch: Subscription, now: float) -> None:
+    def _reauthorize(self, watch: Subscription, now: float) -> None:
         """Make the final authorization decision for a denied subscription, and send its result.
         Raises: DeniedError."""
         if self._watches.holds(watch):

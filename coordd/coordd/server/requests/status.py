@@ -94,14 +94,14 @@ class Overview:
         the host where the member is reached."""
         addresses = []
         for address in self._roster.addresses(member):
-            if self._fault(address) and (place := self._deps.links.place_of(member, self._now)):
+            if self._fault(address) and (place := self._deps.links.address_of(member, self._now)):
                 address = f"{place.rpartition(':')[0]}:{address.rpartition(':')[2]}"
             addresses.append(self.numeric(address))
         return addresses[0], addresses[1]
 
     def _fault(self, address: str) -> str:
         """Return why no numeric address is known, or ""."""
-        return "" if self._resolver.choose(address) else self._resolver.fault(address)
+        return "" if self._resolver.choose(address) else self._resolver.error(address)
 
     def lost_names(self) -> list[str]:
         """Return a message for each member whose client address doesn't resolve."""
@@ -163,7 +163,7 @@ class Overview:
             "commit_index": log.commit,
             "applied_index": node.machine.applied,
             "base_index": log.base_index,
-            "refilling": replica.refilling,
+            "refilling": replica.resyncing,
             "lease": node.raft.lease_valid(now),
             "disk_full": node.disk_full,
             "acl_enabled": node.machine.acl_enabled,

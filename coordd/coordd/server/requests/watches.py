@@ -22,7 +22,7 @@ from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
 from coordd.quotas import Caller
-from coordd.server.rpc.quotas import Quota, Standing, caller_of
+from coordd.server.rpc.quotas import RequestQuota, Standing, caller_of
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Index
@@ -88,7 +88,7 @@ class Watches:
     """All blocking reads and subscriptions of one server."""
 
     def __init__(self, limit: int, idle: float, topics_of: Callable[[Query], tuple[Topic, ...]]) -> None:
-        self.places = Quota(limit, "blocking reads and subscriptions")
+        self.places = RequestQuota(limit, "blocking reads and subscriptions")
         self.idle = idle
         self._topics_of = topics_of
         self._by_topic: dict[Topic, dict[Watch, None]] = {}
@@ -216,7 +216,7 @@ class Watches:
             self._remove(subscription)
 
     def _add(self, watch: Watch) -> None:
-        self.places.acquire(_caller(watch), watch.waiter.size, trusted=watch.standing == "management")
+        self.places.admit(_caller(watch), watch.waiter.size, trusted=watch.standing == "management")
         for topic in watch.topics:
             self._by_topic.setdefault(topic, {})[watch] = None
             if topic[0] == KV_PREFIX:
@@ -224,7 +224,7 @@ class Watches:
                 self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
 
     def _remove(self, watch: Watch) -> None:
-        self.places.release(_caller(watch), watch.waiter.size)
+        self.places.finish(_caller(watch), watch.waiter.size)
         self.due.pop(watch, None)
         self._later.pop(watch, None)
         for topic in watch.topics:

@@ -164,7 +164,7 @@ class Writes:
         if body.client and not special.allows_client:
             raise InvalidError("a registration carries no client number")
         if not self._is_over(body) and not OPERATOR_WRITE.permission.granted(authorizer):
-            self._duties.take_share(_changes(command), accessor)
+            self._duties.charge_quota(_changes(command), accessor)
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)

@@ -25,7 +25,7 @@ from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import PROTOCOL_VERSION, Error, Read, ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.quotas import Caller, Places, Share
+from coordd.quotas import Caller, Quota, Share
 from coordd.transport.pipe import Pipe
 
 KEPT_SECONDS = 5.0
@@ -88,7 +88,7 @@ class DelegatedAcl:
         self._under_way: dict[int, tuple[_Question, _OpenQuestion]] = {}
         self._number = 0
         self._heard_at = clock()
-        self._places = Places(_MAX_WAITING_BYTES, "bytes wait until it is known what their tokens may do")
+        self._quota = Quota(_MAX_WAITING_BYTES, "bytes wait until it is known what their tokens may do")
 
     @property
     def is_silent(self) -> bool:
@@ -133,7 +133,7 @@ class DelegatedAcl:
         if then is not None:
             caller += () if token and token in self._valid else ((_OF_UNKNOWN, ""),)
             size = min(max(size, _MIN_BYTES), int(_OF_CONNECTION.part * _MAX_WAITING_BYTES))
-            self._places.take(caller, size)
+            self._quota.acquire(caller, size)
         questions = self._next.setdefault(connection, {})
         lookup = questions.setdefault(_Question(token, surely), _OpenQuestion(self.clock(), []))
         if then is not None:
@@ -189,7 +189,7 @@ class DelegatedAcl:
             place.popitem(last=False)
         self.is_sure = resolved.is_known and (question.surely or resolved.rules is None)
         for caller, size, then in asked.waiting:
-            self._places.leave(caller, size)
+            self._quota.release(caller, size)
             then()
         self.is_sure = False
 

@@ -14,7 +14,7 @@ from coordd.errors import BusyError, InvalidError
 from coordd.messages import client as wire
 from coordd.messages.query import ReadTransaction
 from coordd.messages.value_count import FREE_BYTES, decoded_size
-from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Caller, Places
+from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Caller, Quota
 from coordd.server.rpc.replies import Waiter
 from coordd.state.keys import transactions
 from coordd.state.limits import Limits
@@ -29,27 +29,27 @@ Standing: TypeAlias = Literal["stranger", "known", "management"]
 """A client's trust level. With ACLs enabled, "stranger" means an unauthenticated client."""
 
 
-class Quota(Places):
+class RequestQuota(Quota):
     """A quota for waiting requests, by count and by bytes."""
 
     def __init__(self, maximum: int, what: str) -> None:
         super().__init__(maximum, what)
-        self._bytes = Places(MAX_BYTES, f"bytes in {what}")
+        self._bytes = Quota(MAX_BYTES, f"bytes in {what}")
 
-    def acquire(self, caller: Caller, size: int, *, trusted: bool = False) -> None:
+    def admit(self, caller: Caller, size: int, *, trusted: bool = False) -> None:
         """Acquire a slot for a request that holds `size` bytes of memory. Raises: BusyError."""
-        self.take(caller, trusted=trusted)
+        self.acquire(caller, trusted=trusted)
         if size > FREE_BYTES:
             try:
-                self._bytes.take(caller, size - FREE_BYTES, trusted=trusted)
+                self._bytes.acquire(caller, size - FREE_BYTES, trusted=trusted)
             except BusyError:
-                self.leave(caller)
+                self.release(caller)
                 raise
 
-    def release(self, caller: Caller, size: int) -> None:
-        self.leave(caller)
+    def finish(self, caller: Caller, size: int) -> None:
+        self.release(caller)
         if size > FREE_BYTES:
-            self._bytes.leave(caller, size - FREE_BYTES)
+            self._bytes.release(caller, size - FREE_BYTES)
 
 
 def caller_of(waiter: Waiter, token: str, standing: Standing) -> Caller:

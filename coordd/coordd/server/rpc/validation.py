@@ -25,8 +25,8 @@ from coordd.messages.event import FireEvent
 from coordd.messages.keyspace import LEASE, lease_number
 from coordd.messages.nesting import MAX_DEPTH, is_nested_deeply
 from coordd.messages.prepared_query import PutPreparedQuery
-from coordd.services.query_templates import fill
-from coordd.services.service import NODE, SERVICE, value_fault
+from coordd.services.query_templates import render
+from coordd.services.service import NODE, SERVICE, value_error
 from coordd.settings.config import NAME, SERVER_ADDRESS
 from coordd.state.backups import archived_rows, export
 from coordd.transport.security import check_key
@@ -47,7 +47,7 @@ def require_lower_case(accessor: str) -> None:
 
 def _query(command: PutPreparedQuery) -> None:
     if command.query.template:
-        fill(command.query, command.query.name)
+        render(command.query, command.query.name)
     else:
         compile_pattern(command.query.regexp)
 
@@ -68,9 +68,9 @@ def _registration(command: Register) -> None:
     for service in command.service_details:
         _require_object("mesh definition of a service", service.mesh)
     for fields in command.later_fields:
-        later = tuple(entry for entry in _TABLES.get(fields.thing, ()) if entry.is_later)
+        later = tuple(entry for entry in _TABLES.get(fields.thing, ()) if entry.is_extension)
         # Agents check new registrations themselves, and send older ones unchanged.
-        if fault := value_fault(later, fields.values, bounded=command.run is None):
+        if fault := value_error(later, fields.values, bounded=command.run is None):
             raise InvalidError(f"a field of {fields.thing} {fields.id} can't be read: {fault}")
 
 
@@ -135,7 +135,7 @@ _JUDGES: Mapping[type, Callable[[Any], None]] = {
 
 
 def require_address(what: str, text: str) -> None:
-    if (fault := SERVER_ADDRESS.find_fault(text)) is not None:
+    if (fault := SERVER_ADDRESS.find_error(text)) is not None:
         raise InvalidError(
             f"the server's {what} address is {text[:64]!r}, which {fault}: it must be {SERVER_ADDRESS.text}"
         )
@@ -149,7 +149,7 @@ def require_key(key: str) -> None:
 
 
 def require_newcomer(request: AddServerRequest) -> None:
-    if (fault := NAME.find_fault(request.name)) is not None:
+    if (fault := NAME.find_error(request.name)) is not None:
         raise InvalidError(f"the new server's name is {request.name[:64]!r}, which {fault}: it must be {NAME.text}")
     require_address("Raft", request.raft_address)
     require_address("client", request.client_address)

@@ -9,8 +9,8 @@ from typing import Protocol
 from coordd.backoff import Backoff
 from coordd.processes.children import unset_environment
 
-LONGEST_PAUSE_SECONDS = 60.0
-_FIRST_PAUSE_SECONDS = 1.0
+MAX_BACKOFF_SECONDS = 60.0
+_MIN_BACKOFF_SECONDS = 1.0
 
 
 class Process(Protocol):
@@ -45,7 +45,7 @@ class Restarts(Backoff):
     """Schedules restarts of a child process, with backoff from one second to one minute."""
 
     def __init__(self) -> None:
-        super().__init__(_FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
+        super().__init__(_MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         self._start_at = float("-inf")
 
     def are_due(self, now: float) -> bool:

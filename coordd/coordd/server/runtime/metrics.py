@@ -63,14 +63,14 @@ class ServerMetrics:
             return None
         return LogEvent("disk is quick again" if before else "disk is slow", {"write_s": round(seconds, 2)})
 
-    def count(self, fact: LogEvent) -> None:
+    def count(self, event: LogEvent) -> None:
         """Count a log event from the core, if it has a counter."""
-        if fact.name == "pre-candidate":
+        if event.name == "pre-candidate":
             self.elections_begun += 1
-        elif fact.name == "leader":
+        elif event.name == "leader":
             self.elections_won += 1
-        elif fact.name == "acknowledged entries are missing":
-            self.entries_forgotten = int(str(fact.values["missing"]))
+        elif event.name == "acknowledged entries are missing":
+            self.entries_forgotten = int(str(event.values["missing"]))
 
 
 _LEVELS = {
@@ -96,5 +96,5 @@ _LEVELS = {
 """Levels of the events that are not logged as "info"."""
 
 
-def log_event(log: Log, event: str, **facts: Any) -> None:
-    getattr(log, _LEVELS.get(event, "info"))(event, **facts)
+def log_event(log: Log, event: str, **fields: Any) -> None:
+    getattr(log, _LEVELS.get(event, "info"))(event, **fields)

@@ -23,7 +23,7 @@ class WorkerThread:
         with its exception."""
 
         def finished(future: "Future[Any]") -> None:
-            self._done.append((lambda done: _hand_over(done, then, failed), future))
+            self._done.append((lambda done: _deliver(done, then, failed), future))
             self._wake()
 
         self._executor.submit(work).add_done_callback(finished)
@@ -37,7 +37,7 @@ class WorkerThread:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
 
-def _hand_over(future: "Future[Any]", then: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
+def _deliver(future: "Future[Any]", then: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
     if future.cancelled():
         return
     error = future.exception()

@@ -23,7 +23,7 @@ from coordd.storage.snapshot_store import SnapshotFile
 from coordd.storage.writer import ChainFound, FindChain
 from coordd.types import Index, ServerId, SnapshotMeta
 
-_PAUSE_SECONDS = 5.0
+_RETRY_SECONDS = 5.0
 """Delay after a failed build. An immediate retry would hardly find more space."""
 _CHECK_SECONDS, _CHECK_PAUSE_SECONDS = 0.0015, 0.01
 """Length of one verification time slice, and the delay until the next."""
@@ -110,7 +110,7 @@ class SnapshotBuilder:
             return
         source, self._copying = self._state()
         self._source = source
-        self._helper.run(lambda: self._store.build(source), self._copied, self._give_up)
+        self._helper.run(lambda: self._store.build(source), self._copied, self._abort)
 
     def _copied(self, file: SnapshotFile) -> None:
         self._copying = None
@@ -119,7 +119,7 @@ class SnapshotBuilder:
             position = read_position(path)
         except CoorddError as error:
             self._store.remove(file.name)
-            self._give_up(error)
+            self._abort(error)
             return
         self._draft = _Draft(file, position, Scrub(path))
         self._submit(FindChain(position.applied))  # now, before the log is compacted further
@@ -129,7 +129,7 @@ class SnapshotBuilder:
         if self._draft is None or found.index != self._draft.position.applied:
             return
         if found.chain is None:
-            self._give_up(StorageError("the log was compacted past the snapshot while it was built"))
+            self._abort(StorageError("the log was compacted past the snapshot while it was built"))
         else:
             self._draft.chain = found.chain
 
@@ -150,10 +150,10 @@ class SnapshotBuilder:
         try:
             problem = draft.check.step(begin_slice(self._clock, _CHECK_SECONDS))
         except StorageError as error:
-            self._give_up(error)
+            self._abort(error)
             return
         if problem:
-            self._give_up(DamagedError(f"the snapshot {draft.file.name} is damaged: {problem}"))
+            self._abort(DamagedError(f"the snapshot {draft.file.name} is damaged: {problem}"))
         elif problem is not None:
             self._finish(draft, chain, now)
 
@@ -173,8 +173,8 @@ class SnapshotBuilder:
         self.made += 1
         self._report("snapshot built", f"index {position.applied}, {file.size} bytes")
 
-    def _give_up(self, error: Exception) -> None:
-        self._copying, self._not_before = None, self._clock() + _PAUSE_SECONDS
+    def _abort(self, error: Exception) -> None:
+        self._copying, self._not_before = None, self._clock() + _RETRY_SECONDS
         self._drop_draft()
         self._report("snapshot failed", str(error))
         # If the state was replaced meanwhile, the new one is not suspect.

@@ -18,7 +18,7 @@ from coordd.server.snapshots.transfer import Snapshots
 from coordd.storage.writer import CompactLog
 from coordd.types import Base, Configuration, ServerId, SnapshotMeta
 
-_ASK_SECONDS = 1.0
+_REQUEST_INTERVAL = 1.0
 """Seconds between snapshot requests."""
 
 
@@ -40,7 +40,7 @@ class Resync:
         """Request a snapshot from the leader while the state is lost. Call about ten times a
         second."""
         leader, me = self._replica.leader, self._replica.me
-        if not self._waits or leader is None or leader == me or now - self._asked_at < _ASK_SECONDS:
+        if not self._waits or leader is None or leader == me or now - self._asked_at < _REQUEST_INTERVAL:
             return
         self._asked_at = now
         self._links.send(StateWanted(me, leader, self._replica.log.base_index))
@@ -53,7 +53,7 @@ class Resync:
             order = SendSnapshot(message.sender, progress.session, self._replica.term, message.at_least)
             self._snapshots.send(order, now)
 
-    def helps(self, snapshot: SnapshotMeta) -> bool:
+    def can_adopt(self, snapshot: SnapshotMeta) -> bool:
         """Return whether this snapshot can replace the lost state while the log is kept. The log
         must contain its index, with the same term."""
         log = self._replica.log
@@ -78,6 +78,6 @@ class Resync:
         self.lost, self.adopting = False, None
 
 
-def others_of(configuration: Configuration | None, me: ServerId) -> bool:
+def has_other_voter(configuration: Configuration | None, me: ServerId) -> bool:
     """Return whether another voter could provide a state."""
     return configuration is not None and any(member.voter and member.id != me for member in configuration.members)

@@ -131,22 +131,22 @@ class Snapshots:
         """Return whether there is something to send now, or a snapshot to check."""
         return self.builder.checking or any(
             transfer.built is not None and transfer.sent < min(transfer.allowed, transfer.built.snapshot.size)
-            for _, transfer in self._under_way()
+            for _, transfer in self._running()
         )
 
-    def _needing(self) -> list[tuple[ServerId, _Transfer]]:
+    def _unsent(self) -> list[tuple[ServerId, _Transfer]]:
         """Return the transfers for which there is still something to send."""
         return [(peer, transfer) for peer, transfer in self._transfers.items() if not transfer.verifying]
 
-    def _under_way(self) -> list[tuple[ServerId, _Transfer]]:
-        return self._needing()[: self._receivers]
+    def _running(self) -> list[tuple[ServerId, _Transfer]]:
+        return self._unsent()[: self._receivers]
 
     def take_outcomes(self) -> list[Outcome]:
         self.active = bool(self._transfers or self._opening_again)
         outcomes, self._outcomes = self._outcomes, []
         return outcomes
 
-    def _tell(self, outcome: Outcome) -> None:
+    def _add_outcome(self, outcome: Outcome) -> None:
         self._outcomes.append(outcome)
         self.active = True
 
@@ -166,11 +166,11 @@ class Snapshots:
     def _not_built(self) -> None:
         for peer, transfer in list(self._transfers.items()):
             if transfer.built is None:
-                self._give_up(peer, transfer)
+                self._abort(peer, transfer)
 
-    def _give_up(self, peer: ServerId, transfer: _Transfer) -> None:
+    def _abort(self, peer: ServerId, transfer: _Transfer) -> None:
         del self._transfers[peer]
-        self._tell(SnapshotFailed(peer, transfer.order.session))
+        self._add_outcome(SnapshotFailed(peer, transfer.order.session))
 
     def turn(self, now: float) -> None:
         """Verify new snapshots, and send as much as the credits allow. Call in every loop iteration
@@ -183,22 +183,22 @@ class Snapshots:
         self.builder.turn(now, [transfer.built for transfer in self._transfers.values() if transfer.built is not None])
         if not self._transfers:
             return
-        others_wait = len(self._needing()) > self._receivers
+        others_wait = len(self._unsent()) > self._receivers
         idle_timeout = min(self._idle_seconds, _GIVE_WAY_SECONDS) if others_wait else self._idle_seconds
-        for peer, transfer in self._under_way():
-            self._go_on(peer, transfer, idle_timeout, now)
+        for peer, transfer in self._running():
+            self._advance(peer, transfer, idle_timeout, now)
         for peer, transfer in list(self._transfers.items()):
             if transfer.verifying:
-                self._go_on(peer, transfer, self._idle_seconds, now)
+                self._advance(peer, transfer, self._idle_seconds, now)
 
-    def _go_on(self, peer: ServerId, transfer: _Transfer, patience: float, now: float) -> None:
+    def _advance(self, peer: ServerId, transfer: _Transfer, idle_timeout: float, now: float) -> None:
         if transfer.built is None:
             # Waiting for a snapshot does not count towards the idle timeout.
             transfer.built, transfer.progress_at = self.builder.usable(peer, transfer.order.at_least), now
         if transfer.built is None:
             self.builder.make()
-        elif now - transfer.progress_at > patience:
-            self._give_up(peer, transfer)
+        elif now - transfer.progress_at > idle_timeout:
+            self._abort(peer, transfer)
         else:
             self._push(peer, transfer, transfer.built, now)
 
@@ -241,7 +241,7 @@ class Snapshots:
             del self._transfers[credit.sender]
             built.delivered.add(credit.sender)
             self.send_seconds = now - transfer.began
-            self._tell(SnapshotSent(credit.sender, credit.session, built.snapshot.index))
+            self._add_outcome(SnapshotSent(credit.sender, credit.session, built.snapshot.index))
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -262,7 +262,7 @@ class Snapshots:
             self._expected = _Expected(leader, session, term, snapshot, self._store.receive(snapshot), now)
         except DiskFullError as error:
             self._expected = None
-            if not self._made_room(error):
+            if not self._free_space(error):
                 self._refusing_until = now + _REFUSE_SECONDS
             return
         except StorageError as error:
@@ -303,13 +303,13 @@ class Snapshots:
             if expected.incoming.write(chunk.offset, chunk.data):
                 self._answer(expected)
         except DiskFullError as error:
-            if self._made_room(error):
+            if self._free_space(error):
                 return  # the leader sends the chunk again, as if it was lost
             # The leader announces the snapshot again. There may be space by then.
             expected.incoming.discard()
             self._expected = None
 
-    def _made_room(self, error: DiskFullError) -> bool:
+    def _free_space(self, error: DiskFullError) -> bool:
         """Delete the quarantined state. Return False if there was none."""
         made = self._store.drop_evidence()
         self._report("damaged state deleted" if made else "snapshot failed", str(error))
@@ -337,7 +337,7 @@ class Snapshots:
                 return
             self._finished = name
             self.receive_seconds = self._clock() - expected.began
-            self._tell(SnapshotReceived(expected.term, expected.leader, expected.session, expected.snapshot))
+            self._add_outcome(SnapshotReceived(expected.term, expected.leader, expected.session, expected.snapshot))
 
         def failed(error: Exception) -> None:
             """Retry only for lack of disk space or descriptors. Any other error is fatal: data
@@ -399,9 +399,9 @@ class Snapshots:
 
         attempt()
 
-    def set_aside(self, state_file: str) -> None:
+    def quarantine(self, state_file: str) -> None:
         """Keep a damaged state file as evidence."""
-        self._store.set_aside(state_file)
+        self._store.quarantine(state_file)
 
     def discard_unwanted(self, taken: bool) -> None:
         """Delete a received file that did not become the state, because it contained nothing new."""

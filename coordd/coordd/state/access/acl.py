@@ -32,7 +32,7 @@ _SETTINGS = "acl"
 _ETCD_USERS = "etcd"
 _POLICY_IDS = UUID("7f1c8c0e-5a0e-4f0e-9d0a-0c6f5a4b1d11")
 """Namespace for the ids of policies from feature level 1, which are computed from their names."""
-_LONGEST_SEALED = 1_024
+_MAX_SEALED_LENGTH = 1_024
 _MAX_DATACENTERS = 64
 
 
@@ -80,7 +80,7 @@ def require_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
     accessor = command.accessor
     if isinstance(command, acl.AclStart):
         check_text("description", command.description, 1024)
-        check_text("sealed secret", command.sealed + command.key, _LONGEST_SEALED)
+        check_text("sealed secret", command.sealed + command.key, _MAX_SEALED_LENGTH)
     check_name("accessor", accessor, strict=True)
     if accessor == ANONYMOUS:
         raise Refused("invalid", f"{ANONYMOUS!a} is the accessor of those without a token; draw another one")
@@ -242,7 +242,7 @@ def put_token(rows: Rows, command: AclPutToken) -> Done:
 def set_token(rows: Rows, command: acl.AclSetToken) -> Done:
     check_name("accessor", command.accessor, strict=True)
     check_text("description", command.description, 1024)
-    check_text("sealed secret", command.sealed + command.key, _LONGEST_SEALED)
+    check_text("sealed secret", command.sealed + command.key, _MAX_SEALED_LENGTH)
     before = rows.tokens.get(command.accessor)
     if command.cas not in (None, before.modify_index if before is not None else 0):
         return Done(rows.index, ok=False)
@@ -282,7 +282,7 @@ def delete_token(rows: Rows, command: AclDeleteToken) -> Done:
     old = rows.tokens.get(command.accessor)
     if old is None:
         return Done(rows.index)
-    require_management_beside(rows, {command.accessor})
+    require_other_management_token(rows, {command.accessor})
     _drop_token(rows, command.accessor)
     return Done(rows.index)
 
@@ -363,7 +363,7 @@ def _write_token(rows: Rows, command: AclPutToken) -> None:
     elif old is None or command.secret_hash:
         _check_secret(rows, command.accessor, command.secret_hash)
     if not command.management:
-        require_management_beside(rows, {command.accessor})
+        require_other_management_token(rows, {command.accessor})
     rows.tokens.put(_token(rows, command))
     rows.touch("acl")
 
@@ -396,7 +396,7 @@ def _check_secret(rows: Rows, accessor: str, secret_hash: bytes) -> None:
         raise Refused("conflict", "another token has this secret; draw a new one")
 
 
-def require_management_beside(rows: Rows, tokens: Set[str]) -> None:
+def require_other_management_token(rows: Rows, tokens: Set[str]) -> None:
     """Raises: Refused if `tokens` includes all remaining management tokens."""
     managing = set(map(str, rows.tokens.column("accessor", "WHERE management = 1")))
     if rows.acl_enabled and managing and managing <= tokens:

@@ -17,7 +17,7 @@ from coordd.state.groups import is_secret
 from coordd.state.rows import Rows, from_json
 
 _CACHED_TOKENS = 1_024
-OF_GROUPS = Authorizer(accessor=GROUP)
+GROUP_AUTHORIZER = Authorizer(accessor=GROUP)
 """Authorizer for the servers of a Raft group. It is granted only `permissions.Moving`
 permissions."""
 _services = msgspec.json.Decoder(tuple[ServiceIdentity, ...]).decode
@@ -129,7 +129,7 @@ class Authorizers:
         if hashed:
             tokens = self._rows.tokens.select("WHERE secret_sha256 <> '' AND secret_sha256 = ?", (hashed,))
             if not tokens:
-                return (GROUP, OF_GROUPS) if self._rows.groups.count and is_secret(self._rows, hashed) else None
+                return (GROUP, GROUP_AUTHORIZER) if self._rows.groups.count and is_secret(self._rows, hashed) else None
             token: TokenRow | None = tokens[0]
         else:
             token = self._rows.tokens.get(ANONYMOUS)

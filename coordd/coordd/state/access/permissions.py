@@ -52,7 +52,7 @@ class Permission(NamedTuple):
         return authorizer.allows(self.resource, self.name, self.access)
 
 
-class _Found(Permission):
+class _Indirect(Permission):
     """A permission on an object whose name comes from the state, not from the request. If the
     caller may not read the object, the error mentions only the resource and name that the caller
     supplied."""
@@ -71,8 +71,8 @@ class Moving(Permission):
         return authorizer.accessor == GROUP or super().granted(authorizer)
 
 
-def _found(permission: Permission, resource: str, name: str) -> Permission:
-    indirect = _Found(*permission)
+def _indirect(permission: Permission, resource: str, name: str) -> Permission:
+    indirect = _Indirect(*permission)
     indirect.told = resource, name
     return indirect
 
@@ -196,7 +196,9 @@ def register(rows: Rows, item: command.Register) -> Permissions:
     # If the node is removed before this command is applied, the command takes the id although it
     # skips the update.
     renaming = msgspec.structs.replace(item, skip_node_update=False)
-    needed.update(_found(Permission("node", old, "write"), "node", item.node_id) for old in renamed_by(rows, renaming))
+    needed.update(
+        _indirect(Permission("node", old, "write"), "node", item.node_id) for old in renamed_by(rows, renaming)
+    )
     names = {}
     for service in item.services:
         names[service.id] = service.name
@@ -230,13 +232,15 @@ def deregister(rows: Rows, item: command.Deregister) -> Permissions:
         owner = _check(rows, item.node, item.check_id)
     else:
         owner = ()
-    return tuple(_found(permission._replace(node=item.node), "node", absent.name) for permission in owner) or (absent,)
+    return tuple(_indirect(permission._replace(node=item.node), "node", absent.name) for permission in owner) or (
+        absent,
+    )
 
 
 def _service(rows: Rows, node: str, service_id: str) -> Permissions:
     """Return write access to the service registered under this id, or () if there is none."""
     row = rows.services.get(node, service_id)
-    return (_found(Permission("service", row.name, "write"), "service", service_id),) if row is not None else ()
+    return (_indirect(Permission("service", row.name, "write"), "service", service_id),) if row is not None else ()
 
 
 def _check(rows: Rows, node: str, check_id: str) -> Permissions:
@@ -245,7 +249,7 @@ def _check(rows: Rows, node: str, check_id: str) -> Permissions:
     if row is None:
         return ()
     owner = _service(rows, node, row.service_id)
-    return tuple(_found(permission, "service", check_id) for permission in owner) or (
+    return tuple(_indirect(permission, "service", check_id) for permission in owner) or (
         Permission("node", node, "write"),
     )
 
@@ -258,7 +262,7 @@ def session_destroy(rows: Rows, item: command.DestroySession) -> Permissions:
         return ()
     if rows.session_owners.get(item.id) is not None:
         return _owned(rows, item.id)
-    return (*_owned(rows, item.id), _found(Permission("session", session.node, "write"), "session", item.id))
+    return (*_owned(rows, item.id), _indirect(Permission("session", session.node, "write"), "session", item.id))
 
 
 def _owned(rows: Rows, session: str) -> Permissions:
@@ -274,7 +278,7 @@ def _owned(rows: Rows, session: str) -> Permissions:
     locks |= set(map(str, rows.lock_waiters.column("name", "WHERE session = ?", (session,))))
     held = [("lock", name) for name in locks]
     held += [("key", str(key)) for key in keys - {name + LOCK_KEY for name in locks}]
-    return tuple(_found(Permission(kind, name, "write"), "session", session) for kind, name in sorted(held))
+    return tuple(_indirect(Permission(kind, name, "write"), "session", session) for kind, name in sorted(held))
 
 
 def lock_in_session(rows: Rows, item: command.LockAcquire | command.LockCancel) -> Permissions:
@@ -291,7 +295,7 @@ def locks_in_session(rows: Rows, item: lock.AcquireLocks | lock.ReleaseLocks) ->
 
 def transaction(rows: Rows, item: command.Transaction, of_change: Needs) -> Permissions:
     """Return the permissions for all steps. Their results are filtered like any listing."""
-    needed = {needed for step in _judged(item.steps) for needed in of_step(rows, step, of_change)}
+    needed = {needed for step in _steps_to_authorize(item.steps) for needed in of_step(rows, step, of_change)}
     if not needed or all(step.change is None for step in item.steps):
         needed.update(SOME_WRITE(rows, item))  # read-only, but it still uses space in the log
     return tuple(sorted(needed))
@@ -301,7 +305,7 @@ def of_step(rows: Rows, step: command.Step, of_change: Needs) -> Permissions:
     return _expect(rows, step.expect) + (of_change(rows, step.change) if step.change is not None else ())
 
 
-def _judged(steps: Iterable[command.Step]) -> Iterator[command.Step]:
+def _steps_to_authorize(steps: Iterable[command.Step]) -> Iterator[command.Step]:
     """Yield the steps of a transaction, rewritten for computing their permissions.
 
     If an earlier step registers a check's service, that service is added to the check's step.
@@ -352,7 +356,7 @@ def _owners(change: Command | None) -> Iterator[tuple[str, str, str]]:
 def required_to_read(rows: Rows, step: command.Step) -> Permissions:
     """Return the permissions for a step of a read-only transaction, in which a service that the
     token may not see counts as missing."""
-    return tuple(permission for permission in _expect(rows, step.expect) if not isinstance(permission, _Found))
+    return tuple(permission for permission in _expect(rows, step.expect) if not isinstance(permission, _Indirect))
 
 
 def refused_steps(
@@ -360,7 +364,7 @@ def refused_steps(
 ) -> tuple[query.StepError, ...]:
     """Return the steps of a transaction that the authorizer denies, with the first reason of each."""
     refused = []
-    for number, step in enumerate(_judged(steps)):
+    for number, step in enumerate(_steps_to_authorize(steps)):
         try:
             for permission in needed(step):
                 permission.require(authorizer)
@@ -386,7 +390,7 @@ def _expect(rows: Rows, expect: command.Expect | None) -> Permissions:
             return (Permission("node", "", "read", prefix=True),)
     owner = _service if expect.thing == "service" else _check
     owners = owner(rows, node, expect.id)
-    indirect = (_found(permission._replace(access="read"), "service", expect.id) for permission in owners)
+    indirect = (_indirect(permission._replace(access="read"), "service", expect.id) for permission in owners)
     return (named, *indirect)
 
 
@@ -409,7 +413,9 @@ def prepared_query_delete(rows: Rows, item: prepared_query.DeletePreparedQuery) 
     old = rows.prepared_queries.get(item.id)
     if old is None:
         return SOME_WRITE(rows, item)
-    return (_found(Permission("query", old.name, "write"), "query", item.id),) if prepared_queries.is_ruled(old) else ()
+    return (
+        (_indirect(Permission("query", old.name, "write"), "query", item.id),) if prepared_queries.is_ruled(old) else ()
+    )
 
 
 def configure(rows: Rows, item: acl.AclConfigure) -> Permissions:
@@ -418,7 +424,7 @@ def configure(rows: Rows, item: acl.AclConfigure) -> Permissions:
     return ACL_WRITE(rows, item) if rows.acl_enabled else ()
 
 
-OF_REQUESTS: dict[type, Needs] = {
+REQUEST_PERMISSIONS: dict[type, Needs] = {
     client.AgentBeat: own_node_write,
     **dict.fromkeys((client.InfoRequest, client.LogRequest, client.HealthRequest), OPERATOR_READ),
     **dict.fromkeys(MEMBER_CHANGES, OPERATOR_WRITE),

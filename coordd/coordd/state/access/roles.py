@@ -7,13 +7,13 @@ import msgspec
 from coordd.messages import acl
 from coordd.messages.command import Done
 from coordd.messages.entry import UNREADABLE
-from coordd.state.access.acl import check_grants, identity_columns, links_column, require_management_beside
+from coordd.state.access.acl import check_grants, identity_columns, links_column, require_other_management_token
 from coordd.state.access.schema import AuthMethodRow, BindingRuleRow, RoleRow
 from coordd.state.file.tables import Table
 from coordd.state.limits import Refused, check_name, check_text
 from coordd.state.rows import Rows, columns, from_json, to_json
 
-_LONGEST_CONFIG = 64 * 1024
+_MAX_CONFIG_LENGTH = 64 * 1024
 
 
 def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
@@ -48,7 +48,7 @@ def set_method(rows: Rows, command: acl.AclSetMethod) -> Done:
     check_name("type of auth method", command.kind, strict=True)
     check_text("description", command.description + command.display_name, 2048)
     check_name("token locality", command.locality or "local", strict=True)
-    check_text("configuration", command.config, _LONGEST_CONFIG)
+    check_text("configuration", command.config, _MAX_CONFIG_LENGTH)
     try:
         msgspec.json.decode(command.config, type=dict[str, msgspec.Raw])
     except UNREADABLE as error:
@@ -65,7 +65,7 @@ def remove_method(rows: Rows, command: acl.AclRemoveMethod) -> Done:
         return Done(rows.index)
     tokens = set(map(str, rows.token_details.column("accessor", "WHERE method = ?", (command.name,))))
     if rows.feature_level >= 7:
-        require_management_beside(rows, tokens)
+        require_other_management_token(rows, tokens)
     rows.auth_methods.delete(command.name)
     for rule in rows.binding_rules.select("WHERE method = ? ORDER BY id", (command.name,)):
         rows.binding_rules.delete(rule.id)

@@ -29,7 +29,7 @@ from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
 
 Reader: TypeAlias = Callable[[str], object]
 """Parses a column value. Raises one of `_PARSE_ERRORS` if it is malformed."""
-_FAULTS = (*UNREADABLE, InvalidError)
+_PARSE_ERRORS = (*UNREADABLE, InvalidError)
 _SHOWN = 200
 
 
@@ -79,7 +79,7 @@ def require_readable(chunk: Portion) -> None:
             continue
         kind, facts = TABLES[table]
         for row in rows:
-            if reason := export.misfit(table, _columns(kind), row) or _fault(table, row):
+            if reason := export.row_error(table, _columns(kind), row) or _column_error(table, row):
                 raise InvalidError(f"table {table}, row {ascii(row[: facts.key])[:_SHOWN]}: {reason}")
 
 
@@ -107,11 +107,11 @@ def past(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> Iterator[BringPast
         first += len(batch)
 
 
-def _fault(table: str, row: tuple[Any, ...]) -> str:
+def _column_error(table: str, row: tuple[Any, ...]) -> str:
     for column, read in READERS.get(table, {}).items():
         try:
             read(row[_position(table, column)])
-        except _FAULTS as error:
+        except _PARSE_ERRORS as error:
             return f"column {column} can't be read: {error}"
     return ""
 

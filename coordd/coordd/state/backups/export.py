@@ -29,7 +29,7 @@ decode = msgspec.msgpack.Decoder(Portion).decode
 """Raises: one of `messages.entry.UNREADABLE`."""
 
 
-def misfit(name: str, columns: Mapping[str, type], row: tuple[Any, ...]) -> str:
+def row_error(name: str, columns: Mapping[str, type], row: tuple[Any, ...]) -> str:
     """Return why `row` is not a valid row of the table `name`, or ""."""
     kinds = columns.values()
     if len(row) != len(kinds) or any(type(value) is not kind for value, kind in zip(row, kinds, strict=True)):

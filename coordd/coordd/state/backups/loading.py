@@ -28,7 +28,7 @@ def load(path: Path, chunks: Iterable[bytes]) -> Machine:
                 if (table := tables.get(name)) is None:
                     raise InvalidError(f"this version knows no table {name[:64]!a}")
                 for row in table_rows:
-                    if reason := archived.misfit(name, table.columns, row):
+                    if reason := archived.row_error(name, table.columns, row):
                         raise InvalidError(reason)
                     table.put(table.row(*row))
                 table.flush()

@@ -114,7 +114,7 @@ def finish(rows: Rows, command: FinishRestore) -> Done:
             sessions.end_holders(rows)
         with datacenters.keeping_tokens(rows):
             _exchange(rows, bool(under_way.access_control))
-        mvcc.begin_anew(rows)
+        mvcc.reset(rows)
         mirror.after_restore(rows)
         if rows.feature_level >= 4:
             sessions.end_archived(rows)
@@ -128,22 +128,22 @@ def finish(rows: Rows, command: FinishRestore) -> Done:
     return Done(rows.index)
 
 
-def ends_before(rows: Rows, command: FinishRestore, term: Term) -> list[ExpireSessions]:
+def preceding_expirations(rows: Rows, command: FinishRestore, term: Term) -> list[ExpireSessions]:
     """Return the session expirations that the leader proposes before `FinishRestore`, to keep that
     command short. Return none if it would be refused, so that no client loses a lock needlessly."""
     try:
         under_way = _under_way(rows, command.id, command.portions)
     except Refused:
         return []
-    expiring = sessions.holders(rows) if _fits_together(rows, bool(under_way.access_control)) else []
+    expiring = sessions.holders(rows) if _is_consistent(rows, bool(under_way.access_control)) else []
     groups = [tuple(expiring[at : at + _ENDED_AT_ONCE]) for at in range(0, len(expiring), _ENDED_AT_ONCE)]
     return [ExpireSessions(term, group, early=rows.feature_level >= 4) for group in groups]
 
 
-def _fits_together(rows: Rows, access_control: bool) -> bool:
+def _is_consistent(rows: Rows, access_control: bool) -> bool:
     for name, key, other in _REFERENCES:
         lost = f"WHERE ({key}) NOT IN (SELECT {key} FROM restored_{other}) LIMIT 1"  # noqa: S608
-        if _comes_back(rows, name, access_control) and rows.staged[name].column("1", lost):
+        if _is_restored(rows, name, access_control) and rows.staged[name].column("1", lost):
             return False
     twins = "WHERE secret_sha256 <> '' GROUP BY secret_sha256 HAVING count(*) > 1 LIMIT 1"
     return not access_control or not rows.staged["tokens"].column("1", twins)
@@ -180,7 +180,7 @@ def leftovers(rows: Rows) -> Leftovers | None:
     return Leftovers(under_way.id, under_way.portions) if under_way else Leftovers("", 0)
 
 
-def _comes_back(rows: Rows, table: str, access_control: bool) -> bool:
+def _is_restored(rows: Rows, table: str, access_control: bool) -> bool:
     if table in _OF_SESSIONS:
         return rows.feature_level < 4
     return access_control or table not in ACCESS_CONTROL
@@ -189,7 +189,7 @@ def _comes_back(rows: Rows, table: str, access_control: bool) -> bool:
 def _exchange(rows: Rows, access_control: bool) -> None:
     for table in rows.tables:
         twin = rows.staged.get(table.name)
-        if twin is None or not _comes_back(rows, table.name, access_control):
+        if twin is None or not _is_restored(rows, table.name, access_control):
             continue
         if not (table.count or twin.count):
             continue  # exchanging two empty tables takes as long as two large ones
@@ -216,7 +216,7 @@ def _fit(rows: Rows, name: str, row: tuple[Any, ...], index: int) -> Any:
     table = rows.staged.get(name)
     if table is None or TABLES[name].facts.since > max(_ARCHIVES_SINCE, rows.feature_level):
         raise Refused("invalid", f"an archive holds no table {name[:64]!a}")
-    if reason := export.misfit(name, table.columns, row):
+    if reason := export.row_error(name, table.columns, row):
         raise Refused("invalid", reason)
     return table.row(
         *(index if column in _INDEXES else value for column, value in zip(table.columns, row, strict=True))

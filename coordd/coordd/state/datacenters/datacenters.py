@@ -147,7 +147,7 @@ def _require_new_name(
     known = rows.configuration
     if known is not None and fold(command.name) == fold(known.cluster_name):
         raise _namesake(command.name)
-    if groups.are_together(rows, command.name):
+    if groups.is_colocated(rows, command.name):
         raise Refused("conflict", f"{command.name} runs on the servers of this cluster, and is known already")
     if invitation is None:
         return
@@ -197,7 +197,7 @@ def _unbind(rows: Rows, name: str) -> None:
     """Revoke a datacenter's token. Raises: Refused if it is the last management token."""
     bound = rows.datacenter_tokens.get(name)
     ended = {bound.accessor} if bound is not None else _left_by_last(rows, name)
-    acl.require_management_beside(rows, ended)
+    acl.require_other_management_token(rows, ended)
     for accessor in sorted(ended):
         acl.delete_token(rows, AclDeleteToken(accessor))
         acl.remove_policy(rows, AclRemovePolicy(accessor))
@@ -210,7 +210,11 @@ def _left_by_last(rows: Rows, name: str) -> frozenset[str]:
         return frozenset()
     bound = set(rows.datacenter_tokens.column("name", ""))
     others = (other for other in map(str, rows.datacenters.column("name", "")) if other != name and other not in bound)
-    return frozenset() if any(not groups.are_together(rows, other) for other in others) else _speakers(rows, name)
+    return (
+        frozenset()
+        if any(not groups.is_colocated(rows, other) for other in others)
+        else _datacenter_accessors(rows, name)
+    )
 
 
 def renew(rows: Rows, command: RenewDatacenter) -> Done:
@@ -224,7 +228,7 @@ def renew(rows: Rows, command: RenewDatacenter) -> Done:
         return Done(rows.index)
     rows.datacenters.put(new._replace(modify_index=rows.index))
     rows.touch("datacenters")
-    if groups.are_together(rows, command.name):  # wake the watchers of the group list
+    if groups.is_colocated(rows, command.name):  # wake the watchers of the group list
         rows.touch("groups")
     return Done(rows.index)
 
@@ -232,7 +236,7 @@ def renew(rows: Rows, command: RenewDatacenter) -> Done:
 def leave(rows: Rows, command: LeaveDatacenter) -> Done:
     if rows.datacenters.get(command.name) is None:
         return Done(rows.index, ok=False)
-    if groups.are_together(rows, command.name):
+    if groups.is_colocated(rows, command.name):
         raise Refused(
             "conflict", f"{command.name} runs on the servers of this cluster, and can only be removed as a group"
         )
@@ -250,7 +254,7 @@ def joined(rows: Rows) -> list[tuple[DatacenterRow, tuple[ServerElsewhere, ...]]
 # --- permissions ------------------------------------------------------------------------------------------------------
 
 
-def lets_in(rows: Rows, item: InviteDatacenter | JoinDatacenter) -> Permissions:
+def join_permissions(rows: Rows, item: InviteDatacenter | JoinDatacenter) -> Permissions:
     """Return the permissions to admit a cluster and grant it the offered rules. An invitation's
     secret is checked at apply time."""
     if isinstance(item, JoinDatacenter) and item.secret:
@@ -260,7 +264,7 @@ def lets_in(rows: Rows, item: InviteDatacenter | JoinDatacenter) -> Permissions:
     return (*OPERATOR_WRITE(rows, item), *(ACL_WRITE(rows, item) if gives_permissions or changes_token else ()))
 
 
-class _Itself(Permission):
+class _AsDatacenter(Permission):
     """A permission granted to the tokens of one datacenter's servers, and to operators."""
 
     datacenter: str
@@ -278,17 +282,17 @@ class _Itself(Permission):
             )
 
 
-def itself(rows: Rows, name: str) -> Permission:
-    permission = _Itself(*OPERATOR_WRITE.permission)
-    permission.datacenter, permission.accessors = name, _speakers(rows, name)
+def as_datacenter(rows: Rows, name: str) -> Permission:
+    permission = _AsDatacenter(*OPERATOR_WRITE.permission)
+    permission.datacenter, permission.accessors = name, _datacenter_accessors(rows, name)
     return permission
 
 
-def _speakers(rows: Rows, name: str) -> frozenset[str]:
+def _datacenter_accessors(rows: Rows, name: str) -> frozenset[str]:
     """Return the accessors of the tokens that authenticate a datacenter's servers. Before level 9
     tokens were not bound to a name, so any unbound token created by `coordctl datacenter`
     counts."""
-    if groups.are_together(rows, name):
+    if groups.is_colocated(rows, name):
         return frozenset((GROUP,))
     if (bound := rows.datacenter_tokens.get(name)) is not None:
         return frozenset((bound.accessor,))
@@ -301,7 +305,7 @@ def _speakers(rows: Rows, name: str) -> frozenset[str]:
     return frozenset(accessors.difference(map(str, rows.datacenter_tokens.column("accessor", ""))))
 
 
-def may_copy(rows: Rows, name: str, prefix: str) -> bool:
+def may_mirror(rows: Rows, name: str, prefix: str) -> bool:
     """Return whether a datacenter's servers may read all keys with a prefix. Always True for
     datacenters that joined before feature level 9, whose token is unknown."""
     bound = rows.datacenter_tokens.get(name) if rows.acl_enabled else None
@@ -310,12 +314,12 @@ def may_copy(rows: Rows, name: str, prefix: str) -> bool:
     return Authorizers(rows).of_accessor(bound.accessor).allows_prefix("key", prefix, "read")
 
 
-def renews(rows: Rows, command: RenewDatacenter) -> Permissions:
+def renew_permissions(rows: Rows, command: RenewDatacenter) -> Permissions:
     """Return the permissions to update a datacenter's server addresses. Its own servers have them,
     because they can still reach this cluster after all their addresses have changed."""
-    if groups.are_together(rows, command.name):
+    if groups.is_colocated(rows, command.name):
         return INTERNAL(rows, command)
-    return (itself(rows, command.name),)
+    return (as_datacenter(rows, command.name),)
 
 
 @contextmanager

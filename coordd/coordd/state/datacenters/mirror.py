@@ -39,12 +39,12 @@ from coordd.state.limits import Refused, check_name, check_text
 from coordd.state.rows import Rows
 from coordd.state.topics import KV
 
-MAX_COPIES = 64
+MAX_MIRRORS = 64
 _LONGEST_NAME = 256
 _PAGE_BYTES, _MAX_BYTES = 1 << 20, 4 << 20
 """Maximum size of a page, and of one revision's changes. Only a write that deletes thousands of
 very long keys is larger."""
-_SHOWN_ASIDE, _COUNTED_ASIDE = 1_000, 10_000
+_MAX_LISTED_CONFLICTS, _MAX_COUNTED_CONFLICTS = 1_000, 10_000
 _TOPIC = "copies"
 
 
@@ -56,7 +56,7 @@ def lineage(rows: Rows) -> str:
 # --- the following side --------------------------------------------------------------------------------------------
 
 
-class _Here:
+class _LocalKeys:
     """The local keys of a mirrored prefix. From level 10 on, ephemeral keys of local sessions are
     excluded: the primary never has them, so they stay until their session ends."""
 
@@ -72,7 +72,7 @@ class _Here:
             return frozenset()
         where, bounds, _ = keys_within(self._rows, self._prefix, prefix_end(self._prefix))
         held = self._rows.look(f"SELECT key, session FROM kv WHERE session <> '' AND {where}", bounds)  # noqa: S608
-        return frozenset(key for key, session in held if not kv.lasts(self._rows, key, session))
+        return frozenset(key for key, session in held if not kv.is_persistent(self._rows, key, session))
 
     def count(self) -> int:
         where, bounds, _ = keys_within(self._rows, self._prefix, prefix_end(self._prefix), self._rows.kv)
@@ -80,7 +80,7 @@ class _Here:
 
     def get(self, key: str) -> Held | None:
         row = self._rows.kv.get(key)
-        if row is None or (self._rows.feature_level >= 10 and not kv.lasts(self._rows, key, row.session)):
+        if row is None or (self._rows.feature_level >= 10 and not kv.is_persistent(self._rows, key, row.session)):
             return None
         return Held(row.value, kv.unsigned(row.flags), row.modify_index)
 
@@ -127,7 +127,7 @@ class _Here:
 
 def _keep(rows: Rows, copy: CopyRow) -> None:
     rows.copies.put(copy)
-    rows.forget_places()
+    rows.invalidate_prefix_caches()
     rows.touch(_TOPIC)
 
 
@@ -142,8 +142,8 @@ def _require_room(rows: Rows, prefix: str) -> None:
     check_text("prefix", prefix, rows.limits.key_bytes)
     if "\0" in prefix:
         raise Refused("invalid", "a prefix has no NUL")
-    if rows.copies.get(prefix) is None and rows.copies.count >= MAX_COPIES:
-        raise Refused("busy", f"at most {MAX_COPIES} prefixes can be followed")
+    if rows.copies.get(prefix) is None and rows.copies.count >= MAX_MIRRORS:
+        raise Refused("busy", f"at most {MAX_MIRRORS} prefixes can be followed")
     if other := mirror_rules.overlapping(prefix, map(str, rows.copies.column("prefix", "ORDER BY prefix"))):
         raise Refused("conflict", f"{other[:64]!a} has to do with another datacenter already, and overlaps")
 
@@ -153,7 +153,7 @@ def follow(rows: Rows, command: m.FollowKeys) -> Done:
         raise Refused("not-found", f"no datacenter {command.source[:64]!a} is joined")
     _require_room(rows, command.prefix)
     epoch = groups.known_epoch(rows, command.prefix, command.source)
-    here, copy = _Here(rows, command.prefix), rows.copies.get(command.prefix)
+    here, copy = _LocalKeys(rows, command.prefix), rows.copies.get(command.prefix)
     if copy is None:
         new = mirror_rules.begun(command.prefix, command.source, here)
         _keep(rows, new._replace(agreed=int(command.deletions), epoch=epoch))
@@ -169,13 +169,13 @@ def follow(rows: Rows, command: m.FollowKeys) -> Done:
 def begins(rows: Rows, command: m.FollowKeys) -> bool:
     """Return whether the command starts a new mirror of a joined datacenter. Moves to or from a
     Raft group don't count, because those keys are already read-only here."""
-    is_joined = rows.datacenters.get(command.source) is not None and not groups.are_together(rows, command.source)
+    is_joined = rows.datacenters.get(command.source) is not None and not groups.is_colocated(rows, command.source)
     return is_joined and rows.copies.get(command.prefix) is None
 
 
 def promote(rows: Rows, command: m.PromoteKeys) -> Done:
     copy = _need(rows, command.prefix)
-    if groups.are_together(rows, copy.peer):  # its mirror would be assumed complete
+    if groups.is_colocated(rows, copy.peer):  # its mirror would be assumed complete
         raise Refused("conflict", f"{copy.peer[:64]} must hand the keys over: move them there")
     new = mirror_rules.promoted(copy, rows.cluster_id(), incomplete=command.incomplete)
     if rows.feature_level >= 9:  # the peer will follow the MVCC history
@@ -186,16 +186,16 @@ def promote(rows: Rows, command: m.PromoteKeys) -> Done:
 
 def unfollow(rows: Rows, command: m.UnfollowKeys) -> Done:
     copy = _need(rows, command.prefix)
-    if copy.in_charge and groups.are_together(rows, copy.peer):
+    if copy.in_charge and groups.is_colocated(rows, copy.peer):
         raise Refused("conflict", f"{copy.peer[:64]} has not let go of the keys yet: that ends by itself")
-    doubts = _Here(rows, command.prefix).doubts(rows.chunk + 1)
+    doubts = _LocalKeys(rows, command.prefix).doubts(rows.chunk + 1)
     for key in doubts[: rows.chunk]:
         rows.copy_doubts.delete(command.prefix, key)
     if len(doubts) > rows.chunk:
         _keep(rows, copy._replace(stopped="it is being unfollowed: repeat that"))
         return Done(rows.index, ok=False)
     rows.copies.delete(command.prefix)
-    rows.forget_places()
+    rows.invalidate_prefix_caches()
     rows.touch(_TOPIC)
     return Done(rows.index)
 
@@ -205,12 +205,12 @@ def yield_keys(rows: Rows, command: m.YieldKeys) -> Done:
         raise Refused("not-found", f"no datacenter {command.to[:64]!a} is joined")
     check_name("cluster", command.holder)
     check_text("lineage", command.lineage)
-    if groups.are_together(rows, command.to):
+    if groups.is_colocated(rows, command.to):
         return _given_up(rows, command)
     groups.require_here(rows, KvList(command.prefix))
     _require_room(rows, command.prefix)
     old = rows.copies.get(command.prefix)
-    here = _Here(rows, command.prefix)
+    here = _LocalKeys(rows, command.prefix)
     new = mirror_rules.yielded(old, command, lineage(rows), here, asks=rows.feature_level < 10)
     if new is not None and new != old:
         _keep(rows, new)
@@ -225,7 +225,7 @@ def _given_up(rows: Rows, command: m.YieldKeys) -> Done:
     known = rows.copies.get(command.prefix)
     if known is not None and not known.in_charge:
         return Done(rows.index, version=2)  # the keys are on their way back already
-    keys = _Here(rows, command.prefix).between(command.prefix, None, rows.chunk + 1)
+    keys = _LocalKeys(rows, command.prefix).between(command.prefix, None, rows.chunk + 1)
     for key in keys[: rows.chunk]:
         kv.remove(rows, key, moved=True)
     if len(keys) > rows.chunk:
@@ -242,11 +242,11 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
         heard_at = copy.heard_at if command.trouble else command.at
         _keep(rows, copy._replace(trouble=command.trouble[: m.MAX_TROUBLE], heard_at=heard_at))
         return Done(rows.index)
-    if problem := _fault_of(rows, command.prefix, command.part):
+    if problem := _chunk_error(rows, command.prefix, command.part):
         _keep(rows, copy._replace(trouble=problem))
         return Done(rows.index, ok=False)
-    cluster = rows.cluster_id() if groups.are_together(rows, command.source) else ""
-    new = mirror_rules.take(copy, command.part, _Here(rows, command.prefix, command.at), cluster)
+    cluster = rows.cluster_id() if groups.is_colocated(rows, command.source) else ""
+    new = mirror_rules.take(copy, command.part, _LocalKeys(rows, command.prefix, command.at), cluster)
     if new is not None:
         _keep(rows, new)
         if new.in_charge:
@@ -254,7 +254,7 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
     return Done(rows.index, ok=new is not None)
 
 
-def _fault_of(rows: Rows, prefix: str, part: m.CopyPart) -> str:
+def _chunk_error(rows: Rows, prefix: str, part: m.CopyPart) -> str:
     if max(len(part.holder), len(part.to.lineage)) > _LONGEST_NAME:
         return "the answer from there makes no sense"
     for change in part.changes:
@@ -272,10 +272,10 @@ def _fault_of(rows: Rows, prefix: str, part: m.CopyPart) -> str:
 def after_restore(rows: Rows) -> None:
     """Restart the full comparison of every mirror, after a restore has replaced all keys."""
     for copy in rows.copies.select("ORDER BY prefix"):
-        _keep(rows, mirror_rules.restored(copy, _Here(rows, copy.prefix)))
+        _keep(rows, mirror_rules.restored(copy, _LocalKeys(rows, copy.prefix)))
 
 
-def forget_aside(rows: Rows, command: m.ForgetAside) -> Done:
+def forget_conflicts(rows: Rows, command: m.ForgetAside) -> Done:
     where, bounds, _ = keys_within(rows, command.prefix, prefix_end(command.prefix))
     conflicts = rows.kept_aside.select(f"WHERE {where} ORDER BY key, modify_index LIMIT ?", (*bounds, rows.chunk + 1))
     for row in conflicts[: rows.chunk]:
@@ -287,7 +287,7 @@ def forget_aside(rows: Rows, command: m.ForgetAside) -> Done:
 # --- the primary side -----------------------------------------------------------------------------------------------
 
 
-class _There:
+class _PrimaryKeys:
     def __init__(self, rows: Rows, prefix: str) -> None:
         self._rows = rows
         self._prefix = prefix
@@ -319,10 +319,10 @@ class _There:
         """Return the next changes to the mirrored range, never splitting a revision. The result is
         cached, because building a chunk needs it twice."""
         if after not in self._read:
-            self._read[after] = self._events_anew(after)
+            self._read[after] = self._read_events(after)
         return self._read[after]
 
-    def _events_anew(self, after: m.CopiedTo) -> KvEvents:
+    def _read_events(self, after: m.CopiedTo) -> KvEvents:
         end = prefix_end(self._prefix) if after.scanned else after.upto
         if not after.scanned and after.upto == self._prefix:
             return KvEvents((), after.revision, after.place)  # nothing is copied yet
@@ -352,7 +352,7 @@ class _There:
         """Convert an event for the follower. An ephemeral key would never expire there, so it is
         sent as a deletion."""
         pair = event.pair
-        gone = event.deleted or not kv.lasts(self._rows, pair.key, pair.session)
+        gone = event.deleted or not kv.is_persistent(self._rows, pair.key, pair.session)
         return m.CopiedKey(pair.key, None if gone else pair.value, pair.flags)
 
     def page(self, first: str) -> tuple[tuple[m.CopiedKey, ...], str | None]:
@@ -372,7 +372,7 @@ class _There:
             row = rows.kv.need(key)
             shown.append(row)
         following = str(sizes[len(shown)][0]) if len(sizes) > len(shown) else None
-        lasting = (row for row in shown if kv.lasts(rows, row.key, row.session))
+        lasting = (row for row in shown if kv.is_persistent(rows, row.key, row.session))
         return tuple(m.CopiedKey(row.key, row.value, kv.unsigned(row.flags)) for row in lasting), following
 
 
@@ -389,7 +389,7 @@ def read(rows: Rows, query: m.ReadCopy, authorizer: Authorizer, accessor: str) -
             )
     known, moved = rows.copies.get(prefix), groups.epoch_of(rows, prefix)
     epoch, holder = moved or ((known.epoch, known.holder) if known is not None else (0, ""))
-    return mirror_rules.next_part(prefix, query.after, epoch, holder, _There(rows, prefix))
+    return mirror_rules.next_part(prefix, query.after, epoch, holder, _PrimaryKeys(rows, prefix))
 
 
 # --- permissions and listings --------------------------------------------------------------------------------------------------
@@ -402,8 +402,8 @@ def copies_prefix(rows: Rows, query: m.ReadCopy) -> Permissions:
 def yields_prefix(rows: Rows, command: m.YieldKeys) -> Permissions:
     """Return the permissions to announce a new primary: the caller must be that cluster, and have
     write access to the keys."""
-    kind = Moving if groups.are_together(rows, command.to) else Permission
-    return (kind("key", command.prefix, "write", prefix=True), datacenters.itself(rows, command.to))
+    kind = Moving if groups.is_colocated(rows, command.to) else Permission
+    return (kind("key", command.prefix, "write", prefix=True), datacenters.as_datacenter(rows, command.to))
 
 
 def operates_prefix(
@@ -412,20 +412,20 @@ def operates_prefix(
     return (Permission("key", command.prefix, "write", prefix=True), Permission("operator", "", "write"))
 
 
-def listed(rows: Rows, query: m.ListCopies, authorizer: Authorizer, accessor: str) -> m.Copies:
+def listed(rows: Rows, query: m.ListCopies, authorizer: Authorizer, accessor: str) -> m.Mirrors:
     only = "" if query.prefix is None else "WHERE prefix = ? "
     mirrors = rows.copies.select(f"{only}ORDER BY prefix", () if query.prefix is None else (query.prefix,))
     seen = [row for row in mirrors if Permission("key", row.prefix, "read", prefix=True).granted(authorizer)]
-    return m.Copies(tuple(_shown(rows, row) for row in seen))
+    return m.Mirrors(tuple(_shown(rows, row) for row in seen))
 
 
-def _shown(rows: Rows, row: CopyRow) -> m.CopyInfo:
+def _shown(rows: Rows, row: CopyRow) -> m.MirrorInfo:
     where, bounds, _ = keys_within(rows, row.prefix, prefix_end(row.prefix))
     peer = rows.datacenters.get(row.peer)
     claim = mirror_rules.claim(row, peer.known_as, lineage(rows)) if row.in_charge and peer is not None else None
-    if claim is not None and groups.are_together(rows, row.peer):  # it may have been bootstrapped again
+    if claim is not None and groups.is_colocated(rows, row.peer):  # it may have been bootstrapped again
         claim = msgspec.structs.replace(claim, holder=rows.cluster_id())
-    return m.CopyInfo(
+    return m.MirrorInfo(
         row.prefix,
         row.peer,
         bool(row.in_charge),
@@ -436,24 +436,24 @@ def _shown(rows: Rows, row: CopyRow) -> m.CopyInfo:
         row.trouble,
         row.heard_at,
         row.current_at,
-        len(rows.kept_aside.column("1", f"WHERE {where} LIMIT {_COUNTED_ASIDE}", bounds)),
+        len(rows.kept_aside.column("1", f"WHERE {where} LIMIT {_MAX_COUNTED_CONFLICTS}", bounds)),
         claim,
-        datacenters.may_copy(rows, row.peer, row.prefix),
+        datacenters.may_mirror(rows, row.peer, row.prefix),
     )
 
 
-def aside(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: str) -> m.Aside:
+def conflicts(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: str) -> m.Conflicts:
     where, bounds, _ = keys_within(rows, query.prefix, prefix_end(query.prefix))
     tail = f"WHERE {where} AND key > ? ORDER BY key, modify_index LIMIT ?"
-    candidates = rows.kept_aside.select(tail, (*bounds, query.after, _SHOWN_ASIDE + 1))
+    candidates = rows.kept_aside.select(tail, (*bounds, query.after, _MAX_LISTED_CONFLICTS + 1))
     room, shown = _PAGE_BYTES, list[AsideRow]()
-    for row in candidates[:_SHOWN_ASIDE]:
+    for row in candidates[:_MAX_LISTED_CONFLICTS]:
         room -= len(row.value) + PAIR_BYTES
         if room < 0 and shown and shown[-1].key != row.key:
             break
         shown.append(row)
     keys = (
-        m.AsideKey(row.key, None if row.deleted else row.value, kv.unsigned(row.flags), row.modify_index)
+        m.ConflictingKey(row.key, None if row.deleted else row.value, kv.unsigned(row.flags), row.modify_index)
         for row in shown
     )
-    return m.Aside(tuple(keys), len(shown) < len(candidates))
+    return m.Conflicts(tuple(keys), len(shown) < len(candidates))

@@ -86,7 +86,7 @@ class FollowingSide(Protocol):
         """Mark a key as no longer in doubt."""
 
 
-class SideInCharge(Protocol):
+class PrimarySide(Protocol):
     """The primary's keys under the prefix."""
 
     lineage: str
@@ -112,7 +112,7 @@ class SideInCharge(Protocol):
 # --- the primary side -----------------------------------------------------------------------------------------------
 
 
-def next_part(prefix: str, after: CopiedTo, epoch: int, holder: str, there: SideInCharge) -> CopyPart:
+def next_part(prefix: str, after: CopiedTo, epoch: int, holder: str, there: PrimarySide) -> CopyPart:
     forked = after.lineage != there.lineage or not there.has_had(after)
     restart = forked or not there.keeps(after)
     changes: tuple[CopiedKey, ...] = ()
@@ -141,12 +141,12 @@ def _at(copy: CopyRow, to: CopiedTo) -> CopyRow:
 
 def begun(prefix: str, source: str, here: FollowingSide) -> CopyRow:
     """Return the row for a new mirror. All earlier local writes count as unmirrored."""
-    return _compared_anew(
+    return _restart_comparison(
         CopyRow(prefix, source, 0, 0, "", "", 0, 0, 0, "", 0, 0, 0, 0, 0, here.index, "", "", 0, 0), here
     )
 
 
-def _compared_anew(copy: CopyRow, here: FollowingSide, *, agreed: bool = False) -> CopyRow:
+def _restart_comparison(copy: CopyRow, here: FollowingSide, *, agreed: bool = False) -> CopyRow:
     for key in here.doubts(KEYS_AT_ONCE):
         here.settle(key)
     # The stamp distinguishes this position from an earlier start, whose response may still arrive.
@@ -156,7 +156,7 @@ def _compared_anew(copy: CopyRow, here: FollowingSide, *, agreed: bool = False) 
 
 def resumed(copy: CopyRow, here: FollowingSide, *, deletions: bool) -> CopyRow:
     """Resume a stopped mirror at an operator's request."""
-    return _compared_anew(copy, here, agreed=deletions) if copy.stopped or deletions else copy
+    return _restart_comparison(copy, here, agreed=deletions) if copy.stopped or deletions else copy
 
 
 def restored(copy: CopyRow, here: FollowingSide) -> CopyRow:
@@ -164,7 +164,7 @@ def restored(copy: CopyRow, here: FollowingSide) -> CopyRow:
     primary may lack keys that it had mirrored."""
     if copy.in_charge:
         return _at(copy, CopiedTo())._replace(whole=0)
-    return _compared_anew(copy._replace(seen=here.index, since=here.index), here)
+    return _restart_comparison(copy._replace(seen=here.index, since=here.index), here)
 
 
 def take(copy: CopyRow, part: CopyPart, here: FollowingSide, cluster: str = "") -> CopyRow | None:
@@ -186,7 +186,7 @@ def _taken(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow | None
     if part.anew:
         if part.forked and copy.lineage:  # the primary has lost writes that now exist only here
             copy = copy._replace(seen=0, since=here.index)
-        copy = _compared_anew(copy, here, agreed=bool(copy.agreed and not copy.revision))
+        copy = _restart_comparison(copy, here, agreed=bool(copy.agreed and not copy.revision))
         if here.doubt_count():  # left from an earlier comparison: too many for one command
             return copy
     return _with_page(copy, part, here) if part.page else _with_changes(copy, part, here)
@@ -268,7 +268,7 @@ def claim(copy: CopyRow, name: str, lineage: str) -> YieldKeys:
 
 
 def yielded(
-    copy: CopyRow | None, told: YieldKeys, lineage: str, here: FollowingSide, *, asks: bool = False
+    copy: CopyRow | None, announcement: YieldKeys, lineage: str, here: FollowingSide, *, asks: bool = False
 ) -> CopyRow | None:
     """Step down and follow the peer if its epoch is higher; return None for a stale announcement.
     `lineage` identifies the local revision history.
@@ -278,14 +278,18 @@ def yielded(
     is set, and confirmation is still required.
     """
     known = (copy.epoch, copy.holder) if copy is not None else (0, "")
-    if (told.epoch, told.holder) <= known:
-        return copy if copy is not None and not copy.in_charge and (told.epoch, told.holder) == known else None
-    new = begun(told.prefix, told.to, here)
+    if (announcement.epoch, announcement.holder) <= known:
+        return (
+            copy
+            if copy is not None and not copy.in_charge and (announcement.epoch, announcement.holder) == known
+            else None
+        )
+    new = begun(announcement.prefix, announcement.to, here)
     if copy is not None and not copy.in_charge:  # nothing was written here since
         new = new._replace(seen=copy.seen, since=copy.since)
-    elif told.seen.lineage == lineage:
-        new = new._replace(seen=told.seen.revision - (told.seen.place > 0), agreed=int(not asks))
-    return new._replace(epoch=told.epoch, holder=told.holder, lineage=told.lineage)
+    elif announcement.seen.lineage == lineage:
+        new = new._replace(seen=announcement.seen.revision - (announcement.seen.place > 0), agreed=int(not asks))
+    return new._replace(epoch=announcement.epoch, holder=announcement.holder, lineage=announcement.lineage)
 
 
 def overlapping(prefix: str, others: Iterable[str]) -> str | None:

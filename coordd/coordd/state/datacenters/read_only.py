@@ -12,11 +12,11 @@ from coordd.state.limits import Refused
 from coordd.state.rows import Rows
 
 
-def is_copy(rows: Rows, key: str) -> bool:
+def is_mirrored(rows: Rows, key: str) -> bool:
     return rows.copies.count > 0 and key.startswith(rows.copied)
 
 
-def keep_aside(rows: Rows, row: KvRow) -> None:
+def save_conflict(rows: Rows, row: KvRow) -> None:
     """Save a mirrored key as a conflict if its value exists only locally. Call this before the key
     gets a new modify index, which would make it look mirrored."""
     copy = rows.copies.need(next(prefix for prefix in rows.copied if row.key.startswith(prefix)))
@@ -25,7 +25,7 @@ def keep_aside(rows: Rows, row: KvRow) -> None:
         rows.touch("copies")
 
 
-def has_copies(rows: Rows, prefix: str) -> bool:
+def has_mirrors(rows: Rows, prefix: str) -> bool:
     """Return whether another datacenter writes some of the keys with this prefix."""
     copied = rows.copied if rows.copies.count else ()
     return any(mirrored.startswith(prefix) or prefix.startswith(mirrored) for mirrored in copied)

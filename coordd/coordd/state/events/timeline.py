@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Done
 from coordd.messages.keyspace import prefix_end
-from coordd.messages.timeline import MAX_ROWS, BringPast, Happening, ListTimeline, NoteLeader, Timeline
+from coordd.messages.timeline import MAX_ROWS, BringPast, ListTimeline, NoteLeader, Timeline, TimelineEvent
 from coordd.state.events import wall_clock
 from coordd.state.file.tables import SqlValue
 from coordd.state.keys import mvcc
@@ -43,7 +43,7 @@ _LONGEST_BEFORE = 4096
 _KINDS = frozenset(("node", "service", "check", "server", "lock", "key"))
 _KEYS_SEARCHED = 10_000
 _LAST = 1 << 62
-_LOOKED_AT = 1_000
+_MAX_SCANNED = 1_000
 """Rows scanned per page."""
 _COLUMNS = ", ".join(TimelineRow._fields)
 _HOLDERS = """
@@ -90,7 +90,7 @@ def note_leader(rows: Rows, command: NoteLeader) -> Done:
     return Done(rows.index)
 
 
-def bring_past(rows: Rows, command: BringPast) -> Done:
+def import_timeline(rows: Rows, command: BringPast) -> Done:
     """Import another cluster's timeline. Its rows get entry 0, so they sort before all local
     rows."""
     for place, event in enumerate(command.rows, command.first):
@@ -132,7 +132,7 @@ def listed(rows: Rows, query: ListTimeline, authorizer: Authorizer, accessor: st
     return Timeline(shown, page.next, clock(page.reached))
 
 
-def _mark(text: str, numbers: int) -> tuple[int, ...]:
+def _parse_cursor(text: str, numbers: int) -> tuple[int, ...]:
     """Return the position after which a page starts. Raises: Refused."""
     if not text:
         return (_LAST,) * numbers
@@ -150,7 +150,7 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
         runs_there = "SELECT 1 FROM services WHERE name = ? COLLATE NOCASE AND node = timeline.node"
         where = f"(service = ? COLLATE NOCASE OR (service = '' AND node <> '' AND EXISTS ({runs_there}))) AND "
         values = (query.service, query.service)
-    window, first, end = _window(rows, "timeline", "entry", query.after, _LOOKED_AT)
+    window, first, end = _window(rows, "timeline", "entry", query.after, _MAX_SCANNED)
     matches = rows.look(
         f"SELECT {_COLUMNS} FROM timeline WHERE {where}{window} ORDER BY entry DESC, place DESC LIMIT ?",  # noqa: S608
         (*values, *first, maximum + 1 if authorizer.unrestricted else -1),
@@ -159,13 +159,14 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
         matches = []  # rows of its nodes would reveal where it runs
     seen = [row for row in map(TimelineRow._make, matches) if _is_seen(row, authorizer)][: maximum + 1]
     shown = [
-        Happening(row.time, row.entry, row.kind, row.name, row.what, row.node, row.service, row.text) for row in seen
+        TimelineEvent(row.time, row.entry, row.kind, row.name, row.what, row.node, row.service, row.text)
+        for row in seen
     ]
     return _page(shown, maximum, lambda at: f"{seen[at].entry} {seen[at].place}", end)
 
 
 def _window(rows: Rows, table: str, entry: str, after: str, size: int) -> tuple[str, tuple[int, ...], _End]:
-    last = _mark(after, 2)
+    last = _parse_cursor(after, 2)
     boundary = rows.look(
         f"SELECT {entry}, place, time FROM {table} WHERE ({entry}, place) < (?, ?)"  # noqa: S608  texts of this module
         f" ORDER BY {entry} DESC, place DESC LIMIT 1 OFFSET ?",
@@ -193,11 +194,11 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
     few = f"SELECT 1 FROM lock_grants WHERE {within} LIMIT ?"  # noqa: S608  texts of this module
     by_name = (
         authorizer.allows_prefix("lock", prefix, "read")
-        and len(rows.look(few, (*bounds, _LOOKED_AT + 1))) <= _LOOKED_AT
+        and len(rows.look(few, (*bounds, _MAX_SCANNED + 1))) <= _MAX_SCANNED
     )
     also, bounds = (f" AND {within}", bounds) if by_name else ("", ())
-    look = maximum + 1 if authorizer.unrestricted and (by_name or not prefix) else _LOOKED_AT
-    time, token, place = _mark(query.after, 3)
+    look = maximum + 1 if authorizer.unrestricted and (by_name or not prefix) else _MAX_SCANNED
+    time, token, place = _parse_cursor(query.after, 3)
     name = query.after.split(" ", 3)[3] if query.after.count(" ") > 2 else ""
     values: list[SqlValue] = []
     for of in (0, 1):  # rows with the same time and token come in the order of their places
@@ -206,7 +207,7 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
     values += [time, token, place - 1, *bounds, look, look]
     looked = rows.look(_HOLDERS.format(by_name="+" if by_name else "", also=also), values)
     end = _NO_MORE
-    if look == len(looked) == _LOOKED_AT:
+    if look == len(looked) == _MAX_SCANNED:
         time, token, place = last = looked[-1][:3]
         before = [row for row in looked if row[:3] != last]
         # The cursor must not name the last rows, so they repeat on the next page. If they fill a
@@ -216,7 +217,7 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
     may_see = cache(lambda kind, name: name.startswith(prefix) and authorizer.allows(kind, name, "read"))
     seen = [row for row in looked if may_see("key" if row[2] > 1 else "lock", row[3])][: maximum + 1]
     shown = [
-        Happening(time, token, "key" if place > 1 else "lock", name, what, text=reason or described(user, session))
+        TimelineEvent(time, token, "key" if place > 1 else "lock", name, what, text=reason or described(user, session))
         for time, token, place, name, what, user, session, reason in seen
     ]
     return _page(shown, maximum, lambda at: " ".join(map(str, seen[at][:4])), end)
@@ -251,11 +252,11 @@ def _keys(rows: Rows, query: ListTimeline, maximum: int) -> Timeline:
     shown = []
     for revision, _, time, key, deleted, created in events:
         what, text = shown_as(key, deleted, created)
-        shown.append(Happening(time, revision, "key", key, what, text=text))
+        shown.append(TimelineEvent(time, revision, "key", key, what, text=text))
     return _page(shown, maximum, lambda at: f"{events[at][0]} {events[at][1]}", end)
 
 
-def _page(shown: list[Happening], maximum: int, mark: Callable[[int], str], end: _End) -> Timeline:
+def _page(shown: list[TimelineEvent], maximum: int, mark: Callable[[int], str], end: _End) -> Timeline:
     if len(shown) <= maximum:
         return Timeline(tuple(shown), *end)
     return Timeline(tuple(shown[:maximum]), mark(maximum - 1), shown[maximum - 1].time)

@@ -56,7 +56,7 @@ def log_bytes(machine: Machine) -> int:
         return 0
 
 
-def owed_bytes(machine: Machine) -> int:
+def pending_growth(machine: Machine) -> int:
     """Return how many bytes the next checkpoint will add to the state file."""
     try:
         pages, page_bytes = (

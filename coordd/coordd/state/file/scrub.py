@@ -46,7 +46,7 @@ class Scrub:
             return str(end.value)
         except _BAD as error:
             self.close()
-            return _fault(self._path, error)
+            return _describe_error(self._path, error)
 
     def close(self) -> None:
         self._going.close()
@@ -95,11 +95,11 @@ class Inspection:
         """Return what is wrong with the file, or "", or None if stopped. Raises: StorageError."""
         try:
             with closing(sqlite3.connect(f"{self._path.absolute().as_uri()}?mode=ro", uri=True)) as self._connection:
-                return fault_of(self._connection)
+                return integrity_error(self._connection)
         except _BAD as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
                 return None
-            return _fault(self._path, error)
+            return _describe_error(self._path, error)
 
     def stop(self) -> None:
         """Interrupt `run`. Repeat this until `run` has returned: it may not have started yet."""
@@ -108,13 +108,13 @@ class Inspection:
                 self._connection.interrupt()
 
 
-def _fault(path: Path, error: Exception) -> str:
+def _describe_error(path: Path, error: Exception) -> str:
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code in _NOT_NOW:
         raise StorageError(f"{path} can't be looked at now: {error}") from error
     return f"it can't be read: {error}"
 
 
-def fault_of(connection: sqlite3.Connection) -> str:
+def integrity_error(connection: sqlite3.Connection) -> str:
     (report,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
     return "" if report == "ok" else str(report).splitlines()[0]

@@ -368,11 +368,11 @@ class Table(Generic[Row]):
         self._keep(key, *known)
         return known
 
-    def _verified(self, found: tuple[Any, ...]) -> tuple[Row, int]:
+    def _verified(self, stored: tuple[Any, ...]) -> tuple[Row, int]:
         """Return the row and its hash. Raises: DamagedError."""
-        row: Row = self.row._make(found[:-1])  # type: ignore[attr-defined]
+        row: Row = self.row._make(stored[:-1])  # type: ignore[attr-defined]
         hashed = self._hash(row)
-        if hashed & _CHECKSUM != found[-1]:
+        if hashed & _CHECKSUM != stored[-1]:
             raise DamagedError(
                 f"table {self.name} of the replicated state is damaged (a row does not fit its checksum): restart the server,"
                 " which then fetches the state from another one"

@@ -18,7 +18,6 @@ from coordd.messages.keyspace import (
     MAX_OPERATIONS,
     READ_FROM_HISTORY,
     Choice,
-    Chosen,
     Compare,
     Deleted,
     DeleteRange,
@@ -30,13 +29,14 @@ from coordd.messages.keyspace import (
     Put,
     PutDone,
     ReadRange,
+    TxnResult,
     parts,
 )
 from coordd.state import views
 from coordd.state.datacenters.read_only import require_own, require_own_range
 from coordd.state.keys import kv
 from coordd.state.keys.mvcc import position
-from coordd.state.keys.mvcc_reads import PAIR_BYTES, Room, check_revision, read_range
+from coordd.state.keys.mvcc_reads import PAIR_BYTES, ResponseBudget, check_revision, read_range
 from coordd.state.keys.ranges import is_within, keys_within
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Refused
@@ -50,7 +50,7 @@ _MAX_IN_ALL = 1024
 _MAX_DEPTH, _MAX_DEPTH_BELOW_11 = 64, 8
 """How deep transactions may be nested. The limit stays well within Python's recursion limit."""
 _MAX_PREVIOUS_BYTES = 4 << 20
-_MAX_LOOKED_AT = 100_000
+_MAX_SCANNED = 100_000
 """Keys, and events of old revisions, in a transaction's ranges: up to 0.3 s of reading."""
 _MAX_COMPARED_BYTES, _MAX_REPLACED_BYTES = 64 << 20, 256 << 20
 """Size of the values that one operation compares or sorts by, and of those that it replaces."""
@@ -97,7 +97,7 @@ def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
     step = _resolved(rows, operation)
     leaves = list(_leaves(step))
     _require_possible(rows, leaves)
-    result = _run(rows, step, Room())
+    result = _run(rows, step, ResponseBudget())
     after = position(rows).revision
     if type(step) is _Taken and after != before and type(leaves[0]) is not Put and rows.feature_level >= 11:
         return KvOutcome(index, after, result, before)
@@ -130,7 +130,7 @@ def _check_form(rows: Rows, operation: Operation) -> None:
 
 def _check_work(rows: Rows, operation: Operation) -> None:
     """Raises: Refused if the ranges are too large, whichever branch will be taken."""
-    keys, size, passed = _MAX_LOOKED_AT, _MAX_COMPARED_BYTES, _MAX_PASSED_BYTES
+    keys, size, passed = _MAX_SCANNED, _MAX_COMPARED_BYTES, _MAX_PASSED_BYTES
     for part in parts(operation):
         if type(part) is Put:
             continue
@@ -148,7 +148,7 @@ def _check_work(rows: Rows, operation: Operation) -> None:
             if keys < 0 and type(operation) is Choice:
                 raise Refused(
                     "invalid",
-                    f"the ranges of a transaction have more than {_MAX_LOOKED_AT} keys in all: read them one by one",
+                    f"the ranges of a transaction have more than {_MAX_SCANNED} keys in all: read them one by one",
                 )
             if size < 0:
                 raise Refused(
@@ -308,9 +308,9 @@ def _is_locked(rows: Rows, row: KvRow | None) -> bool:
 # --- changes ------------------------------------------------------------------------------------------------------------
 
 
-def _run(rows: Rows, step: _Step, room: Room) -> OperationResult:
+def _run(rows: Rows, step: _Step, room: ResponseBudget) -> OperationResult:
     if type(step) is _Taken:
-        return Chosen(step.succeeded, tuple(_run(rows, nested, room) for nested in step.operations))
+        return TxnResult(step.succeeded, tuple(_run(rows, nested, room) for nested in step.operations))
     if type(step) is ReadRange:
         return read_range(rows, step, room)
     return _put(rows, step) if type(step) is Put else _delete(rows, step)

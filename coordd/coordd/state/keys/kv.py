@@ -8,7 +8,7 @@ session and sets `lock_index` to 0, and a delete asks for no session.
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.keyspace import LEASE, prefix_end
-from coordd.state.datacenters.read_only import is_copy, keep_aside, require_own, require_own_range
+from coordd.state.datacenters.read_only import is_mirrored, require_own, require_own_range, save_conflict
 from coordd.state.events import timeline
 from coordd.state.keys import mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
@@ -206,14 +206,14 @@ def release_session(rows: Rows, session: str, behavior: str, until: int, *, earl
             if early and unsigned(row.flags) == SEMAPHORE_FLAGS:
                 _delay_semaphore(rows, row.key.rpartition("/")[0] + LOCK_KEY, until)
             rows.due(until)
-        if behavior == "delete" and (rows.feature_level >= 10 or not is_copy(rows, row.key)):
+        if behavior == "delete" and (rows.feature_level >= 10 or not is_mirrored(rows, row.key)):
             remove(rows, row.key)
         else:
             clear_session(rows, row)
     return len(held)
 
 
-def lasts(rows: Rows, key: str, session: str) -> bool:
+def is_persistent(rows: Rows, key: str, session: str) -> bool:
     """Return whether the key outlives the session that holds it. If `session` is already gone,
     return whether the key still exists."""
     if not session:
@@ -234,8 +234,8 @@ def _is_delayed(rows: Rows, key: str) -> bool:
 
 
 def clear_session(rows: Rows, row: KvRow) -> None:
-    if rows.feature_level >= 10 and is_copy(rows, row.key):
-        keep_aside(rows, row)
+    if rows.feature_level >= 10 and is_mirrored(rows, row.key):
+        save_conflict(rows, row)
     if rows.key_history.count:
         mvcc.note(rows, row.key, row)
     rows.kv.put(row._replace(session="", modify_index=rows.index, version=row.version + 1))

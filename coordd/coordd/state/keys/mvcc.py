@@ -84,7 +84,7 @@ def configure(rows: Rows, command: SetHistory) -> Done:
     if at is None and rows.feature_level >= 6:
         lock_claims.close_free_locks(rows)
     if at is None or not (at.enabled and command.enabled):
-        at = _anew(rows)
+        at = _empty_history(rows)
     rows.key_history.put(
         at._replace(enabled=int(command.enabled), keep_ms=command.keep_ms, keep_bytes=command.keep_bytes)
     )
@@ -92,13 +92,15 @@ def configure(rows: Rows, command: SetHistory) -> Done:
     return Done(rows.index)
 
 
-def begin_anew(rows: Rows) -> None:
+def reset(rows: Rows) -> None:
     """Delete all events, after a restore has replaced the keys."""
     if (at := rows.key_history.get(_KEYS)) is not None:
-        rows.key_history.put(_anew(rows)._replace(enabled=at.enabled, keep_ms=at.keep_ms, keep_bytes=at.keep_bytes))
+        rows.key_history.put(
+            _empty_history(rows)._replace(enabled=at.enabled, keep_ms=at.keep_ms, keep_bytes=at.keep_bytes)
+        )
 
 
-def _anew(rows: Rows) -> KeyHistoryRow:
+def _empty_history(rows: Rows) -> KeyHistoryRow:
     rows.key_events.clear()
     return KeyHistoryRow(_KEYS, 0, rows.index, 0, rows.index, rows.index + 1, 0, 0, 0)
 

@@ -19,7 +19,7 @@ from coordd.state.rows import Rows
 from coordd.state.topics import KV
 from coordd.types import Index
 
-_ROOM_BYTES = 1 << 20
+_RESPONSE_BYTES = 1 << 20
 PAIR_BYTES = 256
 """Size of a key in an answer, without its value."""
 _UNSENT_VALUE_DIVISOR = 16
@@ -49,15 +49,15 @@ class _Source(NamedTuple):
     """SQL expression for the order of the keys."""
 
 
-class Room:
+class ResponseBudget:
     """The remaining size budget of a response."""
 
     def __init__(self) -> None:
-        self.left = _ROOM_BYTES
+        self.left = _RESPONSE_BYTES
 
     def has(self, size: int) -> bool:
         """Charge an item to the budget, and return whether it fits. The first item always fits."""
-        first, self.left = self.left == _ROOM_BYTES, self.left - PAIR_BYTES - size
+        first, self.left = self.left == _RESPONSE_BYTES, self.left - PAIR_BYTES - size
         return first or self.left >= 0
 
 
@@ -71,7 +71,7 @@ def check_revision(at: KeyHistoryRow, revision: Index) -> None:
         raise Refused("future", f"revision {revision} is not reached yet, the last one is {at.revision}")
 
 
-def read_range(rows: Rows, read: ReadRange, room: Room) -> Range:
+def read_range(rows: Rows, read: ReadRange, room: ResponseBudget) -> Range:
     at = position(rows)
     check_revision(at, read.revision)
     if read == ReadRange(read.key):  # most reads are of one key, and need no SQL
@@ -93,7 +93,9 @@ def read_range(rows: Rows, read: ReadRange, room: Room) -> Range:
         return Range(views.pairs(shown).pairs, count, next(listed, None) is not None, cut)
 
 
-def _page(rows: Rows, read: ReadRange, listed: Iterator[tuple[Any, ...]], room: Room) -> tuple[list[KvRow], bool]:
+def _page(
+    rows: Rows, read: ReadRange, listed: Iterator[tuple[Any, ...]], room: ResponseBudget
+) -> tuple[list[KvRow], bool]:
     """Read the rows of the listed keys until the response is full. Return the rows, and whether a
     key did not fit."""
     shown, batch_size = list[KvRow](), 1
@@ -197,8 +199,8 @@ def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: st
             f" revision {at.begins} on",
             str(at.begins),
         )
-    matches, end = _found(rows, query)
-    room, shown = Room(), list[KvEvent]()
+    matches, end = _scan_events(rows, query)
+    room, shown = ResponseBudget(), list[KvEvent]()
     for revision, place, key, deleted in matches:
         event = _event(rows, revision, place, key, deleted, query.previous)
         before = event.previous
@@ -212,7 +214,7 @@ def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: st
     return KvEvents(tuple(shown), *reached, more, at.compacted, rows.index, rows.restored_at, rows.cluster_id())
 
 
-def _found(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, str, int]], tuple[int, int] | None]:
+def _scan_events(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, str, int]], tuple[int, int] | None]:
     """Return one page of events, and the position scanned up to, or None at the end."""
     behind = "(revision, place) > (?, ?)" if query.place else "revision > ?"
     since: tuple[SqlValue, ...] = (query.revision, query.place) if query.place else (query.revision,)

@@ -63,9 +63,9 @@ def _enclosing_text_range(column: str, key: str, end: str) -> tuple[str, tuple[s
     return key_range(column, ordered_part(key), prefix_end(common_prefix(key, end)))
 
 
-def is_within(rows: Rows, one: str, key: str, end: str | None) -> bool:
+def is_within(rows: Rows, candidate: str, key: str, end: str | None) -> bool:
     if end is None:
-        return one == key
+        return candidate == key
     if rows.feature_level < 7:
-        return one >= key and (not end or one < end)
-    return byte_range(key, end).has(bytes_of(one))
+        return candidate >= key and (not end or candidate < end)
+    return byte_range(key, end).has(bytes_of(candidate))

@@ -30,7 +30,7 @@ _MAX_BYTES = MAX_FRAME_BYTES // 4
 _ROW_BYTES = 64
 
 
-class _Shown:
+class _Reads:
     """Collects the rows that a transaction's steps read."""
 
     def __init__(self, readable: tuple[Span, ...] | None) -> None:
@@ -52,7 +52,7 @@ def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.C
         check_length(transaction.steps)
     except InvalidError as error:
         raise Refused("invalid", error.text) from error
-    shown = _Shown(transaction.readable)
+    shown = _Reads(transaction.readable)
     errors: list[StepError] = []
     limits = rows.limits
     large = sum(isinstance(step.change, c.KvDeleteTree | c.Deregister | c.DestroySession) for step in transaction.steps)
@@ -60,7 +60,7 @@ def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.C
     try:
         with rows.all_or_nothing():
             for number, step in enumerate(transaction.steps):
-                _take(rows, number, step, run, shown, errors, ALLOW_ALL)
+                _run_step(rows, number, step, run, shown, errors, ALLOW_ALL)
                 if shown.over_budget and rows.feature_level >= 11:
                     break
             if errors:
@@ -74,10 +74,10 @@ def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.C
 
 def read(rows: Rows, transaction: c.Transaction, authorizer: Authorizer) -> Transacted:
     """Run a transaction that has passed `check_read_only`."""
-    shown = _Shown(transaction.readable)
+    shown = _Reads(transaction.readable)
     errors: list[StepError] = []
     for number, step in enumerate(transaction.steps):
-        _take(rows, number, step, None, shown, errors, authorizer)
+        _run_step(rows, number, step, None, shown, errors, authorizer)
         if shown.over_budget:
             break
     return Transacted(0, tuple(errors)) if errors else visible(shown.result(0), authorizer)
@@ -120,12 +120,12 @@ def check_read_only(steps: tuple[c.Step, ...]) -> None:
         raise InvalidError("a transaction that changes something must be sent as a command")
 
 
-def _take(
+def _run_step(
     rows: Rows,
     number: int,
     step: c.Step,
     run: Callable[[c.Command], c.CommandResult] | None,
-    shown: _Shown,
+    shown: _Reads,
     errors: list[StepError],
     authorizer: Authorizer,
 ) -> None:
@@ -190,7 +190,7 @@ def _why_not(rows: Rows, change: c.Command) -> str:
 # --- what is shown ------------------------------------------------------------------------------------------------------
 
 
-def _look(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
+def _look(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
     if look.thing == "key":
         _look_at_keys(rows, number, look, shown)
         return
@@ -207,7 +207,7 @@ def _look(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
         shown.checks.append((number, views.check(rows, check, views.service_of(rows, check))))
 
 
-def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
+def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
     if look.prefix:
         ranges = list(_within(look.name, shown.readable))
         shown.size += _ROW_BYTES * len(ranges[1:])  # each takes a statement, even if it is empty

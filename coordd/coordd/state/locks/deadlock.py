@@ -23,13 +23,13 @@ _MAX_WAITS = 10_000
 _MAX_HOLDERS = 64
 
 
-def refuse_circle(rows: Rows, asked: LockRequestRow) -> None:
+def check_deadlock(rows: Rows, new_request: LockRequestRow) -> None:
     """Raises: Refused if queueing this request would cause a deadlock."""
-    look = _Look(rows, rows.limits.holders_of_one_lock)
-    waits_for, seen = look.blocked_by(asked), set[str]()
+    look = _WaitForGraph(rows, rows.limits.holders_of_one_lock)
+    waits_for, seen = look.blocked_by(new_request), set[str]()
     while waits_for:
         session = waits_for.pop()
-        if session == asked.session:
+        if session == new_request.session:
             raise Refused("conflict", "to wait would close a circle: a session that is waited for waits for this one")
         if session in seen:
             continue
@@ -45,17 +45,17 @@ def graph(rows: Rows, query: GetLockGraph, authorizer: Authorizer, accessor: str
     for where, bounds in pages.readable(query.prefix, "", authorizer, of="lock"):
         tail = f"{where} ORDER BY name, sequence LIMIT ?"
         waiters += rows.lock_waiters.select(tail, (*bounds, _MAX_WAITS + 1 - len(waiters)))
-    look, waits = _Look(rows, _MAX_HOLDERS), []
+    look, waits = _WaitForGraph(rows, _MAX_HOLDERS), []
     for waiter in waiters[:_MAX_WAITS]:
         blocked_by = look.blocked_at(lock_waits.wanted_at(rows, waiter), waiter.session, waiter.sequence)
         waits.append(LockWait(waiter.name, waiter.session, tuple(dict.fromkeys(blocked_by))))
     edges: dict[str, list[str]] = {}
     for wait in waits:
         edges.setdefault(wait.session, []).extend(wait.blocked_by)
-    return LockGraph(tuple(waits), tuple(circles(edges)), len(waiters) > _MAX_WAITS or look.partial)
+    return LockGraph(tuple(waits), tuple(find_cycles(edges)), len(waiters) > _MAX_WAITS or look.partial)
 
 
-class _Look:
+class _WaitForGraph:
     """Computes wait-for edges, reading each lock's holders once."""
 
     def __init__(self, rows: Rows, maximum: int) -> None:
@@ -92,7 +92,7 @@ class _Look:
         return self._holders[name]
 
 
-def circles(edges: Mapping[str, Sequence[str]]) -> list[tuple[str, ...]]:
+def find_cycles(edges: Mapping[str, Sequence[str]]) -> list[tuple[str, ...]]:
     """Return the groups of deadlocked sessions, with Tarjan's strongly connected components
     (iterative)."""
     order: dict[str, int] = {}

@@ -29,7 +29,7 @@ from coordd.state.schema import LockGrantRow, LockRow
 from coordd.types import Index
 
 _TAKEN = "WHERE name = ? AND place_until > 0"
-_HAS_PLACE = "place_until > 0 AND ended = 0"
+_HOLDS_SLOT = "place_until > 0 AND ended = 0"
 """The session shares the lock, or holds a semaphore slot."""
 _PAST = "INDEXED BY past_holders WHERE name = ? AND ended > 0 AND place_until = 0"
 """Names the index: SQLite would read all rows of the lock, of which there may be thousands."""
@@ -90,7 +90,7 @@ def _forget(
         rows.lock_grants.delete(row.name, row.token)
 
 
-def alone(rows: Rows, lock: LockRow) -> LockGrantRow:
+def exclusive_holder(rows: Rows, lock: LockRow) -> LockGrantRow:
     """Return the lock's exclusive holder. A grant from before level 5 has no row, so one is
     synthesized."""
     known = rows.lock_grants.get(lock.name, lock.token) if rows.feature_level >= 5 else None
@@ -100,8 +100,8 @@ def alone(rows: Rows, lock: LockRow) -> LockGrantRow:
 def present(rows: Rows, name: str) -> list[LockGrantRow]:
     lock = rows.locks.get(name)
     if lock is not None and lock.holder:
-        return [alone(rows, lock)]
-    tail = f"WHERE name = ? AND {_HAS_PLACE} ORDER BY token"
+        return [exclusive_holder(rows, lock)]
+    tail = f"WHERE name = ? AND {_HOLDS_SLOT} ORDER BY token"
     return rows.lock_grants.select(tail, (name,)) if lock is not None and rows.lock_grants.count else []
 
 
@@ -109,27 +109,27 @@ def held(rows: Rows, name: str, session: str) -> LockGrantRow | None:
     lock = rows.locks.get(name)
     if lock is None or (lock.holder and lock.holder != session):
         return None
-    return alone(rows, lock) if lock.holder else _share(rows, name, session)
+    return exclusive_holder(rows, lock) if lock.holder else _share(rows, name, session)
 
 
 def of_session(rows: Rows, session: str) -> list[LockGrantRow]:
     """Return the session's grants: exclusive locks first, then the others, each sorted by name."""
     locks = rows.locks.select("WHERE holder <> '' AND holder = ? ORDER BY name", (session,))
-    tail = f"WHERE session = ? AND {_HAS_PLACE} ORDER BY name, token"
+    tail = f"WHERE session = ? AND {_HOLDS_SLOT} ORDER BY name, token"
     slots = rows.lock_grants.select(tail, (session,)) if rows.lock_grants.count else []
-    return [alone(rows, lock) for lock in locks] + slots
+    return [exclusive_holder(rows, lock) for lock in locks] + slots
 
 
 def count_of_session(rows: Rows, session: str) -> int:
     count = rows.locks.scalar("count(*)", "WHERE holder <> '' AND holder = ?", (session,))
     if rows.lock_grants.count:
-        count += rows.lock_grants.scalar("count(*)", f"WHERE session = ? AND {_HAS_PLACE}", (session,))
+        count += rows.lock_grants.scalar("count(*)", f"WHERE session = ? AND {_HOLDS_SLOT}", (session,))
     return count
 
 
 def sessions(rows: Rows) -> set[str]:
     holders = rows.locks.column("holder", "WHERE holder <> ''")
-    holders += rows.lock_grants.column("session", f"WHERE {_HAS_PLACE}")
+    holders += rows.lock_grants.column("session", f"WHERE {_HOLDS_SLOT}")
     return {str(session) for session in holders}
 
 
@@ -142,7 +142,7 @@ def _share(rows: Rows, name: str, session: str) -> LockGrantRow | None:
     """Return the session's grant of a shared lock or semaphore, or None."""
     if not rows.lock_grants.count:
         return None
-    tail = f"WHERE session = ? AND +name = ? AND {_HAS_PLACE}"
+    tail = f"WHERE session = ? AND +name = ? AND {_HOLDS_SLOT}"
     return next(iter(rows.lock_grants.select(tail, (session, name))), None)
 
 
@@ -153,7 +153,7 @@ def drop_share(rows: Rows, name: str, session: str) -> None:
         rows.lock_grants.delete(name, before.token)
 
 
-def are_taken(rows: Rows, name: str, places: int, *, but: str = "") -> bool:
+def are_taken(rows: Rows, name: str, slots: int, *, but: str = "") -> bool:
     """Return whether at least `slots` slots are occupied, not counting the session `but`. A dead
     session with the same id is a different session, and its lock delay counts, except at level
     5."""
@@ -161,11 +161,11 @@ def are_taken(rows: Rows, name: str, places: int, *, but: str = "") -> bool:
         return False
     others = "session <> ? OR ended > 0" if rows.feature_level >= 6 else "session <> ?"
     which = f"{_TAKEN} AND ({others}) LIMIT ?"
-    taken = rows.lock_grants.column("1", which, (name, but, places), lambda row: row.place_until > 0)
-    return len(taken) == places
+    taken = rows.lock_grants.column("1", which, (name, but, slots), lambda row: row.place_until > 0)
+    return len(taken) == slots
 
 
-def places(rows: Rows, name: str) -> int | None:
+def slot_limit(rows: Rows, name: str) -> int | None:
     """Return the semaphore's limit, 0 for a shared lock, or None if no slot is occupied."""
     limits = rows.lock_grants.column("places", f"{_TAKEN} LIMIT 1", (name,)) if rows.lock_grants.count else []
     return int(limits[0]) if limits else None
@@ -175,12 +175,12 @@ def under(rows: Rows, name: str, token: Index) -> LockGrantRow | None:
     """Return the current holder with exactly this fencing token, or None."""
     lock = rows.locks.get(name)
     if lock is not None and lock.holder:
-        return alone(rows, lock) if lock.token == token else None
+        return exclusive_holder(rows, lock) if lock.token == token else None
     row = rows.lock_grants.get(name, token) if rows.lock_grants.count else None
     return row if row is not None and row.place_until and not row.ended else None
 
 
-def free_due_places(rows: Rows) -> set[str]:
+def free_due_slots(rows: Rows) -> set[str]:
     """Free a bounded number of slots whose lock delay has expired. Return the names of their
     locks."""
     if not rows.lock_grants.count:

@@ -9,7 +9,7 @@ delayed or reserved, its key remains without a session and appears older than th
 """
 
 from coordd.messages.keyspace import LEASE
-from coordd.state.datacenters.read_only import is_copy
+from coordd.state.datacenters.read_only import is_mirrored
 from coordd.state.keys import kv, mvcc
 from coordd.state.keys.schema import KvRow
 from coordd.state.locks import claims as lock_claims
@@ -37,7 +37,7 @@ def next_holder(rows: Rows, name: str, before: Index) -> str:
     claim = lock_claims.waiting(rows, name)
     if claim is None or claim.create_index > before:
         return ""
-    if row is not None and row.create_index <= claim.create_index and not is_copy(rows, row.key):
+    if row is not None and row.create_index <= claim.create_index and not is_mirrored(rows, row.key):
         kv.remove(rows, row.key)
     return claim.session
 
@@ -46,7 +46,7 @@ def take(rows: Rows, name: str, session: str) -> None:
     """Write the key of a granted lock, for Consul clients. From level 5 on this clears the previous
     holder's value, which election observers would mistake for the new leader's."""
     key = name + LOCK_KEY
-    if len(key.encode()) > kv.longest_key(rows) or is_copy(rows, key):
+    if len(key.encode()) > kv.longest_key(rows) or is_mirrored(rows, key):
         return
     old = rows.kv.get(key)
     if rows.key_history.count:
@@ -111,7 +111,7 @@ def give_back(rows: Rows, name: str, session: str) -> None:
     value, or another session, as was possible before level 2."""
     _withdraw_claim(rows, name, session)
     row = rows.kv.get(name + LOCK_KEY)
-    if row is None or row.session not in ("", session) or is_copy(rows, row.key):
+    if row is None or row.session not in ("", session) or is_mirrored(rows, row.key):
         return
     if not row.value and row.flags == LOCK_FLAGS:
         kv.remove(rows, row.key)

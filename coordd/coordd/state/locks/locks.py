@@ -130,7 +130,7 @@ def _check_possible(rows: Rows, command: AcquireLocks) -> None:
         maximum = rows.limits.holders_of_one_lock
         if wanted.shared and lock_holders.are_taken(rows, wanted.name, maximum, but=command.session):
             raise Refused("busy", f"{maximum} sessions share this lock already; try again later")
-        agreed_limit = lock_waits.places(rows, wanted.name)
+        agreed_limit = lock_waits.slot_limit(rows, wanted.name)
         if agreed_limit not in (None, wanted.places):
             has = f"has {agreed_limit} places" if agreed_limit else "has no places"
             raise Refused("conflict", f"lock {wanted.name[:64]!a} {has}, as those say who hold it or wait for it")
@@ -169,11 +169,11 @@ def _wait(rows: Rows, command: AcquireLocks, request: LockRequestRow | None, new
     deadline = later(rows.now, command.wait_ms)
     if request is None:
         request = new
-        lock_waits.check_room(rows, wanted)
+        lock_waits.check_capacity(rows, wanted)
         if (
             _check_held(rows, command.session, len(wanted)) and command.refuse_circle
         ):  # a session without locks blocks no one
-            lock_graph.refuse_circle(rows, request)
+            lock_graph.check_deadlock(rows, request)
         if rows.feature_level >= 5:
             rows.lock_requests.put(request)
     for entry in wanted:
@@ -307,7 +307,7 @@ def note_due(rows: Rows) -> None:
         rows.locks.put(lock._replace(delayed_until=0))
         _touch(rows, lock.name)
         rows.unsettled.add(lock.name)
-    for name in sorted(lock_holders.free_due_places(rows)):
+    for name in sorted(lock_holders.free_due_slots(rows)):
         _touch(rows, name)
         rows.unsettled.add(name)
     kv.drop_due_delays(rows)
@@ -431,7 +431,7 @@ def _follow_key(rows: Rows, name: str) -> None:
     if lock is not None and lock.holder:
         if lock.mode != lock_claims.BY_KEY or lock.holder == lock_claims.holder_by_key(rows, name):
             return
-        free(rows, lock_holders.alone(rows, lock), delayed_until=0)
+        free(rows, lock_holders.exclusive_holder(rows, lock), delayed_until=0)
         lock = rows.locks.get(name)
     if lock is not None and _is_kept_free(rows, lock):
         return

@@ -27,7 +27,7 @@ from coordd.state.schema import LockGrantRow, LockRow, WaiterRow
 
 _ENDS: dict[str, LockEnd] = {"released": "released", "session ended": "session ended", "forced": "forced"}
 
-BEHIND_LOCKS = "\0"
+KEY_CURSOR_PREFIX = "\0"
 """Prefix of a page cursor that points into the locked keys. No lock name contains it."""
 
 
@@ -48,7 +48,7 @@ def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
         row.token or (holders[0].token if holders else 0),
         tuple(_waiter(rows, entry, clock) for entry in waiters),
         row.delayed_until,
-        lock_waits.places(rows, row.name) or 0,
+        lock_waits.slot_limit(rows, row.name) or 0,
         tuple(_holder(grant, clock) for grant in holders),
         tuple(_past(grant, clock) for grant in lock_holders.past(rows, row.name)) if past else (),
     )
@@ -126,7 +126,7 @@ def locked_keys(
             key, _, session = str(held).partition("\0")
             locked.append(_locked_key(key, session))
         if len(locked) == maximum:
-            return locked, BEHIND_LOCKS + locked[-1].name
+            return locked, KEY_CURSOR_PREFIX + locked[-1].name
     return locked, ""
 
 

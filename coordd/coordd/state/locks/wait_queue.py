@@ -23,8 +23,8 @@ def request(rows: Rows, waiter: WaiterRow) -> LockRequestRow:
     return known or LockRequestRow(waiter.sequence, waiter.session, wanted, "", 0)
 
 
-def wanted_by(one: LockRequestRow) -> tuple[WantedLock, ...]:
-    return _decode(one.locks)
+def wanted_by(lock_request: LockRequestRow) -> tuple[WantedLock, ...]:
+    return _decode(lock_request.locks)
 
 
 def wanted_at(rows: Rows, waiter: WaiterRow) -> WantedLock:
@@ -80,14 +80,14 @@ def count(rows: Rows, name: str) -> int:
     return rows.lock_waiters.scalar("count(*)", "WHERE name = ?", (name,))
 
 
-def check_room(rows: Rows, wanted: tuple[WantedLock, ...]) -> None:
+def check_capacity(rows: Rows, wanted: tuple[WantedLock, ...]) -> None:
     limit = rows.limits.waiters_for_one_lock
     for lock in wanted:
         if count(rows, lock.name) >= limit:
             raise Refused("busy", f"{limit} sessions wait for this lock already; try again later")
 
 
-def places(rows: Rows, name: str) -> int | None:
+def slot_limit(rows: Rows, name: str) -> int | None:
     """Return the semaphore limit that the holders or waiters use: 0 for other locks, None if there
     are none."""
     lock = rows.locks.get(name)
@@ -95,7 +95,7 @@ def places(rows: Rows, name: str) -> int | None:
         return None
     if lock.holder:
         return 0
-    limit = lock_holders.places(rows, name)
+    limit = lock_holders.slot_limit(rows, name)
     if limit is None and (waiter := first(rows, name)) is not None:
         return wanted_at(rows, waiter).places
     return limit

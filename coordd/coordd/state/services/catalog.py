@@ -20,7 +20,7 @@ from coordd.messages.command import (
     ServiceDetails,
     UpdateCoordinates,
 )
-from coordd.messages.coordinate import coordinate_fault
+from coordd.messages.coordinate import coordinate_problem
 from coordd.messages.validation import (
     CHECK_ID_LENGTH,
     address_fault,
@@ -206,12 +206,12 @@ def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) ->
     return True
 
 
-def _put_service(rows: Rows, node: str, service: ServiceDefinition, beside: bool) -> bool:
+def _put_service(rows: Rows, node: str, service: ServiceDefinition, details_changed: bool) -> bool:
     """Create or replace a service, and return whether it changed. `details_changed` refers to its
     rows in other tables."""
     old = rows.services.get(node, service.id)
     row = ServiceRow._make((node, *columns(service), old.create_index if old is not None else rows.index, rows.index))
-    if old is not None and old._replace(modify_index=rows.index) == row and not beside:
+    if old is not None and old._replace(modify_index=rows.index) == row and not details_changed:
         return False
     rows.services.put(row)
     if old is None:
@@ -330,7 +330,7 @@ def update_coordinates(rows: Rows, command: UpdateCoordinates) -> Done:
     if len(command.coordinates) > rows.limits.rows_for_one_command:
         raise Refused("invalid", "too many nodes in one command")
     for _, coordinate in command.coordinates:
-        refuse_for(coordinate_fault(coordinate))
+        refuse_for(coordinate_problem(coordinate))
     for node, coordinate in command.coordinates:
         row = CoordinateRow(node, to_json(msgspec.structs.astuple(coordinate)))
         if rows.nodes.get(node) is not None and rows.coordinates.get(node) != row:

@@ -26,7 +26,7 @@ from coordd.messages.prepared_query import (
 )
 from coordd.messages.query import ServiceHealth
 from coordd.messages.validation import map_fault
-from coordd.services.query_templates import fill
+from coordd.services.query_templates import render
 from coordd.state.access import visible
 from coordd.state.limits import Refused, check_name, check_text, refuse_for
 from coordd.state.rows import Rows, to_json
@@ -67,7 +67,7 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
     if old is None and rows.prepared_queries.count >= rows.limits.prepared_queries:
         raise Refused("busy", "too many prepared queries; delete some first")
     if old is None and command.owner:
-        _require_place(rows, command)
+        _check_quota(rows, command)
     query = _with_token(rows, command, old)
     _check(rows, query)
     _check_name_is_free(rows, command)
@@ -84,7 +84,7 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
     return Done(rows.index)
 
 
-def _require_place(rows: Rows, command: PutPreparedQuery) -> None:
+def _check_quota(rows: Rows, command: PutPreparedQuery) -> None:
     """Raises: Refused if a non-management token may not create another query."""
     check_text("owner", command.owner, 128)
     if not _is_uuid(command.id):
@@ -221,7 +221,7 @@ def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryIn
         return ()
     info = shown(matches[0])
     if info.query.template:
-        info = msgspec.structs.replace(info, query=fill(info.query, name))
+        info = msgspec.structs.replace(info, query=render(info.query, name))
     if may(authorizer, matches[0], "read", by_id=name) or rows.feature_level < 4:
         return (info,)
     return (PreparedQueryInfo(name, _outline(info.query, authorizer), 0, 0),)

@@ -77,7 +77,7 @@ class State(NamedTuple):
 
 
 class Tables:
-    """One side, as `copying.FollowingSide` and `copying.SideInCharge` want it."""
+    """One side, as `copying.FollowingSide` and `copying.PrimarySide` want it."""
 
     def __init__(self, side: Side, stamp: int = 0) -> None:
         self.index = side.index + 1

@@ -79,7 +79,7 @@ FAULTS = {
     "lease as long as the promise": Fault(
         "clocks",
         {"wait": 3, "tick": 1, "leader_gone": 1},
-        _edit("reads:_promised_share", "floor = r.settings.election_timeout", "floor = r.settings.lease_duration"),
+        _edit("reads:_lease_fraction", "floor = r.settings.election_timeout", "floor = r.settings.lease_duration"),
         "has a lease",
     ),
     "majority of three also among five": Fault(

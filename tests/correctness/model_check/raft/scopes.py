@@ -88,7 +88,7 @@ def _half_known(cluster: Cluster) -> None:
     cluster.deliver(AppendEntries)
     cluster.persist("b")
     cluster.deliver(AppendResponse)
-    cluster.drop()
+    cluster.invalidate()
     cluster.heal()
 
 
@@ -97,18 +97,18 @@ def _rival_entries(cluster: Cluster) -> None:
     cluster.elect("a")
     cluster.propose("a", "x")
     cluster.persist("a")
-    cluster.drop()
+    cluster.invalidate()
     cluster.isolate("a")
     cluster.campaign("b")
     while cluster.role("b") is not Role.LEADER:
         cluster.deliver((RequestVote, VoteResponse))
         cluster.persist("b")
         cluster.persist("c")
-    cluster.drop()
+    cluster.invalidate()
     cluster.heal()
     cluster.heartbeat("b")
     cluster.deliver(Heartbeat, "b", "a")
-    cluster.drop()
+    cluster.invalidate()
     for name in "abc":
         cluster.persist(name)
 

@@ -102,7 +102,7 @@ class World:
         self.steps: list[Action] = []
         self.size = len(scope.servers)
         self._scope, self._budgets = scope, budgets
-        self._things: list[Any] = []
+        self._sources: list[Any] = []
         self._numbers: dict[Hashable, int] = {}
         self._views: dict[int, View] = {}
         self._messages: dict[int, RaftMessage] = {}
@@ -154,7 +154,7 @@ class World:
                 continue
             free = [(move, state[-1]) for move in self._take(server, state[size + at], ()).free]
             for move, left in self._paid(server, state[-1]) + free:
-                if "restore_state" in move.label and not self._things[state[-2]].offers(
+                if "restore_state" in move.label and not self._sources[state[-2]].offers(
                     move.label[-1], self._views[server]
                 ):
                     continue
@@ -207,7 +207,7 @@ class World:
 
     def _order(self, state: State) -> tuple[int, ...]:
         """Return the places of the servers that began alike, sorted by what they are."""
-        things, size = self._things, self.size
+        things, size = self._sources, self.size
         return tuple(sorted(self._alike, key=lambda at: (self._rank(state[at]), len(things[state[size + at]]))))
 
     def _new_names(self, order: tuple[int, ...]) -> dict[str, str]:
@@ -220,7 +220,7 @@ class World:
     def _find_image(self, order: tuple[int, ...], number: int) -> int:
         """Return the number of the same thing after each server in `order` took the name of the one that
         began in its place."""
-        names, thing = self._new_names(order), self._things[number]
+        names, thing = self._new_names(order), self._sources[number]
         if number in self._views:
             self._room.now = NOW
             server = thaw(thing, self._cores[names.get(self._views[number].id, self._views[number].id)], names)
@@ -237,7 +237,7 @@ class World:
 
     def _find_pay(self, left: int) -> dict[str, int]:
         """Return what is left after each kind of event that there still is a budget for."""
-        counts = self._things[left]
+        counts = self._sources[left]
         return {
             kind: self._keep((*counts[:n], counts[n] - 1, *counts[n + 1 :]))
             for n, kind in enumerate(self._budgets)
@@ -254,7 +254,7 @@ class World:
         for kind, after in prices.items():
             # Each read has a number of its own.
             choices = (
-                [self._things[left][[*self._budgets].index(kind)] - 1] if kind == "read" else range(len(ACTIONS[kind]))
+                [self._sources[left][[*self._budgets].index(kind)] - 1] if kind == "read" else range(len(ACTIONS[kind]))
             )
             for move in [self._move(server, kind, n) for n in choices]:
                 if move.server != server or (move.sent and after != left) or move.answers:
@@ -274,8 +274,8 @@ class World:
 
     def _keep(self, thing: Hashable) -> int:
         """Return the number of a thing. Equal things have the same one."""
-        if (number := self._numbers.setdefault(thing, len(self._things))) == len(self._things):
-            self._things.append(thing)
+        if (number := self._numbers.setdefault(thing, len(self._sources))) == len(self._sources):
+            self._sources.append(thing)
         return number
 
     def _number(self, server: Server, waits: int) -> int:
@@ -292,7 +292,7 @@ class World:
         """Let one event happen to one server, with the driver's duties that are no event of their own
         in this scope."""
         room, name = self._room, self._views[number].id
-        server = thaw(self._things[number], self._cores[str(name)])
+        server = thaw(self._sources[number], self._cores[str(name)])
         room.now, room.servers, room.network, room.trace, room.checks = NOW, {name: server}, [], [], Checks()
         if kind == "wait":
             room.now += WAIT * self._scope.clocks.get(str(name), 1.0)
@@ -343,7 +343,7 @@ class World:
     def _find_take(self, number: int, inbox: int, more: tuple[int, ...]) -> Mail:
         """Return what a server does with the messages in its inbox, and these. Those of an earlier term are
         answered and left out, so their senders may learn the present one."""
-        ear, known = self._ear(number), self._things[inbox]
+        ear, known = self._ear(number), self._sources[inbox]
         there = sorted({*known, *more})
         left = tuple(message for message in there if _matters(self._messages[message], ear))
         if more and left == known and all(self._messages[message].term >= ear[0] for message in more):
@@ -383,7 +383,7 @@ class World:
             assert not move.error, move.error
             new[at] = move.server
             if isinstance(self._messages.get(move.message), ReadIndexRequest):
-                rest = [number for number in self._things[new[size + at]] if number != move.message]
+                rest = [number for number in self._sources[new[size + at]] if number != move.message]
                 new[size + at] = self._keep(tuple(rest))
             self._look(new, at, move)
             arriving: list[tuple[int, tuple[int, ...]]] = [*move.sent, (at, ())]
@@ -404,7 +404,7 @@ class World:
 
     def _look(self, new: list[int], at: int, move: Move) -> None:
         """Check what concerns more than one server, and continue the history."""
-        before: History = self._things[new[-2]]
+        before: History = self._sources[new[-2]]
         past = new[-2]
         if "read" in move.label or move.answers:
             history = before
@@ -416,11 +416,11 @@ class World:
             for server in new[: self.size]:
                 past = self._judge(past, server)
             new[-2] = past
-            if len(self._things[past].committed) > len(before.committed) and "forget" not in self._budgets:
+            if len(self._sources[past].committed) > len(before.committed) and "forget" not in self._budgets:
                 check_durable(self._views[move.server], map(self._views.__getitem__, new[: self.size]))
 
     def _find_judge(self, past: int, server: int) -> int:
-        return self._keep(self._things[past].after(self._views[server]))
+        return self._keep(self._sources[past].after(self._views[server]))
 
 
 def _matters(message: RaftMessage, ear: Ear) -> bool:

@@ -52,24 +52,24 @@ class Hearsay:
     def __init__(self, clock: Callable[[], float], committed: Callable[[], Index]) -> None:
         self._clock = clock
         self._committed = committed
-        self._questions: dict[tuple[str, int], Question] = {}
+        self._queries: dict[tuple[str, int], Question] = {}
         self.told: list[Told] = []
 
     def overhear(self, sender: str, receiver: str, message: object) -> None:
         now, committed = self._clock(), self._committed()
         if isinstance(message, Asked):
-            self._questions[sender, message.request.id] = Question(message.request, now, committed)
+            self._queries[sender, message.request.id] = Question(message.request, now, committed)
         elif isinstance(message, Answered):
-            question = self._questions[receiver, message.request]
+            question = self._queries[receiver, message.request]
             self.told.append(Told(receiver, question, message.body, now, committed))
 
     @property
     def queries(self) -> set[Query]:
         """All that were asked."""
-        bodies = [question.request.body for question in self._questions.values()]
+        bodies = [question.request.body for question in self._queries.values()]
         return {body.query for body in bodies if isinstance(body, Read | Subscribe)}
 
-    def judge(self, rerun: Rerun, committed_at: Sequence[float]) -> None:
+    def update(self, rerun: Rerun, committed_at: Sequence[float]) -> None:
         """`committed_at`: when each index was. Raises: Violation."""
         for told in self.told:
             if isinstance(told.body, Written):

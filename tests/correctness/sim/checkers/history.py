@@ -48,7 +48,7 @@ class History:
     def add(self, subject: Subject, operation: Operation) -> None:
         self.operations[subject].append(operation)
 
-    def saw(self, key: str, value: bytes, index: int) -> None:
+    def observe_revision(self, key: str, value: bytes, index: int) -> None:
         """A value and its index: one write has one index, however often it was sent (invariant 13)."""
         if value not in self.attempted[key]:
             raise Violation(12, "a value that nobody wrote", key=key, value=value)
@@ -64,7 +64,7 @@ class History:
     def wrote_under(self, lock: str, token: int, index: int) -> None:
         self.fenced[lock].append((token, index))
 
-    def judge(self, written_at: Callable[[str, bytes], float | None]) -> None:
+    def update(self, written_at: Callable[[str, bytes], float | None]) -> None:
         """`written_at`: when a key got a value, by the log; None: never. So a put whose client heard nothing is settled.
 
         Raises: Violation if some object's history has no explanation, naming the first answer that has none.

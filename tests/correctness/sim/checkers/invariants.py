@@ -108,7 +108,7 @@ class Invariants:
         record.owes, record.owes_term = promised, record.owes_term or durable.last_term
         record.durable, record.hard = log.copy(), hard
         if uncut:
-            record.refilled()
+            record.finish_resync_if_complete()
 
     def in_doubt(self, server: ServerId, base: Base) -> None:
         """The power went while the log was given this base."""
@@ -403,7 +403,7 @@ class Invariants:
         record.hard = hard
         if write.slice is not None and write.slice.entries:
             record.durable.put(write.slice)
-            record.refilled()
+            record.finish_resync_if_complete()
 
     def compacted(self, server: ServerId, base: Base) -> None:
         record = self.ledger.records[server]
@@ -440,7 +440,7 @@ class Invariants:
         )
         record.durable = TermLog(snapshot.index, snapshot.term)
         record.submitted = record.durable.copy()
-        record.refilled()
+        record.finish_resync_if_complete()
         record.applied = snapshot.index
 
     def _remembered(self, server: ServerId, index: Index, configuration: Configuration | None) -> None:

@@ -107,7 +107,7 @@ class Record:
         """The last entry that it may have acknowledged."""
         return self.owes or self.durable.last
 
-    def refilled(self) -> None:
+    def finish_resync_if_complete(self) -> None:
         if (self.durable.last_term, self.durable.last) >= (self.owes_term, self.owes):
             self.owes = self.owes_term = 0
 

@@ -177,7 +177,7 @@ class Oracle:
         for name in sorted(names):
             self._put(index, ("lock", name), self._lock(name))
         self._put(index, ("service", "web"), model.instances("web"))
-        self.believed.judge(self.locks)
+        self.believed.update(self.locks)
 
     def _pair(self, key: str) -> tuple[object, ...]:
         pair = self._model.pairs.get(key)
@@ -205,7 +205,7 @@ class Oracle:
             told = {"client": client, "write": number, "result": result, "expected": expected}
             raise Violation(13, "a client heard of another result", **told)
 
-    def saw(self, subject: Subject, value: object, lowest: Index, highest: Index | None = None) -> None:
+    def observe_revision(self, subject: Subject, value: object, lowest: Index, highest: Index | None = None) -> None:
         """A read showed this, and had to show the state at some index from `lowest` on."""
         indexes, values = self._states[subject]
         last = self.index if highest is None else highest

@@ -30,19 +30,19 @@ class Believed:
 
     def holds(self, session: str, wanted: WantedLock, until: float, model: LockModel) -> None:
         self._held[wanted.name][session] = Held(wanted, until)
-        self.judge(model)
+        self.update(model)
 
     def extend(self, session: str, until: float, model: LockModel) -> None:
         for of_lock in self._held.values():
             if session in of_lock:
                 of_lock[session] = of_lock[session]._replace(until=until)
-        self.judge(model)
+        self.update(model)
 
     def gives_up(self, session: str, names: tuple[str, ...]) -> None:
         for name in names:
             self._held[name].pop(session, None)
 
-    def judge(self, model: LockModel) -> None:
+    def update(self, model: LockModel) -> None:
         now = self._clock()
         for name, places in NAMES.items():
             holders = {session: held.wanted for session, held in self._held[name].items() if held.until > now}

@@ -47,7 +47,7 @@ class Rerun:
             self._ask(machine)
         machine.close()
         self.expired: list[tuple[Index, str]] = []
-        """Sessions that leaders ended, and where; known when `judge` is done."""
+        """Sessions that leaders ended, and where; known when `update` is done."""
 
     def _ask(self, machine: Machine) -> None:
         for query, answers in self.answers.items():
@@ -67,7 +67,7 @@ class Rerun:
         entry = self.log[index - 1][1]
         return command_decoder.decode(decode_command(entry)[1]) if entry[0] == COMMAND else None
 
-    def judge(self) -> None:
+    def update(self) -> None:
         """Raises: Violation."""
         self._judge_repeats()
         self._judge_grants()

@@ -75,7 +75,7 @@ def test_a_lock_is_granted_in_turn() -> None:
     log.add(LockAcquire("q", "b", 60_000), LockGrant(5, position=1, holder="a"))
     log.add(LockAcquire("q", "c", 60_000), LockGrant(6, position=2, holder="a"))
     log.add(LockRelease("q", 4), Done(7))
-    log.oracle.saw(("lock", "q"), (("b", 7, ("c",)),), 7)
+    log.oracle.observe_revision(("lock", "q"), (("b", 7, ("c",)),), 7)
     with pytest.raises(Violation, match="14"):
         log.add(LockAcquire("q", "c", 60_000), LockGrant(8, token=7, holder="c"))
 
@@ -86,14 +86,14 @@ def test_a_read_shows_what_was_there_in_time() -> None:
     log.add(KvPut("x", b"1"), Done(2, version=1))
     log.add(KvDelete("k"), Done(3))
     found = shown(KvPairs((KvPair("k", b"1", 0, 1, 1, 0, 1),)))
-    log.oracle.saw(("kv", "k"), found, lowest=2)
-    log.oracle.saw(("kv", "k"), (), lowest=3)
-    log.oracle.saw(("tree", "k"), found, lowest=2, highest=2)
+    log.oracle.observe_revision(("kv", "k"), found, lowest=2)
+    log.oracle.observe_revision(("kv", "k"), (), lowest=3)
+    log.oracle.observe_revision(("tree", "k"), found, lowest=2, highest=2)
     for subject in (("kv", "k"), ("tree", "k")):
         with pytest.raises(Violation, match="12: a read of what was not there"):
-            log.oracle.saw(subject, found, lowest=3)
+            log.oracle.observe_revision(subject, found, lowest=3)
     with pytest.raises(Violation, match="12"):
-        log.oracle.saw(("tree", "k"), (), lowest=2, highest=2)
+        log.oracle.observe_revision(("tree", "k"), (), lowest=2, highest=2)
     assert [log.oracle.commit_at(time) for time in (-1.0, 0.5, 1.0, 2.9, 9.0)] == [0, 0, 1, 2, 3]
 
 
@@ -114,19 +114,19 @@ def test_nothing_is_written_under_an_old_token() -> None:
     history.granted("l", "a", 4)
     history.wrote_under("l", 4, 6)
     history.granted("l", "b", 7)
-    history.judge(lambda key, value: None)
+    history.update(lambda key, value: None)
     history.wrote_under("l", 4, 8)
     with pytest.raises(Violation, match="14: written behind a newer grant"):
-        history.judge(lambda key, value: None)
+        history.update(lambda key, value: None)
 
 
 def test_unacknowledged_put_is_decided_by_the_log() -> None:
     history = History()
     history.add(("kv", "k"), Operation(0.0, FOREVER, ("put", b"1")))
     history.add(("kv", "k"), Operation(5.0, 6.0, ("get",), ()))
-    history.judge(lambda key, value: None)
+    history.update(lambda key, value: None)
     with pytest.raises(Violation, match="12"):
-        history.judge(lambda key, value: 4.0)
+        history.update(lambda key, value: 4.0)
     log = Log()
     log.add(KvPut("k", b"1"), Done(1, version=1))
     assert (log.oracle.written_at("k", b"1"), log.oracle.written_at("k", b"2")) == (1.0, None)

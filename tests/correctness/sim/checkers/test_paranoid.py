@@ -217,10 +217,10 @@ def written(command: Command, client: int = 0, number: int = 0) -> tuple[int, by
 def test_deduplicated_write_takes_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
     put = written(KvPut("k", b"1"), client=1, number=1)
     log = [written(RegisterClient("c")), put, put]
-    Rerun(log, []).judge()
+    Rerun(log, []).update()
     monkeypatch.setattr(Clients, "known_result", lambda self, header: None)
     with pytest.raises(Violation, match="13: a write took effect twice"):
-        Rerun(log, []).judge()
+        Rerun(log, []).update()
 
 
 LOCKED = [
@@ -234,27 +234,27 @@ LOCKED = [
 @pytest.mark.parametrize(("holder", "token"), [("s", 1), ("other", 2)])
 def test_a_grant_has_a_token_of_its_own_and_a_newer_one(holder: str, token: int) -> None:
     rerun = Rerun(LOCKED, [])
-    rerun.judge()
+    rerun.update()
     value = rerun.answers[ALL_LOCKS][4].value
     assert isinstance(value, Locks)
     again = msgspec.structs.replace(value.locks[0], holder=holder, token=token)
     rerun.answers[ALL_LOCKS].append(rerun.answers[ALL_LOCKS][4]._replace(value=Locks((again,))))
     with pytest.raises(Violation, match="14: a grant without a newer token"):
-        rerun.judge()
+        rerun.update()
 
 
 def test_every_result_is_the_plain_models(monkeypatch: pytest.MonkeyPatch) -> None:
     log = [*LOCKED, written(KvPut("k", b"3", cas=3))]
-    Rerun(log, []).judge()
+    Rerun(log, []).update()
     monkeypatch.setattr(kv, "_lock_terms", lambda rows, command, old: None)
     with pytest.raises(Violation, match="14: another result than the model's"):
-        Rerun(log, []).judge()
+        Rerun(log, []).update()
 
 
 def test_nothing_is_written_under_a_token_that_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv, "_check_fence", lambda rows, fence: None)
     with pytest.raises(Violation, match="14: written under a token"):
-        Rerun(LOCKED, []).judge()
+        Rerun(LOCKED, []).update()
 
 
 # --- of what clients were told --------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ def told(asked: Body, *replies: ReplyBody) -> Callable[[], None]:
     """Judge these answers; the two entries were committed after one and after two seconds."""
     hearsay = heard(asked, *replies)
     rerun = Rerun([written(ONE), written(TWO)], hearsay.queries)
-    return lambda: hearsay.judge(rerun, [0.0, 1.0, 2.0])
+    return lambda: hearsay.update(rerun, [0.0, 1.0, 2.0])
 
 
 def pairs(index: int) -> KvPairs:
@@ -338,11 +338,11 @@ def test_a_session_lives_for_its_time(renewed: tuple[Renewed, ...], until: float
     create = written(CreateSession("s", "", ttl_ms=10_000, lock_delay_ms=0, node_checks=()), client=1, number=1)
     log = [written(RegisterClient("c")), create, create, written(ExpireSessions(1, (("s", 2),)))]
     rerun = Rerun(log, [])
-    rerun.judge()
+    rerun.update()
     hearsay = heard(RenewSession("s"), *renewed)
-    hearsay.judge(rerun, [0.0, 1.0, 1.0, 9.0, until])
+    hearsay.update(rerun, [0.0, 1.0, 1.0, 9.0, until])
     with pytest.raises(Violation, match="14: a session was ended before its time"):
-        hearsay.judge(rerun, [0.0, 1.0, 1.0, 9.0, until - 1.0])
+        hearsay.update(rerun, [0.0, 1.0, 1.0, 9.0, until - 1.0])
 
 
 def test_all_requests_are_answered_in_time_after_healing() -> None:

@@ -122,7 +122,7 @@ class Witness(Invariants):
         log = [(term, ledger.entries[index, term][1]) for index, term in enumerate(ledger.committed) if index]
         rerun = Rerun(log, self.hearsay.queries)
         judge(self.facts, ledger, rerun)
-        rerun.judge()
-        self.hearsay.judge(rerun, self._committed_at)
+        rerun.update()
+        self.hearsay.update(rerun, self._committed_at)
         self.hearsay.judge_last_views(rerun)
         judge_end(self.facts, ledger, self.hearsay.judge_end(clients, healed, patience))

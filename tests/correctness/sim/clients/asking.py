@@ -78,7 +78,7 @@ class Asker:
         self._around = around
         self._name = name
         self.servers = servers
-        self._patience = patience
+        self._late_vote_timeout = patience
         self._oracle = oracle
         self._chance = chance
         self._requests = 0
@@ -137,7 +137,7 @@ class Asker:
         self._requests += 1
         number = attempt.newest = self._requests
         self._attempts[number] = attempt
-        patience = self._patience + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
+        patience = self._late_vote_timeout + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
         stale = isinstance(body, Read) and body.consistency == "stale"
         floor = around.invariants.ledger.commit
         attempt.tries[number] = (around.schedule.now, floor)

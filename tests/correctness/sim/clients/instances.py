@@ -41,7 +41,7 @@ class InstanceWork:
         def written(result: CommandResult | None) -> None:
             self._client.done("writes" if result is not None else "")
 
-        self._client.asker.write(command, written)
+        self._client.requester.write(command, written)
 
     def _look(self) -> None:
         consistency: Consistency = self._chance.choice(["default", "consistent", "stale"])
@@ -51,4 +51,4 @@ class InstanceWork:
             body = judge_read(client, ("service", SERVICE), consistency, answer) if answer else None
             client.done("lists" if body is not None else "")
 
-        client.asker.ask(Read(ServiceHealth(SERVICE), consistency), True, answered)
+        client.requester.ask(Read(ServiceHealth(SERVICE), consistency), True, answered)

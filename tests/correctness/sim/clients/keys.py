@@ -37,7 +37,7 @@ def judge_read(client: "Client", subject: "Subject", consistency: Consistency, a
         known = body.age_ms >= 0
         lowest = client.oracle.commit_at(answer.asked_at - (body.age_ms + 1) / 1000 * CLOCK_ERROR) if known else 0
         around.counts["stale answers of known age"] += known
-    client.oracle.saw(subject, shown(body.value), lowest)
+    client.oracle.observe_revision(subject, shown(body.value), lowest)
     around.counts[f"reads {consistency}"] += 1
     return body
 
@@ -117,11 +117,11 @@ class KeyWork:
             answer = None if asked[0] == "put" else result.ok
             client.history.add(("kv", key), Operation(call, self._now, asked, answer))
             if result.ok and value is not None:
-                client.history.saw(key, value, result.index)
+                client.history.observe_revision(key, value, result.index)
                 self._known[key] = (value,), result.index
             client.done("writes")
 
-        client.asker.write(command, changed)
+        client.requester.write(command, changed)
 
     def get(self) -> None:
         self._read(self._key(), "default")
@@ -154,7 +154,7 @@ class KeyWork:
             pairs = body.value.pairs
             found = tuple(pair.value for pair in pairs)
             for pair in pairs:
-                client.history.saw(key, pair.value, pair.modify_index)
+                client.history.observe_revision(key, pair.value, pair.modify_index)
             if consistency != "stale":
                 client.history.add(("kv", key), Operation(call, self._now, ("get",), found))
                 self._known[key] = found, pairs[0].modify_index if found else 0
@@ -168,7 +168,7 @@ class KeyWork:
                 client.around.schedule.after(self._chance.random() * 0.02, then)
             client.done(consistency) if then is None else client.around.counts.update(["operations"])
 
-        client.asker.ask(Read(KvGet(key), consistency, max_stale, index, wait), True, answered)
+        client.requester.ask(Read(KvGet(key), consistency, max_stale, index, wait), True, answered)
 
     def _woken(self, body: ReadResult, answer: Answer, index: Index, wait: int) -> None:
         """A blocking read ends because there is something new, or because the time is over."""
@@ -201,7 +201,7 @@ class KeyWork:
             client.history.add(("set", name), Operation(call, self._now, asked))
             client.done("writes")
 
-        client.asker.write(command, changed)
+        client.requester.write(command, changed)
 
     def _list(self) -> None:
         client, call, name = self._client, self._now, self._set()
@@ -218,4 +218,4 @@ class KeyWork:
                 client.history.add(("set", name), Operation(call, self._now, ("list",), members))
             client.done("lists")
 
-        client.asker.ask(Read(KvList(name), consistency), True, answered)
+        client.requester.ask(Read(KvList(name), consistency), True, answered)

@@ -109,7 +109,7 @@ class LockWork:
                 client.done()
 
         assert call >= 0
-        client.asker.ask(RenewSession(session), True, renewed)
+        client.requester.ask(RenewSession(session), True, renewed)
 
     def _ended(self, session: str) -> None:
         if session == self.session:
@@ -145,7 +145,7 @@ class LockWork:
             finish(result)
             self._client.done("writes" if result is not None else "")
 
-        self._client.asker.write(command, written)
+        self._client.requester.write(command, written)
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
@@ -208,7 +208,7 @@ class LockWork:
                     self._granted(lock, session, found.token)
             client.done("lists")
 
-        client.asker.ask(Read(ListLocks(lock), consistency), True, answered)
+        client.requester.ask(Read(ListLocks(lock), consistency), True, answered)
 
     def _cancel(self) -> None:
         lock = self._chance.choice(sorted(self._waiting)) if self._waiting else self._lock()
@@ -247,7 +247,7 @@ class LockWork:
                 client.history.add(("lock", lock), Operation(call, self._now, ("fenced", token), took))
             if isinstance(result, Done):
                 client.history.wrote_under(lock, token, result.index)
-                client.history.saw(key, value, result.index)
+                client.history.observe_revision(key, value, result.index)
                 client.history.add(("kv", key), Operation(call, self._now, ("put", value)))
 
         self._write(KvPut(key, value, fence=Fence(lock, token)), written)

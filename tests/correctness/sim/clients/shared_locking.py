@@ -74,7 +74,7 @@ class SharedLockWork:
                     self._has(session, one, token, call)
             self._client.done("writes" if result is not None else "")
 
-        self._client.asker.write(command, acquired)
+        self._client.requester.write(command, acquired)
 
     def _has(self, session: str, wanted: WantedLock, token: int, asked_at: float) -> None:
         client, name = self._client, wanted.name
@@ -98,7 +98,7 @@ class SharedLockWork:
                         self._has(session, WantedLock(one.name, one.shared, one.places), one.token, call)
             self._client.done("lists")
 
-        self._client.asker.ask(Read(ListSessionLocks(session)), True, answered)
+        self._client.requester.ask(Read(ListSessionLocks(session)), True, answered)
 
     def _release(self) -> None:
         self._give_up(self._session(), tuple(name for name in sorted(NAMES) if self._chance.happens(0.7)) or ("m0",))
@@ -112,7 +112,7 @@ class SharedLockWork:
                 self.forget(session, names)
             self._client.done("writes" if result is not None else "")
 
-        self._client.asker.write(ReleaseLocks(session, names), released)
+        self._client.requester.write(ReleaseLocks(session, names), released)
 
     def forget(self, session: str, names: tuple[str, ...] = tuple(NAMES), until: float = 0.0) -> None:
         """It relies on these locks no more, whatever looks show that begin before `until`."""
@@ -124,7 +124,7 @@ class SharedLockWork:
     def renewed(self, session: str, answer: Renewed, until: float) -> None:
         if lost := tuple(one.name for one in answer.lost):
             self.forget(session, lost)
-            self._client.asker.write(ReleaseLocks(session, lost), lambda _: None)  # so that others need not wait
+            self._client.requester.write(ReleaseLocks(session, lost), lambda _: None)  # so that others need not wait
         self._client.oracle.believed.extend(session, until, self._client.oracle.locks)
 
     def _fenced(self) -> None:
@@ -140,7 +140,7 @@ class SharedLockWork:
             counts["writes under shared locks" if isinstance(result, Done) else "stale writes refused"] += 1
             client.done("writes" if result is not None else "")
 
-        client.asker.write(KvPut(key, b"", fence=Fence(lock, token)), written)
+        client.requester.write(KvPut(key, b"", fence=Fence(lock, token)), written)
 
     def _force(self) -> None:
         """An operator takes a lock from whoever has it."""
@@ -150,4 +150,4 @@ class SharedLockWork:
             client.around.counts["forced releases"] += isinstance(result, Done) and result.ok
             client.done("writes" if result is not None else "")
 
-        client.asker.write(ForceLockRelease(self._chance.choice(sorted(NAMES)), "drill"), forced)
+        client.requester.write(ForceLockRelease(self._chance.choice(sorted(NAMES)), "drill"), forced)

@@ -116,7 +116,7 @@ class Agent:
                 return reply
             await asyncio.sleep(TURN_S)
 
-    async def wait_there(self, body: Read, *_: object) -> ReplyBody:
+    async def wait_at_server(self, body: Read, *_: object) -> ReplyBody:
         return await self.ask(replace(body, wait_ms=300))
 
 

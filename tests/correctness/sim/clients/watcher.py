@@ -104,8 +104,8 @@ class Watcher:
         for pair in view.value.pairs:
             if pair.modify_index > view.index:
                 raise Violation(15, "a view shows what is newer than itself", key=pair.key, index=view.index)
-            self._history.saw(pair.key, pair.value, pair.modify_index)
-        self.around.oracle.saw(("tree", "k"), shown(view.value), view.index, view.index)
+            self._history.observe_revision(pair.key, pair.value, pair.modify_index)
+        self.around.oracle.observe_revision(("tree", "k"), shown(view.value), view.index, view.index)
         self.around.counts["views"] += 1
         self.shown, self.index = view.value.pairs, view.index
         self.around.schedule.after(self._chance.random() * self._leisure, self._allow_more, self._subscription)

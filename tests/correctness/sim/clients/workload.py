@@ -108,7 +108,7 @@ class Client:
         self.history = history
         self.oracle = oracle
         self.chance = around.chance.branch(name)
-        self.asker = Asker(around, name, servers, mix.patience, oracle, self.chance.branch("asker"))
+        self.requester = Asker(around, name, servers, mix.patience, oracle, self.chance.branch("asker"))
         self._numbered = numbered
         self.keys = KeyWork(self, numbered)
         self._locking = LockWork(self)
@@ -128,7 +128,7 @@ class Client:
 
     def finish(self, servers: list[str]) -> None:
         """Bring what is under way to its end, write and read once more, ask only these servers, and be idle."""
-        self.asker.servers = lambda: servers
+        self.requester.servers = lambda: servers
         self._stopping = True
 
     def done(self, kind: str = "") -> None:
@@ -144,8 +144,8 @@ class Client:
             self._conclude()
         elif quiet > self.around.schedule.now:
             self.around.schedule.at(quiet + self.chance.random() * self.mix.think, self._next)
-        elif self._numbered and not self.asker.registered:
-            self.asker.register(self.done)
+        elif self._numbered and not self.requester.registered:
+            self.requester.register(self.done)
         elif self._numbered and not self._locking.session:
             self._locking.open_session()
         else:
@@ -161,4 +161,4 @@ class Client:
         self.idle = self._busy == 0
 
     def deliver(self, reply: Answered) -> None:
-        self.asker.deliver(reply)
+        self.requester.deliver(reply)

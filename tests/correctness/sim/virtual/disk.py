@@ -14,7 +14,7 @@ from pathlib import Path
 from unittest import mock
 
 from coordd.errors import CoorddError, DamagedError, DiskFullError
-from coordd.server.snapshots.resync import others_of
+from coordd.server.snapshots.resync import has_other_voter
 from coordd.state.machine import examine
 from coordd.storage import log_store, snapshot_store
 from coordd.storage.files import sync_directory, sync_path
@@ -23,9 +23,9 @@ from coordd.storage.identity import Identity
 from coordd.storage.journal import COPY_BYTES, JOURNAL, Journal
 from coordd.storage.log_store import LogStore
 from coordd.storage.recovery import Recovered
-from coordd.storage.resync import forget_log
+from coordd.storage.resync import discard_log
 from coordd.storage.snapshot_store import SnapshotStore
-from coordd.storage.throttle import Pace
+from coordd.storage.throttle import Throttle
 from coordd.storage.writer import CompactLog, InstallBase, Job
 from coordd.types import Index, LogWrite
 from tests.correctness.sim.randomness import Chance
@@ -76,7 +76,7 @@ class Disk:
 
     @property
     def files(self) -> SnapshotStore:
-        pace = Pace(clock=lambda: 0.0, wait=lambda _: None)
+        pace = Throttle(clock=lambda: 0.0, wait=lambda _: None)
         return VirtualFiles(self.directory, pace, lambda: f"{self._chance.getrandbits(128):032x}", self.condition)
 
     def open(self) -> LogStore:
@@ -92,7 +92,7 @@ class Disk:
             try:
                 self.verified = WatchedMachine.open_as_it_is(str(self.directory / recovered.base.state_file))
             except DamagedError as error:
-                if not others_of(recovered.newest_configuration, identity.server):
+                if not has_other_voter(recovered.newest_configuration, identity.server):
                     raise
                 self.state_damage = str(error)
 
@@ -161,10 +161,10 @@ class Disk:
             return str(error)
         return ""
 
-    def refill(self) -> bool:
+    def resync(self) -> bool:
         """As `coordd --refill` does it. False: it can't be done, since the mark is damaged."""
         try:
-            forget_log(self.directory, self._host)
+            discard_log(self.directory, self._host)
         except DamagedError:
             return False
         return True

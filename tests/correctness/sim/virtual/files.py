@@ -6,7 +6,7 @@ from pathlib import Path
 
 from coordd.errors import DiskFullError
 from coordd.storage.snapshot_store import IncomingSnapshot, SnapshotStore
-from coordd.storage.throttle import Pace
+from coordd.storage.throttle import Throttle
 from coordd.types import SnapshotMeta
 from tests.correctness.sim.virtual.condition import Condition
 
@@ -14,7 +14,7 @@ __all__ = ["VirtualFiles"]
 
 
 class VirtualFiles(SnapshotStore):
-    def __init__(self, directory: Path, pace: Pace, new_id: Callable[[], str], condition: Condition) -> None:
+    def __init__(self, directory: Path, pace: Throttle, new_id: Callable[[], str], condition: Condition) -> None:
         super().__init__(directory, pace, new_id)
         self._condition = condition
 

@@ -42,7 +42,7 @@ class Network:
         self._deliver = deliver
         self.usual = conditions
         self._unusual: dict[Link, Conditions] = {}
-        self._cut: Counter[Link] = Counter()
+        self._down: Counter[Link] = Counter()
         self._newest: dict[Link, float] = {}
         self.fates: Counter[str] = Counter()
         self.overhear: Callable[[str, str, object], None] = lambda sender, receiver, message: None
@@ -52,7 +52,7 @@ class Network:
         """False: dropped before it left, as a socket notices that has no connection. `once`: it may get lost, but is
         never doubled, as on one connection. `surely`: nor lost nor overtaken, as on one whose end is noticed."""
         link = (sender, receiver)
-        if self._cut[link]:
+        if self._down[link]:
             self.fates["cut"] += 1
             return False
         self.overhear(sender, receiver, message)
@@ -78,7 +78,7 @@ class Network:
         self._schedule.at(arrival, self._arrive, link, message)
 
     def _arrive(self, link: Link, message: object) -> None:
-        if self._cut[link]:
+        if self._down[link]:
             self.fates["cut"] += 1
             return
         self.fates["delivered"] += 1
@@ -86,14 +86,14 @@ class Network:
 
     def cut(self, links: Iterable[Link]) -> None:
         """Cuts add up: a link works again when each of them was mended."""
-        self._cut.update(links)
+        self._down.update(links)
 
-    def mend(self, links: Iterable[Link]) -> None:
-        self._cut.subtract(links)
+    def reconnect(self, links: Iterable[Link]) -> None:
+        self._down.subtract(links)
 
     def connected(self, one: str, other: str) -> bool:
         """Both ways."""
-        return not self._cut[one, other] and not self._cut[other, one]
+        return not self._down[one, other] and not self._down[other, one]
 
     def change(self, links: Iterable[Link], conditions: Conditions) -> None:
         self._unusual.update(dict.fromkeys(links, conditions))
@@ -104,6 +104,6 @@ class Network:
 
     def heal(self) -> None:
         """Every link works again, perfectly."""
-        self._cut.clear()
+        self._down.clear()
         self._unusual.clear()
         self.usual = PERFECT

@@ -13,7 +13,7 @@ import msgspec
 
 from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.messages import levels
-from coordd.messages.bootstrap import Here
+from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.client import ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_peer, encode_peer, encode_request
 from coordd.messages.peer import Hello, Message, PeerMessage, SnapshotChunk, SnapshotCredit, StateDigest, StateWanted
@@ -94,7 +94,7 @@ class _WatchedRaft(Raft):
         around.say(server.name, "step", event)
         output = super().step(event, now)
         around.counts["steps"] += 1
-        for fact in output.facts:
+        for fact in output.log_events:
             around.say(server.name, "fact", fact)
             around.counts[f"fact {fact.name}"] += 1
         around.invariants.stepped(server.id, output, look(self))
@@ -131,7 +131,7 @@ class _NoSocket:
     def reaches(self, connection: bytes) -> bool:
         return True
 
-    def relieved(self) -> list[bytes]:
+    def decongested(self) -> list[bytes]:
         return []
 
 
@@ -206,7 +206,7 @@ class Server:
         files, base = self.disk.files, recovered.base
         if self.disk.state_damage:
             around.counts["states damaged"] += 1
-            files.set_aside(base.state_file)
+            files.quarantine(base.state_file)
         files.remove_all_but({base.state_file})
         machine = self._open_state(files.state_path(base), examined=True, verified=self.disk.verified)
         around.invariants.restored(self.id, machine.applied)
@@ -536,7 +536,7 @@ class Server:
         self._pass_snapshots(now)
         self.care.turn(now)
         if now >= self._often_at:
-            self._often(now)
+            self._tick(now)
         self._set_timer()
 
     def _propose(self, now: float) -> None:
@@ -576,7 +576,7 @@ class Server:
                 self.around.counts["snapshots sent" if isinstance(outcome, SnapshotSent) else "transfers given up"] += 1
                 self.node.snapshot_sent(outcome, now)
 
-    def _often(self, now: float) -> None:
+    def _tick(self, now: float) -> None:
         self._often_at = now + OFTEN
         self._duties.tick(now, self.clock.wall())
         self._propose(now)
@@ -586,13 +586,13 @@ class Server:
         configuration = self.node.configuration
         members = [m for m in configuration.members if m.id != self.id] if configuration else []
         connected = self.around.network.connected
-        self.node.look_at_links(frozenset(m.id for m in members if connected(self.name, m.name)), now)
-        self.node.refill.turn(now)
+        self.node.check_links(frozenset(m.id for m in members if connected(self.name, m.name)), now)
+        self.node.resync.turn(now)
         self.care.tick(now)
         if self.around.options.admit:
             self._operator.turn(now)
 
-    def greeted(self, here: Here, hello: Hello) -> None:
+    def greeted(self, here: JoinRequest, hello: Hello) -> None:
         """A server says that it hears no leader, and says hello if this one has asked for it."""
         self._operator.admissions.greeted(here)
         self._levels.heard(here.member.public_key, hello)
@@ -631,7 +631,7 @@ class Server:
             self.care.heard(message, self.now())
             self.around.invariants.compared(message, self.node.configuration)
         elif isinstance(message, StateWanted):
-            self.node.refill.wanted(message, self.now())
+            self.node.resync.wanted(message, self.now())
         else:
             self.node.receive(message, self.now())
 
@@ -719,7 +719,7 @@ class Server:
     # --- for the operator --------------------------------------------------------------------------------------------
 
     def found(self, configuration: Configuration) -> None:
-        self.act(self.life, lambda: self.node.found(Bootstrapped(configuration), self.now()))
+        self.act(self.life, lambda: self.node.bootstrap(Bootstrapped(configuration), self.now()))
 
     @property
     def leads(self) -> bool:

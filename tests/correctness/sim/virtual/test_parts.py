@@ -104,9 +104,9 @@ def test_cuts_add_up_and_take_what_is_under_way() -> None:
     network.cut([("a", "b"), ("b", "a")])
     assert not network.send("a", "b", "cut")
     schedule.run(1.0)
-    network.mend([("a", "b")])
+    network.reconnect([("a", "b")])
     assert not network.send("a", "b", "still cut once")
-    network.mend([("a", "b"), ("b", "a")])
+    network.reconnect([("a", "b"), ("b", "a")])
     assert network.connected("a", "b")
     assert network.send("a", "b", "mended")
     schedule.run(2.0)
@@ -226,7 +226,7 @@ def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(
         try:
             again = disk.open()
         except DamagedError:
-            assert disk.refill() or changed[0].name == "high_water"
+            assert disk.resync() or changed[0].name == "high_water"
             return
         promised = again.recover().promised
         assert again.last == 29 or again.last < promised == 29

@@ -16,7 +16,7 @@ from coordd.quotas import OverShareError
 from coordd_agent.access import local_permissions
 from coordd_agent.access.tokens import OwnToken, Tokens, read_token
 from coordd_agent.catalog.heartbeats import Heartbeats
-from coordd_agent.httpserver.rate_limit import MAX_BUCKETS, Rates, other_host
+from coordd_agent.httpserver.rate_limit import MAX_BUCKETS, RateLimiter, other_host
 from coordd_agent.services.registrations import NO_REGISTRATIONS, register
 from coordd_agent.settings import AgentSettings, EtcdSettings
 from tests.unit.agent.fakes import FakeCluster, eventually, running
@@ -112,7 +112,7 @@ def test_a_token_that_others_may_read_is_warned_of(tmp_path: Path, caplog: pytes
 
 def beating(cluster: FakeCluster, told: list[str]) -> Heartbeats:
     notes = {f"on_{what}": partial(told.append, what) for what in ("unknown", "denied", "conflict")}
-    return Heartbeats(AgentBeat("h1"), cluster, on_taken=lambda at: None, **notes)
+    return Heartbeats(AgentBeat("h1"), cluster, on_accepted=lambda at: None, **notes)
 
 
 async def test_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
@@ -123,7 +123,7 @@ async def test_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
     async with running(heartbeats.run()):
         # The server tells an interval of 100 ms.
         await eventually(lambda: sum(isinstance(one, AgentBeat) for one in cluster.asked) >= 4)
-        assert heartbeats.taken_at is not None
+        assert heartbeats.accepted_at is not None
         cluster.fault = lambda thing: NotFoundError("no such node")
         await eventually(lambda: told.count("unknown") >= 2)
         cluster.fault = lambda thing: ConflictError("it belongs to another agent")
@@ -150,10 +150,10 @@ async def test_server_lagging_behind_a_registration_causes_no_warning(
         return refusal
 
     async with running(heartbeats.run()):
-        await eventually(lambda: heartbeats.taken_at is not None)
-        taken_at = heartbeats.taken_at
+        await eventually(lambda: heartbeats.accepted_at is not None)
+        taken_at = heartbeats.accepted_at
         cluster.fault = refuse_once
-        await eventually(lambda: cluster.fault is not refuse_once and heartbeats.taken_at != taken_at)
+        await eventually(lambda: cluster.fault is not refuse_once and heartbeats.accepted_at != taken_at)
     assert ("conflict" in told, caplog.messages) == (False, [])
 
 
@@ -174,7 +174,7 @@ async def test_a_heartbeat_follows_at_once_when_the_node_has_become_ours() -> No
         await eventually(lambda: bool(refused))
         cluster.up()
         heartbeats.heartbeat_now()
-        await eventually(lambda: heartbeats.taken_at is not None)
+        await eventually(lambda: heartbeats.accepted_at is not None)
 
 
 # --- which token the agent shows for what ---
@@ -212,7 +212,7 @@ def test_missing_directory_is_named_in_the_error(tmp_path: Path) -> None:
 
 def test_a_bucket_empties_and_fills() -> None:
     now = 100.0
-    rates = Rates(10, lambda token: token == "root", lambda: now)
+    rates = RateLimiter(10, lambda token: token == "root", lambda: now)
     assert [rates.allow("a", "") for _ in range(21)] == [True] * 20 + [False]
     assert all(rates.allow("root", "10.0.0.1") for _ in range(100))
     assert rates.allow("b", "")
@@ -221,7 +221,7 @@ def test_a_bucket_empties_and_fills() -> None:
 
 
 def test_a_host_can_not_go_round_it_with_ever_new_tokens() -> None:
-    rates = Rates(10, lambda token: False, lambda: 0.0)
+    rates = RateLimiter(10, lambda token: False, lambda: 0.0)
     assert [rates.allow(f"t{n}", "10.0.0.1") for n in range(21)] == [True] * 20 + [False]
     assert rates.allow("t1", "10.0.0.2")
     assert len([rates.allow(f"u{n}", "") for n in range(2 * MAX_BUCKETS)]) > len(rates._buckets) == MAX_BUCKETS

@@ -62,20 +62,20 @@ def test_thresholds_against_counting_by_hand() -> None:
                 in_a_row += 1
             if in_a_row >= needs[kind]:
                 status = results[-1]
-            assert thresholds.judge(results[-1]) == status, f"seed {seed}"
+            assert thresholds.update(results[-1]) == status, f"seed {seed}"
 
 
 def test_failures_warn_before_they_are_critical() -> None:
     thresholds = Thresholds(CheckSpec(tcp="x:1", failures_before_warning=2, failures_before_critical=4), "passing")
     results: list[CheckStatus] = ["critical", "critical", "critical", "critical", "critical", "passing", "critical"]
-    seen = [thresholds.judge(one) for one in results]
+    seen = [thresholds.update(one) for one in results]
     assert seen == ["passing", "warning", "warning", "critical", "critical", "passing", "passing"]
 
 
 def test_a_failure_makes_nothing_better() -> None:
     spec = CheckSpec(tcp="x:1", success_before_passing=2, failures_before_warning=1, failures_before_critical=3)
     thresholds = Thresholds(spec, "critical")
-    assert [thresholds.judge(one) for one in ("passing", "critical")] == ["critical", "critical"]
+    assert [thresholds.update(one) for one in ("passing", "critical")] == ["critical", "critical"]
 
 
 def begin_of_runs(count: int, status: CheckStatus, *, soon: bool, within_s: float) -> list[float]:
@@ -185,8 +185,8 @@ async def test_scripts_run_only_where_the_setting_allows(
     file = FileContent("x.toml", (db,), (LocalCheck(CheckSpec(id="of-host", script=("true",), interval_ms=100)),))
     registry.adopt(apply_files(registry.registered, [file])[0])
     async with running() as group:
-        CheckRunner(registry, CheckSettings(scripts=setting), group.create_task, FakeCluster(), "h1").follow(0.0)
-        await eventually(lambda: all(one.known for one in registry.checks.values()))
+        CheckRunner(registry, CheckSettings(scripts=setting), group.create_task, FakeCluster(), "h1").reconcile(0.0)
+        await eventually(lambda: all(one.has_result for one in registry.checks.values()))
     found = registry.checks
     assert (found["service:db"].status, found["own"].status) == (status_in_file, status_by_request)
     assert (found["own"].output == SCRIPTS_OFF) == (status_by_request == "critical")
@@ -202,11 +202,11 @@ async def test_a_changed_check_runs_soon() -> None:
         put_service(registry, WEB, [hourly])
         registry.report("service:web", "critical", "known")
         runner = CheckRunner(registry, CheckSettings(), group.create_task, FakeCluster(), "h1")
-        runner.follow(0.0)
+        runner.reconcile(0.0)
         await asyncio.sleep(0)
         put_service(registry, WEB, [CheckSpec(http=f"http://127.0.0.1:{port}/", interval_ms=3_600_000)])
         assert registry.checks["service:web"].output == "known"
-        runner.follow(0.0)
+        runner.reconcile(0.0)
         await eventually(lambda: registry.checks["service:web"].status == "passing")
 
 
@@ -223,7 +223,7 @@ async def test_a_check_that_was_registered_as_passing_runs_in_its_turn() -> None
         for status in get_args(CheckStatus):
             spec = CheckSpec(id=status, tcp="127.0.0.1:1", interval_ms=3_600_000, status=status)
             put_service(registry, ServiceDefinition(status, status), [spec])
-            runner.follow(0.0)
+            runner.reconcile(0.0)
     assert dict(zip(get_args(CheckStatus), started, strict=True)) == {
         "passing": False,
         "warning": False,
@@ -248,7 +248,7 @@ async def test_a_check_with_a_saved_result_runs_soon_after_the_agents_start(stat
             started.append(inspect.getcoroutinelocals(work)["soon"])
             return group.create_task(work)
 
-        CheckRunner(registry, CheckSettings(), start, FakeCluster(), "h1").follow(0.0)
+        CheckRunner(registry, CheckSettings(), start, FakeCluster(), "h1").reconcile(0.0)
     assert started == [True]
 
 
@@ -269,7 +269,7 @@ async def test_an_alias_follows_the_worst_check_of_its_target() -> None:
     registry.adopt(add_check(registry.registered, CheckSpec(id="self", name="self", alias_node="H1")))
     async with running() as group:
         runner = CheckRunner(registry, CheckSettings(), group.create_task, FakeCluster(), "h1")
-        runner.follow(0.0)
+        runner.reconcile(0.0)
         # A check of the host that counted itself would never leave critical.
         await eventually(lambda: alias(registry, "self") == ("passing", "No checks found."))
         registry.report("service:db:2", "passing", "")
@@ -303,7 +303,7 @@ async def test_an_alias_of_another_node_follows_the_catalog() -> None:
     )
     cluster.values[NodeCatalog("h2")] = catalog(alive, other, own)
     async with running() as group:
-        CheckRunner(registry, CheckSettings(), group.create_task, cluster, "h1").follow(0.0)
+        CheckRunner(registry, CheckSettings(), group.create_task, cluster, "h1").reconcile(0.0)
         await eventually(lambda: alias(registry) == ("warning", 'Aliased check "own" failing: slow'))
         await eventually(lambda: alias(registry, "service:web:2") == ("passing", "All checks passing."))
         await eventually(lambda: alias(registry, "service:web:3")[1] == "Service no could not be found on node h2")

@@ -19,7 +19,7 @@ from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFr
 from coordd.messages.check import CheckSpec
 from coordd.processes.children import wait_for
 from coordd.services.check_kinds import KINDS, limits_of
-from coordd_agent.checks.host import disk, judge, listener, load, memory, process
+from coordd_agent.checks.host import apply_thresholds, disk, listener, load, memory, process
 from coordd_agent.checks.http2 import grpc, h2ping
 from coordd_agent.checks.network import Network, udp
 from coordd_agent.checks.programs import script, systemd
@@ -347,10 +347,10 @@ async def test_host_metrics() -> None:
 def test_host_metric_is_compared_with_default_or_custom_thresholds() -> None:
     spec = CheckSpec(memory=True, critical_above=92.5)
     assert limits_of(spec) == (90, 92.5)
-    assert [judge(spec, percent, "x")[0] for percent in (90, 90.1, 92.5, 92.6)] == [
+    assert [apply_thresholds(spec, percent, "x")[0] for percent in (90, 90.1, 92.5, 92.6)] == [
         "passing",
         "warning",
         "warning",
         "critical",
     ]
-    assert judge(spec, 99, "memory: 99 % used").output == "memory: 99 % used, more than 92.5 %"
+    assert apply_thresholds(spec, 99, "memory: 99 % used").output == "memory: 99 % used, more than 92.5 %"

@@ -21,7 +21,7 @@ from coordd.messages.client import (
     View,
     Written,
 )
-from coordd.messages.codec import asked_remote
+from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import (
     AgentRun,
     Command,
@@ -44,7 +44,7 @@ from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
 from coordd_agent.dns.resolver import Resolver
-from coordd_agent.httpserver.reply import Reply, settled
+from coordd_agent.httpserver.reply import Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.log_monitor import RecentLog
 from coordd_agent.requests.agent_info import AboutAgent
@@ -114,7 +114,7 @@ class StateCluster(OneServer):
         if isinstance(body, Elsewhere):
             if (there := self.joined.get(body.datacenter)) is None or there.fault is not None:
                 raise NoPathError("No path to datacenter")
-            asked = asked_remote(body)
+            asked = unwrap_forwarded(body)
             assert asked is not None
             there.bodies.append(asked)
             if body.service:
@@ -218,7 +218,7 @@ class _Syncer(AntiEntropy):
 
     pushes = 0
 
-    async def push(self, patience_s: float, service_id: str = "") -> Pushed:
+    async def push(self, timeout_s: float, service_id: str = "") -> Pushed:
         self.pushes += 1
         return Pushed(1, "")
 
@@ -227,7 +227,7 @@ class _Control:
     """Remembers what the agent was told."""
 
     def __init__(self) -> None:
-        self.faults = ""
+        self.errors = ""
         self.told: list[str] = []
         self._log: RecentLog | None = None
 
@@ -238,10 +238,10 @@ class _Control:
             self._log = RecentLog()
         return self._log
 
-    async def reload_or_tell(self) -> None:
+    async def reload_or_raise(self) -> None:
         self.told.append("reload")
-        if self.faults:
-            raise InvalidError(self.faults)
+        if self.errors:
+            raise InvalidError(self.errors)
 
     async def leave(self) -> None:
         self.told.append("leave")
@@ -253,9 +253,9 @@ class _Control:
 class _About:
     """The agent as endpoints see it."""
 
-    seen_in = AboutAgent.seen_in
+    for_datacenter = AboutAgent.for_datacenter
 
-    page_enabled = True
+    ui_enabled = True
     dashboard_url = "https://grafana.example/d/{{Service.Name}}?dc={{Datacenter}}"
     node = "here"
     node_id = "11111111-2222-3333-4444-555555555555"
@@ -288,8 +288,8 @@ class _About:
         runner = CheckRunner(self.registry, CheckSettings(), asyncio.ensure_future, cluster, self.node)  # type: ignore[arg-type]
         syncer = _Syncer(node, self.registry, cluster, SyncSettings(), AgentRun("run1"))
         self.registrar = cast(Registrar, _Registrar(self.registry))
-        syncer.was_held = True
-        self.syncer = syncer
+        syncer.was_claimed = True
+        self.anti_entropy = syncer
         self.told = _Control()
         self.control = cast(Control, self.told)
         self.local = LocalRequests(self.registry, self.registrar, runner, syncer, cast(Resolver, None), self.control)
@@ -337,7 +337,7 @@ class Served:
         incoming = Incoming(method, path.encode(), query.encode(), given, content)
         if len(content) > self.application.body_limit(incoming):
             return _got(self.application.refuse_body(incoming, len(content)))
-        reply = await settled(self.application.answer(incoming))
+        reply = await await_reply(self.application.answer(incoming))
         if not isinstance(reply.body, bytes):
             reply.body = b"".join([piece async for piece in reply.body])
         return _got(reply)

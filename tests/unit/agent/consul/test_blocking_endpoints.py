@@ -203,7 +203,7 @@ async def settle() -> None:
 async def test_every_change_of_a_response_raises_the_index_and_wakes_the_waiter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._TOGETHER_S", 0.0001)
+    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._COALESCE_S", 0.0001)
     changed: set[str] = set()
     missed = await Watched().replay(field_changes(), changed) + await Watched().replay(every_command(), changed)
     assert not missed, "\n".join(missed)

@@ -300,16 +300,16 @@ async def test_what_makes_no_sense_is_refused(wrong: str) -> None:
 
 async def test_an_agent_is_ready_once_the_cluster_has_taken_it_in(served: Served) -> None:
     """One that is locked out answers too, so an open port tells nothing."""
-    served.agent.syncer.was_held = False
+    served.agent.anti_entropy.was_claimed = False
     assert (await served.get("/v1/coordd/ready")).status == 503
-    await served.agent.syncer._round()
+    await served.agent.anti_entropy._round()
     assert (await served.get("/v1/coordd/ready")).json == "ready"
-    served.agent.syncer.node_unknown()
+    served.agent.anti_entropy.node_unknown()
     assert (await served.get("/v1/coordd/ready")).status == 200, "it still answers DNS, whatever the servers do"
 
 
 async def test_an_agent_that_starts_without_servers_is_ready_if_it_was_taken_in_before(served: Served) -> None:
-    served.agent.syncer.was_held, served.agent.syncer.was_held_before = False, True
+    served.agent.anti_entropy.was_claimed, served.agent.anti_entropy.was_claimed_before = False, True
     assert (await served.get("/v1/coordd/ready")).status == 503, "a server can say it"
     served.cluster.connected = frozenset()
     assert (await served.get("/v1/coordd/ready")).status == 200

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from coordd_agent.consul.endpoint import Endpoint
 from coordd_agent.consul.routes import ENDPOINTS
-from coordd_agent.internal_errors import FAULTS
+from coordd_agent.internal_errors import INTERNAL_ERRORS
 from tests.compat.differential.odd import VALUES, odd
 from tests.support.odd import STRINGS
 from tests.unit.agent.consul.served import Served
@@ -75,10 +75,10 @@ def test_no_request_fails_an_agent(chance: random.Random, texts: list[str]) -> N
             given = {name: chance.choice(texts) for name in chance.sample(names, min(len(names), 2))}
             given["wait"] = "1ms"
             target = f"{path}?{urlencode(given, errors='replace')}"
-            before = FAULTS.count
+            before = INTERNAL_ERRORS.count
             async with asyncio.timeout(60):
                 got = await served.ask(endpoint.method, target, body_for(endpoint, chance))
-            assert FAULTS.count == before, (endpoint.method, target[:300], got.text[:300])
+            assert INTERNAL_ERRORS.count == before, (endpoint.method, target[:300], got.text[:300])
         assert (await served.get("/v1/agent/self")).status == 200
 
     asyncio.run(ask_all())

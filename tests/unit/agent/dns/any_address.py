@@ -41,7 +41,7 @@ def check_who_is_near(everywhere: str, asked: str) -> None:
         asker.bind((asked, 0))
         asker.sendto(b"00question", (asked, udp.getsockname()[1]))
         assert datagrams.receive() == [b"question"]
-        assert datagrams.near(1) == [asked.startswith("127.") or asked == "::1"]
+        assert datagrams.from_loopback(1) == [asked.startswith("127.") or asked == "::1"]
         assert datagrams.host(datagrams.sender(0)).removeprefix("::ffff:") == asked
 
 

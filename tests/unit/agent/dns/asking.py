@@ -9,7 +9,7 @@ import dns.rrset
 
 from coordd_agent.catalog.locality import UNKNOWN, Location
 from coordd_agent.dns.packets import Transport
-from coordd_agent.dns.resolver import Resolver, Waiting
+from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.catalog import HandmadeCatalog
 
@@ -36,7 +36,7 @@ class Asker:
         query = dns.message.make_query(name, qtype, use_edns=0 if size else -1, payload=size, options=list(options))
         transport = Transport.TCP if tcp else Transport.UDP if far else Transport.LOOPBACK
         reply = self.resolver.reply(query.to_wire(), transport, "192.0.2.1" if far else "127.0.0.1")
-        assert not isinstance(reply, Waiting), f"no view for {reply.missing}"
+        assert not isinstance(reply, PendingQuery), f"no view for {reply.missing}"
         answer = dns.message.from_wire(reply)
         assert answer.id == query.id
         # The question comes back byte for byte, in the case it was asked in.
@@ -45,7 +45,7 @@ class Asker:
 
     def wire(self, packet: bytes) -> bytes | None:
         reply = self.resolver.reply(packet, Transport.LOOPBACK, "127.0.0.1")
-        assert not isinstance(reply, Waiting)
+        assert not isinstance(reply, PendingQuery)
         return reply
 
 

@@ -17,9 +17,9 @@ import dns.message
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd_agent.dns.packets import Transport
-from coordd_agent.dns.question import Unreadable, read_question
+from coordd_agent.dns.question import MalformedQuery, read_question
 from coordd_agent.dns.recursors import _addresses
-from coordd_agent.dns.resolver import Resolver, Waiting
+from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.info import memory_bytes
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
@@ -102,7 +102,7 @@ def asks_for_no_subnet(packet: bytes) -> bool:
     """By a client subnet of no family (RFC 7871, 7.1.2), which dnspython can't read."""
     try:
         edns = read_question(packet).edns
-    except Unreadable:
+    except MalformedQuery:
         return False
     return edns is not None and edns.subnet[:2] == b"\0\0"
 
@@ -113,7 +113,7 @@ def limit(packet: bytes, transport: Transport, settings: DnsSettings) -> int:
         return 65_535
     try:
         edns = read_question(packet).edns
-    except Unreadable:
+    except MalformedQuery:
         return 512
     size = max(512, edns.size if edns else 0)
     return size if transport is Transport.LOOPBACK else min(size, settings.udp_max_bytes)
@@ -133,7 +133,7 @@ def run(packets: int, seed: int) -> Outcome:
         try:
             reply = resolver.reply(packet, transport, "127.0.0.1")
             took = time.thread_time() - began
-            assert not isinstance(reply, Waiting)
+            assert not isinstance(reply, PendingQuery)
             assert not resolver.counters.failed
             if reply is not None and asks_for_no_subnet(packet):
                 outcome.replies["no subnet"] += 1

@@ -7,7 +7,7 @@ import pytest
 
 from coordd.messages.command import ServiceDefinition
 from coordd_agent.dns.packets import Transport
-from coordd_agent.dns.resolver import Resolver, Waiting
+from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
@@ -26,7 +26,7 @@ async def test_address_comes_from_the_second_recursor(instances: int, max_wait_m
         resolver = Resolver(catalog, settings, random.Random(1))
         packet = dns.message.make_query("db.service.consul", "A").to_wire()
         waiting = resolver.reply(packet, Transport.LOOPBACK, "127.0.0.1")
-        assert isinstance(waiting, Waiting)
+        assert isinstance(waiting, PendingQuery)
         reply = dns.message.from_wire(await resolver.complete(waiting))
     assert [record.split()[3] for record in strings(reply.answer)] == ["CNAME", "A"]
     assert len(silent.asked) == 1

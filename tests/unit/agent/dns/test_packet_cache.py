@@ -9,7 +9,7 @@ import pytest
 
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.query import Query, ServiceHealth
-from coordd_agent.dns.packet_cache import VARIANTS, PackedAnswers
+from coordd_agent.dns.packet_cache import VARIANTS, PacketCache
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import Asker
@@ -17,18 +17,18 @@ from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 from tests.unit.agent.dns.test_packets import large
 
 
-def check(packed: PackedAnswers) -> None:
+def check(packed: PacketCache) -> None:
     """The invariant of the class, counted anew."""
     entries = packed._entries
     assert all(variants is entries[key].variants for key, variants in packed.ready.items())
     assert packed.bytes == sum(len(key) + sum(map(len, set(entry.variants))) for key, entry in entries.items())
-    named = {(query, key) for query, keys in packed._made_from.items() for key in keys}
+    named = {(query, key) for query, keys in packed._keys_by_query.items() for key in keys}
     assert named == {(query, key) for key, entry in entries.items() for query in entry.queries}
 
 
 def test_every_instance_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_agent.dns.resolver.USES", 16)
-    monkeypatch.setattr("coordd_agent.dns.resolver.VARYING_SHARE", math.inf)
+    monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 16)
+    monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", math.inf)
     asker = Asker(large(30))
     seen: Counter[str] = Counter()
     for _ in range(1_500):
@@ -42,15 +42,15 @@ def test_every_instance_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_other_variants_take_a_small_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_agent.dns.resolver.USES", 1)
-    monkeypatch.setattr("coordd_agent.dns.resolver.VARYING_SHARE", 1e-9)
+    monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 1)
+    monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", 1e-9)
     asker = Asker(large(30))
     seen = {asker.ask("big.service.coord").to_text().partition("ANSWER")[2] for _ in range(1_000)}
     assert 2 < len(seen) <= VARIANTS + 1
 
 
 def test_equal_variants_are_kept_once() -> None:
-    packed = PackedAnswers(max_entries=1, max_bytes=100)
+    packed = PacketCache(max_entries=1, max_bytes=100)
     for _ in range(2):
         packed.put(b"key", bytes(10), [], lambda: bytes(10))
     assert packed.take(b"key") == (bytes(10),) * VARIANTS
@@ -107,11 +107,11 @@ def test_options_and_ids_do_not_matter_but_size_and_case_do() -> None:
 def test_entries_and_bytes_are_bounded_under_random_use() -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
-    packed = PackedAnswers(max_entries=20, max_bytes=3_000)
+    packed = PacketCache(max_entries=20, max_bytes=3_000)
     queries: list[Query] = [ServiceHealth(str(number)) for number in range(10)]
     for _ in range(3_000):
         if rng.random() < 0.1:
-            packed.drop(rng.choice(queries))
+            packed.invalidate(rng.choice(queries))
         else:
             message = bytes(rng.randrange(1, 300))
             used = rng.sample(queries, rng.randrange(3))

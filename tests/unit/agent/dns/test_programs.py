@@ -186,7 +186,7 @@ async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
             await await_ports(set(map(str, ports)))
             made.remove("web")
             register(ports[0])
-            agent._resolver.forget_answers()
+            agent._resolver.clear_packet_cache()
             await await_ports({str(ports[0])})
     for one in listeners:
         one.close()

@@ -7,14 +7,14 @@ import dns.message
 import dns.opcode
 import pytest
 
-from coordd_agent.dns.question import Unreadable, read_question
+from coordd_agent.dns.question import MalformedQuery, read_question
 from tests.unit.agent.dns.random_packets import MAX_GROWTH, run
 
 PLAIN = dns.message.make_query("Web.service.coord", "SRV", id=7).to_wire()
 
 
 def reply_to(packet: bytes) -> bytes | None:
-    with pytest.raises(Unreadable) as caught:
+    with pytest.raises(MalformedQuery) as caught:
         read_question(packet)
     return caught.value.reply
 

@@ -17,7 +17,7 @@ from coordd.messages.query import ServiceHealth
 from coordd_agent.dns import recursors as recursors_module
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.recursors import Recursors
-from coordd_agent.dns.resolver import Resolver, Waiting
+from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import strings
@@ -136,7 +136,7 @@ async def test_only_the_networks_that_are_named_are_served() -> None:
         assert (reply.rcode(), server.asked) == (dns.rcode.REFUSED, [])
     by_default = Recursors(DnsSettings(recursors=("127.0.0.1:5353",)))
     hosts = ["127.0.0.1", "127.8.8.8", "::1", "::ffff:127.0.0.1", "10.0.0.1", "192.0.2.1", "fe80::1%lo", "fd00::1"]
-    assert [by_default.serve(host) for host in hosts] == [True] * 4 + [False] * 4
+    assert [by_default.allows(host) for host in hosts] == [True] * 4 + [False] * 4
 
 
 async def test_the_first_question_about_an_address_is_passed_on_too() -> None:
@@ -157,7 +157,7 @@ def test_allowed_client_does_not_get_the_answer_for_a_refused_client(transport: 
         for _ in range(3):
             assert isinstance(resolver.reply(packet, transport, "192.0.2.1"), bytes)
         assert not resolver.ready(transport)
-        assert isinstance(resolver.reply(packet, transport, "10.0.0.1"), Waiting)
+        assert isinstance(resolver.reply(packet, transport, "10.0.0.1"), PendingQuery)
 
 
 async def test_oversized_answer_is_truncated() -> None:
@@ -202,10 +202,10 @@ async def test_records_that_were_kept_hold_as_long_as_they_would_have(monkeypatc
     async with name_server(lambda query: [answer(query, 8)]) as server:
         recursors = Recursors(DnsSettings(recursors=(server.address,), recursor_timeout_ms=60_000))
         host = HostLookup(b"\2db\7example\3com\0", 1)
-        await recursors.learn([host])
+        await recursors.resolve_hosts([host])
         for later, ttls in ((100, {200}), (299, {1}), (301, None)):
             now = 1000.0 + later
-            known = recursors.known(host)
+            known = recursors.cached_records(host)
             assert (None if known is None else {one.ttl for one in known}) == ttls
             assert known is None or len(known) == 8
 
@@ -225,11 +225,11 @@ async def test_cancelled_lookup_does_not_affect_other_waiters(monkeypatch: pytes
         await answered.wait()
         return b"00reply"
 
-    monkeypatch.setattr(recursors, "_ask", ask)
-    first, second = (asyncio.ensure_future(recursors.pass_on(b"idquestion", b"question", False)) for _ in range(2))
+    monkeypatch.setattr(recursors, "_query_upstream", ask)
+    first, second = (asyncio.ensure_future(recursors.forward(b"idquestion", b"question", False)) for _ in range(2))
     await asyncio.sleep(0)
     first.cancel()
     await asyncio.wait([first])
     answered.set()
     assert await second == b"idreply"
-    assert not recursors._under_way
+    assert not recursors._in_flight

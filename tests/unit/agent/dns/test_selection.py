@@ -16,7 +16,7 @@ from coordd.messages.command import CheckDefinition, CheckStatus, Register, Serv
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.prepared_query import PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import Health, ServiceHealth
-from coordd.services.query_selection import chosen
+from coordd.services.query_selection import select_instances
 from coordd.settings.config import build
 from coordd_agent.catalog.locality import Location
 from coordd_agent.cluster.prepared_queries import instances_query, ttl_seconds
@@ -135,7 +135,7 @@ def test_maintenance_is_not_overruled() -> None:
 
 def test_each_verdict_has_its_reason() -> None:
     catalog = web(("v1", "passing"), ("v2", "passing"), ("v1", "critical"), ("v1", "warning"))
-    known = Views(catalog, Asker(catalog).resolver._shapes).service("web")
+    known = Views(catalog, Asker(catalog).resolver._conversions).service("web")
     assert known is not None
     verdicts = select(known, "v1", DnsSettings(only_passing=True))
     assert [one.reason for one in verdicts] == [
@@ -253,7 +253,7 @@ def test_settings_that_bring_consuls_behaviour() -> None:
             several_tags.rcode() == dns.rcode.NXDOMAIN,
             firsts != {"10.0.0.1"},
             len(asker.ask("web.service.coord", size=4096, far=True).answer[0]) == 200,
-            Recursors(settings).serve("192.0.2.1"),
+            Recursors(settings).allows("192.0.2.1"),
         ]
 
     assert seen(DnsSettings()) == [False] * 5
@@ -299,7 +299,7 @@ def health() -> Health:
     ],
 )
 def test_what_an_instance_must_be(health: Health, query: PreparedQuery, expected: str) -> None:
-    assert "".join(entry.node.node[-1] for entry in chosen(query, health)) == expected
+    assert "".join(entry.node.node[-1] for entry in select_instances(query, health)) == expected
 
 
 @pytest.mark.parametrize(

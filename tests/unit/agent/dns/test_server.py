@@ -18,7 +18,7 @@ import pytest
 from coordd.errors import InUseError
 from coordd.messages.query import ListNodes, ListServices, NodeCatalog, Query, ServiceHealth
 from coordd_agent.catalog.locality import UNKNOWN
-from coordd_agent.dns.datagrams import BATCH, MAX_BYTES, Datagrams
+from coordd_agent.dns.datagrams import BATCH_SIZE, MAX_BYTES, Datagrams
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.settings import DnsSettings, ServiceTtl
@@ -75,7 +75,7 @@ async def test_in_a_flood_of_names_lists_say_what_does_not_exist() -> None:
     assert rcodes == [dns.rcode.NXDOMAIN] * 4 + [dns.rcode.NOERROR]
     assert not catalog.unknown & set(lists)
     assert {ServiceHealth("x2"), NodeCatalog("x4")} <= catalog.unknown  # nobody asked the servers for them
-    assert server._resolver._shapes._shapes.keys() <= {ServiceHealth("big"), *lists}
+    assert server._resolver._conversions._entries.keys() <= {ServiceHealth("big"), *lists}
 
 
 class Unreachable(HandmadeCatalog):
@@ -114,7 +114,7 @@ async def test_cached_packets_expire_when_views_are_too_old() -> None:
 async def test_other_settings_count_at_once() -> None:
     async with serving(large(3), DnsSettings()) as (server, port):
         for ttl_s, limit in ((0, 3), (7, 2)):
-            server._resolver.use(
+            server._resolver.reconfigure(
                 DnsSettings(service_ttl=(ServiceTtl(name="*", ttl_s=ttl_s),), a_record_limit=limit), UNKNOWN
             )
             for _ in range(3):
@@ -262,7 +262,7 @@ def is_silent(client: socket.socket) -> bool:
 def test_each_reply_goes_to_its_sender_and_empty_replies_are_dropped(side: Side) -> None:
     clients = [side.ask(b"%02dquestion %d" % (number, number)) for number in range(6)]
     assert side.receive() == [b"question %d" % number for number in range(6)]
-    assert side.datagrams.near(6) == [True] * 6
+    assert side.datagrams.from_loopback(6) == [True] * 6
     assert side.datagrams.answer([b"", b"a", b"bb" * 5_000, b"", b"", b"c"]) == 0
     assert [clients[number].recv(65_535) for number in (1, 2, 5)] == [b"01a", b"02" + b"bb" * 5_000, b"05c"]
     assert all(is_silent(clients[number]) for number in (0, 3, 4))
@@ -283,9 +283,9 @@ def test_a_sender_is_answered_after_later_batches(side: Side) -> None:
 
 def test_a_batch_is_bounded(side: Side) -> None:
     client = side.ask(b"00")
-    for _ in range(BATCH + 5):
+    for _ in range(BATCH_SIZE + 5):
         client.send(b"00x")
-    assert [len(side.receive()), len(side.receive())] == [BATCH, 6]
+    assert [len(side.receive()), len(side.receive())] == [BATCH_SIZE, 6]
 
 
 @pytest.mark.parametrize("size", [0, 1, 2, 12, 512, MAX_BYTES, MAX_BYTES + 1])

@@ -5,7 +5,7 @@ from typing import Any, cast
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import DeniedError
-from coordd_agent.etcd.audit import READING
+from coordd_agent.etcd.audit import READ_ONLY_METHODS
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.server import METHODS
@@ -71,4 +71,4 @@ async def test_a_read_is_written_down_if_it_is_denied_or_that_is_wanted() -> Non
 
 
 async def test_what_only_reads_is_known_by_its_name() -> None:
-    assert {one.name for one in METHODS} >= READING
+    assert {one.name for one in METHODS} >= READ_ONLY_METHODS

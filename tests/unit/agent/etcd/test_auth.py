@@ -11,7 +11,7 @@ from coordd.messages.query import ListTokens, Tokens
 from coordd_agent.etcd.auth import USER
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.errors import EtcdError
-from coordd_agent.etcd.passwords import derived
+from coordd_agent.etcd.passwords import derive_secret
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.state.backups.exported import export_of
 from tests.unit.state.backups.test_restore import restore
@@ -70,7 +70,7 @@ async def test_a_password_that_is_changed_leaves_no_other_and_the_same_leases(et
 async def test_a_second_password_of_an_earlier_version_ends_with_the_next_change(etcd: Etcd) -> None:
     """Also if the user returns to it."""
     for accessor, password in (("first", "old"), ("second", "new")):
-        secret = hash_of(derived("c1", "ann", password))
+        secret = hash_of(derive_secret("c1", "ann", password))
         etcd.state.world.done(AclSetToken(accessor, secret, "ann", method=USER))
     await etcd.call("UserChangePassword", name="ann", password="old")
     tokens = await Caller(etcd.cluster, "").read(ListTokens(), Tokens)
@@ -164,7 +164,7 @@ async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: Etcd) -
     await etcd.root()
     await etcd.call("UserAdd", name="ann")
     await etcd.call("AuthEnable")
-    secret = derived("c1", "ann", "")
+    secret = derive_secret("c1", "ann", "")
     with pytest.raises(EtcdError, match="invalid auth token"):
         await etcd.call("UserGet", secret, name="ann")
 

@@ -10,7 +10,6 @@ from coordd.messages.client import Body, ReadResult, ReplyBody, Servers, Servers
 from coordd.messages.command import Done
 from coordd.messages.keyspace import (
     Choice,
-    Chosen,
     Compare,
     Deleted,
     DeleteRange,
@@ -20,6 +19,7 @@ from coordd.messages.keyspace import (
     PutDone,
     Range,
     ReadRange,
+    TxnResult,
 )
 from coordd.quotas import OF_HOST, OF_TOKEN
 from coordd_agent.access.quotas import UNAUTHENTICATED
@@ -60,9 +60,9 @@ async def test_remaining_result_of_a_lost_reply_is_returned() -> None:
     caller = Caller(Backend(cast(Any, Repeated()), cast(Any, NoAuthorizers())), "")
     assert await caller.change(Put("a", b"1")) == KvOutcome(7, 7, PutDone())
     update = Choice((Compare("a", "modify", "=", 5),), (Put("a", b"1"),), (ReadRange("a"),))
-    assert await caller.change(update) == KvOutcome(7, 7, Chosen(True, (PutDone(),)))
+    assert await caller.change(update) == KvOutcome(7, 7, TxnResult(True, (PutDone(),)))
     deletion = Choice((Compare("a", "modify", "=", 5),), (DeleteRange("a"),), (ReadRange("a"),))
-    assert await caller.change(deletion) == KvOutcome(7, 7, Chosen(True, (Deleted(1),)))
+    assert await caller.change(deletion) == KvOutcome(7, 7, TxnResult(True, (Deleted(1),)))
     for operation in (
         Put("a", b"1", previous=True),
         DeleteRange("a"),
@@ -76,7 +76,7 @@ async def test_remaining_result_of_a_lost_reply_is_returned() -> None:
 
 async def test_a_transaction_that_has_changed_nothing_runs_again_if_its_reply_was_lost() -> None:
     """Kubernetes' API server would otherwise answer 500 after the death of a leader."""
-    found = KvOutcome(8, 6, Chosen(False, (Range((), 0),)))
+    found = KvOutcome(8, 6, TxnResult(False, (Range((), 0),)))
     answers = iter([Done(7, ok=False), found, Done(9, ok=False)])
 
     class Repeated:

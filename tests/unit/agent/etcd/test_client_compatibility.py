@@ -18,8 +18,8 @@ from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.errors import NOT_FOUND, EtcdError
 from coordd_agent.etcd.probes import Probes
-from coordd_agent.httpserver.cross_origin import Browsers
-from coordd_agent.httpserver.reply import settled
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
+from coordd_agent.httpserver.reply import await_reply
 from coordd_agent.httpserver.request import Incoming
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.test_gateway import ask
@@ -27,7 +27,7 @@ from tests.unit.agent.etcd.test_gateway import ask
 
 @pytest.fixture(autouse=True)
 def uncached_health(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "KEPT_S", 0)
+    monkeypatch.setattr(health, "CACHE_TTL_S", 0)
 
 
 async def enable_auth(etcd: Etcd) -> str:
@@ -38,8 +38,8 @@ async def enable_auth(etcd: Etcd) -> str:
 
 async def get(etcd: Etcd, target: str) -> tuple[int, bytes]:
     path, _, query = target.encode().partition(b"?")
-    probes = Probes(etcd.cluster, JsonGateway(etcd.cluster, {}, Browsers(())))
-    reply = await settled(probes.answer(Incoming("GET", path, query)))
+    probes = Probes(etcd.cluster, JsonGateway(etcd.cluster, {}, CrossOriginGuard(())))
+    reply = await await_reply(probes.answer(Incoming("GET", path, query)))
     return reply.status, cast(bytes, reply.body)
 
 

@@ -23,12 +23,12 @@ from h2.settings import SettingCodes
 from coordd.errors import NotFoundError
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.connection import http2, wire
-from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, WHOLE_S, Calls
-from coordd_agent.etcd.connection.http2 import LOOK_S, MAX_HEAD_BYTES, WRITE_S, Http2
-from coordd_agent.etcd.connection.stream import MUCH_UNSENT
+from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, REQUEST_TIMEOUT_S, Calls
+from coordd_agent.etcd.connection.http2 import KEEPALIVE_S, MAX_HEAD_BYTES, WRITE_S, Http2
+from coordd_agent.etcd.connection.stream import HIGH_WATER_BYTES
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.method import Method
-from coordd_agent.httpserver.rate_limit import Rates
+from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 
@@ -314,7 +314,7 @@ async def test_a_client_that_does_not_read_holds_up_its_stream_alone(client: Cli
     for _ in range(100):
         await asyncio.sleep(0)
     stream = client.server._streams[slow]
-    assert len(stream._unsent) < 2 * MUCH_UNSENT
+    assert len(stream._unsent) < 2 * HIGH_WATER_BYTES
     client.client.increment_flow_control_window(1 << 20)
     client.reads = True
     other = client.call("echo", wire.PutRequest())
@@ -392,16 +392,16 @@ async def test_unread_replies_are_bounded(client: Client) -> None:
 
 def late(client: Client, seconds: float) -> None:
     """The time goes on, and the connection is looked at."""
-    client.server._look(time.monotonic() + seconds)
+    client.server._check_timeouts(time.monotonic() + seconds)
 
 
 async def test_a_request_that_does_not_come_is_given_up(client: Client) -> None:
     client.call("count", wire.PutRequest())
     watching, begun = client.begin("count"), client.begin("echo")
     client.flush()
-    late(client, WHOLE_S / 2)
+    late(client, REQUEST_TIMEOUT_S / 2)
     assert begun in client.server._streams
-    late(client, WHOLE_S + 1)
+    late(client, REQUEST_TIMEOUT_S + 1)
     assert begun not in client.server._streams
     assert watching in client.server._streams, "it may be silent"
 
@@ -409,13 +409,13 @@ async def test_a_request_that_does_not_come_is_given_up(client: Client) -> None:
 async def test_a_silent_client_is_asked_whether_it_is_there(client: Client) -> None:
     client.begin("count")
     client.flush()
-    client.server._heard -= LOOK_S
+    client.server._received_at -= KEEPALIVE_S
     client.server.expire()
     await asyncio.sleep(0)  # the PING is sent
     client.flush()
     client.server.expire()
     assert not client.closed
-    client.server._heard -= LOOK_S
+    client.server._received_at -= KEEPALIVE_S
     client.server.expire()
     client.server.expire()
     assert client.closed
@@ -469,7 +469,7 @@ async def test_require_leader_fails_without_a_leader(client: Client) -> None:
 
 
 async def test_rate_limit_applies_except_to_management_tokens(client: Client) -> None:
-    client.cluster.rates = Rates(1, client.cluster.authorizers.is_known_management, lambda: 0.0)
+    client.cluster.rates = RateLimiter(1, client.cluster.authorizers.is_known_management, lambda: 0.0)
     numbers = [client.call("echo", wire.PutRequest(), token=token) for token in ("a", "a", "a", "root")]
     await client.wait(lambda: all(map(client.status, numbers)))
     assert [client.status(number)["grpc-status"] for number in numbers] == ["0", "0", "8", "0"]

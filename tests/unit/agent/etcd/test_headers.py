@@ -4,7 +4,7 @@ import random
 
 import hpack
 
-from coordd_agent.etcd.connection.headers import MAX_KNOWN, Headers
+from coordd_agent.etcd.connection.headers import MAX_CACHED_BLOCKS, Headers
 
 
 def test_a_block_is_read_as_if_nothing_were_remembered() -> None:
@@ -19,9 +19,9 @@ def test_a_block_is_read_as_if_nothing_were_remembered() -> None:
         if rng.random() < 0.1:
             fields.append(("grpc-timeout", f"{rng.randrange(10_000)}m"))
         block = encoder.encode(fields)
-        repeated += block in ours._known
+        repeated += block in ours._cache
         assert ours.read(block) == dict(plain.decode(block)) == dict(fields)
-        assert len(ours._known) <= MAX_KNOWN
+        assert len(ours._cache) <= MAX_CACHED_BLOCKS
     assert repeated > 1_000
 
 

@@ -14,7 +14,7 @@ from coordd_agent.etcd.connection.json_form import (
     read_all,
     read_one,
     to_json,
-    to_json_in_turns,
+    to_json_async,
 )
 
 
@@ -97,4 +97,4 @@ def test_what_would_take_long_to_be_read_is_refused() -> None:
 def test_a_large_answer_is_the_same_in_turns() -> None:
     pairs = wire.RangeResponse(header=wire.ResponseHeader(revision=5), kvs=[wire.KeyValue(key=b"a")] * 1000, count=1000)
     for response in (pairs, wire.TxnResponse(succeeded=True, responses=[wire.ResponseOp(response_range=pairs)])):
-        assert asyncio.run(to_json_in_turns(response)) == to_json(response)
+        assert asyncio.run(to_json_async(response)) == to_json(response)

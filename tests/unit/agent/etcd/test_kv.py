@@ -7,7 +7,7 @@ import pytest
 
 from coordd.messages.command import RaiseFeatureLevel
 from coordd.messages.keyspace import KvChange, KvOutcome, KvPair, KvRead, Operation, Put, Range, ReadRange, SetHistory
-from coordd.quotas import OF_TOKEN, Places
+from coordd.quotas import OF_TOKEN, Quota
 from coordd.types import Index
 from coordd_agent.etcd import kv
 from coordd_agent.etcd.caller import Backend, Caller
@@ -40,7 +40,7 @@ def test_a_range_has_the_revision_that_it_is_of() -> None:
 class _Large(Caller):
     """A range of two portions."""
 
-    async def look(self, operation: Operation, consistency: Any = "default") -> KvOutcome:
+    async def read_kv(self, operation: Operation, consistency: Any = "default") -> KvOutcome:
         first = not getattr(operation, "skip", 0)
         return KvOutcome(0, READ, Range((KvPair("a" if first else "b", bytes(1000), 0, 1, 1, 0, 1),), 2, cut=first))
 
@@ -57,10 +57,10 @@ def test_sorted_ranges_share_a_bound_of_memory_until_they_are_answered() -> None
     def read() -> Any:
         return asyncio.run(method.answer(_Large(cluster, "t"), request))
 
-    cluster.memory = Places(2000, "bytes")
+    cluster.memory = Quota(2000, "bytes")
     for _ in range(3):
         assert len(read().kvs) == 2
-    cluster.memory.take(((OF_TOKEN, "another"),), 1200)
+    cluster.memory.acquire(((OF_TOKEN, "another"),), 1200)
     with pytest.raises(EtcdError) as refused:
         read()
     assert refused.value.code == EXHAUSTED
@@ -73,7 +73,7 @@ class _Stored(Caller):
         super().__init__(Backend(cast(Any, None), cast(Any, NoAuthorizers())), "t")
         self.world = world
 
-    async def look(self, operation: Operation, consistency: Any = "default") -> KvOutcome:
+    async def read_kv(self, operation: Operation, consistency: Any = "default") -> KvOutcome:
         return cast(KvOutcome, self.world.value(KvRead(operation)))
 
     async def change(self, operation: Operation) -> KvOutcome:
@@ -129,13 +129,13 @@ def test_large_ranges_continue_instead_of_restarting(monkeypatch: pytest.MonkeyP
     world.done(SetHistory())
     for number in range(12):
         world.run(KvChange(Put(f"a/{number:02}", bytes([number % 3]) * 300_000)))
-    look = _Stored.look
+    look = _Stored.read_kv
 
     async def noted(self: _Stored, operation: Operation, consistency: Any = "default") -> KvOutcome:
         asked.append(cast(ReadRange, operation))
         return await look(self, operation, consistency)
 
-    monkeypatch.setattr(_Stored, "look", noted)
+    monkeypatch.setattr(_Stored, "read_kv", noted)
 
     def run(**more: Any) -> tuple[list[int], bool, int]:
         found = ask_stored(world, "/Range", wire.RangeRequest(key=b"a/", range_end=b"a0", **more))

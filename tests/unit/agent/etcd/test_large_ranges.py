@@ -10,7 +10,7 @@ import pytest
 
 from coordd.messages.client import Read
 from coordd.messages.keyspace import KvChange, KvRead, Put
-from coordd.quotas import Places
+from coordd.quotas import Quota
 from coordd_agent.etcd import caller, chunks, kv
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EXHAUSTED, OUT_OF_RANGE, UNIMPLEMENTED
@@ -33,7 +33,7 @@ async def client(etcd: Etcd) -> Client:
         etcd.state.world.run(KvChange(Put(key_of(key), VALUE)))
     client = Client(more=kv.METHODS)
     client.cluster.requests = etcd.requests
-    client.cluster.memory = etcd.cluster.memory = Places(QUOTA, "bytes")
+    client.cluster.memory = etcd.cluster.memory = Quota(QUOTA, "bytes")
     return client
 
 

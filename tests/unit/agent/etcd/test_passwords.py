@@ -22,7 +22,7 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         order.append(user)
         return password
 
-    monkeypatch.setattr(passwords, "derived", derive)
+    monkeypatch.setattr(passwords, "derive_secret", derive)
     return order
 
 
@@ -33,7 +33,7 @@ async def test_guessing_one_password_does_not_block_other_logins(order: list[str
     assert await known.secret("s", "ann", "hers") == "hers"
     assert order.index("ann") <= 2
     assert await known.secret("s", "root", "his", "10.0.0.9") == "his", "from another host"
-    known.prove("s", "root", "right", "secret")
+    known.remember("s", "root", "right", "secret")
     assert await known.secret("s", "root", "right") == "secret"
     ends = await asyncio.gather(*guesses, return_exceptions=True)
     assert sum(isinstance(one, BusyError) for one in ends) == 2 * MAX_OF_USER - 1
@@ -52,7 +52,7 @@ async def test_guessing_many_names_does_not_block_logins_from_other_hosts(order:
 
 
 async def test_disconnected_caller_yields_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passwords, "derived", lambda salt, user, password: password)
+    monkeypatch.setattr(passwords, "derive_secret", lambda salt, user, password: password)
 
     known = Passwords()
     for gone_after in range(4):

@@ -13,11 +13,11 @@ from coordd.errors import NoLeaderError
 from coordd_agent.etcd import health
 from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.grpc import Calls
-from coordd_agent.etcd.connection.multiplexer import FirstBytes
+from coordd_agent.etcd.connection.multiplexer import ProtocolDetector
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.probes import Probes
-from coordd_agent.httpserver.cross_origin import Browsers
-from coordd_agent.httpserver.reply import settled
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
+from coordd_agent.httpserver.reply import await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer, bind
 from coordd_agent.httpserver.tls import Certificates
@@ -28,12 +28,12 @@ from tests.unit.agent.etcd.served import Etcd
 
 
 async def test_probes_report_whether_there_is_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "KEPT_S", 0)
+    monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     etcd = Etcd()
     probes = Probes(etcd.cluster, None)
 
     async def told(path: str, query: bytes = b"") -> tuple[int, bytes]:
-        reply = await settled(probes.answer(Incoming("GET", path.encode(), query)))
+        reply = await await_reply(probes.answer(Incoming("GET", path.encode(), query)))
         return reply.status, cast(bytes, reply.body)
 
     assert await told("/health") == (200, b'{"health":"true"}')
@@ -47,9 +47,9 @@ async def test_probes_report_whether_there_is_a_leader(monkeypatch: pytest.Monke
 
 
 async def test_a_leader_that_is_lost_for_some_time_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "KEPT_S", 0)
+    monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     etcd = Etcd()
-    waiting = [asyncio.ensure_future(etcd.cluster.health.lost()) for _ in range(2)]
+    waiting = [asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss()) for _ in range(2)]
     done, _ = await asyncio.wait(waiting, timeout=0.05)
     assert not done
     waiting[0].cancel()
@@ -58,12 +58,12 @@ async def test_a_leader_that_is_lost_for_some_time_ends_the_wait(monkeypatch: py
 
 
 async def test_waiter_that_arrives_as_the_last_one_leaves_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "KEPT_S", 0)
+    monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     etcd = Etcd()
-    first = asyncio.ensure_future(etcd.cluster.health.lost())
+    first = asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss())
     await asyncio.sleep(0.01)
     first.cancel()
-    second = asyncio.ensure_future(etcd.cluster.health.lost())
+    second = asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss())
     etcd.state.fault = NoLeaderError("no majority")
     await asyncio.wait_for(second, 60)
 
@@ -73,11 +73,11 @@ async def test_only_probes_get_in_without_the_certificate_that_clients_need(tmp_
     shown = create_certificate(authority, tmp_path, "h1", 1, ["localhost", "etcd.example.com"], [], client=False)
     own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
     files = TlsSettings(cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate)
-    certificates = Certificates(files, ("h2", "http/1.1"), let_all_in=True)
+    certificates = Certificates(files, ("h2", "http/1.1"), defer_client_check=True)
     etcd = Etcd()
-    browsers = Browsers((), lambda: certificates.names)
+    browsers = CrossOriginGuard((), lambda: certificates.names)
     answers = Probes(etcd.cluster, JsonGateway(etcd.cluster, {one.path: one for one in METHODS}, browsers))
-    speaks = partial(FirstBytes, Calls(etcd.cluster, {}, answers), Probes(etcd.cluster, None))
+    speaks = partial(ProtocolDetector, Calls(etcd.cluster, {}, answers), Probes(etcd.cluster, None))
     (port,) = own_ports(1)
 
     def ask(method: str, path: str, host: str = "localhost", *, certified: bool = True) -> int:
@@ -92,7 +92,7 @@ async def test_only_probes_get_in_without_the_certificate_that_clients_need(tmp_
             connection.close()
 
     listener = bind(f"127.0.0.1:{port}")
-    async with HttpServer(answers, HttpSettings(), listener, certificates.context, speaks=speaks):
+    async with HttpServer(answers, HttpSettings(), listener, certificates.context, protocol_factory=speaks):
         assert await asyncio.to_thread(ask, "GET", "/health", certified=False) == 200
         assert await asyncio.to_thread(ask, "POST", "/v3/kv/range", certified=False) == 403
         assert await asyncio.to_thread(ask, "POST", "/v3/kv/range") == 200

@@ -51,9 +51,9 @@ async def test_serializable_range_needs_no_leader_on_current_server(
 
 async def test_reported_revision_resets_with_new_cluster(etcd: Etcd) -> None:
     await etcd.call("Put", key=b"k")
-    etcd.cluster.saw(1_000)
+    etcd.cluster.observe_revision(1_000)
     etcd.state.name = "bootstrapped-again"
-    await etcd.cluster.look(now=True)
+    await etcd.cluster.refresh(now=True)
     assert etcd.cluster.revision == etcd.state.world.index
 
 

@@ -20,7 +20,7 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.json_form import to_json
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError
 from coordd_agent.etcd.pages import Pages
-from coordd_agent.etcd.watch import METHODS, PAUSE_S
+from coordd_agent.etcd.watch import METHODS, RETRY_DELAY_S
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.test_grpc import Client, NoAuthorizers, framed
 from tests.unit.agent.fakes import eventually
@@ -51,7 +51,7 @@ class History:
             raise DeniedError("token not found")
         return ReadResult(6, KvEvents((), 6)) if isinstance(body, Read) else Servers("c", "", ())
 
-    async def wait_there(self, body: Read, *rest: Any) -> ReadResult:
+    async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
         assert isinstance(body.query, ListKvEvents)
         position = body.query.revision, body.query.place
         self.asked.append(position)
@@ -111,7 +111,7 @@ async def test_an_event_goes_out_before_the_reply_to_its_write() -> None:
     events, written = loop.create_future(), loop.create_future()
 
     class Late(History):
-        async def wait_there(self, body: Read, *rest: Any) -> ReadResult:
+        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
             return await (loop.create_future() if events.done() else events)
 
         async def write(self, *rest: Any) -> ReplyBody:
@@ -157,7 +157,7 @@ async def test_watch_polls_while_it_gets_no_blocking_read(
     async def refuse(*arguments: Any) -> ReadResult:
         raise error("too many reads")
 
-    monkeypatch.setattr(etcd.requests, "wait_there", refuse)
+    monkeypatch.setattr(etcd.requests, "wait_at_server", refuse)
     monkeypatch.setattr(pages, "MIN_POLL_DELAY_S", 0)
     async with contextlib.aclosing(METHOD.run(Caller(etcd.cluster, ""), watch(key=b"a"))) as responses:
         assert (await anext(responses)).created
@@ -171,7 +171,7 @@ async def test_concurrent_polls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
     answer = asyncio.Event()
 
     class Full(History):
-        async def wait_there(self, body: Read, *rest: Any) -> ReadResult:
+        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
             raise BusyError("too many reads")
 
         async def ask(self, body: Body, *rest: Any) -> Any:
@@ -185,15 +185,15 @@ async def test_concurrent_polls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
     with pytest.raises(BusyError):
         await asyncio.wait_for(polls.pop(), 30)
     answer.set()
-    assert [page.found.revision for page in await asyncio.gather(*polls)] == [6, 6]
+    assert [page.changes.revision for page in await asyncio.gather(*polls)] == [6, 6]
 
 
 async def test_lagging_server_does_not_drop_part_of_a_revision() -> None:
     """The position stays where it was, also inside of a revision."""
 
     class Behind(History):
-        async def wait_there(self, body: Read, *rest: Any) -> ReadResult:
-            found = await super().wait_there(body)
+        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
+            found = await super().wait_at_server(body)
             return ReadResult(5, KvEvents((), 5)) if self.asked.count((6, 1)) == 1 else found
 
     cluster = Backend(cast(Any, Behind()), cast(Any, NoAuthorizers()))
@@ -204,8 +204,8 @@ async def test_a_watch_ends_when_another_cluster_answers() -> None:
     """Its servers were founded anew, and its revisions may be higher."""
 
     class Anew(History):
-        async def wait_there(self, body: Read, *rest: Any) -> ReadResult:
-            found = await super().wait_there(body)
+        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
+            found = await super().wait_at_server(body)
             assert isinstance(found.value, KvEvents)
             return ReadResult(6, replace(found.value, cluster=f"c{len(self.asked)}"))
 
@@ -223,7 +223,7 @@ async def test_watch_without_capacity_or_leader_starts_later(
     error: type[CoorddError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when that takes longer than a request may. etcd refuses no watch then."""
-    monkeypatch.setattr("coordd_agent.etcd.caller.REQUEST_S", 1.5 * PAUSE_S)
+    monkeypatch.setattr("coordd_agent.etcd.caller.REQUEST_S", 1.5 * RETRY_DELAY_S)
 
     class Refusing(History):
         refused = 0
@@ -292,7 +292,7 @@ async def test_a_shared_page_is_not_for_a_token_that_was_revoked_since() -> None
     history = History()
     shared = Pages(cast(Any, history))
     body = Read(ListKvEvents("a", "z"), index=1, wait_ms=1000)
-    assert (await shared.next(body, "t", 1)).found is (await shared.next(body, "t", 1)).found
+    assert (await shared.next(body, "t", 1)).changes is (await shared.next(body, "t", 1)).changes
     history.revoked = True
     with pytest.raises(DeniedError):
         await shared.next(body, "t", 1)
@@ -302,7 +302,7 @@ async def test_idle_watch_gets_progress_notifications_at_the_configured_interval
     """Kubernetes' API server compares its caches with what the history still has."""
 
     class Idle(History):
-        async def wait_there(self, body: Read, *rest: Any) -> ReadResult:
+        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
             await asyncio.sleep(body.wait_ms / 1000)
             return ReadResult(6, KvEvents((), 6))
 

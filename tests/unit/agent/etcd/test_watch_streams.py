@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coordd.client.routing import INDEXES
 from coordd.errors import CompactedError, NoLeaderError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody
-from coordd.messages.keyspace import BEHIND_ALL, KvEvents, ListKvEvents
+from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
 from coordd_agent.etcd import watch
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
@@ -96,7 +96,12 @@ def intercept_reads(etcd: Etcd, handle: Callable[[Read, Forward], Awaitable[Repl
 def is_progress_check(read: Read, key: str) -> bool:
     """Return whether this read checks that an idle watch of `key` misses nothing."""
     query = read.query
-    return isinstance(query, ListKvEvents) and query.key == key and query.revision != BEHIND_ALL and not read.wait_ms
+    return (
+        isinstance(query, ListKvEvents)
+        and query.key == key
+        and query.revision != AFTER_ALL_REVISIONS
+        and not read.wait_ms
+    )
 
 
 async def test_no_response_gets_between_fragments(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,7 +216,11 @@ async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -
     checked = asyncio.Event()
 
     async def compacted(read: Read, forward: Forward) -> ReplyBody:
-        if isinstance(read.query, ListKvEvents) and read.query.key == "old" and read.query.revision != BEHIND_ALL:
+        if (
+            isinstance(read.query, ListKvEvents)
+            and read.query.key == "old"
+            and read.query.revision != AFTER_ALL_REVISIONS
+        ):
             if not read.wait_ms:
                 checked.set()
             await checked.wait()

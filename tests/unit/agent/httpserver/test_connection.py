@@ -12,7 +12,7 @@ from coordd.errors import InUseError
 from coordd_agent.future import Future
 from coordd_agent.httpserver import protocol as connection_module
 from coordd_agent.httpserver import server as server_module
-from coordd_agent.httpserver.reply import Promised, Reply, plain
+from coordd_agent.httpserver.reply import PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer, bind
 from coordd_agent.settings import HttpSettings
@@ -30,7 +30,7 @@ class Echo:
         self.go = asyncio.Event()
         self.later = Future[Reply]()
 
-    def answer(self, incoming: Incoming) -> Promised:
+    def answer(self, incoming: Incoming) -> PendingReply:
         self.seen.append(incoming)
         if incoming.path == b"/slow":
             return self._slow(incoming)
@@ -247,7 +247,7 @@ async def test_pipelined_expect_header_gets_100_continue_in_order(server: HttpSe
     writer.write(request(first, close=False) + asks)
     await eventually(lambda: bool(echo.seen))
     echo.go.set()
-    echo.later.come(plain(200, "at last"))
+    echo.later.set_result(plain(200, "at last"))
     async with asyncio.timeout(60):
         assert (await reader.readuntil(b"HTTP/1.1 100 Continue\r\n\r\n")).startswith(b"HTTP/1.1 200 OK")
         writer.write(b"ok")
@@ -274,7 +274,7 @@ async def test_malformed_request_is_refused(server: HttpServer, echo: Echo, sent
 
 
 async def test_slow_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.05)
     monkeypatch.setattr(connection_module, "BODY_S", 0.05)
     async with serving() as (server, _):
@@ -287,17 +287,17 @@ async def test_slow_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) ->
 async def test_slow_pipelined_clients_are_disconnected(
     first: str, part: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.05)
     monkeypatch.setattr(connection_module, "BODY_S", 0.05)
     async with serving() as (server, echo):
         echo.go.set()
-        echo.later.come(plain(200, "at last"))
+        echo.later.set_result(plain(200, "at last"))
         assert b"HTTP/1.1 408 " in await talk(server, request(first, close=False) + part)
 
 
 async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.02)
     async with serving() as (server, echo):
         reader, writer = await connect(server)
@@ -313,7 +313,7 @@ async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeyp
 
 
 async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     async with serving(HttpSettings(idle_s=1)) as (server, _):
         assert (await talk(server, request(close=False))).endswith(b"/ ")
 
@@ -331,7 +331,7 @@ async def test_a_client_that_sends_nothing_more_is_answered(
         await eventually(lambda: bool(echo.seen))
         await asyncio.sleep(0.05)  # the end has arrived
         echo.go.set()
-        echo.later.come(plain(200, "at last"))
+        echo.later.set_result(plain(200, "at last"))
         async with asyncio.timeout(60):
             received = await reader.read()
         assert received.count(b"HTTP/1.1 200 OK") == 1 + more
@@ -375,7 +375,7 @@ async def test_all_are_answered_where_a_client_reads_slowly(
 
 
 async def test_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "WRITE_S", 0.05)
     async with serving() as (server, echo):
         asked: list[Incoming] = []
@@ -418,8 +418,8 @@ async def test_the_head_of_a_reply_has_no_lines_from_outside(server: HttpServer,
 @pytest.mark.parametrize("more", [0, 2])
 async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch, more: int) -> None:
     """`more`: connections beyond them that may show a management token."""
-    monkeypatch.setattr(server_module, "FOR_MANAGEMENT", more)
-    monkeypatch.setattr(server_module, "SHOW_S", 0.0)
+    monkeypatch.setattr(server_module, "MANAGEMENT_CONNECTIONS", more)
+    monkeypatch.setattr(server_module, "FIRST_REQUEST_TIMEOUT_S", 0.0)
     async with serving(HttpSettings(connections=16)) as (server, _):
         others = [await connect(server) for _ in range(16)]
         await eventually(lambda: len(server) == 16)
@@ -518,7 +518,7 @@ async def test_a_body_counts_until_it_is_done_with_also_without_its_client(serve
     writer.close()
     await eventually(lambda: not len(server))
     assert len(server.memory) == LIMIT
-    echo.later.come(Reply(200))
+    echo.later.set_result(Reply(200))
     await eventually(lambda: not len(server.memory))
 
 

@@ -7,7 +7,7 @@ import pytest
 from coordd.messages.command import KvPut
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.dns.names import names_of_node
-from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from tests.unit.agent.consul.served import Served
 
 NAMES = ("agent.example.com", "*.consul")
@@ -32,7 +32,7 @@ ID = "11111111-2222-3333-4444-555555555555"
     ],
 )
 def test_only_names_of_this_agent_are_answered(host: str, known: bool) -> None:
-    assert (Browsers(NAMES).fault({"host": host} if host else {}) == "") is known
+    assert (CrossOriginGuard(NAMES).rejection_reason({"host": host} if host else {}) == "") is known
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_only_names_of_this_agent_are_answered(host: str, known: bool) -> None:
 )
 def test_of_the_clusters_names_only_the_nodes_own_are_answered(host: str, known: bool) -> None:
     own = names_of_node("h1", ID, "10.0.0.1", ("consul", "coord"), "dc1")
-    assert (Browsers(own).fault({"host": host}) == "") is known
+    assert (CrossOriginGuard(own).rejection_reason({"host": host}) == "") is known
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_of_the_clusters_names_only_the_nodes_own_are_answered(host: str, known:
     ],
 )
 def test_pages_of_others_are_not_answered(origin: str, answered: bool) -> None:
-    assert (Browsers(NAMES).fault({"host": "127.0.0.1:8500", "origin": origin}) == "") is answered
+    assert (CrossOriginGuard(NAMES).rejection_reason({"host": "127.0.0.1:8500", "origin": origin}) == "") is answered
 
 
 async def test_no_page_of_a_browser_gets_an_answer(served: Served) -> None:

@@ -160,9 +160,9 @@ async def test_silent_connection_counts_towards_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int
 ) -> None:
     """`more`: connections beyond the limit that may show a management token."""
-    monkeypatch.setattr(server_module, "FOR_MANAGEMENT", more)
-    monkeypatch.setattr(server_module, "LOOK_S", 0.01)
-    monkeypatch.setattr(server_module, "SHOW_S", 600.0)
+    monkeypatch.setattr(server_module, "MANAGEMENT_CONNECTIONS", more)
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
+    monkeypatch.setattr(server_module, "FIRST_REQUEST_TIMEOUT_S", 600.0)
     monkeypatch.setattr(server_module, "HANDSHAKE_S", 600.0)
     authority = create_authority(tmp_path, "ours", 1)
     certificates = Certificates(settings(made(tmp_path, authority, "h1")))

@@ -11,7 +11,7 @@ from coordd_agent.etcd.connection.grpc import Calls
 from coordd_agent.etcd.connection.http2 import PREFACE, Http2
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.etcd.method import Method
-from coordd_agent.internal_errors import FAULTS
+from coordd_agent.internal_errors import INTERNAL_ERRORS
 from tests.unit.agent.etcd.test_grpc import Gateway, NoAuthorizers, count, echo, fail
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
@@ -67,7 +67,7 @@ class Link:
         self.to_server, self.to_client = bytearray(), bytearray()
         self.is_reading, self.closed = True, False
         self._is_full = False
-        self._faults = FAULTS.count
+        self._faults = INTERNAL_ERRORS.count
         self._loop_errors: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: self._loop_errors.append(context))
         self.server.connection_made(cast(Any, self))
@@ -91,11 +91,11 @@ class Link:
         """Run until no more bytes move, and return the frames that the client has read."""
         received, quiet = bytearray(), 0
         while quiet < 10:
-            before = len(self.to_server), len(self.server._rest), len(received), len(self.to_client)
+            before = len(self.to_server), len(self.server._buffer), len(received), len(self.to_client)
             self.deliver()
             await asyncio.sleep(0)
             received += self.receive() if reads else b""
-            moved = before != (len(self.to_server), len(self.server._rest), len(received), len(self.to_client))
+            moved = before != (len(self.to_server), len(self.server._buffer), len(received), len(self.to_client))
             quiet = 0 if moved else quiet + 1
         return list(frames_of(bytes(received)))
 
@@ -105,7 +105,7 @@ class Link:
         for _ in range(10):
             await asyncio.sleep(0)
         assert not self._loop_errors
-        assert FAULTS.count == self._faults
+        assert INTERNAL_ERRORS.count == self._faults
         assert not len(self.backend.memory)
 
     # --- asyncio.Transport ----------------------------------------------------------------------------------------------

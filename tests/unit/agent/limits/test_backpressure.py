@@ -73,7 +73,7 @@ async def test_connection_stops_reading_at_its_backlog(monkeypatch: pytest.Monke
     link.to_server += GREETING + calls("gate", 300)
     await link.settle()
     assert (gate.entered, link.is_reading) == (20, False)
-    link.server._heard -= http2.LOOK_S
+    link.server._received_at -= http2.KEEPALIVE_S
     for _ in range(3):
         link.server.expire()
     assert not link.closed, "the client is not silent; its frames are unread"

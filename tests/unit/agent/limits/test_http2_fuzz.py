@@ -207,7 +207,7 @@ async def test_mutated_sessions_close_cleanly_or_continue(seed: int, monkeypatch
     random = Random(seed)
     for _ in range(10):
         link, sent, received, next_stream = Link(), b"", [], 1
-        monkeypatch.setattr(link.backend.health, "answers", has_leader)
+        monkeypatch.setattr(link.backend.health, "has_leader", has_leader)
         link.backend.memory.maximum = random.choice((30_000, 100_000, 1 << 28))
         link.to_server += GREETING
         error_rate = random.choice((0.0, 0.03, 0.2))

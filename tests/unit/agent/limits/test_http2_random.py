@@ -122,7 +122,7 @@ class Session:
         self.pings.append(self.random.randbytes(8))
         self.client.ping(self.pings[-1])
 
-    def widen(self, *, greedy: bool = False) -> None:
+    def grow_window(self, *, greedy: bool = False) -> None:
         for number in [None, *self.calls] if greedy else [self.random.choice([None, *self.calls])]:
             with contextlib.suppress(StreamClosedError):
                 size = 100_000 if greedy else self.random.choice((1, 9, 5000, 100_000))
@@ -173,7 +173,7 @@ class Session:
                 self.completed += 1
 
     async def run(self, steps: int) -> None:
-        actions = (self.start_call, self.reset, self.change_setting, self.resize_table, self.ping, self.widen)
+        actions = (self.start_call, self.reset, self.change_setting, self.resize_table, self.ping, self.grow_window)
         actions += (self.send_data, self.transmit, self.receive)
         weights = [weight * self.random.uniform(0.2, 1) for weight in (2, 0.5, 1, 0.5, 0.5, 4, 20, 10, 10)]
         self.start_call()
@@ -186,7 +186,7 @@ class Session:
                 return
             if self.link.is_reading and not self.link.to_server:
                 self.send_data(greedy=True)
-                self.widen(greedy=True)
+                self.grow_window(greedy=True)
             self.transmit(greedy=True)
             self.receive(greedy=True)
             await asyncio.sleep(0)
@@ -197,7 +197,7 @@ class Session:
 async def test_every_call_gets_its_reply(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 2:  # backpressure all the time
         monkeypatch.setattr(stream, "HIGH_LOAD", 0.0)
-        for name, value in {"MAX_BACKLOG_IF_SCARCE": 1, "MAX_UPLOADS": 1, "FRAMES_PER_TURN": 5}.items():
+        for name, value in {"MAX_BACKLOG_IF_SCARCE": 1, "MAX_UPLOADS": 1, "FRAMES_PER_ITERATION": 5}.items():
             monkeypatch.setattr(http2, name, value)
     session = Session(seed)
     await session.run(steps=400)

@@ -124,7 +124,7 @@ async def test_long_queries_use_more_of_the_quota() -> None:
     async with started() as agent:
         reads = [blocking(f"{n}".ljust(1 << 20, "x"), 99) for n in range(40)]
         agent.cluster.running.clear()
-        tasks = await agent.start(agent.requests.wait_there(read, "", 999) for read in reads)
+        tasks = await agent.start(agent.requests.wait_at_server(read, "", 999) for read in reads)
         assert 0 < pending(tasks) < 20
 
 

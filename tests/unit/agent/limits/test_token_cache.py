@@ -15,7 +15,7 @@ from coordd.messages.client import Read
 from coordd.messages.command import AclBootstrap
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.httpserver.rate_limit import Rates
+from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.tls import common_name
 from tests.unit.agent.consul.served import StateCluster
 from tests.unit.agent.fakes import eventually
@@ -48,7 +48,7 @@ async def test_hanging_server_does_not_block_known_permissions(
     cluster = PausableCluster(acl=acl)
     authorizers = Authorizers(cluster)
     await authorizers.of("root")
-    monkeypatch.setattr(authorizers_module, "KEPT_S", -1.0)
+    monkeypatch.setattr(authorizers_module, "CACHE_TTL_S", -1.0)
     cluster.running.clear()
     async with asyncio.timeout(10):
         for _ in range(100):
@@ -128,7 +128,7 @@ async def test_lookups_of_unknown_tokens_are_bounded(monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize("length", [2000, 16_000])
 async def test_long_tokens_are_not_kept(length: int) -> None:
     cluster = PausableCluster()
-    authorizers, rates = Authorizers(cluster), Rates(10, lambda token: False)
+    authorizers, rates = Authorizers(cluster), RateLimiter(10, lambda token: False)
     await authorizers.of("root")
     tracemalloc.start()
     try:

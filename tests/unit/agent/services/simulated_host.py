@@ -155,21 +155,21 @@ class Host:
         self.registry = Registry(self._registry_changed, keeper.save_results_soon)
         run = keeper.new_run()
         keeper.begin_run(run)
-        self.syncer = AntiEntropy(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
+        self.anti_entropy = AntiEntropy(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
         self.runner = CheckRunner(self.registry, CheckSettings(), self._start_task, cluster, NODE.name)
         if results := keeper.results:
             self.registry.restore_results(results, self._wall_time())
         self.registrar = Registrar(self.registry, keeper, None, self._files())
         self._critical = CriticalServices(self.registry, self.registrar)
         self._is_running = True
-        self.runner.follow(self._wall_time())
+        self.runner.reconcile(self._wall_time())
         for work in (keeper.run(self.registry.saved_results), self.registrar.run(), self._critical.run()):
             self._start_task(work)
-        self._start_task(self.syncer.run())
+        self._start_task(self.anti_entropy.run())
         self.wait(2 * DISK_S)
 
     def stop(self) -> None:
-        self.run(self.syncer.end())
+        self.run(self.anti_entropy.shut_down())
         self._cancel_tasks()
 
     def kill(self) -> None:
@@ -196,11 +196,11 @@ class Host:
     def _registry_changed(self, checks: frozenset[str]) -> None:
         if not checks:
             self.on_adopt()
-        self.syncer.changed()
+        self.anti_entropy.changed()
         if not self._is_running:
             return
         if not checks:
-            self.runner.follow(self._wall_time())
+            self.runner.reconcile(self._wall_time())
         self.runner.checks_changed()
         self._critical.changed(checks, self.now)
 

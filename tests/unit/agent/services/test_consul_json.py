@@ -8,10 +8,10 @@ import pytest
 
 from coordd.messages.check import CheckSpec
 from coordd.messages.durations import format_duration
-from coordd.services.check_kinds import find_fault
+from coordd.services.check_kinds import find_error
 from coordd_agent.services import consul_json
 from coordd_agent.services.consul_checks import ConsulCheck, to_check
-from coordd_agent.services.consul_definitions import IN_REQUESTS
+from coordd_agent.services.consul_definitions import REQUEST_ALIASES
 from coordd_agent.services.consul_json import Duration, JsonError, StrictDuration, Unsigned, decode, parse_duration
 
 
@@ -262,11 +262,11 @@ HTTP: dict[str, Any] = COMMON | {"http": "http://h/", "headers": {"User-Agent": 
 def test_each_kind_of_consul_is_understood(given: dict[str, Any], expected: CheckSpec) -> None:
     spec = to_check(decode(json.dumps({"Name": "c", "Interval": "10s"} | given).encode(), ConsulCheck))
     assert spec == expected
-    assert find_fault(spec) is None
+    assert find_error(spec) is None
 
 
 def test_the_api_takes_some_names_in_snake_case_too() -> None:
     body = json.dumps({"Name": "c", "Interval": "10s", "HTTP": "http://h/", "disable_redirects": True}).encode()
-    assert not to_check(decode(body, ConsulCheck, aliases=IN_REQUESTS)).follow_redirects
+    assert not to_check(decode(body, ConsulCheck, aliases=REQUEST_ALIASES)).follow_redirects
     body = json.dumps({"Name": "c", "Interval": "10s", "H2PING": "h:1", "h2ping_use_tls": False}).encode()
-    assert not to_check(decode(body, ConsulCheck, aliases=IN_REQUESTS)).tls
+    assert not to_check(decode(body, ConsulCheck, aliases=REQUEST_ALIASES)).tls

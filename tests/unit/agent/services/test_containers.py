@@ -237,7 +237,7 @@ def test_unchanged_container_is_not_validated_again() -> None:
         return json.dumps([row({"coordd.name": name}), row({"coordd.nmae": "x"}, Names=["/odd"])]).encode()
 
     first, _ = describe_all(listed("web"), {})
-    assert first["odd"].fault.startswith("no label names the service")
+    assert first["odd"].error.startswith("no label names the service")
     again, _ = describe_all(listed("web"), first)
     assert all(again[name] is first[name] for name in ("web-1", "odd"))
     changed, _ = describe_all(listed("db"), first)
@@ -350,7 +350,7 @@ def engine() -> Iterator[Engine]:
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(container_engine, "_MIN_PAUSE_S", 0.01)
+    monkeypatch.setattr(container_engine, "_MIN_BACKOFF_S", 0.01)
 
 
 async def test_services_come_and_go_with_their_containers(engine: Engine, tmp_path: Path) -> None:

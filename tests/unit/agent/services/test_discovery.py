@@ -16,7 +16,7 @@ from coordd_agent.catalog.anti_entropy import STALL_S
 from coordd_agent.catalog.batches import MAX_ITEMS
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.services.persistence import RESULTS_FILE
-from coordd_agent.services.registrar import LOOK_S
+from coordd_agent.services.registrar import REAP_INTERVAL_S
 from coordd_agent.services.registrations import (
     FileContent,
     LocalCheck,
@@ -97,7 +97,7 @@ def test_registering_again_restarts_the_deregistration_timer(host: Host, how: st
         host.change(partial(register, definition=SHOP, specs=[TCP] * (how == "service"), keep_checks=True))
     host.wait(59)
     assert statuses(host) == {"shop": "critical"}
-    host.wait(2 * LOOK_S)
+    host.wait(2 * REAP_INTERVAL_S)
     assert statuses(host) == {}
 
 
@@ -218,7 +218,7 @@ def test_replacing_checks_never_shows_the_instance_as_passing(level: int, writes
         history = record_statuses(host)
         put(host, dead("c"))
         assert history == [{"shop": "critical"}] * writes
-        assert host.syncer.unsynced == 0
+        assert host.anti_entropy.unsynced == 0
         assert [info.check.id for info in host.cluster.entry().checks] == ["c"]
 
 
@@ -239,7 +239,7 @@ def test_service_with_more_checks_than_fit_one_write_begins_with_the_worst(host:
     history = record_statuses(host)
     reload(host, ServiceWithChecks(SHOP), checks=tuple(LocalCheck(spec, "shop") for spec in [*passing, dead("z")]))
     assert history == [{"shop": "critical"}] * 2
-    assert host.syncer.unsynced == 0
+    assert host.anti_entropy.unsynced == 0
 
 
 @pytest.mark.parametrize("count", [40, MAX_ITEMS])
@@ -253,7 +253,7 @@ def test_checks_that_move_along_a_chain_of_services_leave_none_passing(host: Hos
     reload(host, *services(1))
     assert {status for shown in history for status in shown.values()} == {"critical"}
     assert (len(history) == 1) == (count < MAX_ITEMS)
-    assert host.syncer.unsynced == 0
+    assert host.anti_entropy.unsynced == 0
 
 
 def test_old_check_stays_while_its_replacement_is_denied(host: Host) -> None:
@@ -283,7 +283,7 @@ def test_report_waits_for_a_hung_server_only_briefly_and_once(
     async def report(status: CheckStatus, output: str) -> None:
         await local.await_report(local.report("ttl", status, output))
 
-    local = LocalRequests(host.registry, host.registrar, host.runner, host.syncer, None, None)  # type: ignore[arg-type]
+    local = LocalRequests(host.registry, host.registrar, host.runner, host.anti_entropy, None, None)  # type: ignore[arg-type]
     put(host, msgspec.structs.replace(TTL, ttl_ms=6_000))
     monkeypatch.setattr(host.cluster, "write", lambda command, **options: asyncio.Event().wait())
     host.change(partial(add_check, spec=dead("other")))

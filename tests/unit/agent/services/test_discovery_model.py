@@ -286,7 +286,7 @@ class Discovery(RuleBasedStateMachine):
     def reload(self) -> None:
         self.may_vanish = {key for key, service in self.registered.services.items() if service.file}
         self.host.run(self.host.registrar.reload())
-        self.host.syncer.look_again()
+        self.host.anti_entropy.request_full_sync()
         self.may_vanish = set()
 
     @rule(is_killed=st.booleans(), down_s=st.sampled_from([0, 5, 20]))
@@ -311,7 +311,7 @@ class Discovery(RuleBasedStateMachine):
     @rule(denied=st.sets(SERVICE_IDS, max_size=1))
     def change_token(self, denied: set[str]) -> None:
         self.cluster.denied = denied
-        self.host.syncer.look_again()
+        self.host.anti_entropy.request_full_sync()
 
     @rule(seconds=st.sampled_from([0.05, 4, 12, 50]))
     def wait(self, seconds: float) -> None:

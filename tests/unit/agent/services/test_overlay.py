@@ -28,8 +28,8 @@ QUERIES = [
 
 
 def overlay_of(host: Host) -> LocalOverlay:
-    overlay = LocalOverlay(host.registry, host.syncer, host.cluster, lambda: None)  # type: ignore[arg-type]
-    host.syncer.on_stall_change = overlay.stall_changed
+    overlay = LocalOverlay(host.registry, host.anti_entropy, host.cluster, lambda: None)  # type: ignore[arg-type]
+    host.anti_entropy.on_stall_change = overlay.stall_changed
     return overlay
 
 
@@ -77,7 +77,7 @@ def test_overlay_adds_nothing_that_the_token_may_not_read(
         overlay = overlay_of(host)
         assert overlay.apply(query, empty, ALLOW_ALL) != empty
         assert overlay.apply(query, empty, authorizer) == empty
-        assert overlay.answer_alone(query, authorizer) is None
+        assert overlay.answer_locally(query, authorizer) is None
 
 
 def test_overlay_does_not_add_a_service_that_the_catalog_refuses() -> None:
@@ -109,7 +109,7 @@ def test_overlay_outlasts_the_outage_until_subscriptions_have_resumed() -> None:
         host.wait(0.1)
         host.cluster.writes_left = float("inf")
         host.wait(5)
-        assert not host.syncer.is_stalled
+        assert not host.anti_entropy.is_stalled
         assert overlay.apply(query, cached, ALLOW_ALL) == Health(())
         host.wait(LINGER_S)
         assert overlay.apply(query, cached, ALLOW_ALL) is cached

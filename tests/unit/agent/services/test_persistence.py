@@ -59,37 +59,37 @@ def test_servers_that_were_learned_count_until_the_file_names_another_cluster(tm
     """The file may be old, and all that it names be replaced by now."""
     learned, old, moved = {"10.0.0.1:1": "a", "10.0.0.2:1": "b"}, {"10.0.0.9:1": "gone"}, {"10.0.0.1:1": "another"}
     keeper = started(tmp_path)
-    assert keeper.servers_beside(old) == ({}, {})
+    assert keeper.learned_servers(old) == ({}, {})
     asyncio.run(keeper.save_servers(learned))
     for configured in (old, {"alpha:1": "a"}, {"10.0.0.7:1": "new", "10.0.0.2:1": "b"}):
-        assert started(tmp_path).servers_beside(configured) == (learned, {})
+        assert started(tmp_path).learned_servers(configured) == (learned, {})
     for _ in range(2):
-        assert started(tmp_path).servers_beside(moved) == ({}, {})
+        assert started(tmp_path).learned_servers(moved) == ({}, {})
 
 
 def test_servers_that_an_earlier_version_learned_are_in_reserve(tmp_path: Path) -> None:
     """It did not write down what its file named then."""
     (tmp_path / "servers.json").write_text('{"10.0.0.1:1": "a"}')
-    assert started(tmp_path).servers_beside({"10.0.0.9:1": "gone"}) == ({}, {"10.0.0.1:1": "a"})
-    assert started(tmp_path).servers_beside({"10.0.0.9:1": "a"}) == ({"10.0.0.1:1": "a"}, {})
+    assert started(tmp_path).learned_servers({"10.0.0.9:1": "gone"}) == ({}, {"10.0.0.1:1": "a"})
+    assert started(tmp_path).learned_servers({"10.0.0.9:1": "a"}) == ({"10.0.0.1:1": "a"}, {})
 
 
 async def test_first_results_are_saved_at_once_and_later_ones_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A service whose check has no result after a crash is not in DNS."""
-    monkeypatch.setattr(module, "RESULTS_PAUSE_S", 3600.0)
+    monkeypatch.setattr(module, "RESULTS_INTERVAL_S", 3600.0)
     keeper = started(tmp_path)
     now = [b"1"]
     running = asyncio.ensure_future(keeper.run(lambda: now[-1]))
-    keeper.save_results_soon(first=False)
+    keeper.save_results_soon(urgent=False)
     await eventually(lambda: keeper.results == b"1")
     now.append(b"2")
-    keeper.save_results_soon(first=False)
-    await asyncio.sleep(2 * module.FIRST_RESULTS_PAUSE_S)
+    keeper.save_results_soon(urgent=False)
+    await asyncio.sleep(2 * module.URGENT_RESULTS_INTERVAL_S)
     assert keeper.results == b"1"
     now.append(b"3")
-    keeper.save_results_soon(first=True)
+    keeper.save_results_soon(urgent=True)
     await eventually(lambda: keeper.results == b"3")
     running.cancel()
 
@@ -117,16 +117,16 @@ def test_an_end_that_comes_with_the_first_result_of_a_check_is_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The agent would wait for ever for the task that writes results."""
-    monkeypatch.setattr(module, "FIRST_RESULTS_PAUSE_S", 0)
+    monkeypatch.setattr(module, "URGENT_RESULTS_INTERVAL_S", 0)
 
     async def run() -> None:
         keeper = started(tmp_path)
         saved: list[bytes] = []
         task = asyncio.create_task(keeper.run(lambda: saved.append(b"") or b"{}"))
-        keeper.save_results_soon(first=False)
+        keeper.save_results_soon(urgent=False)
         await eventually(lambda: bool(saved) and (tmp_path / module.RESULTS_FILE).exists())
         await asyncio.sleep(0.05)  # now it waits for a first result
-        keeper.save_results_soon(first=True)
+        keeper.save_results_soon(urgent=True)
         task.cancel()
         async with asyncio.timeout(10):
             await asyncio.wait((task,))

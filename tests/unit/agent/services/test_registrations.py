@@ -8,7 +8,7 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec
 from coordd.services.service import SERVICE, Field
 from coordd.settings.config import Setting
-from coordd.settings.formats import Form
+from coordd.settings.formats import Format
 from coordd_agent.services import registrations
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
@@ -58,9 +58,11 @@ def test_a_request_may_say_what_a_file_may(monkeypatch: pytest.MonkeyPatch) -> N
     with pytest.raises(InvalidError, match="weight_passing = 0: must be a whole number from 1 to 65535"):
         register(NO_REGISTRATIONS, ServiceDefinition("web", "web", weight_passing=0), [])
     short = Setting(
-        help="who looks after it", default="", form=Form("a short text", lambda text: "too long" if text[9:] else None)
+        help="who looks after it",
+        default="",
+        form=Format("a short text", lambda text: "too long" if text[9:] else None),
     )
-    table = (*SERVICE, Field("owner", str, short, "Owner", is_later=True))
+    table = (*SERVICE, Field("owner", str, short, "Owner", is_extension=True))
     monkeypatch.setattr(registrations, "SERVICE", table)
     assert register(NO_REGISTRATIONS, WEB, [], later={"owner": "anna"}).services["web"].later == {"owner": "anna"}
     with pytest.raises(InvalidError, match=r"owner = 'aaa.*: must be a short text \(too long\)"):

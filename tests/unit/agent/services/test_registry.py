@@ -66,7 +66,7 @@ def test_first_result_is_saved_even_if_it_equals_the_initial_status() -> None:
     put_service(registry, WEB, [TCP])
     registry.report("service:web", "critical", "")
     assert saved == [True]
-    assert registry.checks["service:web"].known
+    assert registry.checks["service:web"].has_result
 
 
 def test_results_outlive_a_restart() -> None:
@@ -79,7 +79,7 @@ def test_results_outlive_a_restart() -> None:
     soon = Registry()
     soon.restore_results(saved, wall_now=1059.0)
     soon.adopt(registry.registered)
-    assert (soon.checks["service:web"].status, soon.checks["service:web"].known) == ("passing", True)
+    assert (soon.checks["service:web"].status, soon.checks["service:web"].has_result) == ("passing", True)
     assert (soon.checks["service:web:2"].status, soon.checks["service:web:2"].output) == ("warning", "so so")
 
     late = Registry()
@@ -224,8 +224,8 @@ def test_success_restarts_the_timer() -> None:
 
 
 async def test_service_is_deregistered_even_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(of_registrar, "MIN_S", 0.05)
-    monkeypatch.setattr(of_registrar, "LOOK_S", 0.01)
+    monkeypatch.setattr(of_registrar, "MIN_CRITICAL_S", 0.05)
+    monkeypatch.setattr(of_registrar, "REAP_INTERVAL_S", 0.01)
     registry, services = watched(1, 0)
     check = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=1)
     file = FileContent("x.toml", (ServiceWithChecks(ServiceDefinition("db", "db"), (check,)),))

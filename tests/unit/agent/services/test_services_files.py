@@ -15,8 +15,8 @@ def load(directory: Path, **files: str) -> tuple[Registrations, dict[str, str]]:
     for name, text in files.items():
         (directory / ".".join(name.rsplit("_", 1))).write_text(text)
     read = read_files(directory)
-    known, refused = apply_files(NO_REGISTRATIONS, read.contents, read.faults)
-    return known, {Path(file).name: fault for file, fault in {**read.faults, **refused}.items()}
+    known, refused = apply_files(NO_REGISTRATIONS, read.contents, read.errors)
+    return known, {Path(file).name: fault for file, fault in {**read.errors, **refused}.items()}
 
 
 JSON = """{

@@ -79,7 +79,7 @@ def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, 
     assert [agent.dns.service_ttl_of(name) for name in ("web", "db")] == [10, 5]
     assert agent.checks.scripts == "files"
     files = read_files(agent.services_dir)
-    assert files.faults == {}
+    assert files.errors == {}
     services = {one.definition.id: one for content in files.contents for one in content.services}
     assert set(services) == {"web", "pg-main", "pg-replica", "smtp", "imap", "redis"}
     assert services["redis"].definition.meta == {"note": "für alle"}

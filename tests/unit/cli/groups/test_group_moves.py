@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from coordd.errors import ConflictError, MovedError, RequestError, TimedOutError
 from coordd.messages import command as c
 from coordd.messages.client import Body, Info, Read, ReadResult, ServerInfo, Servers, ServersRequest, Write, Written
-from coordd.messages.codec import asked_remote
+from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import command_decoder
 from coordd.messages.datacenter import Elsewhere, RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, BelongTo, EndMove
-from coordd.messages.mirror import Copies, CopyInfo, CopyKeys, FollowKeys, ListCopies
+from coordd.messages.mirror import CopyKeys, FollowKeys, ListCopies, MirrorInfo, Mirrors
 from coordd.types import ServerId
 from coordd_cli.commands.groups import moves
 from coordd_cli.commands.groups.moves import Clusters, wait
@@ -57,7 +57,7 @@ class Place:
     def ask(self, ask: Any) -> Any:
         body, name = ask.body, "main"
         if isinstance(body, Elsewhere):
-            name, body = body.datacenter, asked_remote(body)
+            name, body = body.datacenter, unwrap_forwarded(body)
         answer = ask.result(self._answer(name, body))
         self.asked += 1
         if self.copies:
@@ -82,7 +82,7 @@ class Place:
         """Do what the copier of a cluster does next."""
         here = self.worlds[name]
         found = here.value(ListCopies())
-        assert isinstance(found, Copies)
+        assert isinstance(found, Mirrors)
         for one in found.copies:
             there = self.worlds[one.datacenter]
             if one.tells is not None:
@@ -99,7 +99,7 @@ class Place:
         """Check that one cluster alone answers for the keys, and that nothing is under way."""
         assert pairs(self.worlds[home], P) == KEYS
         for name, world in self.worlds.items():
-            assert world.value(ListCopies()) == Copies(())
+            assert world.value(ListCopies()) == Mirrors(())
             if name != home:
                 with pytest.raises(MovedError):
                     pairs(world, P)
@@ -182,7 +182,7 @@ def test_servers_that_know_no_groups_are_named() -> None:
 def test_a_wait_says_what_it_waits_for_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place()
     place.copies = False
-    monkeypatch.setattr(moves, "PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr(moves, "STALL_TIMEOUT_SECONDS", 0.05)
     with pytest.raises(TimedOutError, match="metrics copies m/ from main"):
         WAYS["metrics"](place.clusters())
 
@@ -190,13 +190,13 @@ def test_a_wait_says_what_it_waits_for_and_ends(monkeypatch: pytest.MonkeyPatch)
 def test_keys_that_are_written_faster_than_mirrored_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place()
     late = replace(copy_of(place), whole=True, heard_at=2, current_at=1)
-    monkeypatch.setattr(moves, "PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr(moves, "STALL_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(moves.Side, "copy", lambda self, prefix: late if self.name == "metrics" else None)
     with pytest.raises(TimedOutError, match="has not caught up with what programs write below m/"):
         WAYS["metrics"](place.clusters())
 
 
-def copy_of(place: Place) -> CopyInfo:
+def copy_of(place: Place) -> MirrorInfo:
     """A copy that the group metrics has just begun."""
     place.worlds["metrics"].done(FollowKeys(P, "main"))
     return info(place.worlds["metrics"], P)

@@ -1,5 +1,5 @@
-"""Runs of servers that found a cluster: real `BootstrapTalk`s under chance, which loses, repeats and delays what they say, kills
-them at each write, and takes disks away.
+"""Randomized runs of real `BootstrapParticipant`s. The network loses, repeats and delays messages; the run kills
+servers at each write, and wipes disks.
 
     python -m tests.unit.server.bootstrap.runs 10000
 
@@ -11,8 +11,8 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 
-from coordd.messages.bootstrap import FoundingAnswer, FoundingQuestion
-from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply
+from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId, make_server_id
 
@@ -34,7 +34,7 @@ class Life:
             make_server_id(name, f"{chance.getrandbits(128):032x}"), f"{name}:1", f"{name}:2", name, True
         )
         self.record = BootstrapRecord()
-        self.talk: BootstrapTalk | None = None
+        self.talk: BootstrapParticipant | None = None
         self.led: Configuration | None = None
         """By a leader's word."""
 
@@ -53,7 +53,7 @@ class Run:
         self.lost = self.chance.choice([0, 1, 1]) if len(self.names) > 2 else 0
         self.present = {name: Life(name, self.chance) for name in self.names}
         self.lives = {life.member.id: life for life in self.present.values()}
-        self.net: list[tuple[ServerId, str, FoundingQuestion | FoundingAnswer]] = []
+        self.net: list[tuple[ServerId, str, BootstrapMessage | BootstrapReply]] = []
         """(from, name or identity of the receiver, message)"""
         self.counts: Counter[str] = Counter()
 
@@ -66,7 +66,7 @@ class Run:
                 raise KilledError
             life.record = record
 
-        life.talk = BootstrapTalk(
+        life.talk = BootstrapParticipant(
             me=life.member,
             cluster_name="test",
             names=self.names,
@@ -93,10 +93,10 @@ class Run:
         elif life.acts is None or not self.elects(life.acts):
             self.net += [(life.member.id, to, message) for to, message in life.talk.turn()]
 
-    def deliver(self, sender: ServerId, life: Life, message: FoundingQuestion | FoundingAnswer) -> None:
+    def deliver(self, sender: ServerId, life: Life, message: BootstrapMessage | BootstrapReply) -> None:
         if life.talk is None:
             return
-        if isinstance(message, FoundingQuestion):
+        if isinstance(message, BootstrapMessage):
             if (answer := life.talk.heard(message)) is not None:
                 self.net.append((life.member.id, sender, answer))
         else:

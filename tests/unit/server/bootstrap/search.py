@@ -19,8 +19,8 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import NamedTuple, TypeAlias
 
-from coordd.messages.bootstrap import Ask, Belongs, Found, Free, Overtaken
-from coordd.server.bootstrap.protocol import act, answer, ask, conclude
+from coordd.messages.bootstrap import AlreadyMember, BallotRejected, Commit, Prepare, Promise
+from coordd.server.bootstrap.protocol import commit, conclude, handle_prepare, prepare
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId, make_server_id
 from tests.unit.server.builders import expect
@@ -44,7 +44,7 @@ class Life(NamedTuple):
 
 
 Lives: TypeAlias = tuple[Life, ...]
-Sent: TypeAlias = Ask | Found | Free | Belongs
+Sent: TypeAlias = Prepare | Commit | Promise | AlreadyMember
 State: TypeAlias = tuple[Lives, frozenset[Sent]]
 Outcome: TypeAlias = tuple[Lives, frozenset[Sent]]
 
@@ -83,18 +83,20 @@ class _Search:
 
     def asks(self, lives: Lives, me: int, number: int) -> Outcome:
         life, member = lives[me], self.member(me, 0)
-        record = ask(life.record, member.id, (number - 1, member.id))
-        return _with(lives, me, life._replace(record=record, telling=None)), frozenset([Ask(record.promised, "", ())])
+        record = prepare(life.record, member.id, (number - 1, member.id))
+        return _with(lives, me, life._replace(record=record, telling=None)), frozenset(
+            [Prepare(record.promised, "", ())]
+        )
 
-    def answers(self, lives: Lives, me: int, message: Ask) -> Outcome:
+    def answers(self, lives: Lives, me: int, message: Prepare) -> Outcome:
         life = lives[me]
-        record, reply = answer(
+        record, reply = handle_prepare(
             life.record, self.member(me, life.name), life.acts.cluster_id if life.acts else "", message.ballot
         )
-        sent: frozenset[Sent] = frozenset() if isinstance(reply, Overtaken) else frozenset([reply])
+        sent: frozenset[Sent] = frozenset() if isinstance(reply, BallotRejected) else frozenset([reply])
         return _with(lives, me, life._replace(record=record)), sent
 
-    def concludes(self, lives: Lives, me: int, answers: Mapping[str, Free | Belongs]) -> Outcome | None:
+    def concludes(self, lives: Lives, me: int, answers: Mapping[str, Promise | AlreadyMember]) -> Outcome | None:
         life, member = lives[me], self.member(me, 0)
         ballot = life.record.promised
         if life.telling is not None:
@@ -103,12 +105,12 @@ class _Search:
         result = conclude(life.record, member, answers, others, self.found)
         if result is None:
             return None
-        record = act(life.record, member.id, ballot, result) or life.record
-        return _with(lives, me, life._replace(record=record, telling=result)), frozenset([Found(ballot, result)])
+        record = commit(life.record, member.id, ballot, result) or life.record
+        return _with(lives, me, life._replace(record=record, telling=result)), frozenset([Commit(ballot, result)])
 
-    def is_told(self, lives: Lives, me: int, message: Found) -> Outcome | None:
+    def is_told(self, lives: Lives, me: int, message: Commit) -> Outcome | None:
         life = lives[me]
-        record = act(life.record, self.member(me, life.name).id, message.ballot, message.configuration)
+        record = commit(life.record, self.member(me, life.name).id, message.ballot, message.configuration)
         if life.acts is None and record is not None:
             return _with(lives, me, life._replace(record=record)), frozenset()
         return None
@@ -126,12 +128,12 @@ class _Search:
 
     # --- all of them
 
-    def choices(self, lives: Lives, net: frozenset[Sent], ballot: object) -> list[dict[str, Free | Belongs]]:
+    def choices(self, lives: Lives, net: frozenset[Sent], ballot: object) -> list[dict[str, Promise | AlreadyMember]]:
         """Each way to have one answer of each name, or none."""
-        found: list[dict[str, Free | Belongs]] = [{}]
-        answers = [m for m in net if isinstance(m, Free | Belongs) and m.ballot == ballot]
+        found: list[dict[str, Promise | AlreadyMember]] = [{}]
+        answers = [m for m in net if isinstance(m, Promise | AlreadyMember) and m.ballot == ballot]
         for reply in answers:
-            name = lives[self.who[reply.member.id if isinstance(reply, Free) else reply.sender]].name
+            name = lives[self.who[reply.member.id if isinstance(reply, Promise) else reply.sender]].name
             found += [{**one, str(name): reply} for one in found if str(name) not in one]
         return found
 
@@ -148,9 +150,9 @@ class _Search:
                 for answers in self.choices(lives, net, life.record.promised) if life.telling is None else ():
                     yield me, "founds", self.concludes(lives, me, answers)
             for message in net:
-                if isinstance(message, Ask) and life.name != 0:
+                if isinstance(message, Prepare) and life.name != 0:
                     yield me, "answers", self.answers(lives, me, message)
-                elif isinstance(message, Found):
+                elif isinstance(message, Commit):
                     yield me, "is told", self.is_told(lives, me, message)
             for configuration in configurations:
                 yield me, "is led", self.is_led(lives, me, configuration)
@@ -167,9 +169,9 @@ class _Search:
         return frozenset(
             m
             for m in net
-            if isinstance(m, Ask)
-            or (isinstance(m, Found) and any(one.id in waiting for one in m.configuration.members))
-            or (isinstance(m, Free | Belongs) and (newest is None or m.ballot in newest))
+            if isinstance(m, Prepare)
+            or (isinstance(m, Commit) and any(one.id in waiting for one in m.configuration.members))
+            or (isinstance(m, Promise | AlreadyMember) and (newest is None or m.ballot in newest))
         )
 
     # --- what must be true
@@ -187,15 +189,15 @@ class _Search:
         for _ in range(2):
             highest = max(life.record.promised[0] for life in lives)
             lives, asked = self.asks(lives, up[0], highest + 1)
-            message = expect(Ask, *asked)
-            answers: dict[str, Free | Belongs] = {}
+            message = expect(Prepare, *asked)
+            answers: dict[str, Promise | AlreadyMember] = {}
             for me in up[1:]:
                 lives, sent = self.answers(lives, me, message)
-                answers |= {str(lives[me].name): reply for reply in sent if isinstance(reply, Free | Belongs)}
+                answers |= {str(lives[me].name): reply for reply in sent if isinstance(reply, Promise | AlreadyMember)}
             lives, told = self.concludes(lives, up[0], answers) or (lives, frozenset())
             for found in told:
                 for me in up:
-                    assert isinstance(found, Found)
+                    assert isinstance(found, Commit)
                     lives, _ = self.is_told(lives, me, found) or (lives, None)
             for configuration in {life.acts for life in lives if life.acts}:
                 for me in up:
@@ -215,7 +217,7 @@ class _Search:
             record = one.record
             if record.configuration is None:
                 continue
-            found = Found(record.told, record.configuration)
+            found = Commit(record.told, record.configuration)
             if not all(lives[me].acts or self.is_told(lives, me, found) for me in range(1, len(lives))):
                 return "a majority waits for the founder"
         return None

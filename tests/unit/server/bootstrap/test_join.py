@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from coordd.messages.bootstrap import Ask, Here
+from coordd.messages.bootstrap import JoinRequest, Prepare
 from coordd.messages.client import (
     PROTOCOL_VERSION,
     Error,
@@ -19,20 +19,20 @@ from coordd.messages.client import (
     ServersRequest,
 )
 from coordd.messages.codec import decode_reply, encode_request
-from coordd.messages.join import MAX_MEETING_BYTES, Greeting, encode_greeting
+from coordd.messages.join import MAX_JOIN_BYTES, Greeting, encode_greeting
 from coordd.resolver.hosts import Resolver
-from coordd.server.bootstrap.join import Meeting
-from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.server.bootstrap.join import JoinPort
+from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.transport.clients import Connection, Context, close_context, open_context
-from coordd.transport.join import MeetingSocket
+from coordd.transport.join import JoinSocket
 from coordd.transport.security import ClusterSecret, Gate, KeyPair, generate
 from coordd.types import Configuration, Member, ServerId
 from tests.support.ports import own_ports
 from tests.unit.server import support
 from tests.unit.server.builders import sid
 
-SECRET = ClusterSecret(ClusterSecret.draw())
+SECRET = ClusterSecret(ClusterSecret.generate())
 PATIENCE = 30.0
 
 
@@ -56,7 +56,7 @@ class Host:
         self.listed: tuple[ServerInfo, ...] = ()
         self.greeted: list[ServerId] = []
         self.told: list[Servers] = []
-        self.talk = BootstrapTalk(
+        self.talk = BootstrapParticipant(
             me=self.member,
             cluster_name="test",
             names=list(ports),
@@ -68,17 +68,17 @@ class Host:
         address = f"127.0.0.1:{ports[name]}"
         seeds = tuple(f"{other}=127.0.0.1:{port}" for other, port in ports.items())
         doors = SimpleNamespace(
-            meeting=MeetingSocket.open(self.context, secret.pair, address, self.gate, MAX_MEETING_BYTES),
+            meeting=JoinSocket.open(self.context, secret.pair, address, self.gate, MAX_JOIN_BYTES),
             secret=secret,
             context=self.context,
         )
-        self.meeting = Meeting(
+        self.meeting = JoinPort(
             support.ports(settings=SimpleNamespace(name=name, seeds=seeds), resolver=Resolver(), log=self.log),
             cast(Any, doors),
             self.pair,
             self.talk,
             cast(Any, SimpleNamespace(overview=self, refused=lambda reason: None)),
-            here=lambda: Here(self.member, "", 1, 1),
+            here=lambda: JoinRequest(self.member, "", 1, 1),
             greeted=lambda here: self.greeted.append(here.member.id),
             told=lambda servers, now: self.told.append(servers),
         )
@@ -135,7 +135,7 @@ def test_servers_that_share_a_secret_found_a_cluster_and_learn_each_others_keys(
 
 def test_wrong_secret_is_logged_on_both_sides(hosts: list[Host]) -> None:
     ports = ports_of("s1", "s2")
-    hosts += [Host("s1", ports), Host("s2", ports, ClusterSecret(ClusterSecret.draw()))]
+    hosts += [Host("s1", ports), Host("s2", ports, ClusterSecret(ClusterSecret.generate()))]
     until(lambda: all(len(host.log.lines) >= 2 for host in hosts), hosts, hurry=10)
     for host in hosts:
         assert any("has it the same secret?" in line for line in host.log.lines)
@@ -188,7 +188,7 @@ def test_public_key_reveals_only_the_server_list(hosts: list[Host]) -> None:
     hosts.append(host := Host("s2", ports))
     host.listed = (ServerInfo(host.id, "s2:1", "s2:2", host.pair.public, True, False),)
     stranger = generate()
-    question = Ask((1, sid("s1")), "test", ("s1", "s2"))
+    question = Prepare((1, sid("s1")), "test", ("s1", "s2"))
     info = encode_request(Request(PROTOCOL_VERSION, 6, "", 1000, InfoRequest()))
     copied = SECRET.prove(generate().public)
     frames = [encode_greeting(Greeting(proof, question)) for proof in (b"", copied)]

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from coordd.errors import DamagedError
-from coordd.messages.bootstrap import NO_BALLOT, Belongs, Free, Overtaken
-from coordd.server.bootstrap.protocol import act, answer, ask, conclude
+from coordd.messages.bootstrap import NO_BALLOT, AlreadyMember, BallotRejected, Promise
+from coordd.server.bootstrap.protocol import commit, conclude, handle_prepare, prepare
 from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
 from coordd.types import Configuration, Member
 from tests.correctness.sim.mutation import Edit, planted
@@ -46,37 +46,43 @@ def test_search_finds_planted_bugs(fault: Edit) -> None:
 
 
 def test_a_promise_yields_only_to_a_higher_ballot() -> None:
-    record, reply = answer(BootstrapRecord(), TWO, "", BALLOT)
-    assert reply == Free(BALLOT, TWO)
-    assert answer(record, TWO, "", NO_BALLOT) == (record, Overtaken(BALLOT, TWO.id))
-    higher, _ = answer(record, TWO, "", (2, ONE.id))
+    record, reply = handle_prepare(BootstrapRecord(), TWO, "", BALLOT)
+    assert reply == Promise(BALLOT, TWO)
+    assert handle_prepare(record, TWO, "", NO_BALLOT) == (record, BallotRejected(BALLOT, TWO.id))
+    higher, _ = handle_prepare(record, TWO, "", (2, ONE.id))
     assert higher.promised == (2, ONE.id)
 
 
 def test_cluster_member_says_so_and_promises_nothing() -> None:
     record = BootstrapRecord(BALLOT, found((ONE, TWO)), BALLOT)
-    assert answer(record, TWO, "c1", (5, ONE.id)) == (record, Belongs((5, ONE.id), TWO.id, "c1", record.configuration))
+    assert handle_prepare(record, TWO, "c1", (5, ONE.id)) == (
+        record,
+        AlreadyMember((5, ONE.id), TWO.id, "c1", record.configuration),
+    )
 
 
 def test_proposer_uses_a_higher_ballot_than_it_has_used_or_seen() -> None:
-    assert ask(BootstrapRecord((3, ONE.id)), ONE.id, (7, TWO.id)).promised == (8, ONE.id)
-    assert ask(BootstrapRecord((3, ONE.id)), ONE.id, NO_BALLOT).promised == (4, ONE.id)
+    assert prepare(BootstrapRecord((3, ONE.id)), ONE.id, (7, TWO.id)).promised == (8, ONE.id)
+    assert prepare(BootstrapRecord((3, ONE.id)), ONE.id, NO_BALLOT).promised == (4, ONE.id)
 
 
 def test_server_acts_forever_on_its_first_commit() -> None:
     first, second = found((ONE, TWO, THREE)), Configuration("c2", "test", (ONE, TWO))
-    record = act(BootstrapRecord(BALLOT), TWO.id, BALLOT, first)
+    record = commit(BootstrapRecord(BALLOT), TWO.id, BALLOT, first)
     assert record == BootstrapRecord(BALLOT, first, BALLOT)
-    assert act(record, TWO.id, BALLOT, second) is None
-    assert act(BootstrapRecord(BALLOT), TWO.id, BALLOT, found((ONE, THREE))) is None
+    assert commit(record, TWO.id, BALLOT, second) is None
+    assert commit(BootstrapRecord(BALLOT), TWO.id, BALLOT, found((ONE, THREE))) is None
 
 
 def test_existing_cluster_is_not_bootstrapped_again() -> None:
     """Its configuration is passed on, if it is known."""
     remote = found((TWO, THREE))
-    answers: dict[str, Free | Belongs] = {"s2": Belongs(BALLOT, TWO.id, "c1", remote), "s3": Free(BALLOT, THREE)}
+    answers: dict[str, Promise | AlreadyMember] = {
+        "s2": AlreadyMember(BALLOT, TWO.id, "c1", remote),
+        "s3": Promise(BALLOT, THREE),
+    }
     assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], found) == remote
-    answers["s2"] = Belongs(BALLOT, TWO.id, "c1", None)
+    answers["s2"] = AlreadyMember(BALLOT, TWO.id, "c1", None)
     assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], found) is None
 
 

@@ -214,10 +214,10 @@ def test_core_is_notified_of_dropped_messages_and_of_recovery(make_world: MakeWo
     assert world.observed.dropped
     leading = world.node.raft.replica.leading
     assert leading is not None
-    world.node.look_at_links(frozenset(world.peers[1:]), world.now)
+    world.node.check_links(frozenset(world.peers[1:]), world.now)
     assert leading.peers[peer].state.name == "PROBE"
     world.wire.cut = set()
-    world.node.look_at_links(frozenset(world.peers), world.now)
+    world.node.check_links(frozenset(world.peers), world.now)
     world.pass_time(0.2)
     assert leading.peers[peer].match == world.node.raft.replica.log.last
 

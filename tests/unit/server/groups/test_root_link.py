@@ -35,7 +35,7 @@ def test_the_leader_says_it_once_all_servers_can_know_it(make_desk: MakeDesk) ->
         desk.pass_time(1)
     ((row, servers),) = machine.datacenters()
     assert (row.name, row.cluster_id, row.known_as, servers[0].address) == ("main", "c1", "metrics", "h:1")
-    assert machine.is_together_with("main")
+    assert machine.is_colocated_with("main")
     applied = machine.applied
     belonging.tick(desk.now)
     desk.pass_time(0.1)

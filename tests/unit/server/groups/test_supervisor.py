@@ -56,7 +56,7 @@ def test_the_settings_of_a_groups_server_follow_from_those_of_this_one(tmp_path:
     one, two = (written(tmp_path, PLAN, own(tmp_path, name, zone="z1", raft=raft)) for name in ("s1", "s2"))
     assert (one.name, one.cluster_name, one.zone, one.admit) == ("s1", "metrics", "z1", True)
     assert (one.raft_address, one.client_address) == ("0.0.0.0:8320", "0.0.0.0:8321")
-    assert one.join_address == "0.0.0.0:8322"
+    assert one.join_listen_address == "0.0.0.0:8322"
     assert one.join == two.join == ("s1=s1.example:8322", "s2=s2.example:8322", "s3=s3.example:8322")
     assert one.expected_names == ("s1", "s2", "s3")
     assert two.raft.priority > one.raft.priority

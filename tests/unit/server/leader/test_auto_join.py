@@ -7,10 +7,10 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
-from coordd.messages.bootstrap import Here
+from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest
 from coordd.raft.events import RemoveServers
-from coordd.server.leader.auto_join import Decision, Membership, judge, most_are_lost
+from coordd.server.leader.auto_join import Decision, Membership, decide_admission, most_are_lost
 from coordd.server.leader.autopilot import Server, advise
 from coordd.types import Configuration, ServerId
 from tests.unit.server.builders import expect, key, sid
@@ -20,11 +20,13 @@ NEW = sid("s3", 2)
 A, B = Server(sid("s1"), voter=True, leads=True), Server(sid("s2"), voter=True)
 DEAD = Server(sid("s3"), voter=True, silent=10.0)
 JOINING = Server(sid("s4"), voter=False, joining=True)
-HERE = Here(member(NEW), "", 1, 7)
+HERE = JoinRequest(member(NEW), "", 1, 7)
 
 
-def judged(*servers: Server, here: Here = HERE, admit: bool = True, connected: tuple[ServerId, ...] = ()) -> Decision:
-    verdict = judge(here, Membership("c1", admit, servers, connected))
+def judged(
+    *servers: Server, here: JoinRequest = HERE, admit: bool = True, connected: tuple[ServerId, ...] = ()
+) -> Decision:
+    verdict = decide_admission(here, Membership("c1", admit, servers, connected))
     assert verdict is not None
     return verdict
 
@@ -70,7 +72,7 @@ def test_rule_75_the_dead_voter_is_counted() -> None:
 
 
 def test_new_name_becomes_a_standby() -> None:
-    here = Here(member(sid("s4")), "", 1, 7)
+    here = JoinRequest(member(sid("s4")), "", 1, 7)
     added = judged(A, B, here=here).request
     assert added is not None
     assert (added.standby, added.learner, added.replaces) == (True, True, "")
@@ -80,21 +82,21 @@ def test_new_name_becomes_a_standby() -> None:
 
 
 def test_rule_75_removed_server_does_not_rejoin_automatically() -> None:
-    assert "was removed" in judged(A, B, here=Here(member(sid("s4")), "c1", 1, 7)).text
+    assert "was removed" in judged(A, B, here=JoinRequest(member(sid("s4")), "c1", 1, 7)).text
     removed = msgspec.structs.replace(HERE, cluster_id="c1")
     assert "was removed" in judged(A, B, DEAD._replace(silent=0.0), here=removed).text
     assert judged(A, B, DEAD, here=removed).request is not None, (
         "its disk was found again, and the one after it is lost"
     )
     assert "move its data folder away" in judged(A, B, DEAD, here=msgspec.structs.replace(HERE, cluster_id="c2")).text
-    assert judge(Here(member(B.id), "c1", 1, 7), Membership("c1", True, (A, B), ())) is None
+    assert decide_admission(JoinRequest(member(B.id), "c1", 1, 7), Membership("c1", True, (A, B), ())) is None
 
 
 def test_without_a_majority_of_the_disks_the_way_is_recover() -> None:
     voters = A.id, B.id, DEAD.id
-    second = Here(member(sid("s2", 2)), "", 1, 7)
+    second = JoinRequest(member(sid("s2", 2)), "", 1, 7)
     assert most_are_lost(voters, [HERE]) == ""
-    assert most_are_lost(voters, [Here(member(B.id), "c1", 1, 7)]) == ""
+    assert most_are_lost(voters, [JoinRequest(member(B.id), "c1", 1, 7)]) == ""
     assert "s2 and s3 came back without" in most_are_lost(voters, [HERE, second])
     assert "`coordctl operator recover` on s1" in most_are_lost(voters, [HERE, second])
 

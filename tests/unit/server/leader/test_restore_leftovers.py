@@ -7,7 +7,7 @@ from coordd.messages.archive import (
     FinishRestore,
     RestoreRows,
     SaveRequest,
-    StatePortion,
+    StateChunk,
 )
 from coordd.messages.client import Error, Renewed, RenewSession, Written
 from coordd.messages.command import CreateSession, Done, Failure, KvPut, LockAcquire
@@ -23,7 +23,7 @@ def desk(make_desk: MakeDesk) -> Desk:
     desk: Desk = make_desk(1)
     until(desk, lambda: desk.world.node.machine.feature_level >= 2)
     desk.answer(write(KvPut("a", b"1")))
-    saved = expect(StatePortion, desk.answer(SaveRequest()))
+    saved = expect(StateChunk, desk.answer(SaveRequest()))
     desk.answer(write(BeginRestore("r", saved.info)))
     desk.answer(write(RestoreRows("r", 0, saved.data)))
     return desk

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from coordd.messages.diagnosis import troubles_of
+from coordd.messages.diagnosis import problems_of
 from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.output import LogEvent
 from coordd.server.runtime.metrics import ServerMetrics, log_event
@@ -16,17 +16,17 @@ from tests.unit.server.members.test_handshake import Log
 
 
 def test_healthy_and_older_servers_report_no_problem() -> None:
-    assert troubles_of("s1", {}) == []
-    assert troubles_of("s1", {"disk_full": False, "clock_ahead_seconds": 0.0, "entries_forgotten": 0}) == []
+    assert problems_of("s1", {}) == []
+    assert problems_of("s1", {"disk_full": False, "clock_ahead_seconds": 0.0, "entries_forgotten": 0}) == []
 
 
 def test_each_problem_is_a_sentence() -> None:
     metrics = {"disk_full": True, "disk_lacks_bytes": 3 << 19, "clock_ahead_seconds": -90_000.0, "entries_forgotten": 7}
-    full, forgot, clock = troubles_of("s1", metrics)
+    full, forgot, clock = problems_of("s1", metrics)
     assert full == "s1: disk full, writes are refused there until 1.5 MiB more are free"
     assert "7 entries that it had acknowledged" in forgot
     assert clock == "s1: its clock is 25 h behind the others"
-    assert troubles_of("s1", {"disk_full": True}) == [
+    assert problems_of("s1", {"disk_full": True}) == [
         "s1: disk full, writes are refused there until some space is free"
     ]
 
@@ -62,7 +62,7 @@ def test_a_disk_is_slow_after_three_slow_writes_in_a_row() -> None:
 
 
 def test_slow_disk_is_reported() -> None:
-    assert troubles_of("s1", {"disk_slow_seconds": 0.74}) == ["s1: its disk is slow: the last write took 0.7 s"]
+    assert problems_of("s1", {"disk_slow_seconds": 0.74}) == ["s1: its disk is slow: the last write took 0.7 s"]
 
 
 @pytest.mark.parametrize(

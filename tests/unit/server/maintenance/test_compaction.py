@@ -376,7 +376,7 @@ def test_the_state_is_made_durable_before_it_outgrows_the_reserve(
     make_world: MakeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What its file lacks must fit on a disk that is full by then. Small values take several times their own size."""
-    monkeypatch.setattr(compaction, "_MIN_OWED", 1000)
+    monkeypatch.setattr(compaction, "_MIN_PENDING_GROWTH", 1000)
     world = make_world()
     world.lead()
     for size, checkpoints in ((10_000_000, 0), (100_000, 1)):
@@ -575,7 +575,7 @@ def test_a_state_that_is_lost_keeps_no_space(room: Room, monkeypatch: pytest.Mon
     room.write(60)
     room.round()
     assert not closed
-    room.world.node.refill.lost = True
+    room.world.node.resync.lost = True
     room.turn()
     room.turn()
     assert len(closed) == 1

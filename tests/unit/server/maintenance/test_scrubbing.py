@@ -102,7 +102,7 @@ def test_a_byte_that_turned_over_takes_the_state_out_of_use(room: Room) -> None:
 
 
 def test_so_does_an_index(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrub, "fault_of", lambda connection: "row 3 missing from index")
+    monkeypatch.setattr(scrub, "integrity_error", lambda connection: "row 3 missing from index")
     room.through()
     assert not room.world.node.has_state
 
@@ -134,14 +134,14 @@ def test_a_state_that_is_replaced_in_the_middle_ends_it(room: Room) -> None:
     room.turn()
     room.turn()
     assert room.scrubbing._scrub is not None
-    room.world.node.refill.lost = True
+    room.world.node.resync.lost = True
     room.turn()
     assert (room.scrubbing._state_file, room.scrubbing.done) == ("", 0)
 
 
 def test_a_file_that_can_not_be_looked_at_is_tried_again(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(scrub, "fault_of", Mock(side_effect=StorageError("too many open files")))
+        patch.setattr(scrub, "integrity_error", Mock(side_effect=StorageError("too many open files")))
         room.through()
     assert room.reports == ["scrub failed: too many open files"]
     assert room.world.node.has_state
@@ -262,7 +262,7 @@ def test_it_ends_when_the_state_is_replaced(room: Room, monkeypatch: pytest.Monk
     disk = SlowDisk(room, monkeypatch)
     room.world.now += INTERVAL
     room.scrubbing.turn(room.clock())
-    room.world.node.refill.lost = True
+    room.world.node.resync.lost = True
     room.bench.turn()
     assert disk.seconds < 30
     assert room.reports == []

@@ -96,6 +96,6 @@ def test_memory_is_bounded() -> None:
         comparison.note(TWO, index, Y)
     comparison.keep_only({ME, TWO})
     assert {len(digests) for digests in comparison._digests.values()} == {8}
-    assert len(comparison._told) <= 8
+    assert len(comparison._reported) <= 8
     comparison.keep_only({ME})
     assert list(comparison._digests) == [ME]

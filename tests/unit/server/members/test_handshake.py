@@ -46,7 +46,7 @@ class Around:
         self.said.append((to, message))
         return True
 
-    def place_under(self, key: str, now: float) -> str:
+    def address_of_key(self, key: str, now: float) -> str:
         return self.places.get(key, "")
 
     def follow_roster(self) -> None:

@@ -122,7 +122,7 @@ def test_a_key_file_that_can_not_be_looked_for_is_named(tmp_path: Path) -> None:
     """As in a folder that may not be entered, which root may."""
     config, name = tmp_path / "server.toml", "k" * 300
     config.write_text(
-        f'name = "s1"\ncluster_name = "prod"\nsecret = "{ClusterSecret.draw()}"\njoin = ["s1"]\nkey_file = "{name}"\n'
+        f'name = "s1"\ncluster_name = "prod"\nsecret = "{ClusterSecret.generate()}"\njoin = ["s1"]\nkey_file = "{name}"\n'
     )
     fault = f"key file {tmp_path / name} can't be read: File name too long"
     with pytest.raises(ConfigError, match=re.escape(fault)):
@@ -136,7 +136,7 @@ def test_a_server_with_a_secret_makes_its_key_pair_once(tmp_path: Path) -> None:
     config = tmp_path / "server.toml"
     config.write_text(
         f'name = "s1"\ncluster_name = "prod"\ndata_dir = "data"\nraft_address = "10.0.0.1:1"\nclient_address = "10.0.0.1:2"\n'
-        f'secret = "{ClusterSecret.draw()}"\njoin = ["s1"]\nexpect = 1\n'
+        f'secret = "{ClusterSecret.generate()}"\njoin = ["s1"]\nexpect = 1\n'
     )
     loaded = load(ServerSettings, config)
     pair = own_key_pair(loaded)
@@ -157,7 +157,7 @@ def test_a_check_before_the_first_start_needs_no_key_of_a_server_with_a_secret(
         'name = "s1"\ncluster_name = "prod"\ndata_dir = "data"\nraft_address = "10.0.0.1:1"\nclient_address = "10.0.0.1:2"\n'
         'secret_file = "secret"\njoin = ["s1"]\nexpect = 1\n'
     )
-    for text, code in {"too short": 2, ClusterSecret.draw(): 0}.items():
+    for text, code in {"too short": 2, ClusterSecret.generate(): 0}.items():
         secret.write_text(text)
         assert _check(load(ServerSettings, config), [], with_files=True) == code
     assert not (tmp_path / "data").exists()

@@ -12,7 +12,7 @@ from coordd.errors import ConfigError
 from coordd.messages.client import Error, Reply, ReplyBody, ServerInfo, Servers, ServersRequest
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.server.join_settings import JoinSettings
-from coordd.server.members.server_discovery import ServerDiscovery, news
+from coordd.server.members.server_discovery import ServerDiscovery, newer_members
 from coordd.server.peers.roster import Contact, Roster
 from coordd.transport.clients import Connection
 from coordd.types import Member
@@ -190,14 +190,14 @@ def test_vouched_servers_are_asked_too(room: Room) -> None:
 def test_whom_a_known_server_vouches_for_is_let_in_until_the_own_log_is_current(room: Room) -> None:
     room.round()
     room.answer(servers(1, 3, 4))
-    assert room.roster.believes(FOUR, key("s4"))
+    assert room.roster.accepts(FOUR, key("s4"))
     assert room.roster.contacts()[key("s4")] == "10.0.0.4:8310"
     assert room.said == [("told of servers", {"by": "s2", "servers": ["s4"]})]
     assert room.followed == 1
     room.hear(leader_commit=1)  # which this log may lack
-    assert room.roster.believes(FOUR, key("s4"))
+    assert room.roster.accepts(FOUR, key("s4"))
     room.hear(leader_commit=1, commit=1)
-    assert not room.roster.believes(FOUR, key("s4"))
+    assert not room.roster.accepts(FOUR, key("s4"))
     assert key("s4") not in room.roster.contacts()
     assert room.followed == 2
 
@@ -220,15 +220,15 @@ def test_a_removed_server_does_not_vouch_itself_in_while_there_is_a_leader(room:
     room.round()
     room.answer(servers(2, 9, index=10**12))
     room.hear(leader_commit=1, commit=1)
-    assert not room.roster.believes(sid("s9"), key("s9"))
+    assert not room.roster.accepts(sid("s9"), key("s9"))
 
 
 def test_outdated_answers_are_ignored() -> None:
-    assert [m.id for m in news(servers(1, 4, index=7), "c1", 6)] == [sid("s1"), FOUR]
-    assert news(servers(1, 4, index=7), "", 0) != []
-    assert news(servers(1, 4, index=6), "c1", 6) == []  # of one that is behind, or was removed and not told
-    assert news(servers(1, 4, index=7), "c2", 6) == []
-    assert news(servers(1, 4, cluster=""), "", 0) == []  # the file of a server that has no cluster itself
+    assert [m.id for m in newer_members(servers(1, 4, index=7), "c1", 6)] == [sid("s1"), FOUR]
+    assert newer_members(servers(1, 4, index=7), "", 0) != []
+    assert newer_members(servers(1, 4, index=6), "c1", 6) == []  # of one that is behind, or was removed and not told
+    assert newer_members(servers(1, 4, index=7), "c2", 6) == []
+    assert newer_members(servers(1, 4, cluster=""), "", 0) == []  # the file of a server that has no cluster itself
 
 
 def test_unreachable_server_blocks_no_other(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +247,7 @@ def test_member_with_an_invalid_address_is_accepted(room: Room) -> None:
     """It may be the leader."""
     room.round()
     room.answer(Servers("c1", "test", (server(4, "[fe80::1%eth 0]:8310"),), 9))
-    assert room.roster.believes(FOUR, key("s4"))
+    assert room.roster.accepts(FOUR, key("s4"))
 
 
 def test_answer_that_is_not_a_server_list_changes_nothing(room: Room) -> None:
@@ -268,7 +268,7 @@ def test_joining_server_accepts_the_servers_that_a_member_names(make_room: MakeR
     room.round()
     room.answer(servers(7, 8), by="s7")
     assert set(room.roster.contacts()) == {key("s7"), key("s8")}
-    assert room.roster.believes(sid("s8"), key("s8"))
+    assert room.roster.accepts(sid("s8"), key("s8"))
     assert not room.roster.listed()
 
 
@@ -294,4 +294,4 @@ def test_joining_server_logs_that_no_member_answers(make_room: MakeRoom) -> None
 
 
 def test_members_are_those_reported() -> None:
-    assert news(servers(4), "c1", 1) == [Member(FOUR, "10.0.0.4:8310", "10.0.0.4:8311", key("s4"), True)]
+    assert newer_members(servers(4), "c1", 1) == [Member(FOUR, "10.0.0.4:8310", "10.0.0.4:8311", key("s4"), True)]

@@ -2,7 +2,7 @@
 
 from coordd.errors import ConfigError
 from coordd.resolver.hosts import Resolver
-from coordd.server.peers.addresses import Ways
+from coordd.server.peers.addresses import PeerAddresses
 
 
 class World:
@@ -14,7 +14,7 @@ class World:
         self.refused: set[str] = set()
         self.contacts = {"s2": "s2:1", "s3": "s3:1"}
         self.listed: dict[str, list[str]] = {}
-        self.ways = Ways(Resolver(look_up=self._look_up, clock=lambda: self.now, start=lambda work: work()))
+        self.ways = PeerAddresses(Resolver(look_up=self._look_up, clock=lambda: self.now, start=lambda work: work()))
         self.places = self.ways.find(self.contacts, self.up)
         self.told: list[tuple[str, str, str]] = []
 
@@ -31,7 +31,7 @@ class World:
             self.now += 0.1
             if self.ways.turn(self.up, self.refused, self.now):
                 self.places = self.ways.find(self.contacts, self.up, self.listed)
-            self.told += [(one.key, one.reason, one.advice) for one in self.ways.troubles(self.now)]
+            self.told += [(one.key, one.reason, one.advice) for one in self.ways.unreachable(self.now)]
 
 
 def test_a_server_that_is_not_reached_is_looked_for_at_all_addresses_of_its_name() -> None:
@@ -110,13 +110,13 @@ def test_a_name_that_comes_late_is_found() -> None:
 def test_where_a_server_is_reached_is_known_after_a_second() -> None:
     world = World(s2=("10.0.0.2",), s3=("10.0.0.3",))
     world.pass_time(0.5, up="s2")
-    assert world.ways.place_of("s2", world.now) == ""
+    assert world.ways.stable_address("s2", world.now) == ""
     world.pass_time(1, up="s2")
-    assert world.ways.place_of("s2", world.now) == "10.0.0.2:1"
-    assert world.ways.place_of("s3", world.now) == ""
-    assert world.ways.place_of("s9", world.now) == ""
+    assert world.ways.stable_address("s2", world.now) == "10.0.0.2:1"
+    assert world.ways.stable_address("s3", world.now) == ""
+    assert world.ways.stable_address("s9", world.now) == ""
     world.pass_time(0.1)
-    assert world.ways.place_of("s2", world.now) == ""
+    assert world.ways.stable_address("s2", world.now) == ""
 
 
 def test_unreachable_server_is_logged_once_with_advice() -> None:

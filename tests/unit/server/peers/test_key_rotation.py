@@ -83,14 +83,14 @@ def test_servers_of_the_released_version_read_the_same_bytes_while_no_key_change
 def test_others_accept_both_keys_and_then_the_new_one_alone() -> None:
     roster = following(BETWEEN)
     assert keys(roster) == {OLD, NEW, key("s3")}
-    assert roster.believes(TWO, OLD)
-    assert roster.believes(TWO, NEW)
-    assert roster.believes_hello(TWO, NEW)
-    assert not roster.believes(THREE, NEW)
+    assert roster.accepts(TWO, OLD)
+    assert roster.accepts(TWO, NEW)
+    assert roster.accepts_hello(TWO, NEW)
+    assert not roster.accepts(THREE, NEW)
     roster.follow([AFTERWARDS], [TWO])
     assert keys(roster) == {NEW, key("s3")}
-    assert not roster.believes(TWO, OLD)
-    assert not roster.believes_hello(TWO, OLD)
+    assert not roster.accepts(TWO, OLD)
+    assert not roster.accepts_hello(TWO, OLD)
 
 
 @pytest.mark.parametrize("own", [OLD, NEW])
@@ -105,7 +105,7 @@ def test_absent_server_learns_new_keys_from_others() -> None:
     roster.vouch(AFTERWARDS.members, 9)
     assert keys(roster) == {OLD, NEW, key("s3")}
     roster.follow([AFTERWARDS], [])
-    roster.vouch_no_more()
+    roster.clear_vouched()
     assert keys(roster) == {NEW, key("s3")}
 
 
@@ -119,7 +119,7 @@ def test_a_key_in_the_own_file_counts_beside_the_one_that_the_cluster_knows() ->
     roster = Roster(key("s1"), [], {"s2": ("10.0.0.9:1", "10.0.0.9:2")}, {"s2": NEW})
     roster.follow([BEFORE], [])
     assert roster.contacts() == {OLD: "10.0.0.9:1", NEW: "10.0.0.9:1", key("s3"): "s3:8310"}
-    assert roster.believes(TWO, NEW)
+    assert roster.accepts(TWO, NEW)
     roster.follow([AFTERWARDS], [])
     assert keys(roster) == {NEW, key("s3")}
 
@@ -186,8 +186,8 @@ def test_a_change_that_makes_no_sense_is_refused(desk: Desk, body: ChangeKeyRequ
 
 def test_an_old_key_in_the_file_is_noticed_when_the_change_is_over() -> None:
     roster = Roster(key("s1"), [Contact(f"s{n}", f"s{n}:1", f"s{n}:2", key(f"s{n}")) for n in (1, 2, 3, 4)])
-    assert not roster.listed_otherwise()
+    assert not roster.listed_with_stale_key()
     roster.follow([BETWEEN], [])
-    assert not roster.listed_otherwise()
+    assert not roster.listed_with_stale_key()
     roster.follow([AFTERWARDS], [])
-    assert roster.listed_otherwise() == {"s2"}
+    assert roster.listed_with_stale_key() == {"s2"}

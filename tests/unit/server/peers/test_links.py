@@ -6,10 +6,10 @@ from typing import Any, cast
 
 import pytest
 
-from coordd.messages.bootstrap import FoundingNote, Wanted
+from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapRequested
 from coordd.messages.codec import encode_peer
 from coordd.messages.peer import (
-    Beats,
+    AgentHeartbeats,
     Heartbeat,
     HeartbeatResponse,
     PeerMessage,
@@ -197,8 +197,8 @@ def test_a_hello_names_no_cluster_on_its_envelope(room: Room) -> None:
         ("s2", heartbeat(sid("s2", 2)), False),
         ("s4", heartbeat(FOUR), False),
         ("s2", heartbeat(FOUR), False),
-        ("s2", Beats(TWO, ONE, ("n",)), True),
-        ("s3", Beats(TWO, ONE, ("n",)), False),
+        ("s2", AgentHeartbeats(TWO, ONE, ("n",)), True),
+        ("s3", AgentHeartbeats(TWO, ONE, ("n",)), False),
         ("s3", SnapshotChunk(1, TWO, ONE, 1, META, 0, b"x"), False),
         ("s3", SnapshotCredit(1, TWO, ONE, 1, "d", 0, 1), False),
         ("s3", HeartbeatResponse(1, TWO, ONE, 1, 1, 1), False),
@@ -250,7 +250,7 @@ def test_each_message_goes_where_it_belongs(room: Room) -> None:
     peers, heard = side(room)
     messages: dict[str, PeerMessage] = {
         "receive": heartbeat(TWO),
-        "taken": Beats(TWO, ONE, ("n",)),
+        "taken": AgentHeartbeats(TWO, ONE, ("n",)),
         "chunk": SnapshotChunk(1, TWO, ONE, 1, META, 0, b"x"),
         "credited": SnapshotCredit(1, TWO, ONE, 1, "d", 0, 1),
     }
@@ -261,7 +261,7 @@ def test_each_message_goes_where_it_belongs(room: Room) -> None:
     room.put_in("s2", hello(TWO))
     peers.take_in(lambda: 1.0)
     assert heard.calls[-1] == ("heard", key("s2"))
-    room.put_in("s3", FoundingNote(THREE, Wanted(THREE)))
+    room.put_in("s3", BootstrapEnvelope(THREE, BootstrapRequested(THREE)))
     peers.take_in(lambda: 1.0)
     assert heard.calls[-1] == ("heard", key("s3"))
 
@@ -331,6 +331,8 @@ def test_rule_77_empty_server_does_not_vote_before_it_hears_a_leader(room: Room)
 
 def test_server_rechecks_its_external_address_periodically(monkeypatch: pytest.MonkeyPatch) -> None:
     room, places = Room(), iter(("127.0.0.1:8310", "10.9.0.1:8310"))
-    monkeypatch.setattr(links, "seen_from_outside", lambda known, named: next(places))
+    monkeypatch.setattr(links, "readvertise_address", lambda known, named: next(places))
     alone = Member(ONE, "127.0.0.1:8310", "127.0.0.1:8311", key("s1"), True)
-    assert [room.links.place_of(alone, now) for now in (10.0, 14.0, 15.0)] == ["127.0.0.1:8310"] * 2 + ["10.9.0.1:8310"]
+    assert [room.links.address_of(alone, now) for now in (10.0, 14.0, 15.0)] == ["127.0.0.1:8310"] * 2 + [
+        "10.9.0.1:8310"
+    ]

@@ -44,33 +44,33 @@ def test_before_there_is_a_cluster_the_list_decides() -> None:
     roster = unfounded()
     assert not roster.configured
     assert roster.contacts() == {key("s2"): "s2:8310", key("s3"): "s3:8310"}
-    assert roster.believes(TWO, key("s2"))
-    assert not roster.believes(TWO, key("s3"))
-    assert not roster.believes(sid("s9"), key("s2"))
-    assert not roster.believes(sid("s9"), key("s9"))
+    assert roster.accepts(TWO, key("s2"))
+    assert not roster.accepts(TWO, key("s3"))
+    assert not roster.accepts(sid("s9"), key("s2"))
+    assert not roster.accepts(sid("s9"), key("s9"))
 
 
 def test_a_hello_is_believed_under_the_name_that_belongs_to_the_key() -> None:
     for roster in (unfounded(), bootstrapped()):
-        assert roster.believes_hello(TWO, key("s2"))
-        assert roster.believes_hello(sid("s2", 99), key("s2"))
-        assert not roster.believes_hello(TWO, key("s3"))
-        assert not roster.believes_hello(sid("s9"), key("s9"))
+        assert roster.accepts_hello(TWO, key("s2"))
+        assert roster.accepts_hello(sid("s2", 99), key("s2"))
+        assert not roster.accepts_hello(TWO, key("s3"))
+        assert not roster.accepts_hello(sid("s9"), key("s9"))
 
 
 def test_with_a_configuration_only_its_members_speak_each_under_its_own_key(roster: Roster) -> None:
-    assert roster.believes(TWO, key("s2"))
-    assert not roster.believes(TWO, key("s3"))
-    assert not roster.believes(sid("s2", 2), key("s2"))  # a wiped server is not the old one
+    assert roster.accepts(TWO, key("s2"))
+    assert not roster.accepts(TWO, key("s3"))
+    assert not roster.accepts(sid("s2", 2), key("s2"))  # a wiped server is not the old one
     roster.greeted(sid("s2", 2), key("s2"))
-    assert not roster.believes(sid("s2", 2), key("s2"))
+    assert not roster.accepts(sid("s2", 2), key("s2"))
 
 
 def test_the_list_has_no_weight_once_there_is_a_configuration() -> None:
     roster = Roster(key("s1"), [contact("s1"), contact("s2"), contact("s4")])
     roster.follow([configuration(ONE, TWO)], [])
     assert set(roster.contacts()) == {key("s2")}
-    assert not roster.believes(FOUR, key("s4"))
+    assert not roster.accepts(FOUR, key("s4"))
     assert roster.keys_of(FOUR) == ()
 
 
@@ -92,11 +92,11 @@ def test_departing_server_is_notified_for_a_limited_time(roster: Roster) -> None
     roster.follow([configuration(ONE, TWO)], [TWO, THREE])
     assert roster.keys_of(THREE) == (key("s3"),)
     assert key("s3") in roster.contacts()
-    assert roster.believes(THREE, key("s3"))
+    assert roster.accepts(THREE, key("s3"))
     roster.follow([configuration(ONE, TWO)], [TWO])
     assert roster.keys_of(THREE) == ()
     assert key("s3") not in roster.contacts()
-    assert not roster.believes(THREE, key("s3"))
+    assert not roster.accepts(THREE, key("s3"))
 
 
 def life(number: int, *, voter: bool, replaces: ServerId | None = None) -> Member:
@@ -147,14 +147,14 @@ def test_a_server_about_to_be_added_may_say_hello_and_nothing_else(roster: Roste
     assert roster.contacts()[key("s4")] == "s4:8310"
     assert roster.is_expected(key("s4"))
     assert not roster.is_expected(key("s2"))
-    assert roster.believes_hello(FOUR, key("s4"))
+    assert roster.accepts_hello(FOUR, key("s4"))
     roster.greeted(FOUR, key("s4"))
     assert roster.identity_under(key("s4")) == FOUR
     assert roster.keys_of(FOUR) == (key("s4"),)
-    assert not roster.believes(FOUR, key("s4"))
-    roster.expect_no_more("s4")
+    assert not roster.accepts(FOUR, key("s4"))
+    roster.stop_expecting("s4")
     assert key("s4") not in roster.contacts()
-    assert not roster.believes_hello(FOUR, key("s4"))
+    assert not roster.accepts_hello(FOUR, key("s4"))
 
 
 def test_hello_of_an_earlier_incarnation_adds_no_server(roster: Roster) -> None:
@@ -179,26 +179,26 @@ def test_joining_server_trusts_the_members_that_it_was_given() -> None:
     assert roster.contacts() == {}
     roster.vouch([member(ONE), member(TWO)], 1)
     assert set(roster.contacts()) == {key("s1"), key("s2")}
-    assert roster.believes(ONE, key("s1"))
+    assert roster.accepts(ONE, key("s1"))
 
 
 def test_vouched_server_counts_as_a_member_until_withdrawn(roster: Roster) -> None:
     roster.vouch([member(ONE), member(FOUR)], 9)
     assert roster.contacts() == {key("s2"): "s2:8310", key("s3"): "s3:8310", key("s4"): "s4:8310"}
-    assert roster.believes(FOUR, key("s4"))
-    assert roster.believes_hello(FOUR, key("s4"))
-    assert not roster.believes(FOUR, key("s3"))
+    assert roster.accepts(FOUR, key("s4"))
+    assert roster.accepts_hello(FOUR, key("s4"))
+    assert not roster.accepts(FOUR, key("s3"))
     assert roster.name_of(key("s4")) == "s4"
-    roster.vouch_no_more()
+    roster.clear_vouched()
     assert set(roster.contacts()) == {key("s2"), key("s3")}
-    assert not roster.believes(FOUR, key("s4"))
+    assert not roster.accepts(FOUR, key("s4"))
 
 
 def test_vouching_cannot_remove_a_configured_member(roster: Roster) -> None:
     roster.vouch(
         [Member(TWO, "evil:1", "evil:2", key("s9"), True), Member(THREE, "new:1", "new:2", key("s3"), True)], 9
     )
-    assert roster.believes(TWO, key("s2"))
+    assert roster.accepts(TWO, key("s2"))
     assert roster.contacts()[key("s2")] == "s2:8310"
     assert roster.contacts()[key("s3")] == "s3:8310"
 
@@ -210,15 +210,15 @@ def test_newer_of_two_vouched_configurations_has_the_address() -> None:
         for told, index in (first, second):
             roster.vouch([told, member(sid("s5", index))], index)
         assert roster.contacts()[key("s4")] == "new:1"
-        assert roster.believes(sid("s5", 5), key("s5"))
-        assert roster.believes(sid("s5", 9), key("s5"))
+        assert roster.accepts(sid("s5", 5), key("s5"))
+        assert roster.accepts(sid("s5", 9), key("s5"))
 
 
 def test_however_many_are_vouched_for_the_last_are_let_in(roster: Roster) -> None:
     for life in range(1, 1000):
         roster.vouch([member(sid("s5", life))], life)
     assert len(roster.vouched) == MAX_VOUCHED
-    assert roster.believes(sid("s5", 999), key("s5"))
+    assert roster.accepts(sid("s5", 999), key("s5"))
 
 
 def test_servers_that_may_be_asked_for_the_members() -> None:
@@ -242,7 +242,7 @@ def test_rule_78_the_local_file_says_where_members_are_reached() -> None:
     assert roster.contacts() == {key("s2"): "10.9.9.2:1", key("s3"): "s3:8310"}
     assert roster.addresses(member(TWO)) == ("10.9.9.2:1", "10.9.9.2:2")
     assert roster.addresses(member(THREE)) == ("s3:8310", "s3:8311")
-    assert roster.believes(TWO, key("s2"))
+    assert roster.accepts(TWO, key("s2"))
 
 
 def test_a_key_that_the_file_no_longer_names_is_believed_no_more(roster: Roster) -> None:

@@ -16,13 +16,13 @@ from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
 from coordd.messages.client import (
     AddServerRequest,
     AgentBeat,
-    BeatTaken,
     Body,
     BootstrapRequest,
     ChangeKeyRequest,
     Credit,
     Error,
     HealthRequest,
+    HeartbeatAck,
     Info,
     InfoRequest,
     Keepalive,
@@ -46,7 +46,7 @@ from coordd.messages.client import (
     Write,
     Written,
 )
-from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_VALUE_BYTES, elsewhere, encode_request
+from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_VALUE_BYTES, encode_request, wrap_for_forwarding
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.datacenter import (
     DatacentersRequest,
@@ -298,7 +298,7 @@ BODIES: dict[type, tuple[Body, str]] = {
     SaveRequest: (SaveRequest(), "denied"),
     FollowLog: (FollowLog(0, 0), "denied"),
     DatacentersRequest: (DatacentersRequest(), "Datacenters"),
-    Elsewhere: (elsewhere("dc2", Read(q.KvGet("other/a"))), "no-path"),
+    Elsewhere: (wrap_for_forwarding("dc2", Read(q.KvGet("other/a"))), "no-path"),
     acl_query.Login: (acl_query.Login("none", b"x", "a", bytes(32)), "denied"),
 }
 """Each kind of request, and what somebody without rights is told."""
@@ -402,7 +402,7 @@ def test_denied_write_names_the_missing_permission(guarded: Desk) -> None:
 
 def test_a_narrow_token_may_do_just_that(guarded: Desk) -> None:
     assert code(guarded.answer(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
-    assert code(guarded.answer(AgentBeat("n1"), token=USER)) == "BeatTaken"
+    assert code(guarded.answer(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
     assert code(guarded.answer(AgentBeat("n2"), token=USER)) == "denied"
     assert code(guarded.answer(RenewSession("session1"), token=USER)) == "Renewed"
 
@@ -576,7 +576,7 @@ def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: Desk) -> N
 def test_an_agent_with_a_new_token_is_not_denied_by_a_server_that_lags(lagging: Desk) -> None:
     number = lagging.put_in(AgentBeat("n1"), token=NEW)
     catch_up(lagging, new_token())
-    assert [code(answer) for answer in lagging.told.to(number)] == ["BeatTaken"]
+    assert [code(answer) for answer in lagging.told.to(number)] == ["HeartbeatAck"]
 
 
 @pytest.mark.parametrize("asked", [write(c.KvPut("mine/a", b"2")), RenewSession("session1"), Read(q.KvGet("mine/a"))])
@@ -983,18 +983,18 @@ def test_a_registration_is_kept_alive_and_expires_in_silence(desk: Desk) -> None
 
 def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(desk: Desk) -> None:
     desk.write(c.Register("n1", "10.1.1.1"))
-    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
     until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
     until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": False}, 7.0)
-    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
     until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
 
 
 def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(desk: Desk) -> None:
     desk.write(c.Register("n1", "10.0.0.5"))
-    first = expect(BeatTaken, desk.answer(AgentBeat("n1")))
+    first = expect(HeartbeatAck, desk.answer(AgentBeat("n1")))
     measured = AgentBeat("n1", coordinate=Coordinate(), measured_server=first.server, round_trip_us=80_000)
-    assert expect(BeatTaken, desk.answer(measured)).coordinate != first.coordinate
+    assert expect(HeartbeatAck, desk.answer(measured)).coordinate != first.coordinate
 
 
 @pytest.mark.parametrize("servers", [1, 3])
@@ -1068,7 +1068,7 @@ def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(des
     desk.relay.turn()
     assert desk.heartbeats == []
     for node in ("n2", "n1", "n2"):
-        assert isinstance(desk.answer(AgentBeat(node)), BeatTaken)
+        assert isinstance(desk.answer(AgentBeat(node)), HeartbeatAck)
     desk.relay.turn()
     desk.relay.turn()
     assert [(heartbeats.receiver, heartbeats.nodes) for heartbeats in desk.heartbeats] == [
@@ -1082,12 +1082,12 @@ def test_heartbeats_that_reach_no_leader_are_refused(desk: Desk, monkeypatch: py
     desk.world.depose(5)
     desk.run()
     monkeypatch.setattr(desk.relay, "_send", lambda beats: False)
-    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
     desk.relay.turn()
     assert code(desk.answer(AgentBeat("n1"))) == "no-leader", "taken, though nobody will hear of it"
     monkeypatch.setattr(desk.relay, "_send", lambda beats: True)
     desk.relay.turn()
-    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
     monkeypatch.setattr(desk.world.node.raft.replica, "leader", None)
     assert code(desk.answer(AgentBeat("n1"))) == "no-leader"
 
@@ -1106,20 +1106,20 @@ def test_an_agent_claims_its_node_once_the_cluster_knows_runs(desk: Desk) -> Non
     """Else a copy of its disk could still take the node for good."""
     claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
     desk.write(claim)  # the first level leaves the run out
-    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
     raise_level(desk)
     assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found"
-    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
     desk.write(claim)
-    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
 
 
 def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(desk: Desk) -> None:
     raise_level(desk)
     assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found", "the agent would not register it again"
     desk.write(c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1")))
-    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), BeatTaken)
-    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken), "an agent of version 0.1"
+    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
+    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck), "an agent of version 0.1"
     assert code(desk.answer(AgentBeat("n1", "id-2", "r2"))) == "conflict"
     assert code(desk.answer(AgentBeat("n1", "id-1", "copy"))) == "conflict"
 

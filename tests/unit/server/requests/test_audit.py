@@ -15,7 +15,7 @@ from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.messages.archive import FollowLog
 from coordd.messages.client import Read, RemoveServersRequest
-from coordd.messages.codec import elsewhere
+from coordd.messages.codec import wrap_for_forwarding
 from coordd.processes.audit_file import AuditFile, AuditSettings, open_audit, require_writable
 from coordd.server.requests.audit import Audit
 from tests.unit.server.builders import write
@@ -200,8 +200,8 @@ def test_a_check_refuses_the_files_that_a_start_would(tmp_path: Path) -> None:
 def test_forwarded_request_is_logged_like_a_local_one(make_desk: MakeDesk) -> None:
     lines: list[bytes] = []
     desk = audited(make_desk, lines)
-    desk.answer(elsewhere("dc2", write(c.KvPut("a", b"a value"))), token="of dc2")
-    desk.answer(elsewhere("dc2", Read(q.KvGet("a"))), token="of dc2")
+    desk.answer(wrap_for_forwarding("dc2", write(c.KvPut("a", b"a value"))), token="of dc2")
+    desk.answer(wrap_for_forwarding("dc2", Read(q.KvGet("a"))), token="of dc2")
     shown = "".join(map(bytes.decode, lines))
     assert "a value" not in shown
     assert "of dc2" not in shown

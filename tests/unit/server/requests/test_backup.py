@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.errors import DiskFullError
-from coordd.messages.archive import SaveRequest, StatePortion
+from coordd.messages.archive import SaveRequest, StateChunk
 from coordd.messages.client import Error, ReplyBody
 from coordd.messages.command import KvPut
 from coordd.server.requests.backup import IDLE_SECONDS, LONGEST_SECONDS, MOST
@@ -23,8 +23,8 @@ def desk(make_desk: MakeDesk) -> Desk:
     return desk
 
 
-def chunk(body: ReplyBody) -> StatePortion:
-    assert isinstance(body, StatePortion), body
+def chunk(body: ReplyBody) -> StateChunk:
+    assert isinstance(body, StateChunk), body
     return body
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.messages.client import Body, Read, Subscribe
-from coordd.messages.codec import elsewhere
+from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.query import KvGet, KvList, ListChecks, ListServices, ReadTransaction
 from tests.unit.server.builders import write
 from tests.unit.server.conftest import MakeDesk
@@ -107,7 +107,7 @@ def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(des
 
 def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(stage: Stage) -> None:
     child = stage.joined(token=ROOT)
-    body = elsewhere("dc2", Read(ListChecks(ids=("x" * 2_000,) * 750)))
+    body = wrap_for_forwarding("dc2", Read(ListChecks(ids=("x" * 2_000,) * 750)))
     requests = []
     for number in range(15):
         requests.append(stage.desk.ask(body, token=f"invented {number}", connection=connection(number)))
@@ -121,7 +121,7 @@ def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(stage
 def test_overlong_key_is_not_forwarded_to_another_datacenter(stage: Stage) -> None:
     child = stage.joined(token=ROOT)
     child.heard()
-    assert stage.code(stage.desk.ask(elsewhere("dc2", Read(KvGet("x" * 3_000))))) == ["invalid"]
+    assert stage.code(stage.desk.ask(wrap_for_forwarding("dc2", Read(KvGet("x" * 3_000))))) == ["invalid"]
     assert child.heard() == []
 
 

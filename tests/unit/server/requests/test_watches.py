@@ -350,7 +350,7 @@ def test_finished_watches_leave_no_state() -> None:
             w.end(watch)
     w.tick(30.1)
     assert len(w) == 0
-    assert not any([w._by_topic, w._prefix_lengths, w._blocked._of, w._clients, w.places._of, w.due])
+    assert not any([w._by_topic, w._prefix_lengths, w._blocked._of, w._clients, w.places._used_by, w.due])
 
 
 def test_blocked_read_is_found_without_scanning_all_others(w: Watches, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -66,10 +66,10 @@ def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: World) 
     assert not follower.files.path(old).exists()
     assert follower.files.path(EVIDENCE).exists()
     assert follower.observed.states_lost == 1
-    follower.node.refill.turn(follower.now)
-    follower.node.refill.turn(follower.now + 0.5)
+    follower.node.resync.turn(follower.now)
+    follower.node.resync.turn(follower.now + 0.5)
     assert follower.wire.wanted == [StateWanted(follower.me, follower.peers[0], 0)]
-    follower.node.refill.turn(follower.now + 1.0)
+    follower.node.resync.turn(follower.now + 1.0)
     assert len(follower.wire.wanted) == 2
     # the log goes on meanwhile, acknowledged and not applied
     follower.wire.sent.clear()
@@ -80,7 +80,7 @@ def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: World) 
     deliver(follower, meta, content)
     (job,) = [job for job in follower.disk.jobs if isinstance(job, CompactLog)]
     assert (job.base.index, job.base.state_file) == (0, follower.shelf.arrived)
-    follower.node.refill.turn(follower.now + 9.0)
+    follower.node.resync.turn(follower.now + 9.0)
     assert len(follower.wire.wanted) == 2  # it is about to have one
     follower.settle()
     assert follower.node.has_state
@@ -199,10 +199,10 @@ def test_a_state_below_the_beginning_of_the_log_is_lost_at_the_start(follower: W
     follower.node.machine.checkpoint()
     follower.node.compact(15, follower.now)
     follower.settle()
-    follower.files.set_aside(follower.node.state_file)
+    follower.files.quarantine(follower.node.state_file)
     follower.restart()
     follower.node.receive(append(follower, TERM, (meta.index, TERM), [put("new")], meta.index + 1), follower.now)
-    follower.node.refill.turn(follower.now)
+    follower.node.resync.turn(follower.now)
     assert follower.wire.wanted == [StateWanted(follower.me, follower.peers[0], 15)]
     old = SnapshotMeta(10, TERM, 0, meta.configuration, 1, meta.size, "0" * 64)
     deliver(follower, old, content)
@@ -222,7 +222,7 @@ def test_without_others_a_state_below_the_log_is_refused(world: World) -> None:
     world.node.machine.checkpoint()
     world.node.compact(10, world.now)
     world.settle()
-    world.files.set_aside(world.node.state_file)
+    world.files.quarantine(world.node.state_file)
     with pytest.raises(DamagedError, match="begins behind"):
         world.restart()
 
@@ -261,18 +261,18 @@ def test_it_votes_and_does_not_campaign(follower: World) -> None:
 def test_a_leader_hands_over_and_sends_no_state(make_world: MakeWorld) -> None:
     world = make_world(3, lead=True)
     peer = world.peers[0]
-    world.node.refill.wanted(StateWanted(peer, world.me, 0), world.now)
+    world.node.resync.wanted(StateWanted(peer, world.me, 0), world.now)
     order = expect(SendSnapshot, *world.shelf.orders)
     assert (order.peer, order.at_least) == (peer, 0)
-    world.node.refill.wanted(StateWanted(world.me, world.me, 0), world.now)  # of nobody that it leads
+    world.node.resync.wanted(StateWanted(world.me, world.me, 0), world.now)  # of nobody that it leads
     world.shelf.orders.clear()
     world.node.lose_state("a flipped bit", world.now)
     world.node.lose_state("and another", world.now)
     assert world.observed.states_lost == 1
     assert [m for m in world.wire.sent if isinstance(m, TimeoutNow)]
     assert not world.node.ready
-    world.node.refill.wanted(StateWanted(peer, world.me, 0), world.now)
-    world.node.refill.turn(world.now)
+    world.node.resync.wanted(StateWanted(peer, world.me, 0), world.now)
+    world.node.resync.turn(world.now)
     assert not world.shelf.orders
     assert not world.wire.wanted
 

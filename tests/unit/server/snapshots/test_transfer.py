@@ -27,7 +27,7 @@ from coordd.state.file.position import Position, read_position
 from coordd.state.machine import Machine
 from coordd.storage import snapshot_store
 from coordd.storage.snapshot_store import EVIDENCE, IncomingSnapshot, SnapshotStore
-from coordd.storage.throttle import Pace
+from coordd.storage.throttle import Throttle
 from coordd.storage.writer import ChainFound, FindChain, Job
 from coordd.types import Configuration
 from tests.support.descriptors import no_descriptors
@@ -65,7 +65,7 @@ class Bench:
 class Half:
     """One server's `Snapshots`, and what it puts on the link."""
 
-    def __init__(self, directory: Path, me: Any, credits: int, receivers: int, pace: Pace | None) -> None:
+    def __init__(self, directory: Path, me: Any, credits: int, receivers: int, pace: Throttle | None) -> None:
         directory.mkdir()
         self.me = me
         self.now = 0.0
@@ -131,7 +131,7 @@ class Way:
     """Leader, follower and the link between them."""
 
     def __init__(
-        self, directory: Path, credits: int = 4, keys: int = 60, receivers: int = 2, pace: Pace | None = None
+        self, directory: Path, credits: int = 4, keys: int = 60, receivers: int = 2, pace: Throttle | None = None
     ) -> None:
         self.now = 100.0
         self.leader = Half(directory / "leader", LEADER, credits, receivers, pace)
@@ -477,7 +477,7 @@ def test_copy_without_space_is_skipped_and_not_retried_at_once(way: Way, monkeyp
             way.run(0.1)
         failed = [report for report in way.leader.reports if report.startswith("snapshot failed: no space left")]
         assert len(failed) == 1
-    check_arrived(way, way.run(2 * copies._PAUSE_SECONDS)[1])
+    check_arrived(way, way.run(2 * copies._RETRY_SECONDS)[1])
 
 
 def test_snapshot_is_refused_until_there_is_space(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -591,7 +591,7 @@ def test_quarantined_damaged_state_makes_space_for_the_next_one(way: Way, monkey
     files, write = way.follower.files, IncomingSnapshot.write
     damaged = files.new_name(1)
     files.path(damaged).touch()
-    files.set_aside(damaged)
+    files.quarantine(damaged)
 
     def cramped(incoming: IncomingSnapshot, offset: int, chunk: bytes) -> bool:
         if offset >= 3 * CHUNK and files.path(EVIDENCE).exists():
@@ -703,7 +703,7 @@ class Verifying:
     """The follower has all of a snapshot, and its helper does not come to look at it until `finish`."""
 
     def __init__(self, way: Way) -> None:
-        self.way = way
+        self.route = way
         way.order()
         while not way.leader.snapshots._transfers[FOLLOWER].verifying:
             way.step()
@@ -711,7 +711,7 @@ class Verifying:
         assert len(self.jobs) == 1
 
     def finish(self) -> None:
-        self.way.follower.bench.jobs = self.jobs
+        self.route.follower.bench.jobs = self.jobs
 
 
 def check_verified_without_another(way: Way, verifying: Verifying, chunks: list[int]) -> None:
@@ -824,7 +824,7 @@ def test_follower_without_space_loses_its_slot(tmp_path: Path, monkeypatch: pyte
 def test_rule_100_no_more_is_sent_in_a_second_than_the_rate_allows(tmp_path: Path) -> None:
     rate = 8 * CHUNK
     pauses: list[tuple[bool, float]] = []
-    way = Way(tmp_path, pace=Pace(rate, clock=lambda: 0.0, wait=lambda seconds: None))
+    way = Way(tmp_path, pace=Throttle(rate, clock=lambda: 0.0, wait=lambda seconds: None))
     way.order()
     sizes: list[int] = []
     received: list[Any] = []

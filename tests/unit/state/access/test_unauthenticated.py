@@ -69,7 +69,7 @@ def steps(world: World, query: Query) -> int:
 
 
 def test_unauthenticated_request_costs_no_more_with_many_rows(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timeline, "_LOOKED_AT", 10)
+    monkeypatch.setattr(timeline, "_MAX_SCANNED", 10)
     world.done(RaiseFeatureLevel(world.term, 8))
     world.done(SetHistory(first_use=True))
     grow(world, 0, 20)

@@ -34,7 +34,7 @@ from coordd.messages.datacenter import InviteDatacenter, Offer, RenewDatacenter
 from coordd.messages.groups import MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import WantedLock
-from coordd.messages.mirror import CopiedKey, CopiedTo, Copies, CopyKeys, CopyPart, FollowKeys, ListCopies
+from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
 from coordd.state.limits import Limits
@@ -97,7 +97,7 @@ def _follow(world: World) -> None:
     world.done(FollowKeys("copied/", "dc2"))
     middle, end = CopiedTo("x:0", 70, 0, 7, "copied/2"), CopiedTo("x:0", 70, 0, 7, "", True)
     for to, changes in (middle, (CopiedKey("copied/1", b"there"),)), (end, ()):
-        copies = world.get(Copies, ListCopies())
+        copies = world.get(Mirrors, ListCopies())
         world.done(CopyKeys("copied/", "dc2", CopyPart(copies.copies[0].position, to, 0, "x", changes, page=True)))
 
 

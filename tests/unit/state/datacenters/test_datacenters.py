@@ -21,7 +21,7 @@ from coordd.messages.datacenter import (
 from coordd.messages.entry import encode_configuration
 from coordd.messages.mirror import CopiedTo, FollowKeys, ListCopies, PromoteKeys, ReadCopy, YieldKeys
 from coordd.messages.query import ListPolicies, ListTokens
-from coordd.state.datacenters.datacenters import lets_in
+from coordd.state.datacenters.datacenters import join_permissions
 from coordd.types import Configuration
 from tests.unit.state.world import SECOND, World
 
@@ -324,7 +324,7 @@ def test_a_promotion_begins_the_history_that_the_other_side_follows(present: Wor
 @pytest.mark.parametrize("offer", [Offer("other-accessor", ""), None])
 def test_changing_the_token_of_a_joined_datacenter_requires_acl_write(world: World, offer: Offer | None) -> None:
     def required(command: JoinDatacenter) -> set[str]:
-        return {permission.resource for permission in lets_in(world.machine._rows, command)}
+        return {permission.resource for permission in join_permissions(world.machine._rows, command)}
 
     world.done(RaiseFeatureLevel(1, 9))
     again = joining(offer=offer, shown_hash=sha256(b"chosen by the sender").digest())

@@ -15,17 +15,17 @@ from coordd.messages.entry import encode_configuration
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import (
     MAX_EPOCHS,
-    Aside,
+    Conflicts,
     CopiedKey,
     CopiedTo,
-    Copies,
-    CopyInfo,
     CopyKeys,
     CopyPart,
     FollowKeys,
     ForgetAside,
     ListAside,
     ListCopies,
+    MirrorInfo,
+    Mirrors,
     PromoteKeys,
     ReadCopy,
     UnfollowKeys,
@@ -44,8 +44,8 @@ def pairs(world: World, prefix: str = APP) -> dict[str, tuple[bytes, int]]:
     return {pair.key: (pair.value, pair.flags) for pair in world.get(KvPairs, KvList(prefix)).pairs}
 
 
-def info(world: World, prefix: str = APP) -> CopyInfo:
-    found = world.get(Copies, ListCopies())
+def info(world: World, prefix: str = APP) -> MirrorInfo:
+    found = world.get(Mirrors, ListCopies())
     (one,) = [copy for copy in found.copies if copy.prefix == prefix]
     return one
 
@@ -79,7 +79,7 @@ def tell(here: World, there: World, name: str, prefix: str = APP) -> c.CommandRe
 
 
 def aside(world: World, prefix: str = APP) -> dict[str, bytes | None]:
-    return {one.key: one.value for one in world.get(Aside, ListAside(prefix)).keys}
+    return {one.key: one.value for one in world.get(Conflicts, ListAside(prefix)).keys}
 
 
 @pytest.fixture
@@ -416,7 +416,7 @@ def test_prefixes_do_not_overlap(copy: World) -> None:
         assert "overlaps" in copy.failed(FollowKeys(prefix, "dc1"), "conflict")
     copy.failed(FollowKeys(APP, "dc3"), "conflict")
     copy.failed(FollowKeys("x\0", "dc3"))
-    for number in range(mirror.MAX_COPIES - 1):
+    for number in range(mirror.MAX_MIRRORS - 1):
         copy.done(FollowKeys(f"p{number:02}", "dc1"))
     copy.failed(FollowKeys("more", "dc1"), "busy")
 
@@ -528,7 +528,7 @@ def test_large_values_come_in_several_parts(here: World, there: World) -> None:
     assert len(part(here, there).changes) == 2
     pull(here, there)
     assert pairs(here) == pairs(there)
-    found = here.get(Aside, ListAside(APP))
+    found = here.get(Conflicts, ListAside(APP))
     assert (len(found.keys), found.more) == (2, True)
 
 

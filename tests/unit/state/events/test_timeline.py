@@ -207,7 +207,7 @@ def test_page_scans_a_fixed_number_of_rows(newest: World, monkeypatch: pytest.Mo
         newest.time += 20 * SECOND
     some = permissions('{"lock": {"job 3": "read"}, "key": {"job/k7": "read"}, "node_prefix": {"": "read"}}')
     everybody = {name: (one, page(newest, one, limit=500, **of)) for name, one in _READERS.items() | {("some", some)}}
-    monkeypatch.setattr(timeline, "_LOOKED_AT", 12)
+    monkeypatch.setattr(timeline, "_MAX_SCANNED", 12)
     for name, (authorizer, whole) in everybody.items():
         assert whole.next == ""
         for limit in (1, 5):
@@ -228,7 +228,7 @@ def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
     for names in (("first",), tuple("abcde"), ("last",)):
         newest.time += SECOND
         newest.grant(AcquireLocks("s", tuple(map(WantedLock, names))))
-    monkeypatch.setattr(timeline, "_LOOKED_AT", 3)
+    monkeypatch.setattr(timeline, "_MAX_SCANNED", 3)
     some, found, after = permissions('{"lock_prefix": {"": "read"}}'), list[str](), ""
     for _ in range(10):
         shown = page(newest, some, lock="", after=after)

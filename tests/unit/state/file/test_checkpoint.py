@@ -8,7 +8,7 @@ import pytest
 from coordd.errors import BusyError, DamagedError, DiskFullError, StorageError
 from coordd.messages.command import KvPut
 from coordd.state.file import checkpoint
-from coordd.state.file.checkpoint import checkpoint_file, log_bytes, owed_bytes, shrink_wal
+from coordd.state.file.checkpoint import checkpoint_file, log_bytes, pending_growth, shrink_wal
 from coordd.state.machine import Machine
 from tests.support.descriptors import no_descriptors
 from tests.support.small_disk import fill, small_disk
@@ -19,13 +19,13 @@ def test_it_is_known_by_how_much_the_file_will_grow(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     machine = Machine.open(str(path))
     checkpoint_file(path)
-    assert owed_bytes(machine) == 0
+    assert pending_growth(machine) == 0
     machine.apply(1, [(1, command_entry(KvPut("k", b"x" * 100_000)))])
-    owed, before = owed_bytes(machine), path.stat().st_size
+    owed, before = pending_growth(machine), path.stat().st_size
     checkpoint_file(path)
     assert path.stat().st_size - before == owed > 90_000
     path.unlink()
-    assert owed_bytes(machine) == owed_bytes(Machine.open(":memory:")) == 0
+    assert pending_growth(machine) == pending_growth(Machine.open(":memory:")) == 0
     machine.close()
 
 

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from coordd.messages.key_bytes import byte_range, bytes_of
 from coordd.messages.keyspace import (
     Choice,
-    Chosen,
     Compare,
     Deleted,
     DeleteRange,
@@ -22,6 +21,7 @@ from coordd.messages.keyspace import (
     PutDone,
     Range,
     ReadRange,
+    TxnResult,
 )
 
 OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
@@ -126,7 +126,7 @@ class HistoryModel:
             case Choice():
                 holds = all(self.holds(first, one) for one in operation.compare)
                 taken = operation.success if holds else operation.failure
-                return Chosen(holds, tuple(self._run(one, first) for one in taken))
+                return TxnResult(holds, tuple(self._run(one, first) for one in taken))
 
     def holds(self, pairs: dict[str, KvPair], compare: Compare) -> bool:
         found = self.within(pairs, compare.key, compare.end)

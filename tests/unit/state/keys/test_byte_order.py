@@ -15,7 +15,6 @@ from coordd.messages.command import RaiseFeatureLevel
 from coordd.messages.key_bytes import BYTES, byte_range, bytes_of, common_prefix, longest_prefix, text_of
 from coordd.messages.keyspace import (
     Choice,
-    Chosen,
     Compare,
     DeleteRange,
     GetHistory,
@@ -28,6 +27,7 @@ from coordd.messages.keyspace import (
     Range,
     ReadRange,
     SetHistory,
+    TxnResult,
     lease_session,
 )
 from coordd.state.file.indexes import byte_order
@@ -143,7 +143,7 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
 
         values = [state[one] for one in within(set(state), key, end)]
         chosen = world.get(KvOutcome, KvRead(Choice((Compare(first, "value", ">", value=b"2", end=last),)))).result
-        assert chosen == Chosen(bool(values) and min(values) > b"2")
+        assert chosen == TxnResult(bool(values) and min(values) > b"2")
 
 
 def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:

@@ -26,7 +26,6 @@ from coordd.messages.command import (
 from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import (
     Choice,
-    Chosen,
     CompactHistory,
     Compare,
     Deleted,
@@ -47,6 +46,7 @@ from coordd.messages.keyspace import (
     Range,
     ReadRange,
     SetHistory,
+    TxnResult,
 )
 from coordd.state.keys import etcd_operations, mvcc_reads
 from coordd.state.limits import Limits
@@ -505,7 +505,7 @@ def test_what_one_run_would_do_twice_is_refused(kept: World) -> None:
         (put, DeleteRange("b", "")),
         (Choice((), (put,), (put,)),),
     ):
-        assert isinstance(change(kept, Choice(success=right)), Chosen)
+        assert isinstance(change(kept, Choice(success=right)), TxnResult)
 
 
 def test_transactions_are_bounded(kept: World) -> None:
@@ -517,18 +517,18 @@ def test_transactions_are_bounded(kept: World) -> None:
     for _ in range(8):
         nested = Choice(success=(nested,))
     kept.failed(KvChange(nested))
-    assert isinstance(change(kept, nested.success[0]), Chosen)
+    assert isinstance(change(kept, nested.success[0]), TxnResult)
 
 
 def test_the_ranges_of_a_transaction_are_bounded_together(kept: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd_operations, "_MAX_LOOKED_AT", 10)
+    monkeypatch.setattr(etcd_operations, "_MAX_SCANNED", 10)
     for key in "abcde":
         change(kept, Put(key, b"1"))
     old = ReadRange("a", revision=kept.index)
     for _ in range(4):
         change(kept, Put("a", b"2"))
     whole, holds = ReadRange("", "", by="value", limit=1), Compare("", "version", ">", 0, end="")
-    assert isinstance(change(kept, Choice((holds,), (whole, Put("f", b"")))), Chosen)
+    assert isinstance(change(kept, Choice((holds,), (whole, Put("f", b"")))), TxnResult)
     for refused in (
         Choice((), (), (whole, whole)),
         Choice((holds, holds)),
@@ -550,7 +550,7 @@ def test_the_work_of_an_operation_is_bounded_by_the_size_of_values(
     for key in "abc":
         change(kept, Put(key, bytes(1000)))
     one, two = Compare("a", "value", "=", value=b"1"), Compare("a", "version", "=", 1, end="c")
-    assert isinstance(change(kept, Choice((one, one), failure=(Put("d", b""),))), Chosen)
+    assert isinstance(change(kept, Choice((one, one), failure=(Put("d", b""),))), TxnResult)
     assert isinstance(read(kept, ReadRange("a", "c", by="value")), Range)
     for refused in (Choice((one, one, one)), Choice((two, two)), ReadRange("a", "d", by="value")):
         assert "would be compared" in kept.failed(KvChange(refused))
@@ -568,11 +568,11 @@ def test_the_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
     for key in "ab":
         change(kept, Put(key, bytes(1000)))
     look, many = ReadRange("a", "c", count_only=True), ReadRange("a", "c", keys_only=True, limit=1)
-    assert isinstance(change(kept, Choice(success=(look, many, look))), Chosen), (
+    assert isinstance(change(kept, Choice(success=(look, many, look))), TxnResult), (
         "below level 7 logs mean what they meant"
     )
     kept.done(RaiseFeatureLevel(kept.term, 7))
-    assert isinstance(change(kept, Choice(success=(look, many))), Chosen)
+    assert isinstance(change(kept, Choice(success=(look, many))), TxnResult)
     for refused in (Choice(success=(look, many, look)), Choice(failure=(look, DeleteRange("a", "c"), look))):
         assert "one by one" in kept.failed(KvChange(refused))
         if refused.success:
@@ -596,7 +596,7 @@ def test_long_answer_is_paged(kept: World) -> None:
         kept.done(KvPut(f"k/{number}", bytes(400_000)))
     whole = ReadRange("k/", "k0")
     several = Choice(success=(whole, whole, replace(whole, keys_only=True), ReadRange("k/1"), ReadRange("none")))
-    first, second, bare, *single = read(kept, several).results  # type: ignore[union-attr]  # a `Chosen`
+    first, second, bare, *single = read(kept, several).results  # type: ignore[union-attr]  # a `TxnResult`
     assert single == [Range(count=1, cut=True), Range()]
     assert (len(first.pairs), first.cut, first.count, first.more) == (2, True, 5, False)
     assert (second.pairs, second.cut) == ((), True)

@@ -509,5 +509,5 @@ def test_deadlock_is_undecided_with_too_many_waiters(many: World, monkeypatch: p
 
 def test_cycles_of_a_graph() -> None:
     edges = {"a": ["b"], "b": ["c", "d"], "c": ["a"], "d": ["e"], "e": ["d", "f"], "g": ["a", "e"]}
-    assert lock_graph.circles(edges) == [("a", "b", "c"), ("d", "e")]
-    assert lock_graph.circles({str(n): [str(n + 1)] for n in range(5_000)}) == []
+    assert lock_graph.find_cycles(edges) == [("a", "b", "c"), ("d", "e")]
+    assert lock_graph.find_cycles({str(n): [str(n + 1)] for n in range(5_000)}) == []

@@ -14,7 +14,7 @@ from coordd.messages.local import CheckSpec, DeregisterService, LocalRequest, Re
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, KvGet, ServiceHealth
 from coordd_agent.httpserver.audit import Audit, Audited
-from coordd_agent.httpserver.rate_limit import Rates
+from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.requests.dispatch import AnyBody
@@ -228,7 +228,7 @@ async def test_bodies_that_cannot_be_read(guarded: Guarded) -> None:
 
 
 async def test_too_many_requests_are_answered_429(guarded: Guarded) -> None:
-    guarded.application._rates = Rates(1, lambda token: False)
+    guarded.application._rates = RateLimiter(1, lambda token: False)
     got = [await guarded.get("/v1/status/leader", **{"X-Consul-Token": "x"}) for _ in range(3)]
     assert [one.status for one in got] == [200, 200, 429]
     got = [await guarded.get("/v1/status/leader?token=y", **{"X-Consul-Token": "x"}) for _ in range(3)]

@@ -365,7 +365,7 @@ async def test_without_servers_it_names_the_leader_it_knew(served: Served) -> No
 async def test_its_root_shows_that_it_is_here(served: Served) -> None:
     got = await served.get("/")
     assert (got.status, got.headers["location"]) == (301, "/ui/")
-    served.agent.page_enabled = False
+    served.agent.ui_enabled = False
     assert (await served.get("/")).status == 200
 
 
@@ -398,7 +398,7 @@ async def test_only_a_failed_node_is_forced_to_leave(served: Served) -> None:
 
 async def test_reload_leave_and_join(served: Served) -> None:
     assert (await served.put("/v1/agent/reload")).status == 200
-    served.agent.told.faults = "not reloaded: /etc/a.toml: it is empty"
+    served.agent.told.errors = "not reloaded: /etc/a.toml: it is empty"
     wrong = await served.put("/v1/agent/reload")
     assert (wrong.status, wrong.text) == (500, "not reloaded: /etc/a.toml: it is empty")
     assert (await served.put("/v1/agent/leave")).status == 200
@@ -606,4 +606,4 @@ async def test_the_catalog_has_it_when_the_answer_comes(served: Served) -> None:
     ]
     for number, (path, body) in enumerate(steps, 1):
         assert (await served.put(f"/v1/agent/{path}", body or b"")).status == 200
-        assert served.agent.syncer.pushes == number
+        assert served.agent.anti_entropy.pushes == number

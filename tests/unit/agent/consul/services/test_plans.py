@@ -74,8 +74,8 @@ async def test_the_reply_to_all_whom_a_change_wakes_is_written_once(
     waiting = [asyncio.ensure_future(served.get(target)) for target in targets]
     await eventually(lambda: served.requests.waiting == len(targets))
     written: list[object] = []
-    write = replies.of_answer
-    monkeypatch.setattr(replies, "of_answer", lambda *given, **named: written.append(given) or write(*given, **named))
+    write = replies.from_answer
+    monkeypatch.setattr(replies, "from_answer", lambda *given, **named: written.append(given) or write(*given, **named))
     await served.cluster.apply(KvPut("a", b"2"))
     got = await asyncio.gather(*waiting)
     assert len(written) == 2
@@ -164,7 +164,7 @@ async def test_another_default_token_counts_at_once() -> None:
 
 
 async def test_a_long_one_is_not_remembered(parsed: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "MAX_LAST", len(READ) - 1)
+    monkeypatch.setattr(protocol, "MAX_CACHED_REQUEST_BYTES", len(READ) - 1)
     async with wires(Served().application) as (wire,):
         for _ in range(3):
             await wire.ask(READ)
@@ -197,7 +197,7 @@ class _Slow(asyncio.Transport):
 
 
 async def test_each_reply_that_is_not_read_yet_counts_for_itself() -> None:
-    served, memory, size = Served(), protocol.BodyMemory(), protocol.MUCH_UNSENT + 1
+    served, memory, size = Served(), protocol.BodyMemory(), protocol.LARGE_REPLY_BYTES + 1
     await served.cluster.apply(KvPut("a", bytes(size)))
     first, second = (_Slow(Connection(served.application, 60.0, memory=memory)) for _ in range(2))
     for _ in range(3):

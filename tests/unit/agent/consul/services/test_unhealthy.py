@@ -69,7 +69,7 @@ async def test_all_services_of_a_failed_node_are_reported() -> None:
 
 
 async def test_older_servers_report_the_last_of_many_by_their_checks_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MOST", 1)
+    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_FALLBACK_READS", 1)
     served = Served()
     served.cluster.tells_troubles = False
     for name in ("a", "b"):
