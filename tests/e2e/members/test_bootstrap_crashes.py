@@ -9,8 +9,8 @@ from tests.e2e.members.test_bootstrap import clusters, follows, share_secret
 
 DIE_AT_WRITE = [
     "import os, coordd.server.bootstrap.driver as founders",
-    "write, writes = founders.write_founding, iter(range(1, 100))",
-    "founders.write_founding = lambda *given: (write(*given), next(writes) == {number} and os._exit(9))",
+    "write, writes = founders.write_bootstrap, iter(range(1, 100))",
+    "founders.write_bootstrap = lambda *given: (write(*given), next(writes) == {number} and os._exit(9))",
 ]
 
 

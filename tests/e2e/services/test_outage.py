@@ -22,7 +22,7 @@ WITHOUT_TIMEOUTS = """
 from coordd_agent.access import authorizers
 from coordd_agent.catalog import anti_entropy
 from coordd_agent.requests import local_requests
-authorizers.KEPT_S = 0.0
+authorizers.CACHE_TTL_S = 0.0
 authorizers._LOOKUP_TIMEOUT_S = anti_entropy._CALL_S = local_requests._CATALOG_TIMEOUT_S = 3600.0
 """
 """With this, a request that waits for a hung server outlasts the test's deadline."""

@@ -264,7 +264,11 @@ async def test_an_agent_shows_no_older_state_after_a_newer_one(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may have found a server that was cut off long ago, and must not vouch for what that has."""
-    for setting, seconds in (("_KEEPALIVE_SECONDS", 0.1), ("_KEEPALIVE_TIMEOUT_SECONDS", 0.05), ("_CURRENT_SECONDS", 0.0)):
+    for setting, seconds in (
+        ("_KEEPALIVE_SECONDS", 0.1),
+        ("_KEEPALIVE_TIMEOUT_SECONDS", 0.05),
+        ("_CURRENT_SECONDS", 0.0),
+    ):
         monkeypatch.setattr(core, setting, seconds)
     cluster.values.clear()
     async with local_socket(tmp_path, cluster) as (_, relay, client), running() as group:

@@ -118,7 +118,7 @@ __all__ = ["server"]
 
 SECRET = "the-secret-that-goes"
 RULES = '{"key_prefix": {"": "write"}, "service_prefix": {"": "write"}, "node_prefix": {"": "read"}}'
-KEPT_FOR_AN_HOUR = "import coordd_agent.access.authorizers as authorizers; authorizers.KEPT_S = 3600.0"
+KEPT_FOR_AN_HOUR = "import coordd_agent.access.authorizers as authorizers; authorizers.CACHE_TTL_S = 3600.0"
 """What the agent knows of a token does not grow old during the test: only being told ends it."""
 
 

@@ -33,8 +33,8 @@ def test_rule_77_every_order_of_events_bootstraps_exactly_one_cluster(bounds: Bo
     "fault",
     [
         Edit(AGREEMENT + "conclude", "all(name in answers for name in others)", "answers"),
-        Edit(AGREEMENT + "answer", "if ballot < record.promised:", "if False:"),
-        Edit(AGREEMENT + "act", "ballot != record.promised or", ""),
+        Edit(AGREEMENT + "handle_prepare", "if ballot < record.promised:", "if False:"),
+        Edit(AGREEMENT + "commit", "ballot != record.promised or", ""),
         Edit(AGREEMENT + "conclude", "if foreign:", "if False:"),
     ],
     ids=["a majority founds", "the last who asks wins", "an old ballot counts", "members are passed over"],
