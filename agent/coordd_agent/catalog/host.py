@@ -114,7 +114,7 @@ def describe_node(settings: AgentSettings, address: str, node_id: str) -> LocalN
     tagged = settings.tagged_addresses
     if is_unspecified(address):
         log.warning(
-            "address = %s: nobody can connect to it, so others don't reach this host; name its own address", address
+            "address = %s: other hosts can't connect to a wildcard address; set it to this host's own IP", address
         )
     meta = settings.meta
     if settings.http is not None:

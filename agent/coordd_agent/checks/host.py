@@ -40,7 +40,7 @@ async def disk(spec: CheckSpec, network: Network) -> Outcome:
 async def load(spec: CheckSpec, network: Network) -> Outcome:
     """Check the five-minute load average per CPU."""
     average, available = psutil.getloadavg()[1], cpus()
-    return apply_thresholds(spec, 100 * average / available, f"load: {average:.2f} on {available:g} processors")
+    return apply_thresholds(spec, 100 * average / available, f"load: {average:.2f} on {available:g} CPUs")
 
 
 async def memory(spec: CheckSpec, network: Network) -> Outcome:

@@ -98,7 +98,7 @@ async def _exchange(request: _Request, spec: CheckSpec, network: Network, run_de
     # As in programs written in Go, `http://:80/` means this host.
     host = unquote(url.hostname or ("localhost" if url.port else ""))
     if url.scheme not in _DEFAULT_PORTS or not host:
-        raise ValueError(f"{request.url} is no URL with http:// or https://")
+        raise ValueError(f"invalid URL {request.url}: expected http://HOST or https://HOST")
     port = url.port or _DEFAULT_PORTS[url.scheme]
     async with network.connect(
         host, port, spec, tls=url.scheme == "https", public_only=not network.allow_link_local

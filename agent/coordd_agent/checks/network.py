@@ -74,7 +74,7 @@ class Threads:
         try:
             running.get_loop().call_soon_threadsafe(self._complete, key, running, outcome)
         except RuntimeError:
-            return  # the event loop is closed, so nobody waits for the result
+            return  # the event loop is closed, so the result is no longer needed
 
     def _complete(
         self, key: Hashable, running: "asyncio.Future[Callable[[], Any]]", outcome: Callable[[], Any]
@@ -246,7 +246,7 @@ def tls_context(spec: CheckSpec, alpn: str) -> ssl.SSLContext:
         file = os.stat(spec.tls_ca_file)
         if not stat.S_ISREG(file.st_mode) or file.st_size > _MAX_CA_BYTES:
             # Reading a device or a pipe might never end.
-            raise OSError(errno.EINVAL, f"{spec.tls_ca_file} is no file of at most {_MAX_CA_BYTES} bytes")
+            raise OSError(errno.EINVAL, f"{spec.tls_ca_file} is not a regular file of at most {_MAX_CA_BYTES} bytes")
         changed = file.st_mtime_ns
     return _tls_context(spec.tls_skip_verify, spec.tls_ca_file, changed, alpn, int(time.time() / _DAY_S))
 

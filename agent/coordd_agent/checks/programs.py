@@ -46,7 +46,7 @@ async def systemd(spec: CheckSpec, network: Network) -> Outcome:
     result = await run_program(["systemctl", "show", "--property=LoadState,ActiveState,SubState", "--", spec.unit])
     state = dict(line.split("=", 1) for line in result.output.splitlines() if "=" in line)
     if result.code != 0 or "ActiveState" not in state:
-        return Outcome("critical", f"systemctl can't tell: {result.output.strip() or f'exit code {result.code}'}")
+        return Outcome("critical", f"systemctl show failed: {result.output.strip() or f'exit code {result.code}'}")
     if state.get("LoadState") == "not-found":
         return Outcome("critical", f"{spec.unit}: there is no such unit")
     text = f"{spec.unit}: {state['ActiveState']} ({state.get('SubState', '')})"

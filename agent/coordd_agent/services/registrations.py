@@ -75,7 +75,7 @@ class FileContent(msgspec.Struct, frozen=True):
     file: str
     services: tuple[ServiceWithChecks, ...] = ()
     checks: tuple[LocalCheck, ...] = ()
-    """Checks of the host itself, or of a service that may be defined elsewhere."""
+    """Checks of the host itself, or of a service that may be defined in another file."""
 
 
 class Registrations(msgspec.Struct, frozen=True):

@@ -152,8 +152,8 @@ class Authorizer:
             return
         if told and not self.allows(resource, name, "read"):
             resource, name = told
-        nobody = self.accessor == ANONYMOUS
-        token = "permission denied: " + ("anonymous token" if nobody else f"token with AccessorID '{self.accessor}'")
+        anonymous = self.accessor == ANONYMOUS
+        token = "permission denied: " + ("anonymous token" if anonymous else f"token with AccessorID '{self.accessor}'")
         if resource == _ANYTHING:
             raise DeniedError(f"{token} may {access} nothing")
         if resource == _TOKEN:
@@ -162,7 +162,7 @@ class Authorizer:
             raise DeniedError("permission denied: only a leader may propose this command")
         beneath = " and all beneath" if prefix else ""
         on = f' on "{name}"{beneath}' if resource not in WHOLES and (name or prefix) else ""
-        raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{ABOUT_NOBODY if nobody else ''}")
+        raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{ABOUT_NOBODY if anonymous else ''}")
 
     def names(self, resource: str) -> tuple[Collection[str], Collection[str]]:
         """Return the names and the prefixes for which there are rules about this resource. Both are

@@ -31,8 +31,8 @@ from coordd.messages.durations import parse_duration
 
 KIND = "jwt"
 _ASYMMETRIC = ("RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "EdDSA")
-"""Only algorithms with public keys are accepted. With a shared secret, everybody who can check a
-token could also create one."""
+"""Only public-key algorithms are accepted. With a shared secret, any party that can verify a token
+could also forge one."""
 _LISTS = ("JWTValidationPubKeys", "BoundAudiences", "JWTSupportedAlgs")
 _MAPS = ("ClaimMappings", "ListClaimMappings")
 _STRINGS = ("BoundIssuer",)
@@ -70,13 +70,13 @@ class Bound(NamedTuple):
 def check_config(text: str) -> dict[str, Any]:
     """Return the configuration, with the names in this module's spelling. Raises: InvalidError."""
     config: dict[str, Any] = {}
-    for given, value in json.loads(text).items():
-        name = _NAMES.get(given.lower(), "")
+    for key, value in json.loads(text).items():
+        name = _NAMES.get(key.lower(), "")
         if name in _LISTS and isinstance(value, str):
             value = [value]
         if name in config or not _fits(name, value):
             known = ", ".join(_NAMES.values())
-            raise InvalidError(f"Invalid Auth Method: {given[:64]!a} is unknown or of a wrong type; known are {known}")
+            raise InvalidError(f"Invalid Auth Method: {key[:64]!a} is unknown or of a wrong type; known are {known}")
         config[name] = value
     if not config.get("JWTValidationPubKeys"):
         raise InvalidError("Invalid Auth Method: JWTValidationPubKeys is needed: keys are given, not fetched")

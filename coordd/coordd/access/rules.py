@@ -41,7 +41,7 @@ PLAIN_LEVELS: tuple[Level, ...] = ("read", "write", "deny")
 RESOURCES = ("service", "node", "key", "session", "lock", "agent", "event", "query")
 """Resources whose rules are for names."""
 WHOLES = ("operator", "acl", "keyring", "mesh", "peering")
-"""Resources without names. Whoever may write `acl` can get every other permission."""
+"""Resources without names. A token with acl:write can grant itself every other permission."""
 MAX_RULES_LENGTH = 64 * 1024
 _MAX_NAME_LENGTH = 512
 
@@ -98,7 +98,7 @@ def parse_rules(text: str, form: Form = PRESENT_FORM) -> Rules:
         _shape.decode(text)  # decode it first, because this limits the nesting; `json.loads` then finds repeated names
         parts = json.loads(text, object_pairs_hook=_unique)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise InvalidError(f"rules are no JSON of the expected form: {error}") from error
+        raise InvalidError(f"rules are not JSON of the expected form: {error}") from error
     exact: dict[str, dict[str, Level]] = {}
     prefix: dict[str, dict[str, Level]] = {}
     whole: dict[str, Level] = {}

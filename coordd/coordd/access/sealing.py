@@ -33,7 +33,8 @@ def first_token(accessor: str, secret: str, description: str) -> AclStart:
 
 
 def seal_secret(key: bytes, accessor: str, secret: str) -> str:
-    """Encrypt a token's secret for this accessor, so that nobody can attach it to another token."""
+    """Encrypt a token's secret, bound to the accessor so that it can't be moved to another
+    token."""
     return _seal(key, secret.encode(), accessor.encode())
 
 

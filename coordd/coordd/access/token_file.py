@@ -29,7 +29,8 @@ def read_secret(path: Path, named: str) -> str:
 
 
 def secret_of(text: str, named: str) -> str:
-    """Return the secret in a text. `named` is what errors call the text. Raises: ConfigError."""
+    """Extract the secret from `text`. Raises: ConfigError, with `named` as the name of the
+    source."""
     try:
         return secret_in(text)
     except ValueError as error:
@@ -37,8 +38,10 @@ def secret_of(text: str, named: str) -> str:
 
 
 def secret_in(text: str) -> str:
-    """Return the secret in the text, or "" if there are only blanks, quotes and comments. Raises:
-    ValueError. Its text is the end of a sentence that begins with the name of the file."""
+    """Extract the secret from `text`, or return "" if it has only whitespace, quotes and comments.
+
+    Raises: ValueError, with a message that the caller must prefix with the file name.
+    """
     lines = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
     words = _NAMED.findall("\n".join(lines)) or " ".join(lines).split()
     secrets = {word.strip(_AROUND) for word in words} - {""}

@@ -237,9 +237,7 @@ KINDS: tuple[Kind, ...] = (
         form=_ABSOLUTE,
     ),
     _metric_kind("memory", "", "check this host's memory usage", "used", 90, 95, about_host=False),
-    _metric_kind(
-        "load", "", "check this host's 5-minute load average", "of its processors", 200, 500, about_host=False
-    ),
+    _metric_kind("load", "", "check this host's 5-minute load average", "of its CPUs", 200, 500, about_host=False),
 )
 """If a Consul definition sets several kinds, the first one in this order wins."""
 ABOUT_HOST = (*(kind.field for kind in KINDS if kind.about_host), "tls_ca_file")

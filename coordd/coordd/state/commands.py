@@ -176,5 +176,5 @@ class Commands:
 
     def _part(self, command: Command) -> CommandResult:
         result = self.run(command)
-        invariant(not isinstance(result, Transacted | KvOutcome), "a transaction stands in another one")
+        invariant(not isinstance(result, Transacted | KvOutcome), "transactions must not be nested")
         return result  # type: ignore[return-value]  # checked above

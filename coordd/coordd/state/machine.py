@@ -97,8 +97,8 @@ class _CommandBugError(Exception):
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """What one entry did. `client` and `number` come from its header, and are 0 if it has none.
-    `result` is None for an entry that is no command."""
+    """The outcome of applying one entry. `client` and `number` come from its header, and are 0 if
+    it has none. `result` is None if the entry is not a command."""
 
     index: Index
     client: int
@@ -113,7 +113,7 @@ class QueryAnswer(NamedTuple):
     `index` reveals hidden changes and must not leave the server.
     """
 
-    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody asks of this
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which is never called
     value: QueryResult
     filtered: bool
 

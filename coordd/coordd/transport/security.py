@@ -100,7 +100,11 @@ def is_there(path: Path) -> bool:
 
 
 def load_key_file(path: Path) -> KeyPair:
-    """Read a key pair. Raises: ConfigError, which names the file, also if other users may read it."""
+    """Read a key pair.
+
+    Raises: ConfigError with the path, if the file is unreadable, invalid, or readable by other
+    users.
+    """
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())

@@ -36,7 +36,7 @@ def test_without_http_it_is_what_the_settings_say() -> None:
 )
 def test_wildcard_address_is_not_a_host_address(address: str, warned: bool, caplog: pytest.LogCaptureFixture) -> None:
     assert describe_node(AgentSettings(node="h1", servers=SERVERS), address, "id").address == address
-    assert ("nobody can connect to it" in caplog.text) == warned
+    assert ("can't connect to a wildcard address" in caplog.text) == warned
 
 
 @pytest.mark.parametrize(

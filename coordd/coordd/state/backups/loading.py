@@ -47,4 +47,4 @@ def _decode(chunk: bytes) -> Iterable[tuple[str, Iterable[tuple[Any, ...]]]]:
     try:
         return archived.decode(chunk)
     except UNREADABLE as error:
-        raise InvalidError("the portion can't be read") from error
+        raise InvalidError("a chunk of the backup can't be decoded") from error

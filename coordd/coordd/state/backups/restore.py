@@ -97,9 +97,9 @@ def add(rows: Rows, command: RestoreRows) -> Done:
         raise Refused("invalid", "the portion can't be read") from error
     if sum(len(table_rows) for _, table_rows in chunk) > rows.limits.rows_for_one_command:
         raise Refused("invalid", "too many rows in one portion")
-    fitted = [(name, [_fit(rows, name, row, under_way.begun) for row in found]) for name, found in chunk]
-    for name, found in fitted:
-        for row in found:
+    fitted = [(name, [_fit(rows, name, row, under_way.begun) for row in table_rows]) for name, table_rows in chunk]
+    for name, table_rows in fitted:
+        for row in table_rows:
             rows.staged[name].put(row)
     rows.restores.put(under_way._replace(portions=command.number + 1))
     return Done(rows.index)

@@ -446,14 +446,14 @@ def conflicts(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: 
     where, bounds, _ = keys_within(rows, query.prefix, prefix_end(query.prefix))
     tail = f"WHERE {where} AND key > ? ORDER BY key, modify_index LIMIT ?"
     candidates = rows.kept_aside.select(tail, (*bounds, query.after, _MAX_LISTED_CONFLICTS + 1))
-    room, shown = _PAGE_BYTES, list[AsideRow]()
+    bytes_left, page = _PAGE_BYTES, list[AsideRow]()
     for row in candidates[:_MAX_LISTED_CONFLICTS]:
-        room -= len(row.value) + PAIR_BYTES
-        if room < 0 and shown and shown[-1].key != row.key:
+        bytes_left -= len(row.value) + PAIR_BYTES
+        if bytes_left < 0 and page and page[-1].key != row.key:
             break
-        shown.append(row)
+        page.append(row)
     keys = (
         m.ConflictingKey(row.key, None if row.deleted else row.value, kv.unsigned(row.flags), row.modify_index)
-        for row in shown
+        for row in page
     )
-    return m.Conflicts(tuple(keys), len(shown) < len(candidates))
+    return m.Conflicts(tuple(keys), len(page) < len(candidates))

@@ -168,7 +168,7 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
 def _window(rows: Rows, table: str, entry: str, after: str, size: int) -> tuple[str, tuple[int, ...], _End]:
     last = _parse_cursor(after, 2)
     boundary = rows.look(
-        f"SELECT {entry}, place, time FROM {table} WHERE ({entry}, place) < (?, ?)"  # noqa: S608  texts of this module
+        f"SELECT {entry}, place, time FROM {table} WHERE ({entry}, place) < (?, ?)"  # noqa: S608  constant SQL fragments
         f" ORDER BY {entry} DESC, place DESC LIMIT 1 OFFSET ?",
         (*last, size - 1),
     )
@@ -191,7 +191,7 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
         return Timeline(())
     prefix = query.lock or ""
     within, bounds = prefix_range("name", prefix)
-    few = f"SELECT 1 FROM lock_grants WHERE {within} LIMIT ?"  # noqa: S608  texts of this module
+    few = f"SELECT 1 FROM lock_grants WHERE {within} LIMIT ?"  # noqa: S608  constant SQL fragments
     by_name = (
         authorizer.allows_prefix("lock", prefix, "read")
         and len(rows.look(few, (*bounds, _MAX_SCANNED + 1))) <= _MAX_SCANNED
@@ -201,7 +201,7 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
     time, token, place = _parse_cursor(query.after, 3)
     name = query.after.split(" ", 3)[3] if query.after.count(" ") > 2 else ""
     values: list[SqlValue] = []
-    for of in (0, 1):  # rows with the same time and token come in the order of their places
+    for of in (0, 1):  # rows with the same time and token are ordered by `place`
         behind = (time, token, name) if of == place else (time, token + (of < place), "")
         values += [*behind, *bounds, look]
     values += [time, token, place - 1, *bounds, look, look]

@@ -26,7 +26,7 @@ def read_position(path: Path) -> Position:
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
             (version,) = connection.execute("PRAGMA user_version").fetchone()
-            if version:  # else it is no state at all
+            if version:  # 0 means that this is not a state file
                 require_format(str(path), version)
             row = connection.execute(
                 "SELECT applied, applied_term, configuration, configuration_index, feature_level"

@@ -300,7 +300,7 @@ def _check_put(rows: Rows, put: Put) -> KvRow | None:
 
 
 def _is_locked(rows: Rows, row: KvRow | None) -> bool:
-    """Return whether the key is locked by a session that is no lease."""
+    """Return whether the key is locked by a session other than an etcd lease."""
     session = rows.sessions.get(row.session) if row is not None and row.session else None
     return session is not None and session.behavior != "delete"
 

@@ -1,8 +1,8 @@
 """Keys and values, with Consul's session locks on keys.
 
-`modify_index` rises only when value, flags or session change, so an identical put wakes nobody.
-`version` rises with every put. As in Consul, a put that is no lock operation keeps the key's
-session and sets `lock_index` to 0, and a delete asks for no session.
+`modify_index` increases only when the value, flags or session change, so an identical put wakes no
+watcher. `version` increases with every put. As in Consul, a plain put (neither acquire nor release)
+keeps the key's session and resets `lock_index` to 0, and a delete does not require the session.
 """
 
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut

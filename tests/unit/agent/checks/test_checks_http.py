@@ -207,7 +207,7 @@ async def test_certificates_are_verified_as_the_check_says(certificate: Path) ->
 
 
 def test_authorities_are_read_from_a_file_alone() -> None:
-    with pytest.raises(OSError, match="/dev/zero is no file"):
+    with pytest.raises(OSError, match="/dev/zero is not a regular file"):
         tls_context(CheckSpec(tls_ca_file="/dev/zero"), "")
 
 

@@ -285,7 +285,7 @@ esac
         ("activating", "critical", "activating: activating (sub)"),
         ("failed", "critical", "failed: failed (sub)"),
         ("absent", "critical", "absent: there is no such unit"),
-        ("nobus", "critical", "systemctl can't tell: System has not been booted with systemd"),
+        ("nobus", "critical", "systemctl show failed: System has not been booted with systemd"),
     ],
 )
 async def test_a_unit_must_be_active(

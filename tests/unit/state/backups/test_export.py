@@ -191,7 +191,7 @@ def test_a_table_of_a_later_version_is_not_loaded(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("data", "text"),
     [
-        (b"\xff", "the portion can't be read"),
+        (b"\xff", "a chunk of the backup can't be decoded"),
         (chunk("kv", ("a", 1)), "a row does not fit table kv"),
         (chunk("kv", ("a", "0", 1, 1, 0, 1, "", b"")), "a row does not fit table kv"),
         (chunk("kv", ("a", 1 << 63, 1, 1, 0, 1, "", b"")), "a number in table kv is out of range"),
