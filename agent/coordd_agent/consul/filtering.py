@@ -85,7 +85,7 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
 
         def fits(item: Json) -> bool:
             if time.thread_time() > end:
-                raise HttpError(400, "the filter takes too long: write a shorter one, or ask for less")
+                raise HttpError(400, "the filter takes too long: simplify it, or narrow the query")
             return test(item)
 
         if isinstance(items, dict):

@@ -90,7 +90,7 @@ def exposition(prefix: str, sources: Mapping[str, Metrics], label: str = "") -> 
             for name, value in metrics.items()
             if isinstance(value, str) and "." not in name and name not in _NO_LABELS
         }
-        info = families.setdefault("info", GaugeMetricFamily(f"{prefix}_info", "What figures can't say"))
+        info = families.setdefault("info", GaugeMetricFamily(f"{prefix}_info", "Non-numeric values, as labels"))
         info.add_sample(f"{prefix}_info", {**dict(zip(labels, own, strict=True)), **strings}, 1.0)
 
     class _Found:
@@ -241,7 +241,7 @@ ENDPOINTS = (
         READ,
         parameters=(Parameter("format", "`prometheus` for Prometheus' text format"),),
     ),
-    Endpoint("GET", "/v1/agent/metrics/stream", _stream, "The same again and again, one JSON object a line", READ),
+    Endpoint("GET", "/v1/agent/metrics/stream", _stream, "Stream metrics, one JSON object per line", READ),
     Endpoint(
         "GET",
         "/v1/coordd/http_sd",

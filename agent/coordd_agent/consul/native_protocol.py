@@ -38,7 +38,7 @@ async def _request(request: Request) -> Answer:
     except TransportError as error:
         raise HttpError(400, str(error)) from error
     if isinstance(payload.body, _BOUND):
-        raise HttpError(400, f"{type(payload.body).__name__} can't be asked for over HTTP")
+        raise HttpError(400, f"{type(payload.body).__name__} is not available over HTTP")
     try:
         reply = await _reply(request, payload)
     except CoorddError as error:
@@ -65,7 +65,7 @@ ENDPOINTS = (
         "POST",
         NATIVE_PATH,
         _request,
-        "A request of `coordd.client`, in its own form",
+        "A request of `coordd.client`, in the native encoding",
         body_limit=MAX_COMMAND_BYTES + 64 * 1024,
     ),
 )

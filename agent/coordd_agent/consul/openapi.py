@@ -17,15 +17,15 @@ from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Paramet
 from coordd_agent.consul.schemas import Document
 
 _READING = (
-    Parameter("index", "Wait until something has changed after this index", "integer"),
-    Parameter("wait", "How long to wait at most, such as 5m", "duration"),
+    Parameter("index", "Block until the result changes after this index", "integer"),
+    Parameter("wait", "Maximum time to block, such as 5m", "duration"),
     Parameter("stale", "Any server may answer", "boolean"),
-    Parameter("consistent", "The leader makes sure that it still leads before it answers", "boolean"),
+    Parameter("consistent", "Require a linearizable read", "boolean"),
     Parameter("max_stale", "As `stale`, from a state no older than this", "duration"),
     Parameter("cached", "The agent may answer from its cache", "boolean"),
 )
 _ALL = (
-    Parameter("dc", "Ask another datacenter, with a token of that one"),
+    Parameter("dc", "Forward to this datacenter; the token must be valid there"),
     Parameter("pretty", "Indent the answer", "boolean"),
 )
 _SCHEMAS = {
@@ -68,7 +68,7 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
             "schemas": components,
             "securitySchemes": {"token": {"type": "apiKey", "in": "header", "name": "X-Consul-Token"}},
             # There is no type, because some errors have no text, and some 404s have the document of a 200.
-            "responses": {"Fault": {"description": "What is wrong, in words if there are any"}},
+            "responses": {"Fault": {"description": "The error message, if any"}},
         },
         "security": [{}, {"token": []}],
     }
@@ -144,7 +144,7 @@ def endpoint_about(others: Iterable[Endpoint]) -> Endpoint:
         "GET",
         "/v1/openapi.json",
         answer,
-        "This table, as an OpenAPI document",
+        "This API's OpenAPI document",
         Access("anybody", why="it is the same for every agent"),
     )
     return own

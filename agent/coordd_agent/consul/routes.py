@@ -153,7 +153,7 @@ def _pattern(shape: str) -> re.Pattern[str]:
 _MESH = "coordd has no service mesh: no sidecars, intentions or certificates of services"
 _PEERING = "there is no peering: `coordctl datacenter join` joins datacenters"
 _ENTERPRISE = "it belongs to Consul Enterprise"
-_INTERNAL = "it is internal to Consul's own web page"
+_INTERNAL = "it is internal to Consul's own web UI"
 _LEGACY = "the legacy ACL system was removed in Consul 1.11"
 
 ABSENT: dict[str, str] = {

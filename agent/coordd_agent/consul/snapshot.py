@@ -65,7 +65,7 @@ async def _restore(request: Request) -> Answer:
         try:
             archive = await asyncio.to_thread(read, io.BytesIO(request.body), spool)
             if archive.meta.group_of:
-                raise InvalidError(f"this has only the keys of the group {archive.meta.cluster}")
+                raise InvalidError(f"this snapshot has only the keys of the group {archive.meta.cluster}")
             await _follow(request, restore(archive.meta.info, archive.chunks()))
         except InvalidError as error:
             raise HttpError(500, error.text) from error
@@ -87,14 +87,14 @@ ENDPOINTS = (
         "GET",
         "/v1/snapshot",
         _save,
-        "The state as a file",
-        parameters=(Parameter("stale", "Any server may give it, also one that lags", "boolean"),),
+        "Save a snapshot",
+        parameters=(Parameter("stale", "Any server may answer, even if it lags", "boolean"),),
     ),
     Endpoint(
         "PUT",
         "/v1/snapshot",
         _restore,
-        "Put the state of such a file into the place of the present one",
+        "Restore a snapshot",
         Access("cluster", "acl", "write"),
         body_limit=MAX_BYTES,
     ),

@@ -38,7 +38,7 @@ def _file(request: Request) -> Answer:
     asset = _FILES.get(request.arguments["file"] or _START)
     if asset is None or not request.agent.ui_enabled:
         raise HttpError(
-            404, "" if request.agent.ui_enabled else "the web page is off: set http.ui = true at this agent"
+            404, "" if request.agent.ui_enabled else "the web UI is disabled: set http.ui = true on this agent"
         )
     content_type, content = asset
     return Answer(content, content_type=content_type, headers=_HEADERS)

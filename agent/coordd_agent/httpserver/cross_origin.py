@@ -35,7 +35,7 @@ class CrossOriginGuard:
             return f"host {host[:128]!a} is not known here: the setting http.hosts can allow it"
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2].lower() != host.lower():
-            return "requests of other web pages are not answered"
+            return "cross-origin requests are not allowed"
         return ""
 
     def _is_allowed_host(self, host: str, present: frozenset[str]) -> bool:

@@ -475,7 +475,7 @@ class Connection(asyncio.Protocol):
         if self._writable is not None or (self._transport is not None and self._transport.is_closing()):
             self.abort()
         elif not self._half_closed and (not self._between or self._head_bytes):
-            self._refuse(plain(408, "the request came too slowly"))
+            self._refuse(plain(408, "timed out reading the request"))
             self._answer_next()
         elif self.crowded is not None and not self._half_closed:
             self.refuse(self.crowded)

@@ -69,7 +69,7 @@ class Certificates:
 
     def _warn(self) -> None:
         if text := warning(self.expires_at):
-            log.warning("%s: put another one in its place, and send SIGHUP", text)
+            log.warning("%s: replace it, and send SIGHUP", text)
 
 
 def lacks_certificate(transport: asyncio.BaseTransport) -> bool:

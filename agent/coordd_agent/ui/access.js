@@ -9,8 +9,8 @@ import { List } from "./list.js";
 /** Keyed by the name in Consul's paths: the title, the listing, and how to look up one item. */
 const KINDS = {
   token: { title: "Tokens", all: "/v1/acl/tokens", one: "/v1/acl/token/", nameOf: (one) => one.AccessorID, empty: "There are no tokens." },
-  policy: { title: "Policies", all: "/v1/acl/policies", one: "/v1/acl/policy/name/", nameOf: (one) => one.Name, empty: "There are no policies. One says what a token may do." },
-  role: { title: "Roles", all: "/v1/acl/roles", one: "/v1/acl/role/name/", nameOf: (one) => one.Name, empty: "There are no roles. One gives its policies to many tokens." },
+  policy: { title: "Policies", all: "/v1/acl/policies", one: "/v1/acl/policy/name/", nameOf: (one) => one.Name, empty: "There are no policies. A policy defines what a token may do." },
+  role: { title: "Roles", all: "/v1/acl/roles", one: "/v1/acl/role/name/", nameOf: (one) => one.Name, empty: "There are no roles. A role grants a set of policies to many tokens." },
 };
 
 const named = (links) => (links ?? []).map((one) => one.Name);
@@ -46,12 +46,12 @@ export function access(main, [kind, ...name], tell, signal) {
 /** The order matters: without the first command, the second one locks out every program at once. */
 const off = () => [
   h("h1", {}, "Access"),
-  h("p", {}, "Access control is off: everybody may do everything. To begin with it, so that nothing is denied that works today:"),
+  h("p", {}, "Access control is off: every request is allowed. To enable it without breaking existing clients:"),
   h(
     "ol",
     {},
-    h("li", {}, command("coordctl acl default allow"), " What no rule names stays allowed."),
-    h("li", {}, command("coordctl acl bootstrap"), " This prints the first management token. Only it can make others."),
+    h("li", {}, command("coordctl acl default allow"), " Requests that match no rule stay allowed."),
+    h("li", {}, command("coordctl acl bootstrap"), " This prints the first management token. Use it to create other tokens."),
     h("li", {}, "Give each program and agent a token. Then deny the rest: ", command("coordctl acl default deny")),
   ),
 ];
@@ -63,7 +63,7 @@ function make(kind, known, signal) {
   const rules = h("textarea", { rows: 8, spellcheck: "false", required: true, placeholder: 'key_prefix "app/" { policy = "write" }\nservice "web" { policy = "read" }' });
   const expires = h("input", { autocomplete: "off", placeholder: "never", pattern: "([0-9]+[hms])+", title: "Such as 24h or 30m" });
   const forms = {
-    token: () => [labelled("What it is for", name), policies, roles, labelled("Expires after, such as 24h", expires)],
+    token: () => [labelled("Description", name), policies, roles, labelled("Expires after, such as 24h", expires)],
     policy: () => [labelled("Name", name), labelled("Rules", rules)],
     role: () => [labelled("Name", name), policies],
   };
@@ -85,7 +85,7 @@ const chosen = (fields) => [...fields.querySelectorAll(":checked")].map((one) =>
 
 function showSecret(made, signal) {
   const secret = h("input", { readonly: true, value: made.SecretID });
-  propose({ text: "The token is made. Keep its secret now.", fields: [labelled("Secret", secret)], action: "I have it", act: () => {}, signal });
+  propose({ text: "Token created. Save its secret now.", fields: [labelled("Secret", secret)], action: "Done", act: () => {}, signal });
   secret.select();
 }
 
@@ -101,13 +101,13 @@ function single(main, kind, name, tell, signal) {
 
   function show(found) {
     remove.hidden = !found;
-    if (!found) return about.replaceChildren(h("p", { class: "empty" }, "There is none, or this token may not see it."));
+    if (!found) return about.replaceChildren(h("p", { class: "empty" }, "Not found, or this token may not see it."));
     const id = kind === "token" ? nameOf(found) : found.ID;
     const act = async () => {
       await ask(`/v1/acl/${kind}/${encodeURIComponent(id)}`, { method: "DELETE" });
       location.hash = "#/access";
     };
-    const what = kind === "token" ? "Whoever uses it can do nothing with it any more." : "The tokens that have it lose what it allows.";
+    const what = kind === "token" ? "Clients that use it lose access." : "Tokens linked to it lose its permissions.";
     remove.onclick = () => propose({ text: `This deletes the ${kind} ${name}. ${what}`, action: "Delete it", danger: true, act, signal });
     const { ExpirationTime, ServiceIdentities, NodeIdentities } = found;
     about.replaceChildren(
@@ -139,6 +139,6 @@ function why(accessor, tell) {
     }
   };
   if (resource.value) look();
-  const form = h("form", { class: "line", onsubmit: (event) => (event.preventDefault(), look()) }, verb, resource, h("button", {}, "Ask"));
-  return h("section", {}, h("h2", {}, "May it?"), form, h("p", { class: "facts" }, "Such as key:app/config, service:web, node:n1 or operator."), answer);
+  const form = h("form", { class: "line", onsubmit: (event) => (event.preventDefault(), look()) }, verb, resource, h("button", {}, "Check"));
+  return h("section", {}, h("h2", {}, "Check a permission"), form, h("p", { class: "facts" }, "Such as key:app/config, service:web, node:n1 or operator."), answer);
 }

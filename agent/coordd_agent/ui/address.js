@@ -1,7 +1,7 @@
-// What a view shows is part of its address, as in #/services?status=critical&at=web: going back leads to the same rows, and the
-// address can be sent to somebody.
+// A view's state is kept in its URL, as in #/services?status=critical&at=web: going back leads to the same rows, and the
+// URL can be shared.
 
-const WRITE_AFTER_MS = 200; // browsers bound how often an address may change
+const WRITE_AFTER_MS = 200; // browsers rate-limit URL changes
 
 let path = "";
 let settings = new URLSearchParams();
@@ -62,7 +62,7 @@ export const topRow = () => scrolled.get("at");
 
 function keepTopRow() {
   let row = scrollY ? document.elementFromPoint(innerWidth / 2, 1)?.closest("tbody") : null;
-  while (row?.parentElement.closest("tbody")) row = row.parentElement.closest("tbody"); // a check stands within its service
+  while (row?.parentElement.closest("tbody")) row = row.parentElement.closest("tbody"); // checks are nested in their service
   scrolled.set("at", row?.dataset.id);
 }
 

@@ -65,9 +65,9 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const rest = (answer) => Math.min(LONGEST_PAUSE_MS, Math.max(LEAST_MS_BETWEEN, Number(answer.headers.get("Content-Length")) / BYTES_A_MS));
 
 /**
- * Give `show` the document at `path`, null where there is none, and again after each change, until `signal` ends it.
- * `tell(path, error)` hears when that fails, and `tell(path, null)` when it works again. Any server may answer, so that the last known
- * state is shown while there is no leader. A hidden page asks nothing: a browser has few
+ * Watch `path` with blocking queries until `signal` is aborted, and call `show` with each version (null for 404).
+ * `tell(path, error)` is called on failure, and `tell(path, null)` when it works again. Any server may answer, so that the last known
+ * state is shown while there is no leader. A hidden tab sends no requests: a browser has few
  * connections for all its tabs.
  */
 export async function follow(path, show, tell, signal) {
@@ -93,7 +93,7 @@ export async function follow(path, show, tell, signal) {
     index = now < index ? 0 : now;
     pause = FIRST_PAUSE_MS;
     tell(path, null);
-    await sleep(now ? rest(answer) : LONGEST_PAUSE_MS); // without an index nothing waits for a change
+    await sleep(now ? rest(answer) : LONGEST_PAUSE_MS); // no index means no blocking query, so poll
   }
 }
 

@@ -1,5 +1,5 @@
-// Which view is shown: the part behind # in the address decides. A view is a function that fills `main` and follows what it shows
-// until its signal ends.
+// The router: the URL fragment selects the view. A view is a function that fills `main` and keeps it up to date
+// until its signal is aborted.
 
 import { access } from "./access.js";
 import { read } from "./address.js";
@@ -52,10 +52,10 @@ function reporter(signal) {
 function report(error) {
   const denied = error instanceof ApiError && (error.status === 401 || error.status === 403);
   const lost = Boolean(error) && !(error instanceof ApiError);
-  if (lost && !main.classList.contains("old")) state.textContent = `The agent can't be reached since ${new Date().toLocaleTimeString()}. This is the last it said; trying again.`;
+  if (lost && !main.classList.contains("old")) state.textContent = `The agent has been unreachable since ${new Date().toLocaleTimeString()}. Showing the last known state; retrying.`;
   if (denied && error.message.startsWith("ACL not found")) state.textContent = "There is no such token, or it has expired.";
-  else if (denied) state.textContent = `Not allowed: ${error.message}. Another token may see this.`;
-  else if (error && !lost) state.textContent = `The agent answers ${error.status}: ${error.message}`;
+  else if (denied) state.textContent = `Not allowed: ${error.message}. Try a token with more permissions.`;
+  else if (error && !lost) state.textContent = `The agent returned ${error.status}: ${error.message}`;
   state.hidden = !error;
   state.className = denied ? "denied" : "";
   main.classList.toggle("old", lost);
@@ -75,7 +75,7 @@ function show() {
   showTitle();
   tokenButton.textContent = token() ? "Token: set" : "Token";
   report(null);
-  if (main.contains(document.activeElement)) main.focus({ preventScroll: true }); // what was followed by a key goes away
+  if (main.contains(document.activeElement)) main.focus({ preventScroll: true }); // the focused element is about to be removed
   main.replaceChildren();
   (rest.join("") ? one : all)(main, rest, reporter(leaving.signal), leaving.signal);
 }
@@ -89,13 +89,13 @@ function askForToken(why = "") {
     h(
       "form",
       { method: "dialog", onsubmit: () => use(secret.value.trim()) },
-      h("label", { for: "secret" }, `${why}Secret of a token. It stays in this page's open tabs, and the page shows what the token may see.`),
+      h("label", { for: "secret" }, `${why}Token secret. It is kept only in the open tabs of the web UI, which shows what the token may read.`),
       secret,
       h(
         "p",
         { class: "line" },
-        h("button", { class: "main" }, "Use it"),
-        h("button", { type: "button", onclick: () => (dialog.close(), use("")) }, "Use none"),
+        h("button", { class: "main" }, "Use token"),
+        h("button", { type: "button", onclick: () => (dialog.close(), use("")) }, "Clear token"),
         h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"),
       ),
     ),
@@ -130,7 +130,7 @@ async function showNotices() {
   const found = (await get("/ui/notices.json").catch(() => null)) ?? [];
   const told = found.map((text) => `${text[0].toUpperCase()}${text.slice(1)}. `);
   const show = (leader) => {
-    const nobody = leader ? [] : ["The cluster has no leader: nothing can be written, and this is the last known state. ", h("a", { href: "#/servers" }, "Who is missing?")];
+    const nobody = leader ? [] : ["The cluster has no leader: nothing can be written, and this is the last known state. ", h("a", { href: "#/servers" }, "Show servers")];
     notices.hidden = !(told.length || nobody.length);
     if (notices.dataset.leader !== leader) notices.replaceChildren(...told, ...nobody);
     notices.dataset.leader = leader;
@@ -157,6 +157,6 @@ addEventListener("pagehide", () => leaving.abort());
 addEventListener("pageshow", (event) => event.persisted && show());
 show();
 shareToken(() => (document.querySelector("dialog")?.close(), restart()));
-needsToken().then((needed) => needed && !token() && askForToken("This cluster shows nothing without a token. "), () => {});
+needsToken().then((needed) => needed && !token() && askForToken("This cluster requires a token. "), () => {});
 showCluster();
 showNotices();

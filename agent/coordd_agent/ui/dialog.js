@@ -3,8 +3,8 @@
 import { h } from "./dom.js";
 
 /**
- * Show `text` and `fields`, and call `act` for `action`. If that fails, the dialog stays and says why. It closes with its view, whose
- * end `signal` tells.
+ * Show `text` and `fields`, and call `act` for `action`. If that fails, the dialog stays and says why. It closes when
+ * `signal` is aborted.
  */
 export function propose({ text, fields = [], action, danger = false, act, signal }) {
   const error = h("p", { class: "critical", role: "alert", hidden: true });
@@ -16,7 +16,7 @@ export function propose({ text, fields = [], action, danger = false, act, signal
       await act();
       dialog.close();
     } catch (fault) {
-      error.textContent = `Not done: ${fault.message}`;
+      error.textContent = `Failed: ${fault.message}`;
       error.hidden = false;
     }
     go.disabled = false;

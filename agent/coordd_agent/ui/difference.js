@@ -1,4 +1,4 @@
-// Lines of two texts side by side, by their longest common subsequence. Very long texts are compared in one piece.
+// A line diff by longest common subsequence. Very long inputs are shown as one replaced block.
 
 const MOST_CELLS = 4_000_000;
 
@@ -23,7 +23,7 @@ export function difference(before, after) {
 function middle(old, now) {
   if (old.length * now.length > MOST_CELLS) return [...old.map((line) => ["gone", line]), ...now.map((line) => ["new", line])];
   const width = now.length + 1;
-  const common = new Uint32Array((old.length + 1) * width); // of what begins at (i, j)
+  const common = new Uint32Array((old.length + 1) * width); // LCS length of the suffixes at (i, j)
   for (let i = old.length - 1; i >= 0; i -= 1) {
     for (let j = now.length - 1; j >= 0; j -= 1) {
       const at = i * width + j;

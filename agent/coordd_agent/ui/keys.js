@@ -1,5 +1,5 @@
-// Keys as folders, and one key with an editor. What is written is compared with what is there before it is saved, and saved only if
-// nobody was faster.
+// The key browser and editor. An edit is shown as a diff first, and then saved with
+// check-and-set.
 
 import { Settings, topRow } from "./address.js";
 import { ask, follow, get } from "./api.js";
@@ -60,7 +60,7 @@ function browse(main, path, tell, signal) {
     event.preventDefault();
     location.hash = `#/keys/${encode(path + name.value)}`;
   };
-  const remove = h("button", { type: "button", class: "danger", hidden: true, onclick: () => removeAll(path, done, signal) }, "Delete folder…");
+  const remove = h("button", { type: "button", class: "danger", hidden: true, onclick: () => removeAll(path, done, signal) }, "Delete directory…");
   const done = h("p", { role: "status" });
   const note = h("p", { class: "empty loading" }, "Loading…");
   const more = h("button", { type: "button", hidden: true, onclick: () => (settings.set("rows", (most *= 4)), look()) }, "Show more");
@@ -79,7 +79,7 @@ function browse(main, path, tell, signal) {
     following.abort();
     following = new AbortController();
     const wanted = `/v1/coordd/keys?prefix=${encodeURIComponent(path + begin.value)}&limit=${most}`;
-    const report = (_, error) => tell(path, error); // whatever was typed: one thing to report of
+    const report = (_, error) => tell(path, error); // one error slot, whatever the prefix
     follow(wanted, take, report, following.signal);
   }
 
@@ -89,7 +89,7 @@ function browse(main, path, tell, signal) {
     returnTo = "";
     note.classList.remove("loading");
     note.hidden = found.Keys.length > 0;
-    note.textContent = begin.value ? "No key begins so." : "There are no keys, or none that this token may see. Name one above to create it.";
+    note.textContent = begin.value ? "No key has this prefix." : "There are no keys, or none that this token may see. Name one above to create it.";
     more.hidden = !found.More;
     remove.hidden = !path || !found.Keys.length;
   }
@@ -108,9 +108,9 @@ async function removeAll(path, done, signal) {
     const act = async () => {
       await ask(`/v1/kv/?key=${encodeURIComponent(path)}&recurse&until=${until}`, { method: "DELETE" });
       const left = await count();
-      done.textContent = left.number ? `Deleted. Meanwhile others have written here: ${left.words} stayed.` : "Deleted.";
+      done.textContent = left.number ? `Deleted. Kept ${left.words} written in the meantime.` : "Deleted.";
     };
-    propose({ text: `This deletes ${words} in ${path}, for good.`, action: `Delete ${words}`, danger: true, act, signal });
+    propose({ text: `This deletes ${words} in ${path}, permanently.`, action: `Delete ${words}`, danger: true, act, signal });
   } catch (error) {
     done.textContent = `The keys can't be counted: ${error.message}`;
   }
@@ -145,7 +145,7 @@ function dump(bytes) {
 
 /** Why a string is not a JSON object or array, or "". Other values may be valid JSON by chance. */
 function jsonFault(value) {
-  if (!/^\s*[{[]/.test(value)) return "it is no object or list";
+  if (!/^\s*[{[]/.test(value)) return "expected an object or array";
   try {
     JSON.parse(value);
     return "";
@@ -154,12 +154,12 @@ function jsonFault(value) {
   }
 }
 
-/** An editor knows one kind of line end. */
+/** A textarea normalizes line endings, so the original ones are restored on save. */
 const endOf = (value) => (value.includes("\r\n") ? "\r\n" : "\n");
 const withEnds = (value, end) => value.replace(/\r\n?|\n/g, end);
 
 function edit(main, key, tell, signal) {
-  const path = `/v1/kv/?key=${encodeURIComponent(key)}`; // of a path browsers and proxies leave out empty parts and dots
+  const path = `/v1/kv/?key=${encodeURIComponent(key)}`; // browsers and proxies strip empty and dot segments from paths
   let stored = null; // as the cluster has it now
   let known = ""; // what the editor began with
   const area = h("textarea", { rows: 16, spellcheck: "false", "aria-label": "Value", disabled: true, oninput: keep });
@@ -197,9 +197,9 @@ function edit(main, key, tell, signal) {
     const shown = withEnds(value, "\n");
     if (first && drafts.has(key)) {
       area.value = drafts.get(key);
-      note.textContent = "This is what you typed before. It is not saved.";
+      note.textContent = "Restored your unsaved draft.";
     } else if (area.value === known) area.value = shown;
-    else if (shown !== known) note.textContent = "Somebody has changed this key meanwhile. Compare before you save.";
+    else if (shown !== known) note.textContent = "This key changed while you were editing. Compare before you save.";
     known = shown;
     keep();
   }
@@ -226,9 +226,9 @@ function edit(main, key, tell, signal) {
           known = area.value = withEnds(body, "\n");
           drafts.delete(key);
         } else take(await get(path));
-        note.textContent = done ? (method === "PUT" ? "Saved." : "Deleted.") : "Not done: somebody was faster. Compare again.";
+        note.textContent = done ? (method === "PUT" ? "Saved." : "Deleted.") : "Failed: the key was modified concurrently. Compare again.";
       } catch (error) {
-        note.textContent = `Not done: ${error.message}`;
+        note.textContent = `Failed: ${error.message}`;
       }
     };
     note.textContent = "";

@@ -26,7 +26,7 @@ function released() {
 }
 
 function press({ button }) {
-  if (button) return; // a menu may open, and nobody is told that the button is released
+  if (button) return; // a menu may open, and no event reports the release
   pressed = true;
   clearTimeout(longest);
   longest = setTimeout(released, LONGEST_PRESS_MS);
@@ -125,8 +125,8 @@ export class Rows {
 
 /**
  * A long list: the first rows are drawn, the rest can be asked for. Items with a `status` can be chosen by it, and the bad ones stand
- * first. `sorts` says of columns by what else to sort. `empty` says what it means that there is none. `name` tells the settings in the
- * address from those of another list in the same view.
+ * first. `sorts` says of columns by what else to sort. `empty` says what it means that there is none. `name` distinguishes its parameters in the
+ * URL from those of another list in the same view.
  */
 export class List {
   constructor({ name, words, empty, sorts = {}, ...table }) {
@@ -182,7 +182,7 @@ export class List {
     this.rows.show(found.slice(0, this.most));
     this.rows.scrollTo(id);
     this.note.hidden = found.length > 0;
-    this.note.replaceChildren(...(this.items.length ? ["Nothing fits the filter."] : [this.empty].flat()));
+    this.note.replaceChildren(...(this.items.length ? ["Nothing matches the filter."] : [this.empty].flat()));
     this.more.hidden = found.length <= this.most;
     this.more.textContent = `Show more (${(found.length - this.most).toLocaleString()} left)`;
   }

@@ -12,17 +12,17 @@ export function locks(main, _, tell, signal) {
     columns: ["Lock", "Held by", "Waiting", "Action"],
     sorts: { Lock: (one) => one.name, "Held by": (one) => one.holder, Waiting: (one) => one.waiters.length },
     id: (one) => `${one.name}${one.key ? " (key)" : ""}`,
-    row: (one) => [one.key ? withReason(link(one.name, "keys", ...one.name.split("/")), "a key") : one.name, one.holder || "nobody", one.waiters.length ? h("ol", {}, one.waiters.map((name) => h("li", {}, name))) : "nobody", one.holder ? h("button", { type: "button", onclick: () => free(one) }, "Free…") : ""],
+    row: (one) => [one.key ? withReason(link(one.name, "keys", ...one.name.split("/")), "a key") : one.name, one.holder || "nobody", one.waiters.length ? h("ol", {}, one.waiters.map((name) => h("li", {}, name))) : "nobody", one.holder ? h("button", { type: "button", onclick: () => free(one) }, "Release…") : ""],
     words: (one) => [one.name, one.holder, ...one.waiters].join(" "),
     empty: ["Nobody holds a lock or waits for one, or this token may not see it. Hold one while a command runs: ", command("coordctl lock NAME COMMAND")],
   });
   const living = new List({
     name: "sessions",
     labelled: true,
-    columns: ["Session", "ID", "Node", "TTL", "At its end"],
+    columns: ["Session", "ID", "Node", "TTL", "On invalidation"],
     sorts: { Session: (one) => one.Name, ID: (one) => one.ID, Node: (one) => one.Node, TTL: (one) => one.TTL },
     id: (one) => one.ID,
-    row: (one) => [one.Name || "without a name", one.ID, one.Node ? link(one.Node, "nodes", one.Node) : "", fixed(one.TTL), one.Behavior === "delete" ? "keys are deleted" : "keys are released"],
+    row: (one) => [one.Name || "unnamed", one.ID, one.Node ? link(one.Node, "nodes", one.Node) : "", fixed(one.TTL), one.Behavior === "delete" ? "keys are deleted" : "keys are released"],
     words: (one) => [one.ID, one.Name, one.Node].join(" "),
     empty: "There are no sessions, or none that this token may see.",
   });
@@ -34,13 +34,13 @@ export function locks(main, _, tell, signal) {
     const reason = h("input", { required: true, maxlength: 256, autocomplete: "off" });
     const act = async () => {
       const answer = await ask("/v1/coordd/locks/release", { method: "PUT", body: JSON.stringify({ Name: name, Key: key, Reason: reason.value, Token }) });
-      done.textContent = (await answer.json()) ? `${name} was taken from its holder.` : `${name} is no longer held so: look again.`;
+      done.textContent = (await answer.json()) ? `${name} was taken from its holder.` : `${name} has been released or has a new holder. Check again.`;
     };
     const effect = key
-      ? "This ends the holder's session, with all that it holds."
-      : "What the holder still writes under the lock is refused. The next one gets the lock when the holder has stopped.";
+      ? "This destroys the holder's session, and releases all its locks."
+      : "The holder's further writes under the lock are rejected. The next waiter gets the lock once the holder has stopped.";
     const text = `This takes the lock ${name} from its holder: ${who(Holder)}. ${effect}`;
-    propose({ text, fields: [labelled("Reason (sent to the holder)", reason)], action: "Free the lock", danger: true, act, signal });
+    propose({ text, fields: [labelled("Reason (sent to the holder)", reason)], action: "Release the lock", danger: true, act, signal });
   }
   const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), waiters: one.Waiters.map(who) })));
   const takeSessions = (found) => {

@@ -23,14 +23,14 @@ export function plot(title, unit, ...lines) {
     unbroken(line).map((part) => svg("polyline", { points: [part[0], ...part].map(at).join(" "), class: `line-${place}` })),
   );
   const last = lines.map((line) => line.at(-1)?.[1]);
-  const newest = last.every((value) => value == null) ? "none now" : last.map(told).join(" / ") + unit;
+  const newest = last.every((value) => value == null) ? "no data" : last.map(told).join(" / ") + unit;
   return h(
     "figure",
     {},
     h("figcaption", {}, title),
     h("strong", {}, newest),
-    svg("svg", { viewBox: `0 -2 ${WIDTH} ${HEIGHT + 4}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${newest}, at most ${told(most)}${unit}` }, ...paths),
-    h("small", {}, h("span", {}, `${Math.round(span / 60_000)} min ago`), h("span", {}, `at most ${told(most)}${unit}`), h("span", {}, "now")),
+    svg("svg", { viewBox: `0 -2 ${WIDTH} ${HEIGHT + 4}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${newest}, max ${told(most)}${unit}` }, ...paths),
+    h("small", {}, h("span", {}, `${Math.round(span / 60_000)} min ago`), h("span", {}, `max ${told(most)}${unit}`), h("span", {}, "now")),
   );
 }
 

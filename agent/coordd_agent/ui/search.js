@@ -74,7 +74,7 @@ export function search(main, _, tell, signal) {
   function told() {
     const none = sections.every(([, one]) => one.element.hidden);
     note.hidden = !none;
-    note.textContent = field.value.trim() ? "Nothing has this in its name, or this token may not see it." : "Type a part of a name.";
+    note.textContent = field.value.trim() ? "No matches, or none that this token may see." : "Type part of a name.";
   }
 }
 
@@ -95,7 +95,7 @@ function section(kind) {
     rows.show(items.slice(0, MOST));
     more.replaceChildren();
     if (items.length > MOST) more.append(h("a", { href: `#/${kind}?${new URLSearchParams({ filter: text })}` }, `All ${items.length.toLocaleString()}`));
-    if (More) more.append("There are more: type more of the name.");
+    if (More) more.append("More keys match. Type more of the name.");
     if (Unsearched) more.append("There are too many keys to search them all. Open their directory to see more.");
   };
   return { element, show };

@@ -9,7 +9,7 @@ const ELSEWHERE_EVERY_MS = 5_000;
 export function servers(main, _, tell, signal) {
   const rows = new Rows({
     labelled: true,
-    columns: ["Server", "State", "Role", "Address", "Zone", "Last entry", "Behind by", "Last heard", "Version"],
+    columns: ["Server", "State", "Role", "Address", "Zone", "Last entry", "Behind by", "Last contact", "Version"],
     id: (one) => one.name,
     row: (one) => [one.name, badge(one.good ? "passing" : "critical", one.state), fixed(one.role), copyable(one.address), one.zone, fixed(one.match), fixed(one.behind), fixed(one.heard), fixed(one.version)],
   });
@@ -34,7 +34,7 @@ function elsewhere(tell, signal) {
     labelled: true,
     columns: ["Datacenter", "State", "Round trip", "Last contact"],
     id: (one) => one.name,
-    row: (one) => [withReason(one.name, one.reason), badge(one.reached ? "passing" : "critical", one.reached ? "reached" : "no path"), fixed(one.trip), fixed(one.heard)],
+    row: (one) => [withReason(one.name, one.reason), badge(one.reached ? "passing" : "critical", one.reached ? "reachable" : "unreachable"), fixed(one.trip), fixed(one.heard)],
   });
   const copies = new Rows({
     labelled: true,
@@ -45,7 +45,7 @@ function elsewhere(tell, signal) {
   const section = h("section", { hidden: true }, h("h2", {}, "Joined datacenters"), joined.element, copies.element);
   const take = ({ Datacenters, Copies }) => {
     section.hidden = !Datacenters.length;
-    joined.show(Datacenters.map((one) => ({ name: one.Name, reason: one.Fault || (one.Group ? "a group" : ""), reached: one.Reached, trip: one.RoundTripMs == null ? "" : `${one.RoundTripMs.toLocaleString()} ms`, heard: ago(one.ContactMs) })));
+    joined.show(Datacenters.map((one) => ({ name: one.Name, reason: one.Fault || (one.Group ? "Raft group" : ""), reached: one.Reached, trip: one.RoundTripMs == null ? "" : `${one.RoundTripMs.toLocaleString()} ms`, heard: ago(one.ContactMs) })));
     copies.show(Copies.map((one) => ({ prefix: one.Prefix, state: one.State, fails: one.Fails, written: one.InCharge ? `here, for ${one.Datacenter}` : one.Datacenter, heard: ago(one.ContactMs) })));
   };
   repeat("/v1/coordd/datacenters?stale", take, tell, signal, ELSEWHERE_EVERY_MS);
@@ -55,9 +55,9 @@ function elsewhere(tell, signal) {
 const ago = (ms) => (ms < 0 ? "never" : ms < 1000 ? "just now" : `${Math.round(ms / 1000).toLocaleString()} s ago`);
 
 function tolerated(voters, all) {
-  if (all === 1) return "One server: there is no spare.";
+  if (all === 1) return "Single server: no fault tolerance.";
   if (!voters) return "If one more voter fails, nothing can be written.";
-  return `Nothing stands still if ${voters === 1 ? "one more voter fails" : `${voters} more voters fail`}.`;
+  return `The cluster stays available if ${voters === 1 ? "one more voter fails" : `${voters} more voters fail`}.`;
 }
 
 function described(one, newest) {
@@ -85,8 +85,8 @@ function drawn(history) {
   // Without writes the times are still those of the last ones.
   const time = (name) => points((one, before) => (written(one, before) && one[name] ? one[name] : null));
   return [
-    plot("Writes a second", "", points((one, before) => (1000 * written(one, before)) / Math.max(1, before.AgeMs - one.AgeMs))),
-    plot("Time of a write, p50 / p99", " ms", time("WriteP50Ms"), time("WriteP99Ms")),
+    plot("Writes per second", "", points((one, before) => (1000 * written(one, before)) / Math.max(1, before.AgeMs - one.AgeMs))),
+    plot("Write latency, p50 / p99", " ms", time("WriteP50Ms"), time("WriteP99Ms")),
     plot("Elections", "", points((one, before) => one.Term - before.Term)),
   ];
 }

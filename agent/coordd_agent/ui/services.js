@@ -60,7 +60,7 @@ function judged(services, nodes, servers) {
     const parts = found.map(([all, word], place) => [place ? ", " : "", word === "service" ? counted(all.length, word) : link(counted(all.length, word), `${word}s`)]);
     if (found.length) return badge(status, [parts, words]);
   }
-  return badge("passing", "All is well");
+  return badge("passing", "All healthy");
 }
 
 export const checkRows = () =>
@@ -94,7 +94,7 @@ export const instances = (column, of, empty) =>
       const checks = checkRows();
       checks.show(ordered(Checks));
       const others = Object.fromEntries(Object.entries(Service).filter(([name, value]) => !HAVE_COLUMNS.includes(name) && !isUsual(name, value)));
-      return [h("p", { class: "facts" }, facts(others)), Checks.length ? checks.element : "It has no checks."];
+      return [h("p", { class: "facts" }, facts(others)), Checks.length ? checks.element : "No checks."];
     },
     words: ({ Node, Service }) => [Service.ID, Service.Service, Node.Node, Service.Address || Node.Address, ...(Service.Tags ?? [])].join(" "),
     empty,
@@ -141,7 +141,7 @@ async function dashboard(name) {
 }
 
 export function service(main, [name], tell, signal) {
-  const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "It has no instances, or none that this token may see.");
+  const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "This service has no instances, or none that this token may see.");
   const beside = h("p", { class: "line" }, timelineLink("service", name));
   main.append(h("h1", {}, link("Services", "services"), " / ", name), beside, list.element);
   dashboard(name).then((found) => beside.append(found), () => {});

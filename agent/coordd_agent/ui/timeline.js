@@ -13,11 +13,11 @@ const ABOUT = { "": "everything", service: "the service", node: "the node", lock
 export function timeline(main, _, tell, signal) {
   const settings = new Settings();
   const chosen = Object.keys(ABOUT).find((one) => one && settings.get(one)) ?? "";
-  const about = h("select", { "aria-label": "What it is about" }, Object.entries(ABOUT).map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
+  const about = h("select", { "aria-label": "Subject" }, Object.entries(ABOUT).map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
   const name = h("input", { "aria-label": "Name", value: settings.get(chosen), autocomplete: "off", hidden: !chosen });
   about.addEventListener("change", () => ((name.hidden = !about.value), about.value ? name.focus() : look()));
   const list = new List({
-    columns: ["Time", "What", "Name", "Output"],
+    columns: ["Time", "Event", "Name", "Output"],
     id: (one) => [one.Index, one.Kind, one.Name, one.Node, one.What].join(" "),
     row: (one) => [clock(one.Time), badge(toneOf(one.What), one.What), named(one), one.Text],
     words: (one) => Object.values(one).join(" "),

@@ -101,7 +101,7 @@ def test_a_comparison_and_the_dialog_for_a_token(page: Page, axe: str) -> None:
 def test_a_question_before_something_is_deleted(page: Page, axe: str) -> None:
     page.open("keys/config/web/")
     page.sees("limits")
-    page.click("Delete folder…")
+    page.click("Delete directory…")
     page.sees("This deletes", where="dialog")
     assert findings(page.driver, axe) == set()
 
@@ -111,7 +111,7 @@ def test_the_last_known_state_once_the_agent_is_lost(page: Page, axe: str) -> No
     page.sees("Elections")
     page.driver.set_network_conditions(offline=True, latency=0, throughput=0)
     try:
-        page.sees("The agent can't be reached", where="#state")
+        page.sees("The agent has been unreachable", where="#state")
         assert findings(page.driver, axe) == set()
     finally:
         page.driver.delete_network_conditions()

@@ -23,17 +23,17 @@ def test_prefix_is_deleted_except_for_later_writes(page: Page, cluster: Dev) -> 
         cluster.coordctl("kv", "put", key, "1")
     page.open("keys/old/")
     page.sees("b/", "d")
-    page.click("Delete folder…")
+    page.click("Delete directory…")
     page.sees("This deletes 3 keys in old/", where="dialog")
     page.driver.switch_to.active_element.send_keys(Keys.ESCAPE)
     wait_for(lambda: not page.text("dialog"), "the question to go")
-    assert page.driver.switch_to.active_element.text == "Delete folder…"
+    assert page.driver.switch_to.active_element.text == "Delete directory…"
 
     page.driver.switch_to.active_element.send_keys(Keys.ENTER)
     page.sees("This deletes 3 keys in old/", where="dialog")
     cluster.coordctl("kv", "put", "old/new", "1")
     page.click("Delete 3 keys")
-    page.sees("others have written here: 1 key stayed")
+    page.sees("Kept 1 key written in the meantime")
     assert cluster.coordctl("kv", "list", "old", "--output", "json").count('"key"') == 2
 
 
@@ -43,9 +43,9 @@ def test_a_lock_is_freed_with_a_reason(page: Page, cluster: Dev) -> None:
         lock.acquire()
         page.open("locks")
         page.sees("stuck")
-        page.click("Free…")
+        page.click("Release…")
         page.sees("takes the lock stuck from", where="dialog")
-        page.click("Free the lock")
+        page.click("Release the lock")
         assert page.text("dialog"), "a reason is needed"
         page.driver.switch_to.active_element.send_keys("its host is gone", Keys.ENTER)
         page.sees("stuck was taken from its holder")
@@ -60,12 +60,12 @@ def test_tokens_are_made_and_say_why_they_may(driver: webdriver.Chrome, tmp_path
         told = page.text()
         assert told.index("acl default allow") < told.index("acl bootstrap") < told.index("acl default deny")
         page.go("services")
-        page.sees("All is well", "coordctl services register")
+        page.sees("All healthy", "coordctl services register")
         page.go("servers")
-        page.sees("One server: there is no spare")
+        page.sees("Single server: no fault tolerance")
         management = json.loads(cluster.coordctl("--output", "json", "acl", "bootstrap"))["secret"]
         page.open("access")
-        page.sees("shows nothing without a token", where="dialog")
+        page.sees("requires a token", where="dialog")
         driver.switch_to.active_element.send_keys(management, Keys.ENTER)
         page.sees("Bootstrap Token", "global-management")
 
@@ -77,14 +77,14 @@ def test_tokens_are_made_and_say_why_they_may(driver: webdriver.Chrome, tmp_path
         driver.switch_to.active_element.send_keys(HOSTILE)
         driver.find_element(By.CSS_SELECTOR, "dialog [value=visitor]").click()
         page.click("Create")
-        page.sees("Keep its secret now", where="dialog")
+        page.sees("Save its secret now", where="dialog")
         secret = driver.switch_to.active_element.get_property("value")
-        page.click("I have it")
+        page.click("Done")
         cluster.coordctl("kv", "list", "app", token=str(secret))
 
         page.sees(HOSTILE)
         driver.find_element(By.LINK_TEXT, HOSTILE).click()
-        page.sees("Policies: visitor", "May it?")
+        page.sees("Policies: visitor", "Check a permission")
         driver.find_element(By.CSS_SELECTOR, "main form input").send_keys("key:app/config", Keys.ENTER)
         page.sees('Yes: key_prefix "app/" = read, by policy visitor')
         wait_for(lambda: "on=key" in driver.current_url, "the question in the address")

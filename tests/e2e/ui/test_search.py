@@ -36,8 +36,8 @@ def test_search_by_name_works_with_the_keyboard_alone(page: Page, cluster: Dev) 
 
 def test_what_users_wrote_stays_text(page: Page) -> None:
     page.open("search")
-    page.sees("Type a part of a name.")
+    page.sees("Type part of a name.")
     page.driver.find_element(By.ID, "search").send_keys("onerror")
     page.sees("Keys", HOSTILE)
     page.driver.find_element(By.ID, "search").send_keys("nothing has this")
-    page.sees("Nothing has this in its name")
+    page.sees("No matches")

@@ -46,7 +46,7 @@ def test_each_view(page: Page) -> None:
     page.open("locks")
     page.sees("Locks", "Sessions")
     page.open("servers")
-    page.sees("leader", "healthy", "Writes a second", "Time of a write", "Elections")
+    page.sees("leader", "healthy", "Writes per second", "Write latency", "Elections")
 
 
 def test_joined_datacenters_are_listed_below_the_servers(page: Page, cluster: Dev, tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ def test_joined_datacenters_are_listed_below_the_servers(page: Page, cluster: De
         cluster.coordctl("datacenter", "join", str(invitation))
         cluster.coordctl("kv", "follow", prefix, "--from", "dc2")
         try:
-            page.sees("Joined datacenters", "dc2", "reached", prefix, "follows")
+            page.sees("Joined datacenters", "dc2", "reachable", prefix, "follows")
         finally:
             cluster.coordctl("kv", "unfollow", prefix)
             cluster.coordctl("datacenter", "leave", "dc2")
@@ -143,7 +143,7 @@ def test_an_edit_is_compared_before_it_is_saved_and_never_overwrites(page: Page,
     assert page.text(".new") == "blue"
     cluster.coordctl("kv", "put", "config/color", "red\ngreen\nyellow")  # somebody is faster
     page.click("Save it")
-    page.sees("somebody was faster")
+    page.sees("modified concurrently")
     page.click("Compare and save…")
     assert (page.text(".gone"), page.text(".new")) == ("yellow", "blue")
     page.click("Save it")
@@ -158,7 +158,7 @@ def test_what_was_typed_is_there_again_after_another_view(page: Page) -> None:
     page.go("services")
     page.sees("web")
     page.go("keys/config/draft")
-    page.sees("It is not saved")
+    page.sees("Restored your unsaved draft")
     area = page.driver.find_element(By.TAG_NAME, "textarea")
     assert area.get_property("value") == "half a thought"
     area.clear()
@@ -265,7 +265,7 @@ def test_plots_include_the_time_before_the_ui_was_opened(page: Page, cluster: De
 
     wait_for(lambda: samples() > 3, "a history of some samples")
     page.open("servers")
-    page.sees("Writes a second")
+    page.sees("Writes per second")
     line = drawn(lambda: page.driver.find_element(By.CSS_SELECTOR, "polyline").get_attribute("points"))
     assert len((line or "").split()) > 3
 
@@ -283,7 +283,7 @@ def test_a_service_in_maintenance_is_not_down_and_says_why(page: Page, cluster: 
     page.open("services")
     page.sees("1 service down")
     cluster.coordctl("services", "maintenance", "on", "db", "--reason", "new disks")
-    page.sees("All is well", "maintenance", "new disks")
+    page.sees("All healthy", "maintenance", "new disks")
     cluster.coordctl("services", "maintenance", "off", "db")
     page.sees("1 service down")
 
@@ -322,11 +322,11 @@ def test_token_sees_what_it_may_and_a_lost_connection_is_shown(driver: webdriver
         page = Page(driver, cluster.page)
 
         page.open("keys/config/color")
-        page.sees("shows nothing without a token", where="dialog")
+        page.sees("requires a token", where="dialog")
         page.click("Cancel")
         page.sees("Not allowed", where="#state")
         page.open("services/web")
-        page.sees("shows nothing without a token", where="dialog")
+        page.sees("requires a token", where="dialog")
         driver.switch_to.active_element.send_keys(json.loads(created)["secret"], Keys.ENTER)
         page.sees("Services / web", "127.0.0.1:80")
 
@@ -336,7 +336,7 @@ def test_token_sees_what_it_may_and_a_lost_connection_is_shown(driver: webdriver
         page.sees("web")
         assert "secret" not in page.text()
         page.click("Token: set")
-        page.click("Use none")
+        page.click("Clear token")
         page.sees("none that this token may see")
         driver.refresh()
         page.sees("none that this token may see")
@@ -349,7 +349,7 @@ def test_token_sees_what_it_may_and_a_lost_connection_is_shown(driver: webdriver
 
         cluster.process.terminate()
         cluster.process.wait(60)
-        page.sees("The agent can't be reached", where="#state")
+        page.sees("The agent has been unreachable", where="#state")
         page.sees("web", "secret")
 
 

@@ -111,7 +111,7 @@ def _allows_intention(authorizer: Authorizer, service: str, access: str) -> bool
 def _why(request: Request) -> Read:
     accessor, resource, access = (request.first(name) for name in ("accessor", "resource", "access"))
     if access not in ("read", "write"):
-        raise HttpError(400, "access is read or write")
+        raise HttpError(400, "access must be read or write")
     split_resource(resource)
     accessor = ANONYMOUS if accessor == ANONYMOUS_ID else accessor
 
@@ -131,7 +131,7 @@ ENDPOINTS = (
         "GET",
         "/v1/acl/replication",
         _replication,
-        "State of replication from another datacenter",
+        "ACL replication status",
         access=Access("anybody", why="it says that there is none"),
     ),
     Endpoint(

@@ -293,24 +293,24 @@ async def _log_out(request: Request) -> Answer:
 _OPEN = Access("anybody", why="the auth method decides who may log in")
 
 ENDPOINTS = (
-    Endpoint("GET", "/v1/acl/auth-methods", _methods, "Ways to log in"),
+    Endpoint("GET", "/v1/acl/auth-methods", _methods, "List auth methods"),
     Endpoint("PUT", "/v1/acl/auth-method", _put_method, "Create or change an auth method", ACL_WRITE, takes=_Method),
     Endpoint("GET", "/v1/acl/auth-method/{name}", _one_method, "One auth method"),
     Endpoint(
         "PUT", "/v1/acl/auth-method/{name}", _put_method, "Create or change an auth method", ACL_WRITE, takes=_Method
     ),
-    Endpoint("DELETE", "/v1/acl/auth-method/{name}", _delete_method, "Delete it, with its rules and tokens", ACL_WRITE),
+    Endpoint("DELETE", "/v1/acl/auth-method/{name}", _delete_method, "Delete an auth method, its rules and tokens", ACL_WRITE),
     Endpoint(
         "GET",
         "/v1/acl/binding-rules",
         _rules,
         "List binding rules",
-        parameters=(Parameter("authmethod", "Those of this auth method"),),
+        parameters=(Parameter("authmethod", "Filter by auth method"),),
     ),
     Endpoint("PUT", "/v1/acl/binding-rule", _create_rule, "Create a binding rule", ACL_WRITE, takes=_Rule),
     Endpoint("GET", "/v1/acl/binding-rule/{id}", _one_rule, "One binding rule"),
     Endpoint("PUT", "/v1/acl/binding-rule/{id}", _change_rule, "Change a binding rule", ACL_WRITE, takes=_Rule),
     Endpoint("DELETE", "/v1/acl/binding-rule/{id}", _delete_rule, "Delete a binding rule", ACL_WRITE),
     Endpoint("POST", "/v1/acl/login", _log_in, "Get a token for a JSON Web Token", _OPEN, takes=_Login),
-    Endpoint("POST", "/v1/acl/logout", _log_out, "End the token that a login has made"),
+    Endpoint("POST", "/v1/acl/logout", _log_out, "Revoke a token created by login"),
 )

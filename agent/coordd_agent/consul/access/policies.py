@@ -283,7 +283,7 @@ ENDPOINTS = (
     Endpoint("PUT", "/v1/acl/policy/{id}", _change_policy, "Change a policy", ACL_WRITE, takes=AclPolicy),
     Endpoint("DELETE", "/v1/acl/policy/{id}", _delete_policy, "Delete a policy, and the links to it", ACL_WRITE),
     Endpoint("GET", "/v1/acl/policy/name/{name}", _policy_by_name, "One policy, by its name"),
-    Endpoint("GET", "/v1/acl/templated-policies", _templates, "Rules for usual purposes", ACL_READ),
+    Endpoint("GET", "/v1/acl/templated-policies", _templates, "List templated policies", ACL_READ),
     Endpoint("GET", "/v1/acl/templated-policy/name/{name*}", _one_template, "One templated policy", ACL_READ),
     Endpoint(
         "POST",
@@ -294,7 +294,7 @@ ENDPOINTS = (
         takes=AclTemplateVariables,
     ),
     Endpoint(
-        "GET", "/v1/acl/roles", _roles, "All roles", parameters=(Parameter("policy", "Those with this policy's id"),)
+        "GET", "/v1/acl/roles", _roles, "All roles", parameters=(Parameter("policy", "Filter by policy ID"),)
     ),
     Endpoint("PUT", "/v1/acl/role", _create_role, "Create a role", ACL_WRITE, takes=AclRole),
     Endpoint("GET", "/v1/acl/role/{id}", _role_by_id, "One role"),

@@ -113,14 +113,14 @@ def _matches(pattern: str, names: Iterable[str]) -> bool:
         return False
 
 
-_FILTERS = (("node", "nodes whose name fits"), ("service", "nodes with such a service"), ("tag", "such a tag on it"))
+_FILTERS = (("node", "nodes whose name matches"), ("service", "nodes with a matching service"), ("tag", "a matching service tag"))
 
 ENDPOINTS = (
     Endpoint(
         "PUT",
         "/v1/event/fire/{name}",
         _fire,
-        "Send a short message to the agents",
+        "Fire a user event",
         parameters=tuple(Parameter(name, f"A regular expression: for {text}") for name, text in _FILTERS),
         body_limit=64 * 1024,
     ),
@@ -128,7 +128,7 @@ ENDPOINTS = (
         "GET",
         "/v1/event/list",
         _list,
-        "The last events that are for this host",
+        "Recent user events for this host",
         about_host=True,
         parameters=(
             Parameter("name", "Events of this name"),

@@ -63,11 +63,11 @@ ENDPOINTS = (
         parameters=(
             Parameter("service", "Only events of this service and the nodes on which it runs"),
             Parameter("node", "Only events of this node"),
-            Parameter("lock", "Only the holders of locks whose names begin so"),
-            Parameter("key", "Only changes of keys that begin so, if the cluster keeps a history of keys"),
+            Parameter("lock", "Only holders of locks with this prefix"),
+            Parameter("key", "Only changes of keys with this prefix, if the key history is enabled"),
             Parameter("last", "Only events within this duration", "duration"),
-            Parameter("after", "The `Next` of the page before"),
-            Parameter("limit", f"At most so many rows; {_ROWS} if left out, and {MAX_ROWS} at most", "integer"),
+            Parameter("after", "The `Next` cursor of the previous page"),
+            Parameter("limit", f"Maximum number of rows; default {_ROWS}, up to {MAX_ROWS}", "integer"),
         ),
     ),
 )

@@ -202,7 +202,7 @@ async def _join(request: Request) -> Answer:
     known = {split_host_port(server.raft_address)[0] for server in request.agent.servers} | {request.agent.address}
     if host.strip("[]") not in known:
         text = (
-            f"{given} is no server of this cluster; name it with its public key under [[servers]] in the agent's file"
+            f"{given} is not a server of this cluster; add it with its public key under [[servers]] in the agent's file"
         )
         raise HttpError(500, text)
     return Answer()
@@ -271,7 +271,7 @@ ANYBODY = Access("anybody", why="it is the same for every agent")
 ENDPOINTS = (
     Endpoint("GET", "/v1/agent/self", _self, "Name, version and settings of this agent", READ),
     Endpoint("GET", "/v1/agent/version", _version, "Version of the API", ANYBODY),
-    Endpoint("GET", "/v1/agent/host", _host, "Memory, processors and disks of this host", OPERATOR_READ),
+    Endpoint("GET", "/v1/agent/host", _host, "Memory, CPUs and disks of this host", OPERATOR_READ),
     Endpoint(
         "GET",
         "/v1/agent/members",
@@ -282,13 +282,13 @@ ENDPOINTS = (
     ),
     Endpoint("PUT", "/v1/agent/join/{address}", _join, "Succeeds for an address of this cluster", WRITE),
     Endpoint("PUT", "/v1/agent/force-leave/{node}", _force_leave, "Remove a failed node", OPERATOR_WRITE),
-    Endpoint("PUT", "/v1/agent/leave", _leave, "Take this node out of the catalog and end its agent", WRITE),
-    Endpoint("PUT", "/v1/agent/reload", _reload, "Read token and service files again", WRITE),
+    Endpoint("PUT", "/v1/agent/leave", _leave, "Deregister this node and stop its agent", WRITE),
+    Endpoint("PUT", "/v1/agent/reload", _reload, "Reload token and service files", WRITE),
     Endpoint(
         "PUT",
         "/v1/agent/maintenance",
         _maintenance,
-        "Take this host out of discovery, or back",
+        "Enable or disable node maintenance",
         Access("agent", "node", "write"),
         (ENABLE, REASON),
     ),
@@ -296,14 +296,14 @@ ENDPOINTS = (
         "GET",
         "/v1/agent/monitor",
         _monitor,
-        "The agent's log lines as they come",
+        "Stream the agent's log",
         READ,
         (
             Parameter("loglevel", "trace, debug, info, warn or err"),
-            Parameter("logjson", "One JSON object a line", "boolean"),
+            Parameter("logjson", "One JSON object per line", "boolean"),
         ),
     ),
-    Endpoint("PUT", "/v1/agent/token/{kind}", _set_token, "Give the agent another token", WRITE, takes=_Token),
+    Endpoint("PUT", "/v1/agent/token/{kind}", _set_token, "Update an agent token", WRITE, takes=_Token),
     *OF_SERVICES,
     *OF_CHECKS,
 )

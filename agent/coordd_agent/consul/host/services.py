@@ -209,7 +209,7 @@ def _instances(
 
 
 REASON = Parameter("reason", "Why, for people")
-ENABLE = Parameter("enable", "Begin or end it", "boolean")
+ENABLE = Parameter("enable", "Enable or disable maintenance", "boolean")
 HASH = Parameter("hash", "Wait until the service differs from the one with this ContentHash")
 TEXT = Parameter("format", "text: only the status")
 
@@ -230,7 +230,7 @@ ENDPOINTS = (
         "PUT",
         "/v1/agent/service/maintenance/{id*}",
         _maintenance,
-        "Take a service out of discovery, or back",
+        "Enable or disable service maintenance",
         BY_SERVICE,
         (ENABLE, REASON),
     ),

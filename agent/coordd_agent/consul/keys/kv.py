@@ -169,7 +169,7 @@ def _ok(done: Done | LockGrant | Any) -> bool:
 
 
 _KEY = Parameter("key", "With the path `/v1/kv/`: the key. Browsers and proxies change paths, as where one has `//`")
-_RECURSE = Parameter("recurse", "All keys that begin so", "boolean")
+_RECURSE = Parameter("recurse", "Treat the key as a prefix", "boolean")
 
 
 # --- names -------------------------------------------------------------------------------------------------------------
@@ -235,13 +235,13 @@ ENDPOINTS = (
         "GET",
         "/v1/kv/{key*}",
         _get,
-        "A key, or all keys that begin so",
+        "A key, or all keys with a prefix",
         parameters=(
             _KEY,
             _RECURSE,
             Parameter("keys", "Names alone", "boolean"),
-            Parameter("separator", "With `keys`: names up to this text, each once"),
-            Parameter("raw", "The value as it is", "boolean"),
+            Parameter("separator", "With `keys`: distinct names up to this separator"),
+            Parameter("raw", "Return the raw value", "boolean"),
         ),
         handles_unclean_path=True,
     ),
@@ -266,12 +266,12 @@ ENDPOINTS = (
         "DELETE",
         "/v1/kv/{key*}",
         _delete,
-        "Delete a key, or all keys that begin so",
+        "Delete a key, or all keys with a prefix",
         parameters=(
             _KEY,
             _RECURSE,
             Parameter("cas", "Only if this is the key's ModifyIndex", "integer"),
-            Parameter("until", "With `recurse`: spare the keys that were written after this index", "integer"),
+            Parameter("until", "With `recurse`: keep the keys that were written after this index", "integer"),
         ),
         general=True,
         handles_unclean_path=True,
@@ -283,15 +283,15 @@ ENDPOINTS = (
         "The first names of keys and directories",
         parameters=(
             Parameter("prefix", "The key prefix; a directory ends with a slash"),
-            Parameter("containing", "Those that have this text behind the prefix, in upper or lower case"),
-            Parameter("limit", f"At most so many; {_KEYS} if left out", "integer"),
+            Parameter("containing", "Only keys that contain this string after the prefix, ignoring case"),
+            Parameter("limit", f"Maximum number of results; default {_KEYS}", "integer"),
         ),
     ),
     Endpoint(
         "GET",
         "/v1/coordd/keys/count",
         _count,
-        "How many keys begin so",
+        "Count the keys with a prefix",
         parameters=(Parameter("prefix", "The key prefix; a directory ends with a slash"),),
     ),
 )

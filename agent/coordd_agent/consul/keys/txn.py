@@ -150,10 +150,10 @@ ENDPOINTS = (
         "PUT",
         "/v1/txn",
         _txn,
-        "Several operations that take effect together or not at all",
+        "Apply several operations atomically",
         parameters=(
-            Parameter("stale", "Any server may answer, if nothing is changed", "boolean"),
-            Parameter("consistent", "The leader asks a majority first, if nothing is changed", "boolean"),
+            Parameter("stale", "Allow a stale read, if read-only", "boolean"),
+            Parameter("consistent", "Require a linearizable read, if read-only", "boolean"),
         ),
         body_limit=MAX_BYTES,
         limit_help="https://www.consul.io/docs/agent/options.html#txn_max_req_len",

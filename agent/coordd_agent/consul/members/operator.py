@@ -141,7 +141,7 @@ async def _set_settings(request: Request) -> Answer[bool]:
     payload = request.decoded(_Settings, "Bad request: Error parsing autopilot config")
     if payload.redundancy_zone_tag or payload.upgrade_version_tag:
         raise HttpError(
-            400, "Bad request: a server's zone and version are no tags: it tells them itself (`zone` in its file)"
+            400, "Bad request: a server's zone and version are not tags: each server reports its own (see `zone`)"
         )
     index = _cas(request)
     settings = Autopilot(
@@ -307,7 +307,7 @@ _MESH_KINDS = (
     "mesh-gateway",
     "terminating-gateway",
 )
-_CAS = Parameter("cas", "Only if this is the present ModifyIndex", "integer")
+_CAS = Parameter("cas", "Only if this is the current ModifyIndex", "integer")
 
 _KEYS = Access("agent", "keyring", "write")
 
@@ -325,23 +325,23 @@ ENDPOINTS = (
         "POST",
         "/v1/operator/raft/transfer-leader",
         _transfer,
-        "Let another server lead",
+        "Transfer leadership",
         _WRITE,
-        parameters=(Parameter("id", "Which one; else the best"),),
+        parameters=(Parameter("id", "The target server; chosen automatically by default"),),
     ),
-    Endpoint("GET", "/v1/operator/autopilot/configuration", _get_settings, "When a server counts as healthy or dead"),
+    Endpoint("GET", "/v1/operator/autopilot/configuration", _get_settings, "Read the autopilot configuration"),
     Endpoint(
         "PUT",
         "/v1/operator/autopilot/configuration",
         _set_settings,
-        "Set when a server counts as healthy or dead",
+        "Update the autopilot configuration",
         parameters=(_CAS,),
         takes=_Settings,
     ),
     Endpoint(
-        "GET", "/v1/operator/autopilot/health", _show_health, "How the servers do: 429 if one is not healthy", _READ
+        "GET", "/v1/operator/autopilot/health", _show_health, "Server health; 429 if any is unhealthy", _READ
     ),
-    Endpoint("GET", "/v1/operator/autopilot/state", _show_state, "The same with each server's part", _READ),
+    Endpoint("GET", "/v1/operator/autopilot/state", _show_state, "Server health and roles", _READ),
     Endpoint("GET", "/v1/operator/usage", _usage, "How many nodes, services and instances there are"),
     Endpoint("GET", "/v1/operator/keyring", _keyring, "There is none", Access("agent", "keyring")),
     Endpoint("POST", "/v1/operator/keyring", _keyring, "There is none", _KEYS, takes=_Key),

@@ -165,7 +165,7 @@ async def _peers(request: Request) -> Answer[list[str]]:
 async def _ready(request: Request) -> Answer[str]:
     syncer = request.agent.local.anti_entropy
     if not syncer.is_admitted:
-        return Answer("the cluster has not taken this agent in yet: the agent's log says why", status=503)
+        return Answer("this agent has not joined the cluster yet; see its log for the reason", status=503)
     # An agent that restarts while no server is reachable stays ready: it answers from its cache.
     if syncer.was_claimed and request.agent.metrics().get("etcd_ready") is False:
         return Answer("the cluster has not enabled the key history for etcd's API yet", status=503)
@@ -179,9 +179,9 @@ ENDPOINTS = (
         "GET",
         "/v1/coordd/ready",
         _ready,
-        "Whether the cluster has taken this agent in",
+        "Whether this agent has joined the cluster",
         Access("anybody", why="probes have no token, and learn nothing else"),
     ),
-    Endpoint("GET", "/v1/status/leader", _leader, "Address of the server that leads", _OPEN, general=True),
+    Endpoint("GET", "/v1/status/leader", _leader, "Address of the leader", _OPEN, general=True),
     Endpoint("GET", "/v1/status/peers", _peers, "Addresses of the voting servers", _OPEN, general=True),
 )

@@ -205,7 +205,7 @@ ENDPOINTS = (
         "GET",
         "/v1/coordd/checks",
         _times,
-        "Since when each check has its status",
+        "Time of each check's last status change",
         parameters=(
             Parameter("service", "Only checks of this service and of the nodes on which it runs"),
             Parameter("node", "Only checks on this node"),

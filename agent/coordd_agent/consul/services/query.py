@@ -349,11 +349,11 @@ ENDPOINTS = (
         "GET",
         "/v1/query/{id}/execute",
         _execute,
-        "The instances that a prepared query chooses, by its id or name",
+        "Execute a prepared query, by ID or name",
         options=Answer({}),
         parameters=(
             NEAR,
-            Parameter("limit", "At most so many", "integer"),
+            Parameter("limit", "Maximum number of results", "integer"),
             Parameter("connect", "Instances that take part in the service mesh", "boolean"),
         ),
     ),

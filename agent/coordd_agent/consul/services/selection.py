@@ -21,7 +21,7 @@ from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Json, Parameter, Request
 
 FILTER = Parameter("filter", "A filter expression that the items must match")
-NEAR = Parameter("near", "The nearest first, seen from this node; `_agent` is this agent's")
+NEAR = Parameter("near", "Sort by distance from this node; `_agent` means the local node")
 NODE_META = Parameter("node-meta", "Only on nodes with this metadata, `key:value`", repeated=True)
 TAG = Parameter("tag", "Only instances with this tag", repeated=True)
 

@@ -118,6 +118,6 @@ def _reason(checks: Iterable[CheckInfo]) -> str:
 
 ENDPOINTS = (
     Endpoint(
-        "GET", "/v1/coordd/troubles", _troubles, "Nodes and services that are not well, and how many instances serve"
+        "GET", "/v1/coordd/troubles", _troubles, "Unhealthy nodes and services, with instance counts"
     ),
 )
