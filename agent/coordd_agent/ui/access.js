@@ -1,7 +1,7 @@
 // Access control: lists and creates tokens, policies and roles, and explains why a token is allowed or denied.
 
 import { Settings } from "./address.js";
-import { ask, follow, get } from "./api.js";
+import { request, follow, get } from "./api.js";
 import { labelled, propose } from "./dialog.js";
 import { badge, command, facts, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
@@ -17,9 +17,9 @@ const named = (links) => (links ?? []).map((one) => one.Name);
 const linked = (kind, names) => names.map((name, place) => [place ? ", " : "", link(name, "access", kind, name)]);
 const listed = (kind, one) => link(one.Description && kind === "token" ? one.Description : KINDS[kind].nameOf(one), "access", kind, KINDS[kind].nameOf(one));
 
-export function access(main, [kind, ...name], tell, signal) {
-  const told = (path, error) => (error?.message.startsWith("ACL support disabled") ? main.replaceChildren(...off()) : tell(path, error));
-  if (KINDS[kind] && name.length) return single(main, kind, name.join("/"), told, signal);
+export function access(main, [kind, ...name], report, signal) {
+  const reportUnlessDisabled = (path, error) => (error?.message.startsWith("ACL support disabled") ? main.replaceChildren(...off()) : report(path, error));
+  if (KINDS[kind] && name.length) return single(main, kind, name.join("/"), reportUnlessDisabled, signal);
   main.append(h("h1", {}, "Access"));
   const known = {};
   const lists = Object.entries(KINDS).map(([kind, { title, all, nameOf, empty }]) => {
@@ -37,7 +37,7 @@ export function access(main, [kind, ...name], tell, signal) {
       empty,
     });
     const create = h("button", { type: "button", onclick: () => make(kind, known, signal) }, `New ${kind}…`);
-    follow(all, (found) => list.show((known[kind] = found ?? [])), told, signal);
+    follow(all, (found) => list.show((known[kind] = found ?? [])), reportUnlessDisabled, signal);
     return [h("div", { class: "line" }, h("h2", {}, title), create), list.element];
   });
   main.append(...lists.flat());
@@ -73,7 +73,7 @@ function make(kind, known, signal) {
     role: () => ({ Name: name.value, Policies: chosen(policies) }),
   };
   const act = async () => {
-    const made = await (await ask(`/v1/acl/${kind}`, { method: "PUT", body: JSON.stringify(bodies[kind]()) })).json();
+    const made = await (await request(`/v1/acl/${kind}`, { method: "PUT", body: JSON.stringify(bodies[kind]()) })).json();
     if (kind === "token") showSecret(made, signal);
   };
   propose({ text: `A new ${kind}`, fields: forms[kind](), action: "Create", act, signal });
@@ -89,22 +89,22 @@ function showSecret(made, signal) {
   secret.select();
 }
 
-function single(main, kind, name, tell, signal) {
+function single(main, kind, name, report, signal) {
   const { title, one, nameOf } = KINDS[kind];
   const path = `${one}${encodeURIComponent(name)}`;
   const about = h("section", {});
   const remove = h("button", { type: "button", class: "danger", hidden: true }, "Delete…");
   main.append(h("h1", {}, link("Access", "access"), ` / ${title} / `, name), about);
-  if (kind === "token") main.append(why(name, tell));
+  if (kind === "token") main.append(why(name, report));
   main.append(h("p", { class: "line" }, remove));
-  follow(path, show, tell, signal);
+  follow(path, show, report, signal);
 
   function show(found) {
     remove.hidden = !found;
     if (!found) return about.replaceChildren(h("p", { class: "empty" }, "Not found, or this token may not see it."));
     const id = kind === "token" ? nameOf(found) : found.ID;
     const act = async () => {
-      await ask(`/v1/acl/${kind}/${encodeURIComponent(id)}`, { method: "DELETE" });
+      await request(`/v1/acl/${kind}/${encodeURIComponent(id)}`, { method: "DELETE" });
       location.hash = "#/access";
     };
     const what = kind === "token" ? "Clients that use it lose access." : "Tokens linked to it lose its permissions.";
@@ -121,7 +121,7 @@ function single(main, kind, name, tell, signal) {
 }
 
 /** A permission check. Its inputs are part of the URL, so that it can be shared. */
-function why(accessor, tell) {
+function why(accessor, report) {
   const settings = new Settings();
   const verb = h("select", { "aria-label": "Access" }, ["read", "write"].map((one) => h("option", { selected: settings.get("access") === one }, one)));
   const resource = h("input", { required: true, "aria-label": "Resource", placeholder: "key:app/config", value: settings.get("on"), autocomplete: "off" });
@@ -129,11 +129,11 @@ function why(accessor, tell) {
   const look = async () => {
     settings.set("access", verb.value);
     settings.set("on", resource.value);
-    const asked = new URLSearchParams({ accessor, resource: resource.value, access: verb.value });
+    const query = new URLSearchParams({ accessor, resource: resource.value, access: verb.value });
     try {
-      const { Allowed, Why } = await get(`/v1/coordd/why?${asked}`);
+      const { Allowed, Why } = await get(`/v1/coordd/why?${query}`);
       answer.replaceChildren(badge(Allowed ? "passing" : "critical", Allowed ? "Yes" : "No"), `: ${Why}`);
-      tell("why", null);
+      report("why", null);
     } catch (error) {
       answer.textContent = error.message;
     }

@@ -2,31 +2,31 @@
 
 const TOKEN = "coordd-token";
 const WAIT = "55s";
-const FIRST_PAUSE_MS = 500;
-const LONGEST_PAUSE_MS = 10_000;
-const LEAST_MS_BETWEEN = 250;
-const BYTES_A_MS = 50;
+const MIN_BACKOFF_MS = 500;
+const MAX_DELAY_MS = 10_000;
+const MIN_INTERVAL_MS = 250;
+const BYTES_PER_MS = 50;
 
 export const token = () => sessionStorage.getItem(TOKEN) ?? "";
 /** "" if the user chose no token; this tab then accepts none from other tabs. */
 export const setToken = (secret) => sessionStorage.setItem(TOKEN, secret);
 
-/** Get the token from another open tab, unless one was chosen here, then call `taken`. Share ours on request. */
-export function shareToken(taken) {
+/** Get the token from another open tab, unless one was chosen here, then call `onToken`. Share ours on request. */
+export function shareToken(onToken) {
   const tabs = new BroadcastChannel(`${TOKEN} ${location.pathname}`);
   const isUndecided = () => sessionStorage.getItem(TOKEN) === null;
   tabs.addEventListener("message", ({ data }) => {
     if (data.wanted && token()) tabs.postMessage({ secret: token() });
     else if (data.secret && isUndecided()) {
       setToken(data.secret);
-      taken();
+      onToken();
     }
   });
   if (isUndecided()) tabs.postMessage({ wanted: true });
 }
 
 /** Whether ACLs are enabled and anonymous requests can read nothing. */
-export const needsToken = async () => sessionStorage.getItem(TOKEN) === null && (await ask("/v1/acl/token/self", {}, [401, 403])).status === 403;
+export const needsToken = async () => sessionStorage.getItem(TOKEN) === null && (await request("/v1/acl/token/self", {}, [401, 403])).status === 403;
 
 export class ApiError extends Error {
   constructor(status, text) {
@@ -37,19 +37,19 @@ export class ApiError extends Error {
 
 /**
  * `path` is relative to the agent's root, which a proxy may serve under a prefix; the web UI is in `ui/` below it.
- * `fine` lists statuses that are not errors.
+ * `allowed` lists statuses that are not errors.
  */
-export async function ask(path, options = {}, fine = []) {
+export async function request(path, options = {}, allowed = []) {
   const headers = token() ? { "X-Consul-Token": token() } : {};
-  const answer = await fetch(`..${path}`, { ...options, headers, cache: "no-store", credentials: "omit" });
-  if (!answer.ok && !fine.includes(answer.status)) throw new ApiError(answer.status, (await answer.text()).slice(0, 500));
-  return answer;
+  const response = await fetch(`..${path}`, { ...options, headers, cache: "no-store", credentials: "omit" });
+  if (!response.ok && !allowed.includes(response.status)) throw new ApiError(response.status, (await response.text()).slice(0, 500));
+  return response;
 }
 
 /** Fetch one JSON document, or null if it does not exist. */
 export async function get(path) {
-  const answer = await ask(path, {}, [404]);
-  return answer.status === 404 ? null : answer.json();
+  const response = await request(path, {}, [404]);
+  return response.status === 404 ? null : response.json();
 }
 
 const visible = (signal) =>
@@ -62,55 +62,55 @@ const visible = (signal) =>
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /** The delay after a response of this size. It limits a large, constantly changing list to 50 KB per second. */
-const rest = (answer) => Math.min(LONGEST_PAUSE_MS, Math.max(LEAST_MS_BETWEEN, Number(answer.headers.get("Content-Length")) / BYTES_A_MS));
+const rest = (response) => Math.min(MAX_DELAY_MS, Math.max(MIN_INTERVAL_MS, Number(response.headers.get("Content-Length")) / BYTES_PER_MS));
 
 /**
  * Watch `path` with blocking queries until `signal` is aborted, and call `show` with each version (null for 404).
- * `tell(path, error)` is called on failure, and `tell(path, null)` when it works again. Any server may answer, so that the last known
+ * `report(path, error)` is called on failure, and `report(path, null)` when it works again. Any server may answer, so that the last known
  * state is shown while there is no leader. A hidden tab sends no requests: a browser has few
  * connections for all its tabs.
  */
-export async function follow(path, show, tell, signal) {
+export async function follow(path, show, report, signal) {
   let index = 0;
-  let pause = FIRST_PAUSE_MS;
+  let backoff = MIN_BACKOFF_MS;
   const mark = path.includes("?") ? "&" : "?";
   while (!signal.aborted) {
     await visible(signal);
-    let answer, found;
+    let response, body;
     try {
-      answer = await ask(`${path}${mark}stale${index ? `&index=${index}&wait=${WAIT}` : ""}`, { signal }, [404]);
-      found = answer.status === 404 ? null : await answer.json();
+      response = await request(`${path}${mark}stale${index ? `&index=${index}&wait=${WAIT}` : ""}`, { signal }, [404]);
+      body = response.status === 404 ? null : await response.json();
     } catch (error) {
       if (signal.aborted) return;
-      tell(path, error);
+      report(path, error);
       index = 0;
-      await sleep(pause);
-      pause = Math.min(2 * pause, LONGEST_PAUSE_MS);
+      await sleep(backoff);
+      backoff = Math.min(2 * backoff, MAX_DELAY_MS);
       continue;
     }
-    const now = Number(answer.headers.get("X-Consul-Index"));
-    if (!index || now !== index) show(found);
+    const now = Number(response.headers.get("X-Consul-Index"));
+    if (!index || now !== index) show(body);
     index = now < index ? 0 : now;
-    pause = FIRST_PAUSE_MS;
-    tell(path, null);
-    await sleep(now ? rest(answer) : LONGEST_PAUSE_MS); // no index means no blocking query, so poll
+    backoff = MIN_BACKOFF_MS;
+    report(path, null);
+    await sleep(now ? rest(response) : MAX_DELAY_MS); // no index means no blocking query, so poll
   }
 }
 
 /** Poll an endpoint that has no blocking queries, every `ms`. */
-export async function repeat(path, show, tell, signal, ms) {
+export async function repeat(path, show, report, signal, ms) {
   while (!signal.aborted) {
     await visible(signal);
-    let found;
+    let body;
     try {
-      found = await (await ask(path, { signal })).json();
+      body = await (await request(path, { signal })).json();
     } catch (error) {
       if (signal.aborted) return;
-      tell(path, error);
+      report(path, error);
     }
-    if (found !== undefined) {
-      show(found);
-      tell(path, null);
+    if (body !== undefined) {
+      show(body);
+      report(path, null);
     }
     await sleep(ms);
   }

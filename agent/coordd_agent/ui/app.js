@@ -128,11 +128,11 @@ async function showCluster() {
 async function showNotices() {
   const notices = document.getElementById("notices");
   const found = (await get("/ui/notices.json").catch(() => null)) ?? [];
-  const told = found.map((text) => `${text[0].toUpperCase()}${text.slice(1)}. `);
+  const messages = found.map((text) => `${text[0].toUpperCase()}${text.slice(1)}. `);
   const show = (leader) => {
     const nobody = leader ? [] : ["The cluster has no leader: nothing can be written, and this is the last known state. ", h("a", { href: "#/servers" }, "Show servers")];
-    notices.hidden = !(told.length || nobody.length);
-    if (notices.dataset.leader !== leader) notices.replaceChildren(...told, ...nobody);
+    notices.hidden = !(messages.length || nobody.length);
+    if (notices.dataset.leader !== leader) notices.replaceChildren(...messages, ...nobody);
     notices.dataset.leader = leader;
   };
   repeat("/v1/status/leader", show, () => {}, new AbortController().signal, LEADER_EVERY_MS);

@@ -15,8 +15,8 @@ export function propose({ text, fields = [], action, danger = false, act, signal
     try {
       await act();
       dialog.close();
-    } catch (fault) {
-      error.textContent = `Failed: ${fault.message}`;
+    } catch (failure) {
+      error.textContent = `Failed: ${failure.message}`;
       error.hidden = false;
     }
     go.disabled = false;

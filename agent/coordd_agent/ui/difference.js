@@ -1,6 +1,6 @@
 // A line diff by longest common subsequence. Very long inputs are shown as one replaced block.
 
-const MOST_CELLS = 4_000_000;
+const MAX_CELLS = 4_000_000;
 
 const lines = (text) => (text ? text.split("\n") : []);
 
@@ -21,7 +21,7 @@ export function difference(before, after) {
 }
 
 function middle(old, now) {
-  if (old.length * now.length > MOST_CELLS) return [...old.map((line) => ["gone", line]), ...now.map((line) => ["new", line])];
+  if (old.length * now.length > MAX_CELLS) return [...old.map((line) => ["gone", line]), ...now.map((line) => ["new", line])];
   const width = now.length + 1;
   const common = new Uint32Array((old.length + 1) * width); // LCS length of the suffixes at (i, j)
   for (let i = old.length - 1; i >= 0; i -= 1) {

@@ -2,7 +2,7 @@
 // check-and-set.
 
 import { Settings, topRow } from "./address.js";
-import { ask, follow, get } from "./api.js";
+import { request, follow, get } from "./api.js";
 import { propose } from "./dialog.js";
 import { command, h, link } from "./dom.js";
 import { difference } from "./difference.js";
@@ -10,7 +10,7 @@ import { Rows } from "./list.js";
 
 const FIRST_KEYS = 100;
 const TYPING_MS = 200;
-const MOST_DUMPED = 1024;
+const MAX_DUMP_BYTES = 1024;
 /** Control characters, but for tabs and ends of lines: an editor does not show them. */
 const UNSEEN = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/;
 
@@ -20,31 +20,31 @@ addEventListener("beforeunload", (event) => drafts.size && event.preventDefault(
 
 const encode = (key) => key.split("/").map(encodeURIComponent).join("/");
 
-export function keys(main, parts, tell, signal) {
+export function keys(main, parts, report, signal) {
   const path = parts.join("/");
   main.append(h("h1", {}, crumbs(path)));
-  if (path && !path.endsWith("/")) edit(main, path, tell, signal);
-  else browse(main, path, tell, signal);
+  if (path && !path.endsWith("/")) edit(main, path, report, signal);
+  else browse(main, path, report, signal);
 }
 
 function crumbs(path) {
   const parts = path.split("/").filter((part, place, all) => part || place < all.length - 1);
   const steps = parts.map((part, place) => {
-    const folder = place < parts.length - 1;
-    return [" / ", folder ? link(part, "keys", ...parts.slice(0, place + 1), "") : part];
+    const isDirectory = place < parts.length - 1;
+    return [" / ", isDirectory ? link(part, "keys", ...parts.slice(0, place + 1), "") : part];
   });
   return [path ? link("Keys", "keys") : "Keys", ...steps];
 }
 
 /** A directory. It may hold very many keys, so the servers filter by the typed prefix and return the first matches. */
-function browse(main, path, tell, signal) {
+function browse(main, path, report, signal) {
   const rows = new Rows({
     columns: ["Key"],
     id: (name) => name,
     row: (name) => [link(name.slice(path.length), "keys", ...name.split("/"))],
   });
   const settings = new Settings();
-  let most = Number(settings.get("rows")) || FIRST_KEYS;
+  let limit = Number(settings.get("rows")) || FIRST_KEYS;
   let returnTo = topRow();
   let following = new AbortController();
   let typing;
@@ -63,7 +63,7 @@ function browse(main, path, tell, signal) {
   const remove = h("button", { type: "button", class: "danger", hidden: true, onclick: () => removeAll(path, done, signal) }, "Delete directory…");
   const done = h("p", { role: "status" });
   const note = h("p", { class: "empty loading" }, "Loading…");
-  const more = h("button", { type: "button", hidden: true, onclick: () => (settings.set("rows", (most *= 4)), look()) }, "Show more");
+  const more = h("button", { type: "button", hidden: true, onclick: () => (settings.set("rows", (limit *= 4)), look()) }, "Show more");
   main.append(
     h("div", { class: "line" }, begin, h("form", { class: "line", onsubmit: open }, name, h("button", {}, "Create…")), remove),
     done,
@@ -78,9 +78,9 @@ function browse(main, path, tell, signal) {
     settings.set("begin", begin.value);
     following.abort();
     following = new AbortController();
-    const wanted = `/v1/coordd/keys?prefix=${encodeURIComponent(path + begin.value)}&limit=${most}`;
-    const report = (_, error) => tell(path, error); // one error slot, whatever the prefix
-    follow(wanted, take, report, following.signal);
+    const wanted = `/v1/coordd/keys?prefix=${encodeURIComponent(path + begin.value)}&limit=${limit}`;
+    const onError = (_, error) => report(path, error); // one error slot, whatever the prefix
+    follow(wanted, take, onError, following.signal);
   }
 
   function take(found) {
@@ -98,7 +98,7 @@ function browse(main, path, tell, signal) {
 /** Delete the directory's current keys. Keys written while the dialog is open are kept. */
 async function removeAll(path, done, signal) {
   const count = async () => {
-    const answer = await ask(`/v1/coordd/keys/count?prefix=${encodeURIComponent(path)}`);
+    const answer = await request(`/v1/coordd/keys/count?prefix=${encodeURIComponent(path)}`);
     const { Count, More } = await answer.json();
     return { until: answer.headers.get("X-Consul-Index"), number: Count, words: `${More ? "more than " : ""}${Count.toLocaleString()} ${Count === 1 ? "key" : "keys"}` };
   };
@@ -106,7 +106,7 @@ async function removeAll(path, done, signal) {
   try {
     const { until, words } = await count();
     const act = async () => {
-      await ask(`/v1/kv/?key=${encodeURIComponent(path)}&recurse&until=${until}`, { method: "DELETE" });
+      await request(`/v1/kv/?key=${encodeURIComponent(path)}&recurse&until=${until}`, { method: "DELETE" });
       const left = await count();
       done.textContent = left.number ? `Deleted. Kept ${left.words} written in the meantime.` : "Deleted.";
     };
@@ -134,17 +134,17 @@ function text(entry) {
 /** The first bytes as numbers and letters, eight a line: that fits a phone. */
 function dump(bytes) {
   const lines = [];
-  for (let at = 0; at < Math.min(bytes.length, MOST_DUMPED); at += 8) {
+  for (let at = 0; at < Math.min(bytes.length, MAX_DUMP_BYTES); at += 8) {
     const part = [...bytes.slice(at, at + 8)];
     const numbers = part.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
     const letters = part.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
     lines.push(`${at.toString(16).padStart(4, "0")}  ${numbers.padEnd(23)}  ${letters}`);
   }
-  return lines.join("\n") + (bytes.length > MOST_DUMPED ? "\n…" : "");
+  return lines.join("\n") + (bytes.length > MAX_DUMP_BYTES ? "\n…" : "");
 }
 
 /** Why a string is not a JSON object or array, or "". Other values may be valid JSON by chance. */
-function jsonFault(value) {
+function jsonError(value) {
   if (!/^\s*[{[]/.test(value)) return "expected an object or array";
   try {
     JSON.parse(value);
@@ -158,7 +158,7 @@ function jsonFault(value) {
 const endOf = (value) => (value.includes("\r\n") ? "\r\n" : "\n");
 const withEnds = (value, end) => value.replace(/\r\n?|\n/g, end);
 
-function edit(main, key, tell, signal) {
+function edit(main, key, report, signal) {
   const path = `/v1/kv/?key=${encodeURIComponent(key)}`; // browsers and proxies strip empty and dot segments from paths
   let stored = null; // as the cluster has it now
   let known = ""; // what the editor began with
@@ -171,7 +171,7 @@ function edit(main, key, tell, signal) {
   const changes = h("section");
   main.append(facts, area, binary, h("p", { class: "line" }, save, remove), note, changes);
 
-  follow(path, take, tell, signal);
+  follow(path, take, report, signal);
 
   function keep() {
     if (area.value === known) drafts.delete(key);
@@ -208,19 +208,19 @@ function edit(main, key, tell, signal) {
     const now = stored ? withEnds(text(stored), "\n") : "";
     if (stored && area.value === now) return (note.textContent = "Nothing has changed.");
     const end = stored ? endOf(text(stored)) : "\n";
-    confirmChange("Save it", "PUT", withEnds(area.value, end), difference(now, area.value), jsonFault(now) ? "" : jsonFault(area.value));
+    confirmChange("Save it", "PUT", withEnds(area.value, end), difference(now, area.value), jsonError(now) ? "" : jsonError(area.value));
   }
 
   /** Preview the change, and apply it only if the key is unchanged since the preview (check-and-set). */
-  function confirmChange(words, method, body, lines = [], fault = "") {
+  function confirmChange(words, method, body, lines = [], problem = "") {
     const index = stored?.ModifyIndex ?? 0;
-    const asked = method === "PUT" ? save : remove;
-    const close = () => (changes.replaceChildren(), asked.focus());
+    const opener = method === "PUT" ? save : remove;
+    const close = () => (changes.replaceChildren(), opener.focus());
     const act = async () => {
       close();
       try {
         const flags = method === "PUT" && stored?.Flags ? `&flags=${stored.Flags}` : "";
-        const answer = await ask(`${path}&cas=${index}${flags}`, { method, body: method === "PUT" ? body : undefined });
+        const answer = await request(`${path}&cas=${index}${flags}`, { method, body: method === "PUT" ? body : undefined });
         const done = (await answer.text()).trim() === "true";
         if (done) {
           known = area.value = withEnds(body, "\n");
@@ -233,7 +233,7 @@ function edit(main, key, tell, signal) {
     };
     note.textContent = "";
     changes.replaceChildren(
-      fault && h("p", { class: "warning", role: "alert" }, `This was valid JSON, and is not any more: ${fault}`),
+      problem && h("p", { class: "warning", role: "alert" }, `This was valid JSON, and is not any more: ${problem}`),
       lines.length ? h("pre", { class: "difference" }, lines.map(([kind, line]) => h("span", { class: kind }, `${line}\n`))) : "",
       h(
         "p",

@@ -4,7 +4,7 @@ import { Settings, topRow } from "./address.js";
 import { STATUSES, badge, h } from "./dom.js";
 
 const FIRST_ROWS = 100;
-const MOST_OPENED = 20; // in the address
+const MAX_OPENED = 20; // in the address
 const CLICK_MS = 100; // on a touchscreen the click comes some time after the finger has gone
 const LONGEST_PRESS_MS = 10_000;
 const ORDER = new Intl.Collator(undefined, { numeric: true });
@@ -115,7 +115,7 @@ export class Rows {
     const details = h("details", { open: opened || (item.status !== "passing" && !closed) }, h("summary", { onclick: () => keep(!details.open) }, cell));
     const keep = (open) => {
       for (const name of ["open", "closed"]) {
-        const others = this.settings.all(name).filter((one) => one !== id).slice(-MOST_OPENED);
+        const others = this.settings.all(name).filter((one) => one !== id).slice(-MAX_OPENED);
         this.settings.set(name, ...others, (name === "open") === open && id);
       }
     };
@@ -137,7 +137,7 @@ export class List {
     this.sorts = sorts;
     this.words = words;
     this.empty = empty;
-    this.most = FIRST_ROWS;
+    this.limit = FIRST_ROWS;
     this.returnTo = topRow(); // once there are rows
     this.items = [];
     this.filter = h("input", { type: "search", placeholder: "Filter  ( / )", "aria-label": "Filter", value: this.settings.get("filter"), oninput: () => this.set("filter", this.filter.value) });
@@ -147,7 +147,7 @@ export class List {
     this.counts = h("span", { class: "counts" }, ...this.buttons.values());
     this.tools = h("p", { class: "line", hidden: true }, this.filter, this.counts);
     this.note = h("p", { class: "empty loading" }, "Loading…");
-    this.more = h("button", { type: "button", hidden: true, onclick: () => ((this.most *= 4), this.draw()) });
+    this.more = h("button", { type: "button", hidden: true, onclick: () => ((this.limit *= 4), this.draw()) });
     this.element = h("section", {}, this.tools, this.rows.element, this.note, this.more);
   }
 
@@ -178,13 +178,13 @@ export class List {
     const found = this.sorted(only ? named.filter((item) => item.status === only) : named);
     const id = found.length ? this.returnTo : "";
     if (id) this.returnTo = "";
-    while (id && found.findIndex((item) => this.rows.id(item) === id) >= this.most) this.most *= 4;
-    this.rows.show(found.slice(0, this.most));
+    while (id && found.findIndex((item) => this.rows.id(item) === id) >= this.limit) this.limit *= 4;
+    this.rows.show(found.slice(0, this.limit));
     this.rows.scrollTo(id);
     this.note.hidden = found.length > 0;
     this.note.replaceChildren(...(this.items.length ? ["Nothing matches the filter."] : [this.empty].flat()));
-    this.more.hidden = found.length <= this.most;
-    this.more.textContent = `Show more (${(found.length - this.most).toLocaleString()} left)`;
+    this.more.hidden = found.length <= this.limit;
+    this.more.textContent = `Show more (${(found.length - this.limit).toLocaleString()} left)`;
   }
 
   sorted(items) {

@@ -1,9 +1,9 @@
-import { ask, follow } from "./api.js";
+import { request, follow } from "./api.js";
 import { labelled, propose } from "./dialog.js";
 import { command, fixed, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
 
-export function locks(main, _, tell, signal) {
+export function locks(main, _, report, signal) {
   let held = null;
   let sessions = new Map();
   const who = (id) => [sessions.get(id), id].filter(Boolean).join(" · ");
@@ -33,7 +33,7 @@ export function locks(main, _, tell, signal) {
     const { Holder, Token } = held.find((one) => one.Name === name && one.Key === key) ?? {};
     const reason = h("input", { required: true, maxlength: 256, autocomplete: "off" });
     const act = async () => {
-      const answer = await ask("/v1/coordd/locks/release", { method: "PUT", body: JSON.stringify({ Name: name, Key: key, Reason: reason.value, Token }) });
+      const answer = await request("/v1/coordd/locks/release", { method: "PUT", body: JSON.stringify({ Name: name, Key: key, Reason: reason.value, Token }) });
       done.textContent = (await answer.json()) ? `${name} was taken from its holder.` : `${name} has been released or has a new holder. Check again.`;
     };
     const effect = key
@@ -52,6 +52,6 @@ export function locks(main, _, tell, signal) {
     held = found ?? [];
     draw();
   };
-  follow("/v1/coordd/locks", takeLocks, tell, signal);
-  follow("/v1/session/list", takeSessions, tell, signal);
+  follow("/v1/coordd/locks", takeLocks, report, signal);
+  follow("/v1/session/list", takeSessions, report, signal);
 }

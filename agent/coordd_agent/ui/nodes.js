@@ -3,7 +3,7 @@ import { badge, copyable, facts, fixed, h, link, ofInstance, reasonOf, since, si
 import { List } from "./list.js";
 import { checkRows, followWithTimes, instances, ordered, timelineLink } from "./services.js";
 
-export function nodes(main, _, tell, signal) {
+export function nodes(main, _, report, signal) {
   let found = null;
   let troubles = null;
   let versions = new Map();
@@ -22,12 +22,12 @@ export function nodes(main, _, tell, signal) {
     const known = new Map(troubles.map((one) => [one.Name, one]));
     list.show(found.map((one) => ({ ...one, version: versions.get(one.Node) ?? "", status: known.get(one.Node)?.Status ?? "passing", reason: known.get(one.Node)?.Reason, from: known.get(one.Node)?.Since })));
   };
-  follow("/v1/catalog/nodes", (all) => ((found = all ?? []), draw()), tell, signal);
-  follow("/v1/coordd/agents", (all) => ((versions = new Map(all.map((one) => [one.Name, one.Version]))), draw()), tell, signal);
-  follow("/v1/coordd/troubles", (all) => ((troubles = all.Nodes), draw()), tell, signal);
+  follow("/v1/catalog/nodes", (all) => ((found = all ?? []), draw()), report, signal);
+  follow("/v1/coordd/agents", (all) => ((versions = new Map(all.map((one) => [one.Name, one.Version]))), draw()), report, signal);
+  follow("/v1/coordd/troubles", (all) => ((troubles = all.Nodes), draw()), report, signal);
 }
 
-export function node(main, [name], tell, signal) {
+export function node(main, [name], report, signal) {
   const about = h("p", { class: "facts" });
   const checks = checkRows();
   const services = instances("Service", ({ Service }) => link(Service.Service, "services", Service.Service), "No service is registered on this node.");
@@ -52,6 +52,6 @@ export function node(main, [name], tell, signal) {
     if (!one) about.textContent = "There is no such node, or this token may not see it.";
     draw();
   };
-  follow(`/v1/catalog/node/${path}`, takeNode, tell, signal);
-  followWithTimes(`/v1/health/node/${path}`, `node=${path}`, (all) => ((states = all), draw()), tell, signal);
+  follow(`/v1/catalog/node/${path}`, takeNode, report, signal);
+  followWithTimes(`/v1/health/node/${path}`, `node=${path}`, (all) => ((states = all), draw()), report, signal);
 }

@@ -1,7 +1,7 @@
 import { h } from "./dom.js";
 
 const [WIDTH, HEIGHT] = [300, 80];
-const LEAST_SPAN_MS = 60_000;
+const MIN_SPAN_MS = 60_000;
 
 const svg = (tag, attributes, ...children) => {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
@@ -10,27 +10,27 @@ const svg = (tag, attributes, ...children) => {
   return element;
 };
 
-const told = (value) => (value ?? 0).toLocaleString(undefined, { maximumFractionDigits: value < 10 ? 1 : 0 });
+const formatValue = (value) => (value ?? 0).toLocaleString(undefined, { maximumFractionDigits: value < 10 ? 1 : 0 });
 
 /** Lines of [age in ms, value or null] over time, the newest on the right. */
 export function plot(title, unit, ...lines) {
   const all = lines.flat();
-  const span = Math.max(LEAST_SPAN_MS, ...all.map(([age]) => age));
-  const most = Math.max(0, ...all.map(([, value]) => value ?? 0));
-  const at = ([age, value]) => `${(WIDTH * (1 - age / span)).toFixed(1)},${(HEIGHT * (1 - value / Math.max(1, most))).toFixed(1)}`;
+  const span = Math.max(MIN_SPAN_MS, ...all.map(([age]) => age));
+  const max = Math.max(0, ...all.map(([, value]) => value ?? 0));
+  const at = ([age, value]) => `${(WIDTH * (1 - age / span)).toFixed(1)},${(HEIGHT * (1 - value / Math.max(1, max))).toFixed(1)}`;
   const paths = lines.flatMap((line, place) =>
     // A single point is a line to itself: round ends make it a dot.
     unbroken(line).map((part) => svg("polyline", { points: [part[0], ...part].map(at).join(" "), class: `line-${place}` })),
   );
   const last = lines.map((line) => line.at(-1)?.[1]);
-  const newest = last.every((value) => value == null) ? "no data" : last.map(told).join(" / ") + unit;
+  const newest = last.every((value) => value == null) ? "no data" : last.map(formatValue).join(" / ") + unit;
   return h(
     "figure",
     {},
     h("figcaption", {}, title),
     h("strong", {}, newest),
-    svg("svg", { viewBox: `0 -2 ${WIDTH} ${HEIGHT + 4}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${newest}, max ${told(most)}${unit}` }, ...paths),
-    h("small", {}, h("span", {}, `${Math.round(span / 60_000)} min ago`), h("span", {}, `max ${told(most)}${unit}`), h("span", {}, "now")),
+    svg("svg", { viewBox: `0 -2 ${WIDTH} ${HEIGHT + 4}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${newest}, max ${formatValue(max)}${unit}` }, ...paths),
+    h("small", {}, h("span", {}, `${Math.round(span / 60_000)} min ago`), h("span", {}, `max ${formatValue(max)}${unit}`), h("span", {}, "now")),
   );
 }
 

@@ -6,7 +6,7 @@ import { get } from "./api.js";
 import { badge, copyable, h, link } from "./dom.js";
 import { Rows, worstFirst } from "./list.js";
 
-const MOST = 10; // of each kind
+const MAX_RESULTS = 10; // of each kind
 const TYPING_MS = 300;
 
 const field = document.getElementById("search");
@@ -18,7 +18,7 @@ const KINDS = {
   locks: ["Locks", "/v1/coordd/locks?stale", (all) => all.map((one) => [one.Name])],
 };
 
-export function search(main, _, tell, signal) {
+export function search(main, _, report, signal) {
   const settings = new Settings();
   const sections = [...Object.keys(KINDS), "keys"].map((kind) => [kind, section(kind)]);
   const parts = Object.fromEntries(sections);
@@ -27,13 +27,13 @@ export function search(main, _, tell, signal) {
   const known = {};
   let troubles = { Services: [], Nodes: [] };
   let typing;
-  let asked = 0;
+  let latestSearch = 0;
   if (field.value) settings.set("for", field.value); // more was typed while the view began
   else field.value = settings.get("for");
   field.addEventListener("input", () => (settings.set("for", field.value), draw(), lookForKeys(TYPING_MS)), { signal });
   signal.addEventListener("abort", () => (clearTimeout(typing), (field.value = "")));
 
-  const read = (path, take) => get(path).then((found) => signal.aborted || (take(found), tell(path, null), draw()), (error) => tell(path, error));
+  const read = (path, take) => get(path).then((found) => signal.aborted || (take(found), report(path, null), draw()), (error) => report(path, error));
   for (const [kind, [, path, listed]] of Object.entries(KINDS)) read(path, (found) => (known[kind] = listed(found ?? [])));
   read("/v1/coordd/troubles?stale", (found) => (troubles = found));
   draw();
@@ -49,29 +49,29 @@ export function search(main, _, tell, signal) {
       parts[kind].show(worstFirst(items), field.value.trim());
     }
     if (!text) parts.keys.show([]);
-    told();
+    updateNote();
   }
 
   function lookForKeys(pause) {
     clearTimeout(typing);
     const text = field.value.trim();
-    const turn = (asked += 1);
+    const searchId = (latestSearch += 1);
     if (!text) return;
     typing = setTimeout(async () => {
-      const path = `/v1/coordd/keys?stale&limit=${MOST}&containing=${encodeURIComponent(text)}`;
+      const path = `/v1/coordd/keys?stale&limit=${MAX_RESULTS}&containing=${encodeURIComponent(text)}`;
       try {
         const found = await get(path);
-        if (signal.aborted || turn !== asked) return;
+        if (signal.aborted || searchId !== latestSearch) return;
         parts.keys.show(found.Keys.map((name) => ({ name })), text, found);
-        tell("keys", null);
+        report("keys", null);
       } catch (error) {
-        if (turn === asked) tell("keys", error);
+        if (searchId === latestSearch) report("keys", error);
       }
-      told();
+      updateNote();
     }, pause);
   }
 
-  function told() {
+  function updateNote() {
     const none = sections.every(([, one]) => one.element.hidden);
     note.hidden = !none;
     note.textContent = field.value.trim() ? "No matches, or none that this token may see." : "Type part of a name.";
@@ -92,9 +92,9 @@ function section(kind) {
   const show = (items, text, { More, Unsearched } = {}) => {
     element.hidden = !items.length && !Unsearched;
     heading.textContent = kind === "keys" ? title : `${title} (${items.length.toLocaleString()})`;
-    rows.show(items.slice(0, MOST));
+    rows.show(items.slice(0, MAX_RESULTS));
     more.replaceChildren();
-    if (items.length > MOST) more.append(h("a", { href: `#/${kind}?${new URLSearchParams({ filter: text })}` }, `All ${items.length.toLocaleString()}`));
+    if (items.length > MAX_RESULTS) more.append(h("a", { href: `#/${kind}?${new URLSearchParams({ filter: text })}` }, `All ${items.length.toLocaleString()}`));
     if (More) more.append("More keys match. Type more of the name.");
     if (Unsearched) more.append("There are too many keys to search them all. Open their directory to see more.");
   };

@@ -4,9 +4,9 @@ import { Rows } from "./list.js";
 import { plot } from "./plot.js";
 
 const EVERY_MS = 2_000;
-const ELSEWHERE_EVERY_MS = 5_000;
+const DATACENTERS_EVERY_MS = 5_000;
 
-export function servers(main, _, tell, signal) {
+export function servers(main, _, report, signal) {
   const rows = new Rows({
     labelled: true,
     columns: ["Server", "State", "Role", "Address", "Zone", "Last entry", "Behind by", "Last contact", "Version"],
@@ -16,7 +16,7 @@ export function servers(main, _, tell, signal) {
   const tolerance = h("p", { class: "facts loading" }, "Loading…");
   const advice = h("ul", { class: "advice" });
   const plots = h("section", { class: "plots" });
-  main.append(h("h1", {}, "Servers"), tolerance, advice, rows.element, elsewhere(tell, signal), plots);
+  main.append(h("h1", {}, "Servers"), tolerance, advice, rows.element, datacenterSection(report, signal), plots);
   const take = ({ Servers, Leader, FailureTolerance, Advice, History }) => {
     tolerance.classList.remove("loading");
     const newest = Math.max(...Servers.map((one) => one.Match ?? 0));
@@ -25,30 +25,30 @@ export function servers(main, _, tell, signal) {
     advice.replaceChildren(...Advice.map((text) => h("li", {}, text)));
     if (History.length) plots.replaceChildren(...drawn(History)); // without a leader the last ones stay
   };
-  repeat("/v1/coordd/servers", take, tell, signal, EVERY_MS);
+  repeat("/v1/coordd/servers", take, report, signal, EVERY_MS);
 }
 
 /** Joined datacenters, Raft groups and their mirrors. Empty for a standalone cluster. */
-function elsewhere(tell, signal) {
+function datacenterSection(report, signal) {
   const joined = new Rows({
     labelled: true,
     columns: ["Datacenter", "State", "Round trip", "Last contact"],
     id: (one) => one.name,
     row: (one) => [withReason(one.name, one.reason), badge(one.reached ? "passing" : "critical", one.reached ? "reachable" : "unreachable"), fixed(one.trip), fixed(one.heard)],
   });
-  const copies = new Rows({
+  const mirrors = new Rows({
     labelled: true,
     columns: ["Mirrored keys", "State", "Written in", "Last contact"],
     id: (one) => one.prefix,
     row: (one) => [one.prefix || "all keys", badge(one.fails ? "critical" : "passing", one.state), one.written, fixed(one.heard)],
   });
-  const section = h("section", { hidden: true }, h("h2", {}, "Joined datacenters"), joined.element, copies.element);
+  const section = h("section", { hidden: true }, h("h2", {}, "Joined datacenters"), joined.element, mirrors.element);
   const take = ({ Datacenters, Copies }) => {
     section.hidden = !Datacenters.length;
     joined.show(Datacenters.map((one) => ({ name: one.Name, reason: one.Fault || (one.Group ? "Raft group" : ""), reached: one.Reached, trip: one.RoundTripMs == null ? "" : `${one.RoundTripMs.toLocaleString()} ms`, heard: ago(one.ContactMs) })));
-    copies.show(Copies.map((one) => ({ prefix: one.Prefix, state: one.State, fails: one.Fails, written: one.InCharge ? `here, for ${one.Datacenter}` : one.Datacenter, heard: ago(one.ContactMs) })));
+    mirrors.show(Copies.map((one) => ({ prefix: one.Prefix, state: one.State, fails: one.Fails, written: one.InCharge ? `here, for ${one.Datacenter}` : one.Datacenter, heard: ago(one.ContactMs) })));
   };
-  repeat("/v1/coordd/datacenters?stale", take, tell, signal, ELSEWHERE_EVERY_MS);
+  repeat("/v1/coordd/datacenters?stale", take, report, signal, DATACENTERS_EVERY_MS);
   return section;
 }
 

@@ -8,7 +8,7 @@ const OF_SERVERS = "consul"; // the only service of a new cluster
 /** "1 node", "2 nodes" */
 const counted = (count, word) => `${count.toLocaleString()} ${word}${count === 1 ? "" : "s"}`;
 
-export function services(main, _, tell, signal) {
+export function services(main, _, report, signal) {
   let found = null;
   let troubles = null;
   let servers = null;
@@ -36,20 +36,20 @@ export function services(main, _, tell, signal) {
     });
     list.show(items);
     next.hidden = items.some(({ name }) => name !== OF_SERVERS);
-    verdict.replaceChildren(items.length ? judged(items, troubles.Nodes, servers) : "");
+    verdict.replaceChildren(items.length ? healthSummary(items, troubles.Nodes, servers) : "");
   };
   const take = (names) => {
     found = Object.entries(names ?? {}).sort(([one], [other]) => (one < other ? -1 : 1));
     draw();
   };
-  follow("/v1/catalog/services", take, tell, signal);
-  follow("/v1/coordd/troubles", (all) => ((troubles = all), draw()), tell, signal);
+  follow("/v1/catalog/services", take, report, signal);
+  follow("/v1/coordd/troubles", (all) => ((troubles = all), draw()), report, signal);
   // If the token may not read the servers, summarize everything else.
   repeat("/v1/coordd/servers", (all) => ((servers = all), draw()), () => {}, signal, SERVERS_EVERY_MS);
 }
 
 /** A one-line health summary that reports only the worst problem. */
-function judged(services, nodes, servers) {
+function healthSummary(services, nodes, servers) {
   const missing = (servers?.Servers ?? []).filter((one) => one.Healthy === false);
   for (const [status, words, others] of [["critical", " down", missing], ["warning", " with warnings", []]]) {
     const found = [
@@ -110,7 +110,7 @@ const timeKey = ({ Node, CheckID, Status }) => [Node, CheckID, Status].join("/")
 
 /** Follow what has checks, each with the time since when it has its status. These times are asked for after each change: waiting for them
  * would take another of the few connections that a browser has. */
-export function followWithTimes(path, which, show, tell, signal) {
+export function followWithTimes(path, which, show, report, signal) {
   let found = null;
   let times = new Map();
   const timed = (check) => ({ ...check, Since: times.get(timeKey(check)) });
@@ -123,7 +123,7 @@ export function followWithTimes(path, which, show, tell, signal) {
     times = new Map(known.map((one) => [timeKey(one), one.Since]));
     draw();
   };
-  follow(path, take, tell, signal);
+  follow(path, take, report, signal);
 }
 
 export const timelineLink = (kind, name) => h("a", { href: `#/happened?${new URLSearchParams({ [kind]: name })}` }, "Show timeline");
@@ -140,11 +140,11 @@ async function dashboard(name) {
   return h("a", { href: filled, target: "_blank", rel: "noopener noreferrer" }, "Dashboard ↗");
 }
 
-export function service(main, [name], tell, signal) {
+export function service(main, [name], report, signal) {
   const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "This service has no instances, or none that this token may see.");
   const beside = h("p", { class: "line" }, timelineLink("service", name));
   main.append(h("h1", {}, link("Services", "services"), " / ", name), beside, list.element);
   dashboard(name).then((found) => beside.append(found), () => {});
   const show = (found) => list.show(found.map((one) => ({ ...one, status: statusOf(ofInstance(one.Checks)) })));
-  followWithTimes(`/v1/health/service/${encodeURIComponent(name)}`, `service=${encodeURIComponent(name)}`, show, tell, signal);
+  followWithTimes(`/v1/health/service/${encodeURIComponent(name)}`, `service=${encodeURIComponent(name)}`, show, report, signal);
 }

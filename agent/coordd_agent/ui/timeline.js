@@ -10,7 +10,7 @@ const PAGE = 100;
 /** The timeline's subjects, keyed by query parameter. Locks and keys match by prefix. */
 const ABOUT = { "": "everything", service: "the service", node: "the node", lock: "locks that begin with", key: "keys that begin with" };
 
-export function timeline(main, _, tell, signal) {
+export function timeline(main, _, report, signal) {
   const settings = new Settings();
   const chosen = Object.keys(ABOUT).find((one) => one && settings.get(one)) ?? "";
   const about = h("select", { "aria-label": "Subject" }, Object.entries(ABOUT).map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
@@ -40,11 +40,11 @@ export function timeline(main, _, tell, signal) {
     rows = [];
     following.abort();
     following = new AbortController();
-    follow(path, take, (_, error) => tell("timeline", error), following.signal);
+    follow(path, take, (_, error) => report("timeline", error), following.signal);
   }
 
   /**
-   * Put the newest page before what is known. If so much has happened that something between them is missing, begin anew. A server
+   * Put the newest page before what is known. If so much has happened that something between them is missing, start over. A server
    * looks at a part of the time for each page, so a page may be empty and yet have older ones.
    */
   function take(found) {
@@ -59,19 +59,19 @@ export function timeline(main, _, tell, signal) {
   }
 
   async function showOlder() {
-    const asked = path;
+    const requestedPath = path;
     try {
       let found = { Rows: [], Next: next };
       while (!found.Rows.length && found.Next) {
         found = await get(`${path}&after=${encodeURIComponent(found.Next)}&stale`);
-        if (signal.aborted || asked !== path) return;
+        if (signal.aborted || requestedPath !== path) return;
       }
       [rows, next] = [[...rows, ...found.Rows], found.Next];
-      if (rows.length > found.Rows.length) list.most += PAGE;
+      if (rows.length > found.Rows.length) list.limit += PAGE;
       draw();
-      tell("older", null);
+      report("older", null);
     } catch (error) {
-      tell("older", error);
+      report("older", error);
     }
   }
 
