@@ -139,10 +139,10 @@ class GatewayProcess:
         budget = int(1000 * time_to_work(waiter.deadline - now, maximum=0.5))
         self._numbers += 1
         remote_query = unwrap_forwarded(body)
-        places = traffic.waits if isinstance(remote_query, Read) and remote_query.waits else traffic.requests
+        quota = traffic.waits if isinstance(remote_query, Read) and remote_query.waits else traffic.requests
         caller = traffic.caller(token, waiter.connection, judged=self._node.machine.acl_enabled)
         size = max(waiter.size, decoded_size(remote_query))  # the gateway keeps it decoded
-        release: Callable[[], None] = partial(places.finish, caller, size) if waiter.connection else lambda: None
+        release: Callable[[], None] = partial(quota.finish, caller, size) if waiter.connection else lambda: None
         proved = token if isinstance(remote_query, Read | Write) else ""
         pending = _Waiting(self._numbers, waiter, traffic, proved, release)
         ask = gateway.Forward(
@@ -150,10 +150,10 @@ class GatewayProcess:
         )
         try:
             if waiter.connection:
-                places.admit(caller, size)
+                quota.admit(caller, size)
             if not self._pipe.send(gateway.encode_gateway(ask)):
                 release()
-                raise BusyError("the gateway to other datacenters has too much to do: try again")
+                raise BusyError("the gateway to other datacenters is overloaded: try again")
         except BusyError:
             traffic.refused += 1
             raise
@@ -208,7 +208,7 @@ class GatewayProcess:
                     row.create_index,
                 )
             )
-        return tuple(sorted(datacenters, key=lambda one: (not one.up, one.round_trip_us, one.name)))
+        return tuple(sorted(datacenters, key=lambda dc: (not dc.up, dc.round_trip_us, dc.name)))
 
     def metrics(self) -> dict[str, int | str]:
         """Return metrics for `coordctl info`, aggregated over all datacenters."""
@@ -269,7 +269,7 @@ class GatewayProcess:
             try:
                 message = gateway.from_gateway.decode(frame)
             except UNREADABLE as error:
-                self._lose(now, f"it sends what can't be read: {error}")
+                self._lose(now, f"it sent an unreadable message: {error}")
                 return
             match message:
                 case gateway.Answer(number, body):
@@ -314,7 +314,7 @@ class GatewayProcess:
         late = [number for number, pending in self._waiting.items() if pending.waiter.deadline <= now]
         for number in late:
             self._pipe.send(gateway.encode_gateway(gateway.Forget(number)))
-            self._answer(number, error_body(OutcomeUnknownError("the other datacenter has not answered in time")))
+            self._answer(number, error_body(OutcomeUnknownError("the remote datacenter did not respond in time")))
 
     def close(self) -> None:
         """Stop the process, and fail the pending requests."""
@@ -328,7 +328,7 @@ class GatewayProcess:
             self._process = None
         self._lines = {}
         for number in list(self._waiting):
-            self._answer(number, error_body(OutcomeUnknownError("the gateway has ended before the answer came")))
+            self._answer(number, error_body(OutcomeUnknownError("the gateway exited before the response arrived")))
 
     def _begin(self, now: float) -> None:
         try:
@@ -364,7 +364,7 @@ class GatewayProcess:
     def _told(self, lines: tuple[gateway.LinkStatus, ...], now: float) -> None:
         self._told_at = now
         for line in lines:
-            unsettled = not line.up and not line.fault  # it still connects: nothing is lost
+            unsettled = not line.up and not line.fault  # still connecting, so the link is not lost
             if line.name not in self._joined or unsettled:
                 continue
             old, known = self._lines.get(line.name), self._joined[line.name][1]
@@ -372,7 +372,7 @@ class GatewayProcess:
             if line.up and (old is None or not old.up):
                 self._restarts.reset()
                 self._log.info(f"{kind} reached", **{kind: line.name}, round_trip_ms=line.round_trip_us / 1000)
-            elif not line.up and (known.cluster_id if old is None else old.up):  # a new group is not founded yet
+            elif not line.up and (known.cluster_id if old is None else old.up):  # a new group is not bootstrapped yet
                 self._log.warning(f"{kind} lost", **{kind: line.name}, reason=line.fault)
             self._lines[line.name] = line
         if self._node.ready and now - self._renewed_at >= _RENEW_SECONDS:
@@ -388,7 +388,7 @@ class GatewayProcess:
                 continue
             cluster_id = line.cluster_id or row.cluster_id
             if not line.up and cluster_id == row.cluster_id:
-                continue  # it has told this state since where it is (`RenewDatacenter`)
+                continue  # the remote has since reported its own addresses (`RenewDatacenter`)
             if (line.servers, cluster_id) != (known.servers, row.cluster_id) and (
                 cluster_id == row.cluster_id or name in groups
             ):
@@ -424,7 +424,7 @@ class GatewayProcess:
         if pending is not None:
             pending.release()
             self.waiting.remove(pending.waiter.connection, pending.waiter.request)
-            # The reply of the other side is sent on as it is, so only the gateway has decoded it.
+            # The remote's reply is forwarded unchanged; only the gateway has decoded it.
             (pending.waiter.then or partial(self._answers.answer, pending.waiter))(body)  # type: ignore[arg-type]
 
 

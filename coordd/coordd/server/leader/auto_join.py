@@ -69,11 +69,11 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
     if here.cluster_id not in ("", cluster.id):
         return Decision(has_other_data(name))
     if not cluster.admit:
-        reason = "is not taken in by itself: autopilot's setting Admit is off"
+        reason = "is not admitted automatically: autopilot's setting Admit is off"
     elif here.cluster_id and all(peer.silent < SILENT_SECONDS for peer in earlier):
         reason = "was removed from this cluster: stop it"
     elif obstacle := _obstacle(name, earlier, cluster):
-        reason = f"is not taken in yet: {obstacle}"
+        reason = f"is not admitted yet: {obstacle}"
     else:
         return Decision("", _addition(here.member, earlier))
     command = add_peer(here.member, replaces=bool(earlier))
@@ -86,7 +86,7 @@ def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
         heard = f"the {name} that the cluster knows was heard less than {SILENT_SECONDS:.0f} s ago"
         return f"{heard}; if both run, one of them needs another name"
     if any(peer.id in cluster.connected for peer in earlier):
-        return f"somebody is connected under the key of the {name} that the cluster knows"
+        return f"a peer is connected with the key of the {name} that the cluster knows"
     voters = [peer for peer in cluster.servers if peer.voter]
     healthy = [peer for peer in voters if peer not in earlier and max(peer.silent, peer.full) < _UNHEALTHY_SECONDS]
     if 2 * len(healthy) <= len(voters):
@@ -101,7 +101,7 @@ def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
 def _addition(new: Member, earlier: Sequence[Server]) -> AddServerRequest:
     """Return the request that admits the server, in the role of its earlier incarnation or as a
     standby."""
-    # If there are two earlier lives, the one without a vote is the later one.
+    # If there are two earlier incarnations, the non-voter is the newer one.
     old = next((peer for peer in earlier if not peer.voter), None) or next(iter(earlier), None)
     stands_by = old is None or (old.standby and not old.joining)
     return AddServerRequest(
@@ -146,7 +146,7 @@ class Admissions:
         place_of: Callable[[Member, float], str],
         add: Callable[[AddServerRequest, Callable[[ReplyBody], None], float], None],
     ) -> None:
-        """Create the admissions. `add` begins to add a server and calls back with the outcome."""
+        """Initialize. `add` starts adding a server, and calls back with the outcome."""
         self._node = node
         self._health = health
         self._place_of = place_of

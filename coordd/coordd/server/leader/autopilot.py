@@ -130,10 +130,10 @@ def _replace_dead(
 def _successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) -> Server:
     """Choose the standby that replaces a dead voter. Prefer a zone without another voter,
     especially the dead voter's own zone. Break ties by longest time healthy."""
-    taken = {one.zone for one in voters if one.id != dead.id and one.zone}
+    taken = {voter.zone for voter in voters if voter.id != dead.id and voter.zone}
 
-    def merits(one: Server) -> tuple[bool, bool, float]:
-        return one.zone not in taken, bool(one.zone) and one.zone == dead.zone, one.stable
+    def merits(server: Server) -> tuple[bool, bool, float]:
+        return server.zone not in taken, bool(server.zone) and server.zone == dead.zone, server.stable
 
     return max(sorted(ready), key=merits)
 
@@ -209,5 +209,5 @@ def _improve(voters: Sequence[Server], ready: Sequence[Server], settings: Autopi
 
 
 def _zones(voters: Sequence[Server]) -> int:
-    """Return the number of zones. A server that names none counts as a zone of its own."""
+    """Return the number of zones. A server without a zone counts as a zone of its own."""
     return len({server.zone or server.id for server in voters})

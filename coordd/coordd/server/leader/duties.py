@@ -121,7 +121,7 @@ class LeaderDuties:
             return
         if self._term != self._node.raft.replica.term:
             self._take_office(now, wall)
-            if announcement := self._announcement(now, wall):  # before others write, whose times it corrects
+            if announcement := self._announcement(now, wall):  # first, because it corrects the times of later writes
                 self._propose(announcement, now)
             return
         if changes:
@@ -171,7 +171,7 @@ class LeaderDuties:
         self._tokens_changed = True
         self._admission_due = self._admit
         self._renew_from = 0
-        self._term = term  # Set last: if anything above fails, the next turn does it all again.
+        self._term = term  # Set last: if anything above fails, the next iteration retries it.
 
     def _first_admission(self) -> SetAutopilot | None:
         """Return the command that enables autopilot's `admit` as this server's settings request, or
@@ -252,7 +252,7 @@ class LeaderDuties:
                 pass
 
     def _grant_due_locks(self, now: float, wall: float) -> None:
-        """Propose an entry if a lock delay or the time of a waiting request is over. The state
+        """Propose an entry if a lock delay or a lock request's timeout has expired. The state
         handles both when it applies any entry with a later time."""
         machine = self._node.machine
         due = machine.lock_deadlines()
@@ -345,7 +345,7 @@ class LeaderDuties:
     def renew(self, session: str, now: float) -> int | None:
         """Renew a session: see `SessionTimers`. Raises: BusyError after `holders_lose_early`."""
         if self._early_losses or self._node.machine.applied < self._renew_from:
-            raise BusyError("sessions or locks are being taken from their holders: none is renewed meanwhile")
+            raise BusyError("a restore or forced lock release is in progress: session renewals are suspended")
         return self._sessions.renew(session, now) if self._term else None
 
     def left_ms(self, session: str, now: float) -> int | None:

@@ -242,7 +242,7 @@ class HeartbeatTimers:
 
 
 MIN_S = 60.0
-"""Least time before a service is deregistered. Agents use the same."""
+"""Minimum seconds before a critical service is deregistered. Agents use the same value."""
 
 
 class CriticalServiceTimers:
@@ -261,8 +261,8 @@ class CriticalServiceTimers:
         return bool(self._ended(now))
 
     def due(self, now: float) -> list[Deregister]:
-        """Return the commands that deregister services whose time is over. If one is not accepted,
-        the next `sync` finds the service again."""
+        """Return the commands that deregister services that were critical for too long. If a
+        command is rejected, the next `sync` restarts that service's timer."""
         ended = self._ended(now)
         for service in ended:
             del self._since[service]

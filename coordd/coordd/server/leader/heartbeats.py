@@ -50,13 +50,11 @@ class HeartbeatRelay:
         if self._node.leading:
             self._duties.heartbeat(node, self._clock())
         elif self._node.raft.replica.leader is None:
-            raise NoLeaderError("this server knows no leader to tell that the agent lives: ask another server")
+            raise NoLeaderError("this server knows no leader to forward the heartbeat to: try another server")
         elif len(self._nodes) < _MAX_NODES:
             self._nodes.add(node)
             if self._cut_off:
-                raise NoLeaderError(
-                    "this server can't reach the leader to tell that the agent lives: ask another server"
-                )
+                raise NoLeaderError("this server can't reach the leader to forward the heartbeat: try another server")
 
     def taken(self, heartbeats: AgentHeartbeats, now: float) -> None:
         """Handle heartbeats that another server has passed on to this leader."""

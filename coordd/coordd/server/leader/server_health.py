@@ -74,10 +74,10 @@ class HealthWatch:
             del self._since[gone]
 
     def _follow_voters(self, voters: set[ServerId], now: float) -> None:
-        places = sorted(since for server, since in self._voters.items() if server not in voters)
+        vacated = sorted(since for server, since in self._voters.items() if server not in voters)
         joined = sorted(voters - self._voters.keys())
         self._voters = {server: since for server, since in self._voters.items() if server in voters}
-        self._voters |= dict(zip(joined, [*places, *repeat(now, len(joined))], strict=False))
+        self._voters |= dict(zip(joined, [*vacated, *repeat(now, len(joined))], strict=False))
 
     def is_down(self, server: ServerId) -> bool:
         """Return whether a server had been silent for several seconds at the last update."""
@@ -121,7 +121,7 @@ class HealthWatch:
             return []
         servers = self.servers(now)
         if not servers:
-            return [Advice(f"the leader stood still: it judges the servers after {REPLACED_SECONDS:.0f} s")]
+            return [Advice(f"the leader was suspended: autopilot resumes after {REPLACED_SECONDS:.0f} s")]
         return advise(servers, self.info.settings)
 
     def servers(self, now: float) -> list[Server]:

@@ -33,7 +33,7 @@ class Shares(Generic[T]):
         rows in the state. Raises: BusyError."""
         new = [id_ for id_ in ids if id_ not in self._owners]
         if not new:
-            return  # the request is a repetition
+            return  # the request is a retry
         self._quota.taken = max(taken, len(self._owners))
         self._quota.acquire(((_OF_TOKEN, accessor),), len(new))
         self._owners |= dict.fromkeys(new, accessor)
@@ -73,6 +73,6 @@ class EventShares:
             self._counts[self._fired.popleft()[1]] -= 1
         self._counts += Counter()  # removes the tokens whose count is 0
         if self._counts[accessor] >= _OF_TOKEN.part * self._maximum:
-            raise BusyError(f"{self._counts[accessor]} events in {_EVENT_SECONDS:g} s are all that one token may fire")
+            raise BusyError(f"{self._counts[accessor]} events in {_EVENT_SECONDS:g} s is the limit for one token")
         self._fired.append((now, accessor))
         self._counts[accessor] += 1

@@ -54,9 +54,7 @@ from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, 
 _LONGEST_BUDGET_MS = 3_600_000
 _MAX_RENEWED = 1000
 """How many sessions may be renewed together with the first one. Each is looked up in the state."""
-_TOO_MANY_VALUES = InvalidError(
-    f"the request holds more than {MAX_VALUES} values, which would hold up everybody else: send it in several parts"
-)
+_TOO_MANY_VALUES = InvalidError(f"the request has more than {MAX_VALUES} values: split it into smaller requests")
 _LARGEST_FOR_A_LEADER = 16 * 1024
 """Maximum size in bytes of a request that is held until an election ends."""
 _CUT_OFF_SECONDS = 5.0
@@ -246,7 +244,7 @@ class Api:
         if body.consistency == "default":
             self._must_lead()
         self._authority.require_state()  # the token is checked when the read is evaluated
-        if self._authority.told is not None:  # a denial must be judged again, so it must come now
+        if self._authority.told is not None:  # Authorize now, so that `_answer` can retry a denial.
             self._authority.require(request.token, body.query)
         return self._reads.ask(waiter, request.token, body, now)
 
@@ -254,7 +252,7 @@ class Api:
         """Start a subscription. A stale state is acceptable, but an empty one is not: the client
         would conclude that everything was deleted."""
         if not self._node.machine.applied:
-            raise NoLeaderError("this server has no state yet: subscribe elsewhere")
+            raise NoLeaderError("this server has no state yet: subscribe on another server")
         self._reads.subscribe(waiter, request.token, body, now)
 
     def _credit(self, request: wire.Request, body: wire.Credit, waiter: Waiter, now: float) -> None:
@@ -291,14 +289,14 @@ class Api:
     def _datacenters(self, request: wire.Request, body: DatacentersRequest, waiter: Waiter, now: float) -> Datacenters:
         own = self._operator.overview.servers()
         joined = self._gateway.datacenters(groups=body.groups)
-        if not self._is_operator(request.token):  # a fault names addresses
+        if not self._is_operator(request.token):  # error texts contain addresses
             joined = tuple(msgspec.structs.replace(remote, fault="") for remote in joined)
         return Datacenters(own.cluster_name, own.cluster_id, joined)
 
     def _is_operator(self, token: str) -> bool:
         try:
             identity = self._authority.find(token)
-        except NoLeaderError:  # a group was not told what it may do
+        except NoLeaderError:  # this Raft group has not resolved the token
             return False
         return identity is not None and OPERATOR_READ.permission.granted(identity[1])
 
@@ -316,7 +314,7 @@ class Api:
                 self._duties.client_heard(body.client, now)
             return wire.Ok()
         if not alive:
-            raise NotFoundError("no subscription of this connection lives here: subscribe again")
+            raise NotFoundError("this connection has no subscriptions on this server: subscribe again")
         self._require_contact(now)
         return wire.Ok()
 
@@ -325,7 +323,7 @@ class Api:
         age = self._node.age(now)
         if age is None or age > _CUT_OFF_SECONDS:
             raise NoLeaderError(
-                "this server is cut off from the leader and may have missed changes: ask another server"
+                "this server is cut off from the leader and may have missed changes: try another server"
             )
 
     def _renew_session(
@@ -336,7 +334,7 @@ class Api:
         not know of a later renewal."""
         self._must_lead()
         if len(body.others) > _MAX_RENEWED:
-            raise InvalidError(f"at most {_MAX_RENEWED} sessions are renewed together with one")
+            raise InvalidError(f"at most {_MAX_RENEWED} additional sessions can be renewed per request")
         sessions = body.session, *body.others
         if body.only_look:
             self._require_seen(request.token, body.session)
@@ -359,7 +357,7 @@ class Api:
         return self._reads.confirm(waiter, renewed, now)
 
     def _require_seen(self, token: str, session: str) -> None:
-        """Raise NotFoundError if the token may not see this session, or there is none."""
+        """Raise NotFoundError if the session does not exist or the token may not see it."""
         _, authorizer = self._authority.of(token)
         sessions = self._node.machine.query(ListSessions(id=session), authorizer).value
         if not isinstance(sessions, Sessions) or not sessions.sessions:
@@ -384,8 +382,8 @@ class Api:
         self._watches.heard(waiter.connection, now)
         owned = self._node.machine.lives_for(body.node, body.node_id, body.run)
         if not owned:
-            # An old state may lack the agent's registration. The agent would repeat it again and
-            # again.
+            # A stale state may lack the agent's registration, and the agent would keep
+            # re-registering.
             self._require_contact(now)
         if owned is None:
             raise NotFoundError(f"node {body.node} is not registered for this agent: register it again")
@@ -403,9 +401,9 @@ class Api:
         servers = self._operator.overview.servers()
         if not body.state:
             return servers
-        known = self._operator.overview.info(now).figures
-        size, is_full = int(known.get("state_bytes", 0)), bool(known["disk_full"])
-        state = wire.ServerState(int(known["term"]), int(known["applied_index"]), size, is_full)
+        metrics = self._operator.overview.info(now).figures
+        size, is_full = int(metrics.get("state_bytes", 0)), bool(metrics["disk_full"])
+        state = wire.ServerState(int(metrics["term"]), int(metrics["applied_index"]), size, is_full)
         return msgspec.structs.replace(servers, state=state)
 
     def _info(self, request: wire.Request, body: wire.InfoRequest, waiter: Waiter, now: float) -> wire.ReplyBody:
@@ -421,7 +419,9 @@ class Api:
         return self._reads.confirm(waiter, partial(self.saving.begin, lag=lag, whole=body.whole), now)
 
     def _operate(self, request: wire.Request, body: Any, waiter: Waiter, now: float) -> wire.ReplyBody | None:
-        deadline = now + time_to_work(waiter.deadline - now, share=0.2)  # an answer then says what is missing
+        deadline = now + time_to_work(
+            waiter.deadline - now, share=0.2
+        )  # leave time to reply with what is still pending
         return self._operator.handle(body, waiter._replace(deadline=deadline), now)
 
 

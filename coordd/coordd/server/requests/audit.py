@@ -46,5 +46,5 @@ class Audit:
 
     def _is_wanted(self, request: wire.Request, body: wire.ReplyBody) -> bool:
         if isinstance(body, wire.Error) and body.code in ("not-leader", "no-leader"):
-            return False  # the client repeats the request at another server
+            return False  # the client retries on another server
         return changes(request.body) or (self._reads and isinstance(body, _READS))

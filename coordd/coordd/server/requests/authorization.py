@@ -89,7 +89,7 @@ class Authority:
     def require_state(self) -> None:
         """Raise NoLeaderError if there is no state in which a token could be looked up."""
         if self._node.resync.lost:
-            raise NoLeaderError("this server's state was found damaged and is being replaced: ask another server")
+            raise NoLeaderError("this server's state is damaged and is being replaced: try another server")
 
     def standing(self, token: str) -> Standing:
         """Return the token's trust level, which determines its quotas. Without ACLs it is always
@@ -108,9 +108,9 @@ class Authority:
         cluster."""
         if self.told is not None:
             if not self._node.machine.has_datacenters:
-                raise BusyError("this group is being founded: try again")
+                raise BusyError("this group is bootstrapping: try again")
             if type(item) in _ROOT_CLUSTER_ONLY:
-                raise MovedError("services, sessions, locks and tokens live in the first cluster: ask its servers")
+                raise MovedError("services, sessions, locks and tokens exist only in the root cluster: use its servers")
         accessor, authorizer = self.of(token)
         for permission in self._node.machine.required(item):
             permission.require(authorizer)

@@ -49,9 +49,9 @@ class Saving:
         `stale`, the last applied entries may be missing if the disk is full. Raises: BusyError,
         DamagedError, StorageError."""
         if len(self._saves) >= MOST:
-            raise BusyError("the state is being saved already: try again when that is over")
+            raise BusyError("too many backups are in progress: try again later")
         if not self._node.commit_state(now) and not stale:
-            raise BusyError("there is no space for the state: try again")
+            raise BusyError("no space on disk to commit the state: try again")
         path = self._directory / self._node.state_file
         export = Export(path, self._cluster, whole=whole)
         export.info = replace(export.info, time=export.info.time + lag)
@@ -65,7 +65,7 @@ class Saving:
         StorageError."""
         save = self._saves.get(request.save)
         if save is None or request.number not in (save.number, save.number + 1):
-            raise NotFoundError("this archive is not being read any more: begin anew")
+            raise NotFoundError("this backup stream has expired: restart the backup")
         save.heard = now
         if request.number > save.number:
             save.number, save.last = request.number, save.export.next()

@@ -1,8 +1,8 @@
-"""The part of a server that serves clients. In each turn the daemon calls
+"""The part of a server that serves clients. In each loop iteration the daemon calls
 
-1. `take_in`: handle requests, propose all their writes together, and begin their reads,
-2. `applied`: answer the writes whose entries were applied,
-3. `publish`: do the leader's duties, wake the watches of changed data, and answer reads.
+1. `take_in`: handle requests, propose their writes as one batch, and start their reads,
+2. `applied`: reply to the writes whose entries were applied,
+3. `publish`: run the leader's duties, wake the watches of changed data, and reply to reads.
 """
 
 from collections.abc import Callable
@@ -74,12 +74,12 @@ class ClientAnswers:
         known = self._with_known_bytes(body) if type(body) is View or type(body) is ReadResult else body
         frame = encode_reply(Reply(waiter.request, known))
         if len(frame) > MAX_FRAME_BYTES:
-            text = f"the answer has {len(frame)} bytes, {MAX_FRAME_BYTES} are allowed: ask for less at once"
+            text = f"the response has {len(frame)} bytes, the limit is {MAX_FRAME_BYTES}: request less data"
             frame = encode_reply(Reply(waiter.request, error_body(InvalidError(text))))
         if self._socket.send(waiter.connection, frame):
             return True
-        if isinstance(body, ReadResult):  # a read can be repeated; a view is sent again once there is room
-            text = "too much that was sent over this connection is still unread: try again"
+        if isinstance(body, ReadResult):  # a read can be retried; a view is resent once the buffer drains
+            text = "this connection's send buffer is full: try again"
             self._socket.send(waiter.connection, encode_reply(Reply(waiter.request, error_body(BusyError(text)))))
         return False
 
@@ -126,7 +126,7 @@ class ClientHandler:
         self.watches = Watches(limits.watches, limits.watch_idle_ms / 1000, lambda query: node.machine.topics(query))
         self.reads = Reads(node, deps, self.watches)
         self.gateway = GatewayProcess(
-            node, deps, lambda *given: self.writes.propose_for(*given), operator.overview.servers
+            node, deps, lambda *args: self.writes.propose_for(*args), operator.overview.servers
         )
         self.writes = Writes(node, deps, self.proposals, self.reads, duties, levels, self.gateway)
         self.api = Api(node, deps, self.writes, self.reads, self.watches, duties, operator, heartbeats, self.gateway)
@@ -172,7 +172,7 @@ class ClientHandler:
         self.awake = True
 
     def reads_ready(self, ready: list[ReadReady]) -> None:
-        """Take read indexes from the node. It calls this in the middle of a step."""
+        """Queue confirmed read indexes. The node calls this in the middle of a step."""
         self.awake = True
         self.reads.told(ready)
 
@@ -254,11 +254,11 @@ class ClientHandler:
         self.watches.wake_all()
         self._changes.clear()
 
-    def _attempt(self, duty: Callable[P, None], *given: P.args, **named: P.kwargs) -> None:
+    def _attempt(self, duty: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Run a leader duty and catch its exceptions, so that data written by a client can't crash
         one leader after another."""
         try:
-            duty(*given, **named)
+            duty(*args, **kwargs)
         except Exception as error:
             self._node.to_request_error(error)
 

@@ -27,12 +27,12 @@ class RestrictedIndexes:
     def __init__(self) -> None:
         self._seen: OrderedDict[bytes, tuple[bytes, Index]] = OrderedDict()
         self._anonymous: OrderedDict[bytes, tuple[bytes, Index]] = OrderedDict()
-        """Entries of clients without a token, which evict no others."""
+        """Entries of unauthenticated clients, kept apart so that they can't evict the others."""
 
     def index(self, accessor: str, query: Query, value: QueryResult, applied: Index) -> Index:
         """Return the index of an answer that was produced from the state at `applied`."""
         entries, key = self._seen if accessor else self._anonymous, _hash((accessor, query))
-        seen = value.rows if isinstance(value, Timeline) else value  # how far it looked changes with hidden rows too
+        seen = value.rows if isinstance(value, Timeline) else value  # the scan position also reveals hidden rows
         content = _hash(seen)
         known = entries.pop(key, None)
         if known is None or known[0] != content:

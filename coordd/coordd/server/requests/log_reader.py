@@ -65,7 +65,7 @@ class LogReader:
         ConflictError."""
         log, applied = self._node.raft.replica.log, self._node.machine.applied
         if request.after < log.base_index:
-            raise NotFoundError(f"the log begins behind entry {log.base_index}")
+            raise NotFoundError(f"the log is compacted up to entry {log.base_index}")
         if request.after > applied or log.term(request.after) != request.after_term:
             raise ConflictError(f"this cluster's log has no entry {request.after} of term {request.after_term}")
         reply = LogPiece(cluster, (), self._duties.clock_lag(self._clock(), self._wall()))
@@ -81,7 +81,7 @@ class LogReader:
         self._submit(ReadLog(_FOLLOWER, self._number, request.after + 1, _MAX_BYTES))
 
     def taken(self, read: LogRead) -> bool:
-        """Handle a finished read. Returns False if it was not made by this reader."""
+        """Handle a completed log read. Returns False if this reader did not request it."""
         if read.peer == _OLDEST:
             self._written_at = _first_time(read.slice)
         elif read.peer == _OPERATOR:
@@ -101,7 +101,7 @@ class LogReader:
         for number, (waiter, _, _) in list(self._waiting.items()):
             if waiter.deadline <= now:
                 del self._waiting[number]
-                self._answers.answer(waiter, error_body(TimedOutError("the disk did not answer in time")))
+                self._answers.answer(waiter, error_body(TimedOutError("timed out reading the log from disk")))
         log = self._node.raft.replica.log
         known = self._looked_behind == log.base_index and self._written_at is not None
         if not known and now >= self._look_at and log.durable > log.base_index:
@@ -124,7 +124,7 @@ def _records(piece: LogSlice | None, count: int) -> tuple[LogRecord, ...]:
 
 def _filled(reply: LogPiece, piece: LogSlice | None, count: int) -> LogPiece | Error:
     if piece is None:
-        return error_body(NotFoundError("the log was cut meanwhile"))
+        return error_body(NotFoundError("the log was compacted during the read"))
     return replace(reply, entries=tuple(zip(piece.terms(), piece.entries, strict=True))[:count])
 
 

@@ -27,7 +27,7 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
     don't exist are left out, as in Consul. Raises: DeniedError, InvalidError, or ConflictError if
     access control is off or the accessor is in use."""
     if not machine.acl_enabled:
-        raise ConflictError("access control is off: nobody needs to log in")
+        raise ConflictError("access control is off: no login is needed")
     method = _method(machine, login.method)
     who = identity_of(method, login.bearer.decode("ascii", "replace"))
     _require_new(machine, login)
@@ -45,7 +45,7 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
         bindings.grants.nodes,
     )
     if not (grants.policies or grants.services or grants.nodes or bound_roles):
-        raise DeniedError("permission denied: no binding rule gives this login anything")
+        raise DeniedError("permission denied: no binding rule grants this login any permissions")
     return AclSetToken(
         login.accessor,
         login.secret_hash,

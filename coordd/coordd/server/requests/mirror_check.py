@@ -28,8 +28,8 @@ Reply = ReplyBody | msgspec.Raw
 Ask = Callable[[str, Read, Callable[[Reply], None]], None]
 """Sends a request to a remote datacenter with this cluster's token. Raises: RequestError."""
 
-_FOR_NOW = frozenset(one.code for one in (BusyError, NoLeaderError, NotLeaderError, TimedOutError))
-_CUT = frozenset(one.code for one in (NoPathError, OutcomeUnknownError))
+_FOR_NOW = frozenset(error.code for error in (BusyError, NoLeaderError, NotLeaderError, TimedOutError))
+_CUT = frozenset(error.code for error in (NoPathError, OutcomeUnknownError))
 
 
 def ask_source(command: FollowKeys, ask: Ask, told: Callable[[RequestError | None], None]) -> None:
@@ -43,11 +43,11 @@ def _fault(source: str, reply: Reply) -> RequestError | None:
     try:
         body = decode_reply_body(reply) if isinstance(reply, msgspec.Raw) else reply
     except CoorddError as error:
-        return ConflictError(f"{source} sends what can't be read here: {error}")
+        return ConflictError(f"{source} sent an unreadable response: {error}")
     if not isinstance(body, Error):
         return None
     if body.code in _FOR_NOW:
-        return BusyError(f"{source} can't answer now: {body.text}")
+        return BusyError(f"{source} is temporarily unavailable: {body.text}")
     if body.code in _CUT:
         return NoPathError(f"{source} can't be reached, so nothing was changed: {body.text}")
     return ConflictError(f"{source} can't be followed, so nothing was changed. It says: {body.text}")

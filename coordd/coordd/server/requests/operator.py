@@ -108,7 +108,7 @@ class Operator:
         """Handle a request. Returns None if the answer follows later. Raises: RequestError."""
         waiting = len(self._adding) + len(self._until) + self._log.waiting + len(self._founders)
         if waiting >= _MAX_WAITING:
-            raise BusyError("too many requests of operators wait: try again")
+            raise BusyError("too many operator requests are pending: try again")
         match body:
             case wire.BootstrapRequest():
                 self._bootstrap(waiter)
@@ -134,14 +134,14 @@ class Operator:
                     report, advice=(*report.advice, *self.overview.lost_names(), *self.admissions.reasons)
                 )
             case _:
-                raise InvalidError("this is no request for a server")
+                raise InvalidError("not an operator request")
         return None
 
     def _bootstrap(self, waiter: Waiter) -> None:
         if self._node.configuration is not None:
             raise ConflictError("this server belongs to a cluster already")
         if not self._roster.listed():
-            raise ConflictError("this server is to join a cluster, not to found one: its configuration has [join]")
+            raise ConflictError("this server can only join a cluster, not bootstrap one: its configuration has [join]")
         if self.knows_cluster:
             raise ConflictError(self.next_step())
         self.bootstrap_asked = True
@@ -159,7 +159,7 @@ class Operator:
         self._refusal = reason
 
     def next_step(self) -> str:
-        """Return what an operator has to do for this server, which has no configuration."""
+        """Return instructions for the operator of this server, which has no configuration yet."""
         cluster, key = self._links.cluster_id, self._roster.key_in_use()
         return next_step(self._deps.settings, self._deps.me, key, cluster, self._roster.vouched, self._refusal)
 
@@ -201,7 +201,7 @@ class Operator:
         others = [m for m in self._node.members if m.name != replaced]
         key_rotation.require_free(others, request.public_key)
         if any(adding.contact.name == request.name for adding in self._adding):
-            raise BusyError(f"server {request.name} is being added already: wait for the end of that")
+            raise BusyError(f"server {request.name} is being added already: wait for that to finish")
         self._roster.expect(contact)
         self._links.follow_roster()
         self._adding.append(_Adding(waiter, contact, request, by_itself))
@@ -215,8 +215,8 @@ class Operator:
         """Raise ConflictError for unknown host names, BusyError while they are looked up."""
         for address in filter(None, addresses):
             if not self._resolver.choose(address):
-                if fault := self._resolver.error(address):
-                    raise ConflictError(f"{fault}; nothing was changed")
+                if error := self._resolver.error(address):
+                    raise ConflictError(f"{error}; nothing was changed")
                 raise BusyError(f"{address} is being looked up: try again")
 
     def _require_standby(self, request: wire.AddServerRequest) -> None:
@@ -306,7 +306,9 @@ class Operator:
         def outcome() -> wire.ReplyBody:
             leader = self._node.raft.replica.leader
             if leader == self._node.raft.replica.me:
-                return error_body(BusyError("the chosen server did not take over in time: this one leads on"))
+                return error_body(
+                    BusyError("the chosen server did not take over in time: this one is still the leader")
+                )
             if target not in (None, leader):
                 return error_body(ConflictError(f"leadership was lost to another server: {leader} leads now"))
             return wire.Ok(0, f"{leader} leads now")
@@ -367,17 +369,20 @@ class Operator:
             if until.done():
                 self._answers.answer(until.waiter, until.answer())
             elif until.lost():
-                text = "leadership was lost before the change was known to be committed: look at the list of servers"
+                text = "leadership was lost before the change was known to be committed: check the list of servers"
                 self._answers.answer(until.waiter, error_body(OutcomeUnknownError(text)))
             elif until.waiter.deadline <= now:
-                self._answers.answer(until.waiter, error_body(OutcomeUnknownError("not finished in time: it goes on")))
+                self._answers.answer(
+                    until.waiter,
+                    error_body(OutcomeUnknownError("not finished in time: the change is still in progress")),
+                )
             else:
                 still.append(until)
         self._until = still
         late = [waiter for waiter in self._founders if waiter.deadline <= now]
         for waiter in late:
             missing = ", ".join(self.awaited()) or "nobody"
-            text = f"still waiting for the hello of: {missing}; the cluster is founded as soon as it comes"
+            text = f"still waiting for the hello of: {missing}; bootstrap completes when it arrives"
             self._answers.answer(waiter, error_body(OutcomeUnknownError(text)))
             self._founders.remove(waiter)
         self._log.turn(now)
@@ -393,12 +398,12 @@ class Operator:
         if (move := self._move_due(members, now)) is not None:
             # Forced, since the server is already reached at the new address.
             if isinstance(self._node.change(ChangeRequested(move, force=True), now), Accepted):
-                place: dict[str, object] = {
+                fields: dict[str, object] = {
                     "server": move.server,
                     "raft": move.raft_address,
                     "client": move.client_address,
                 }
-                self._node.on_fact(LogEvent("moved", place))
+                self._node.on_fact(LogEvent("moved", fields))
             return
         for advice in self._health.advice(now):
             if advice.change is not None:
@@ -418,7 +423,8 @@ class Operator:
                 return self._links.address_of(member, now)
             if own := said_by(member)[0]:
                 return self._resolver.choose(own)
-            # This host may have several networks, and only the others know by which one they reach it.
+            # This host may be on several networks, and only its peers know which address they reach
+            # it at.
             addresses = [
                 candidate
                 for candidate in self._levels.reported_addresses().values()
@@ -439,14 +445,14 @@ class Operator:
         finished. Raises: RequestError."""
         self.must_lead()
         if adding.waiter.deadline <= now:
-            fault = self._resolver.error(adding.contact.raft_address)
+            error = self._resolver.error(adding.contact.raft_address)
             raise ConflictError(
                 f"server {adding.contact.name} has not said hello from {adding.contact.raft_address} under that key;"
-                f" nothing was changed{f' ({fault})' if fault else ''}"
+                f" nothing was changed{f' ({error})' if error else ''}"
             )
         server = self._roster.identity_under(adding.contact.public_key)
         if server is None or not self._levels.has_heard(adding.contact.public_key):
-            return False  # a server that asks for admission is known before its hello tells what it supports
+            return False  # a joining server is known before its hello reports its feature level
         self._levels.require_of_newcomer(adding.contact.public_key)
         request, contact = adding.request, adding.contact
         member = Member(

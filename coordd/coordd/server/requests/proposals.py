@@ -64,10 +64,10 @@ class Proposals:
         return len(self._waiting) + len(self.batch)
 
     def add(self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = ()) -> None:
-        """Add a client's entry to the next batch, or the first of the commands `before` it. The
-        entry then follows after the last of them was applied. Raises: BusyError."""
+        """Add a client's entry to the next batch. If there are commands `before` it, add the first
+        of those instead; the entry is proposed after the last one is applied. Raises: BusyError."""
         if len(self._waiting) + len(self.batch) >= self.limit:
-            raise BusyError("too many writes wait for their commit: try again")
+            raise BusyError("too many writes are waiting to commit: try again")
         if before:
             first, *rest = before
             entry, waiter = first, waiter._replace(then=partial(self._follow, entry, waiter, rest))
@@ -166,4 +166,4 @@ def _outcome(same_entry: bool, result: Result | None, authorizer: Authorizer | N
         return Written(result)
     if same_entry:
         return error_body(OutcomeUnknownError("the entry had no result"))
-    return error_body(NotLeaderError("another leader's entry took this write's place: it had no effect"))
+    return error_body(NotLeaderError("another leader overwrote this write's log entry: it had no effect"))

@@ -74,7 +74,7 @@ class Reads:
         self._answers = deps.answers
         self._watches = watches
         self.places = RequestQuota(deps.settings.limits.pending_reads, "waiting reads")
-        """RequestQuota for all requests that wait here for a leader, a read index or the state."""
+        """Quota for all requests that wait here for a leader, a read index or the state."""
         self.longest_wait = deps.settings.limits.watch_wait_ms / 1000
         self._next: list[_Waiting] = []
         """Reads that will share the next read index."""
@@ -82,7 +82,7 @@ class Reads:
         self._ready: list[ReadReady] = []
         """Read indexes that the core has reported during a step. `turn` handles them."""
         self._applying: list[tuple[Index, deque[_Waiting]]] = []
-        """Confirmed reads, each after the index that the state must have applied first."""
+        """Batches of confirmed reads, each with the index that must be applied first."""
         self._for_a_leader: deque[tuple[float, _Waiting]] = deque()
         """Requests that wait for the end of an election, each with the time at which it is refused."""
         self._unjudged: list[BlockedRead | Subscription] = []
@@ -91,7 +91,7 @@ class Reads:
         self._number = 0
         self._restricted = RestrictedIndexes()
         self._latest: tuple[object, QueryAnswer | None] = None, None
-        """The last result, preceded by its cache key: state, index, query and permissions."""
+        """The cache key (state, index, query and permissions) and the last result."""
 
     def ask(self, waiter: Waiter, token: str, read: Read, now: float) -> ReplyBody | None:
         """Return the answer to a read, or None if it follows later. Raises: RequestError."""
@@ -173,7 +173,7 @@ class Reads:
             self._doubt(watch, now)
 
     def told(self, ready: list[ReadReady]) -> None:
-        """Queue read indexes for `turn`. The Raft core calls this in the middle of a step."""
+        """Queue read indexes for `turn`. The node calls this in the middle of a step."""
         self._ready += ready
 
     def forget(self) -> None:
@@ -201,9 +201,9 @@ class Reads:
             self.places.finish(waiting.caller, waiting.waiter.size)
             self._go_on(waiting, clock())
         if self._next:
-            asked, self._next = self._next, []
+            batch, self._next = self._next, []
             self._number += 1
-            self._confirming[self._number] = asked
+            self._confirming[self._number] = batch
             self._node.read(self._number, now)
         while self._ready:
             ready, self._ready = self._ready, []
@@ -287,7 +287,9 @@ class Reads:
         age = self._node.age(now)
         bound = asked.read.max_stale_ms
         if bound and (age is None or age * 1000 > bound):
-            raise NoLeaderError(f"this server's state may be older than {bound} ms: ask another, or without the bound")
+            raise NoLeaderError(
+                f"this server's state may be older than {bound} ms: try another server, or drop the staleness limit"
+            )
         return self._evaluate(asked, now, age=age)
 
     def _confirmed(self, ready: ReadReady, now: float) -> None:
@@ -299,7 +301,8 @@ class Reads:
             self._applying.append((ready.index, deque(confirmed)))
 
     def _take_applied(self) -> Iterator[_Waiting]:
-        """Yield the reads whose index is applied. Those that the caller doesn't take go on waiting."""
+        """Yield the reads whose index is applied. Reads that the caller doesn't consume stay
+        queued."""
         self._applying = [each for each in self._applying if each[1]]
         applied = self._node.machine.applied
         for index, batch in self._applying:
@@ -323,7 +326,7 @@ class Reads:
     def _evaluate(
         self, asked: _OpenRead, now: float, *, under_lease: bool = False, age: float | None = 0.0
     ) -> ReplyBody | None:
-        """Answer from the present state, or let a blocking read sleep."""
+        """Reply from the current state, or block the read until its data changes."""
         read = asked.read
         answer: QueryAnswer | str
         result: QueryAnswer | None = None
@@ -331,7 +334,7 @@ class Reads:
             machine = self._node.machine
             if read.index and asked.until > now and not _is_of_another_cluster(read, machine.applied):
                 _, authorizer = self.authority.require(asked.token, read.query)
-                # If the index of the topics decided who blocks, that would reveal hidden changes.
+                # Blocking on the topics' index would reveal changes that the token may not see.
                 hides = is_restricted(read.query, authorizer) or _leaves_out(read.query)
                 if hides or max(1, machine.topic_index(machine.topics(read.query))) > read.index:
                     result = self._answer(asked.token, read.query)
@@ -373,16 +376,16 @@ class Reads:
         return answer
 
     def _answer_unless(self, shown: tuple[Index, bool] | None, token: str, query: Query) -> QueryAnswer | None:
-        """Return the answer to a query, or None if its index shows that nothing has changed since
-        `shown`. The token is checked each time, since it may have been deleted while the read
-        slept. The last answer is kept for others who ask the same, if each of them may see all of
-        it. Raises: DeniedError."""
+        """Return the result of a query, or None if its index shows no change since `shown`. The
+        token is checked each time, since it may have been deleted while the read was blocked. The
+        last result is cached, and shared between tokens that may see all of it. Raises:
+        DeniedError."""
         accessor, authorizer = self.authority.require(token, query)
         machine = self._node.machine
         whose = None if is_common(query, authorizer) else (authorizer, accessor)
-        follows_from = machine, machine.applied, query, whose
+        cache_key = machine, machine.applied, query, whose
         known, answer = self._latest
-        if answer is None or known != follows_from:
+        if answer is None or known != cache_key:
             if shown is not None and shown == (machine.index_of(query, authorizer), False):
                 return None
             answer = machine.query(query, authorizer, accessor, self.authority.date())
@@ -391,7 +394,7 @@ class Reads:
             if answer.filtered or _leaves_out(query):
                 index = self._restricted.index(accessor, query, answer.value, machine.applied)
                 answer = answer._replace(index=index)
-            self._latest = follows_from, answer
+            self._latest = cache_key, answer
         return answer
 
     # --- watches ------------------------------------------------------------------------------------------------------
@@ -442,8 +445,8 @@ class Reads:
             watch.credit -= 1
             watch.sent, watch.shown = index, shown
         else:
-            # The client is gone or reads too slowly. The view is due again when there is room, or
-            # with its next keepalive.
+            # The client is gone or reads too slowly. The view is resent when the buffer drains, or
+            # on the next keepalive.
             self._watches.found_no_room(connection)
 
     def _doubt(self, watch: Subscription, now: float) -> None:
@@ -467,15 +470,15 @@ class Reads:
         watch.doubted = False
         if not self._watches.holds(watch):
             return
-        # If the error finds no room, it is due again like a view: with the next keepalive or
+        # If the send buffer is full, the error is resent like a view, on the next keepalive or
         # credit.
         if self._answers.answer(watch.waiter, error):
             self._watches.end(watch)
 
 
 def _is_of_another_cluster(read: Read, applied: Index) -> bool:
-    """Return whether the client's index is higher than any here, and so comes from a lost cluster.
-    A `stale` read may just have found a server that lags."""
+    """Return whether the client's index is ahead of this state, and so comes from a lost cluster. A
+    `stale` read is exempt, because this server may just be lagging."""
     return read.index > applied and read.consistency != "stale"
 
 

@@ -94,8 +94,8 @@ class Overview:
         the host where the member is reached."""
         addresses = []
         for address in self._roster.addresses(member):
-            if self._fault(address) and (place := self._deps.links.address_of(member, self._now)):
-                address = f"{place.rpartition(':')[0]}:{address.rpartition(':')[2]}"
+            if self._fault(address) and (reached_at := self._deps.links.address_of(member, self._now)):
+                address = f"{reached_at.rpartition(':')[0]}:{address.rpartition(':')[2]}"
             addresses.append(self.numeric(address))
         return addresses[0], addresses[1]
 
@@ -107,9 +107,9 @@ class Overview:
         """Return a message for each member whose client address doesn't resolve."""
         configuration = self._node.configuration
         return [
-            f"{member.name}: {fault}; clients are told {self._addresses(member)[1]}"
+            f"{member.name}: {error}; clients are told {self._addresses(member)[1]}"
             for member in (configuration.members if configuration else ())
-            if (fault := self._fault(self._roster.addresses(member)[1]))
+            if (error := self._fault(self._roster.addresses(member)[1]))
         ]
 
     def _name(self, member: Member) -> str:

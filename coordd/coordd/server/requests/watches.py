@@ -51,7 +51,7 @@ class BlockedRead:
 
 @dataclass(slots=True, eq=False)
 class Subscription:
-    """A query whose result a client is sent again after each change."""
+    """A query whose result is sent to the client after each change."""
 
     waiter: Waiter
     token: str
@@ -152,7 +152,7 @@ class Watches:
         if client is None or subscription is None:
             return
         client.heard = now
-        if client.full:  # then there is room for the connection's other subscriptions too
+        if client.full:  # the buffer has drained for the connection's other subscriptions too
             self.show_again(connection)
         subscription.credit = min(subscription.credit + max(0, credit), _MAX_CREDIT)
         if subscription.dirty:

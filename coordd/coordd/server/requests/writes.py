@@ -162,7 +162,7 @@ class Writes:
         self._require_space(command)
         special = _SPECIAL.get(type(command), _DEFAULT)
         if body.client and not special.allows_client:
-            raise InvalidError("a registration carries no client number")
+            raise InvalidError("a client registration must not have a client ID")
         if not self._is_over(body) and not OPERATOR_WRITE.permission.granted(authorizer):
             self._duties.charge_quota(_changes(command), accessor)
         if special.filters_result:
@@ -228,7 +228,7 @@ class Writes:
         if preceding and body.client and not isinstance(command, FinishRestore):
             self._begun = {each: deadline for each, deadline in self._begun.items() if deadline > now}
             if write in self._begun:
-                raise BusyError("this write is under way already: try again")
+                raise BusyError("this write is already in progress: try again")
             self._begun[write] = waiter.deadline
         return preceding
 
@@ -244,8 +244,8 @@ class Writes:
         attempt."""
         machine = self._node.machine
         if isinstance(command, DestroySession) and not machine.required(command):
-            # There is no such session. It might just be under way, but not for a token that may
-            # write nothing.
+            # The session does not exist. Its creation may be in flight, but not for a token without
+            # any write permission.
             return None if SOME_WRITE.permission.granted(authorizer) else wire.Written(Done(machine.applied))
         if (refusal := machine.refusal(command, self._authority.date())) is None:
             return None
@@ -256,7 +256,7 @@ class Writes:
     ) -> None:
         client, number, lowest = body.client, body.number, body.lowest
         if not (0 <= client <= _LARGEST and 0 <= number <= _LARGEST and 0 <= lowest <= _LARGEST):
-            raise InvalidError("client and numbers of a write are from 0 to 2^63 - 1")
+            raise InvalidError("a write's client ID and sequence numbers must be from 0 to 2^63 - 1")
         if client:
             self._duties.client_heard(client, now)
         state_time = self._duties.state_time(now, self._wall())
@@ -272,7 +272,7 @@ class Writes:
         if isinstance(command, AclStart):
             return replace(command, reset=reset_index(self._directory))
         if isinstance(command, RegisterClient) and not (command.id or OPERATOR_WRITE.permission.granted(authorizer)):
-            return replace(command, id=1 + secrets.randbits(62))  # a token's share counts clients by their ids
+            return replace(command, id=1 + secrets.randbits(62))  # per-token quotas count clients by ID
         if isinstance(command, AddGroup):
             return replace(command, secret=secrets.token_hex(32))
         if isinstance(command, AclEnrol):
@@ -313,7 +313,7 @@ class Writes:
         if not self._node.ready:
             raise NotLeaderError("this server does not lead")
         self._levels.require(command)
-        validation.require_readable(command)  # it may say what another cluster has answered
+        validation.require_readable(command)  # it may contain data from another cluster
         self._require_space(command)
         self._proposals.add(_unnumbered(self._duties.state_time(now, self._wall()), encode(command)), waiter)
 
@@ -381,7 +381,7 @@ def _require_few_parts(command: Command) -> None:
         elif isinstance(change, UpdateCoordinates):
             parts += len(change.coordinates)
     if parts > _MAX_PARTS:
-        raise InvalidError(f"more than {_MAX_PARTS} services, checks or coordinates in one command: send several")
+        raise InvalidError(f"more than {_MAX_PARTS} services, checks or coordinates in one command: split it")
 
 
 RESET_FILE = "acl-bootstrap-reset"

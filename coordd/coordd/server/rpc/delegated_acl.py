@@ -97,10 +97,10 @@ class DelegatedAcl:
         return self.clock() - self._heard_at > KEPT_SECONDS
 
     def of(self, token: str) -> tuple[str, Authorizer] | None:
-        """Return the accessor of a token and what it may do, or None if there is no such token.
-        Raises: NoLeaderError if that is not known."""
+        """Return a token's accessor and authorizer, or None if there is no such token. Raises:
+        NoLeaderError if the token is not resolved."""
         cached = self._valid.get(token) or self._others.get(token)
-        # A request may have waited for something else since its token was known.
+        # The request may have waited for something else since its token was resolved.
         if cached is None or not cached.is_known or self.clock() - cached.at > KEPT_SECONDS + _ANSWER_SECONDS:
             raise nothing_told()
         return (cached.rules.accessor, cached.authorizer) if cached.rules is not None else None
@@ -168,7 +168,7 @@ class DelegatedAcl:
             del self._next[connection]
             if not questions:
                 continue
-            self._next[connection] = questions  # behind those of others
+            self._next[connection] = questions  # round-robin: move to the back
             question = next(iter(questions))
             self._number += 1
             body = Read(ResolveToken(), "consistent" if question.surely else "stale", _OLDEST_STATE_MS)
@@ -183,10 +183,10 @@ class DelegatedAcl:
         if resolved.is_known:
             self._heard_at = resolved.at
             self._valid.pop(token, None)
-        place = self._valid if resolved.rules is not None else self._others
-        place[token] = resolved
-        if len(place) > _MAX_TOKENS:
-            place.popitem(last=False)
+        cache = self._valid if resolved.rules is not None else self._others
+        cache[token] = resolved
+        if len(cache) > _MAX_TOKENS:
+            cache.popitem(last=False)
         self.is_sure = resolved.is_known and (question.surely or resolved.rules is None)
         for caller, size, then in asked.waiting:
             self._quota.release(caller, size)
@@ -195,7 +195,7 @@ class DelegatedAcl:
 
 
 def nothing_told() -> NoLeaderError:
-    return NoLeaderError("the first cluster's server on this host does not tell what the token may do: ask another one")
+    return NoLeaderError("the root cluster's server on this host did not resolve the token: try another server")
 
 
 def _told(body: ReplyBody | None, now: float) -> _Told:

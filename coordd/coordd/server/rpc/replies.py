@@ -14,7 +14,7 @@ _MAX_TEXT = 4096
 
 
 class Waiter(NamedTuple):
-    """The sender of one request, who waits for the answer."""
+    """A client that is waiting for the reply to one request."""
 
     connection: bytes
     request: int

@@ -34,15 +34,15 @@ from coordd.transport.security import check_key
 
 def require_readable(command: Command | None) -> None:
     """Raise InvalidError if a string in the command can't be parsed."""
-    if judge := _JUDGES.get(type(command)):
-        judge(command)
+    if validate := _JUDGES.get(type(command)):
+        validate(command)
 
 
 def require_lower_case(accessor: str) -> None:
     """Raise InvalidError if the accessor of a token from a login or a join token has capital
     letters: Consul's API ignores case when it looks up a token."""
     if accessor != accessor.lower():
-        raise InvalidError(f"a new token's accessor has no capital letters, unlike {accessor[:64]!a}")
+        raise InvalidError(f"a new token's accessor must have no capital letters: {accessor[:64]!a}")
 
 
 def _query(command: PutPreparedQuery) -> None:
@@ -70,14 +70,14 @@ def _registration(command: Register) -> None:
     for fields in command.later_fields:
         later = tuple(entry for entry in _TABLES.get(fields.thing, ()) if entry.is_extension)
         # Agents check new registrations themselves, and send older ones unchanged.
-        if fault := value_error(later, fields.values, bounded=command.run is None):
-            raise InvalidError(f"a field of {fields.thing} {fields.id} can't be read: {fault}")
+        if error := value_error(later, fields.values, bounded=command.run is None):
+            raise InvalidError(f"a field of {fields.thing} {fields.id} can't be read: {error}")
 
 
 def _session(command: CreateSession) -> None:
     if command.id.startswith(LEASE) and not lease_number(command.id):
         raise InvalidError(
-            f"session id {command.id[:64]!a} begins like a lease of etcd's clients, and names none: draw another id"
+            f"session id {command.id[:64]!a} has the prefix of an etcd lease, but no lease ID: use another id"
         )
 
 
@@ -85,7 +85,7 @@ def _rows(command: RestoreRows) -> None:
     try:
         chunk = export.decode(command.data)
     except UNREADABLE:
-        return  # the state refuses unreadable portions
+        return  # the state rejects unreadable chunks
     archived_rows.require_readable(chunk)
 
 
@@ -114,7 +114,7 @@ def _require_object(what: str, text: str) -> None:
         if text:
             _decode_object(text)
     except UNREADABLE as error:
-        raise InvalidError(f"{what} is no JSON object: {error}") from error
+        raise InvalidError(f"{what} is not a JSON object: {error}") from error
 
 
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
@@ -135,9 +135,9 @@ _JUDGES: Mapping[type, Callable[[Any], None]] = {
 
 
 def require_address(what: str, text: str) -> None:
-    if (fault := SERVER_ADDRESS.find_error(text)) is not None:
+    if (error := SERVER_ADDRESS.find_error(text)) is not None:
         raise InvalidError(
-            f"the server's {what} address is {text[:64]!r}, which {fault}: it must be {SERVER_ADDRESS.text}"
+            f"the server's {what} address is {text[:64]!r}, which {error}: it must be {SERVER_ADDRESS.text}"
         )
 
 
@@ -149,8 +149,8 @@ def require_key(key: str) -> None:
 
 
 def require_newcomer(request: AddServerRequest) -> None:
-    if (fault := NAME.find_error(request.name)) is not None:
-        raise InvalidError(f"the new server's name is {request.name[:64]!r}, which {fault}: it must be {NAME.text}")
+    if (error := NAME.find_error(request.name)) is not None:
+        raise InvalidError(f"the new server's name is {request.name[:64]!r}, which {error}: it must be {NAME.text}")
     require_address("Raft", request.raft_address)
     require_address("client", request.client_address)
     require_key(request.public_key)

@@ -51,7 +51,7 @@ def test_replacement_incarnation_is_replaced_in_turn() -> None:
     [
         pytest.param(lambda: judged(A, B, DEAD, admit=False), "Admit is off", id="off"),
         pytest.param(lambda: judged(A, B, DEAD._replace(silent=9.9)), "was heard less than 10 s ago", id="heard"),
-        pytest.param(lambda: judged(A, B, DEAD, connected=(DEAD.id,)), "somebody is connected under", id="connected"),
+        pytest.param(lambda: judged(A, B, DEAD, connected=(DEAD.id,)), "a peer is connected with", id="connected"),
         pytest.param(lambda: judged(A, B._replace(silent=2.0), DEAD), "no majority", id="silent"),
         pytest.param(lambda: judged(A, B._replace(full=2.0), DEAD), "no majority", id="full"),
         pytest.param(lambda: judged(A, B, DEAD, JOINING), "another server is about to", id="joining"),

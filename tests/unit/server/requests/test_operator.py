@@ -415,7 +415,7 @@ def test_leadership_that_was_lost_to_another_server_was_not_handed_over(desk: De
 def test_a_transfer_that_fails_says_so(desk: Desk) -> None:
     body = finished(desk, TransferRequest("s2"))
     assert code(body) == "busy"
-    assert "leads on" in text(body)
+    assert "still the leader" in text(body)
 
 
 @pytest.mark.parametrize(("silence", "expected"), [(1.0, "busy"), (60.0, "conflict")])
