@@ -21,12 +21,13 @@ from coordd.types import Index
 
 class Parts:
     def __init__(self, deps: Deps, machine: Machine, snapshots: Snapshots | None = None) -> None:
-        """Create the parts. `snapshots` replaces the usual ones for the node, in tests.
+        """Create the components. Tests pass `snapshots` to replace the node's snapshot manager.
 
-        The parts are built in dependency order. Each lambda closes a real cycle: for example, the node
-        needs the snapshots, which copy the node's state."""
-        for own in (deps.settings.raft_advertised, deps.settings.client_advertised):
-            deps.resolver.addresses(own)  # the first client will need the result
+        The components are built in dependency order. Each lambda breaks a dependency cycle: for
+        example, the node needs the snapshots, which copy the node's state.
+        """
+        for address in (deps.settings.raft_advertised, deps.settings.client_advertised):
+            deps.resolver.addresses(address)  # the first client will need the result
         self.snapshots = Snapshots(
             deps,
             state=lambda: self._state_to_copy(deps.clock()),

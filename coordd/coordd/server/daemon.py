@@ -125,7 +125,7 @@ class Daemon:
             reserve=settings.storage.reserve_mib * MIB,
         )
         self._pair = own_key_pair(settings)
-        # Also true if the folder can't be read. Opening the log reports that.
+        # Also true if the directory is unreadable. Opening the log reports that.
         if not os.path.exists(settings.data_dir / DATABASE):
             require_listed_key(settings, self._pair.public)
         self._doors = Listeners(settings, self._pair, log)
@@ -177,7 +177,7 @@ class Daemon:
                     raise
                 self._state_damage = str(error)
 
-    # --- putting it together ------------------------------------------------------------------------------------------
+    # --- assembly -----------------------------------------------------------------------------------------------------
 
     def _assemble(self, read_again: Callable[[], ServerSettings], parent: Pipe | None) -> None:
         settings, identity, log = self._settings, self._store.identity, self._log
@@ -300,8 +300,8 @@ class Daemon:
         """Run the loop until `stop` is called and leadership is transferred. Raises: CoorddError if
         the process must exit."""
         poller = self._poller
-        for thing in (self._peer_sockets, self._client_socket, self._wakeup):
-            poller.register(thing)
+        for pollable in (self._peer_sockets, self._client_socket, self._wakeup):
+            poller.register(pollable)
         if self._told is not None:
             poller.register(self._told.pipe)
         self._log.info(
@@ -314,12 +314,12 @@ class Daemon:
         )
         self._node.on_progress = self._manager.alive  # a killed server would apply the same entry again
         self._manager.ready()
-        clients_heard = True
+        polling_clients = True
         while self._stopping_since is None or not self._finished(self._stopping_since):
-            # While no requests are taken, waiting ones must not wake the loop.
-            if clients_heard is self._clients.full:
-                clients_heard = not clients_heard
-                (poller.register if clients_heard else poller.unregister)(self._client_socket)
+            # Under backpressure, queued requests must not wake the loop.
+            if polling_clients is self._clients.full:
+                polling_clients = not polling_clients
+                (poller.register if polling_clients else poller.unregister)(self._client_socket)
             self._turn(poller.poll(self._sleep()))
 
     def reload(self) -> None:
@@ -345,13 +345,13 @@ class Daemon:
         self._helper.close()
         self._flusher.close()
         try:
-            self._small_writes.pass_on()  # writes that the last turn has not done
+            self._small_writes.pass_on()  # writes left over from the last iteration
             if not self._writer.close():
                 self._log.error("the log writer hangs: its disk does not answer")
             for completion in self._writer.completions():
                 if isinstance(completion, WriterFailed):
                     raise completion.error
-            if not self._node.holding:  # while it is held, a thread may still write to the state's file
+            if not self._node.holding:  # while applying is paused, a thread may write to the state file
                 with suppress(DiskFullError):  # the log still has all entries
                     self._node.machine.checkpoint()
             self._node.machine.close()
@@ -396,7 +396,7 @@ class Daemon:
         if self._told is not None and self._told.pipe in ready:
             self._told.take_in()
             self._clients.awake = True
-            if self._told.pipe.ended:  # so does this process
+            if self._told.pipe.ended:  # the parent has exited, so this process exits too
                 self._poller.unregister(self._told.pipe)
         if ready:
             now = clock()
@@ -475,7 +475,7 @@ class Daemon:
             self._node.transfer(None, now)
         return False
 
-    # --- what is told ------------------------------------------------------------------------------------------------
+    # --- logs and metrics ---------------------------------------------------------------------------------------------
 
     def _fact(self, fact: LogEvent) -> None:
         self._told_full |= fact.name == "disk full"

@@ -36,9 +36,9 @@ def find_obstacle(node: Role, now: float) -> str:
         return "belongs to no cluster yet"
     member = configuration.member(replica.me)
     if member is None:
-        return "is no member of the cluster"
+        return "is not a member of the cluster"
     if replica.resyncing or not node.has_state:
-        return "gets its data back from the other servers"
+        return "is resyncing from the other servers"
     age = node.age(now)
     if age is None or age > CURRENT_SECONDS:
         return "has not caught up with a leader"
@@ -62,7 +62,7 @@ class HealthPort:
             self._socket = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         except OSError as error:
             kind = InUseError if error.errno == errno.EADDRINUSE else ConfigError
-            raise kind(f"health_address {address} can't be opened: {error.strerror}") from error
+            raise kind(f"can't listen on health_address {address}: {error.strerror}") from error
         self._socket.setblocking(False)
         self._callers: deque[_Caller] = deque()
         """Open connections, the oldest first."""
@@ -98,31 +98,31 @@ class HealthPort:
     def _serve(self, caller: _Caller, node: Role, now: float) -> bool:
         """Answer a request if it is complete. Returns whether to close the connection."""
         try:
-            part = caller.connection.recv(_MAX_BYTES)
+            chunk = caller.connection.recv(_MAX_BYTES)
         except BlockingIOError:
             return now - caller.since > _PATIENCE_SECONDS
         except OSError:
             return True
-        caller.heard.extend(part)
+        caller.heard.extend(chunk)
         if b"\r\n\r\n" in caller.heard:
-            with suppress(OSError):  # nothing was sent before, so the answer fits into the socket's buffer
+            with suppress(OSError):  # nothing was sent before, so the response fits the send buffer
                 caller.connection.send(_answer(bytes(caller.heard), node, now))
             return True
-        return not part or len(caller.heard) > _MAX_BYTES
+        return not chunk or len(caller.heard) > _MAX_BYTES
 
 
 def _answer(request: bytes, node: Role, now: float) -> bytes:
     method, _, rest = request.partition(b" ")
     path = rest.partition(b" ")[0].partition(b"?")[0]
     if method not in (b"GET", b"HEAD"):
-        status, text = "400 Bad Request", "ask with GET"
+        status, text = "400 Bad Request", "use GET or HEAD"
     elif path == b"/alive":
         status, text = "200 OK", "alive"
     elif path == b"/ready":
         obstacle = find_obstacle(node, now)
         status, text = ("503 Service Unavailable", obstacle) if obstacle else ("200 OK", "ready")
     else:
-        status, text = "404 Not Found", "there is /alive and /ready"
+        status, text = "404 Not Found", "not found: use /alive or /ready"
     body = f"{text}\n"
     head = f"HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     return (head + ("" if method == b"HEAD" else body)).encode()

@@ -65,7 +65,7 @@ class JoinPortSettings:
 
     def meeting_conflicts(self) -> Iterator[tuple[str, str]]:
         if self.secret and self.secret_file:
-            yield "secret", "can't be combined with secret_file: one of them is enough"
+            yield "secret", "can't be combined with secret_file: set only one of them"
         if self.seeds and not self.has_secret:
             yield "secret_file", "is missing: servers that join by names share a secret, from `coordctl keygen cluster`"
         if self.has_secret and not self.seeds:

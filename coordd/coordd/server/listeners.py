@@ -21,8 +21,8 @@ class Listeners:
 
     def __init__(self, settings: ServerSettings, pair: KeyPair, log: Log) -> None:
         self.secret = cluster_secret(settings)
-        if settings.secret_file and (fault := exposure(settings.secret_file)):
-            log.warning(fault)
+        if settings.secret_file and (warning := exposure(settings.secret_file)):
+            log.warning(warning)
         self.tells_refused = self.secret is None
         """Whether rejected keys are logged. Off while servers with a shared secret bootstrap: they
         learn the membership at different times, and briefly reject each other."""
@@ -35,7 +35,7 @@ class Listeners:
             self._opened.append(self.gate)
             self.gate.accept(contact.public_key for contact in contacts_in(settings))
             raft_address, client_address = (
-                await_bind_address(one, log) for one in (settings.raft_address, settings.client_address)
+                await_bind_address(configured, log) for configured in (settings.raft_address, settings.client_address)
             )
             self.peers = PeerSockets(self.context, pair, raft_address, self.gate)
             self._opened.append(self.peers)

@@ -48,7 +48,7 @@ def main() -> None:
 def end_with(run: Callable[[], int]) -> None:
     """Exit with the code that `run` returns. Uses `os._exit`, because a normal exit would wait for
     the helper thread, which may be copying a large state for minutes."""
-    begin(signal.SIGHUP)  # before the server's modules are loaded, which takes long enough for a log to be rotated
+    begin(signal.SIGHUP)  # before the slow imports, during which log rotation may send SIGHUP
     log_stream = write_in_background()
     try:
         code = run()
@@ -69,13 +69,15 @@ def run(
     created: "Callable[[Daemon], None]" = lambda daemon: None,
     parent: "Pipe | None" = None,
 ) -> int:
-    """Run the command and return the exit code of the process. `kind` is the class of its settings,
-    and `created` is called before the server's loop begins. `Daemon` explains `parent`."""
+    """Run the command and return its exit code.
+
+    `kind` is the settings class, and `created` is called before the loop starts. See `Daemon` for
+    `parent`.
+    """
     options = _parse(arguments)
     manager = ServiceManager()
     _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # Each connection needs a descriptor. If a filter of system calls forbids this, the limit is up to
-    # whoever has set that filter.
+    # Each connection needs a descriptor. If a seccomp filter forbids raising the limit, keep it.
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
     os.umask(0o077)  # this also protects the files that SQLite creates beside its databases
@@ -83,9 +85,9 @@ def run(
         settings = load_settings(kind, options.config, SERVER)
     except ConfigError as error:
         return _refuse(error)
-    doubts = unknown_variables(ServerSettings, SERVER)
+    warnings = unknown_variables(ServerSettings, SERVER)
     if options.check:
-        return _check(settings, doubts, with_files=not options.no_files)
+        return _check(settings, warnings, with_files=not options.no_files)
     if options.resync:
         return _prepare_resync(settings)
     from coordd.server.daemon import Daemon
@@ -95,11 +97,11 @@ def run(
     def fit(wanted: ServerSettings) -> ServerSettings:
         return fitted_to_memory(fitted_to_disk(replace(wanted, log_format=options.log_format or wanted.log_format)))
 
-    # SQLite's temporary files belong here. The usual folder may be full, or missing.
+    # Keep SQLite's temporary files here: the default directory may be full or missing.
     os.environ["SQLITE_TMPDIR"] = str(settings.data_dir)
     log = open_log(options.log_format or settings.log_format, settings.log_level, **settings.log_names)
-    for doubt in doubts:
-        log.warning(doubt)
+    for warning in warnings:
+        log.warning(warning)
     try:
         read_again = lambda: fit(load_settings(kind, options.config, SERVER))  # noqa: E731
         require_own_name(settings)
@@ -134,7 +136,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--resync",
         action="store_true",
-        help="set a damaged log aside and exit; at the next start the server resyncs from the leader",
+        help="quarantine a damaged log and exit; at the next start the server resyncs from the leader",
     )
     for old, new in SERVER_OPTIONS.items():
         parser.add_argument(old, dest=new.removeprefix("--"), action="store_true", help=argparse.SUPPRESS)
@@ -143,17 +145,17 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--log-format", choices=("text", "json"), help="overrides log_format of the file")
     options = parser.parse_args(arguments)
     if options.config is None and not has_variables(SERVER):
-        parser.error(f"--config FILE is needed, unless variables such as {SERVER}NAME have the settings")
+        parser.error(f"--config FILE is needed, unless the settings are in variables such as {SERVER}NAME")
     return options
 
 
 def _check(settings: ServerSettings, doubts: list[str], *, with_files: bool) -> int:
-    for doubt in doubts:
-        sys.stderr.write(f"note: {doubt}\n")
-    faults = [*_problems(settings, with_files)]
-    for fault in faults:
-        sys.stderr.write(f"coordd: {fault}\n")
-    return 2 if faults else 0
+    for warning in doubts:
+        sys.stderr.write(f"note: {warning}\n")
+    problems = [*_problems(settings, with_files)]
+    for problem in problems:
+        sys.stderr.write(f"coordd: {problem}\n")
+    return 2 if problems else 0
 
 
 def _problems(settings: ServerSettings, with_files: bool) -> Iterator[str]:
@@ -164,7 +166,7 @@ def _problems(settings: ServerSettings, with_files: bool) -> Iterator[str]:
 
     examples = [server.name for server in settings.servers if server.public_key.startswith(_EXAMPLE_KEY)]
     if examples:
-        yield f"servers: the public key of {', '.join(examples)} is still the one of the example"
+        yield f"servers: the public key of {', '.join(examples)} is still the example placeholder"
     if not with_files:
         return
 
@@ -186,20 +188,20 @@ def _problems(settings: ServerSettings, with_files: bool) -> Iterator[str]:
 
 
 def _prepare_resync(settings: ServerSettings) -> int:
-    """Set a damaged log aside, for `--resync`. This never happens automatically."""
+    """Quarantine a damaged log, for `--resync`. This never happens automatically."""
     from coordd.storage.resync import KEPT, discard_log
 
     if settings.join is None and len(settings.servers) < 2:
         return _refuse(
-            ConfigError("nobody could refill this server: [[servers]] lists no other one, and there is no [join]")
+            ConfigError("no server to resync from: [[servers]] lists no other server, and [join] is not set")
         )
     try:
-        promised = discard_log(settings.data_dir, settings.name)
+        acknowledged = discard_log(settings.data_dir, settings.name)
     except CoorddError as error:
         return _refuse(error)
     sys.stdout.write(
-        f"Log and state are in {settings.data_dir / KEPT}. Start the server as usual: it counts for no write until a"
-        f" leader has given it back the {promised} entries that it once acknowledged.\n"
+        f"Moved the log and state to {settings.data_dir / KEPT}. Start the server as usual. It does not count toward"
+        f" a write quorum until it has resynced the {acknowledged} entries that it had acknowledged.\n"
     )
     return 0
 
@@ -215,13 +217,13 @@ def _exit_code(error: CoorddError) -> int:
 
 
 def _obey_signals(daemon: "Daemon", manager: ServiceManager) -> None:
-    asked = False
+    stopping = False
 
     def obey(number: int, frame: FrameType | None) -> None:
-        nonlocal asked
-        if asked:
+        nonlocal stopping
+        if stopping:
             os._exit(1)
-        asked = True
+        stopping = True
         manager.stopping()
         daemon.stop()
 

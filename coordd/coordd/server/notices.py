@@ -27,8 +27,8 @@ def tell_changes(
         how = "move-peer and change-key" if entry.public_key else "move-peer"
         advice = f"{how}, then remove it from [[moved]]"
         log.warning("reached elsewhere", server=entry.name, raft=entry.raft_address, advice=advice)
-    known = configuration.member(me) if configuration else None
-    if known is not None and public_key not in keys_of(known):
+    member = configuration.member(me) if configuration else None
+    if member is not None and public_key not in keys_of(member):
         log.warning("another key than this folder knows: the cluster is asked for it", key=public_key)
 
 
@@ -102,6 +102,6 @@ class Notices:
         self._log.warning(
             f"no leader, can't reach {', '.join(unreached)}"
             if unreached
-            else "no leader, though all servers are reached",
+            else "no leader, though all servers are reachable",
             advice="a majority of the voters must run and reach each other",
         )

@@ -51,8 +51,8 @@ class PeerHandler:
         self._log = deps.log
         parts.node.on_configuration = self.configuration_changed
         self._strangers: set[str] = set()
-        """Keys that sent messages of another cluster or identity, each logged once. Only servers
-        with accepted keys get this far."""
+        """Keys that sent messages for another cluster or incarnation, each logged once. Only
+        servers with accepted keys get this far."""
         self._told_removed = False
 
     def take_in(self, clock: Callable[[], float]) -> None:
@@ -127,8 +127,8 @@ class PeerHandler:
         self._heartbeats.turn()
 
     def configuration_changed(self) -> None:
-        """Connect to the members of a new configuration, and accept exactly these. The node calls
-        this in the middle of a step."""
+        """Connect to the members of a new configuration, and accept only them. The node calls this
+        in the middle of a Raft step."""
         replica = self._node.raft.replica
         committed, _ = replica.configuration_at(replica.log.commit)
         every = [configuration for _, configuration in replica.configurations]

@@ -39,7 +39,7 @@ class Reload:
         public_key: str,
         manager: ServiceManager,
     ) -> None:
-        """Initialize. `public_key` belongs to the key pair that the sockets use."""
+        """`public_key` is the public key that the sockets use."""
         self.asked = False
         """Whether a reload is wanted. A signal handler may set this."""
         self._last = deps.settings
@@ -67,15 +67,15 @@ class Reload:
         except ConfigError as error:
             self._log.error("not reloaded", reason=str(error))
             return
-        used = [key for key in differences(self._last, new) if key.startswith(_USED_AT_ONCE)]
-        unused = [key for key in differences(self._deps.settings, new) if not key.startswith(_USED_AT_ONCE)]
+        applied = [key for key in differences(self._last, new) if key.startswith(_USED_AT_ONCE)]
+        need_restart = [key for key in differences(self._deps.settings, new) if not key.startswith(_USED_AT_ONCE)]
         if key_changed:
-            unused.append("key_file (another key pair)")
+            need_restart.append("key_file (another key pair)")
         self._last = new
         self._use(new)
-        self._log.info("reloaded", changed=" ".join(used) or "nothing")
-        if unused:
-            self._log.warning("changed in the file, but used only after a restart", settings=" ".join(unused))
+        self._log.info("reloaded", changed=" ".join(applied) or "nothing")
+        if need_restart:
+            self._log.warning("changed in the file, but used only after a restart", settings=" ".join(need_restart))
 
     def _use(self, settings: ServerSettings) -> None:
         set_level(settings.log_level)

@@ -88,7 +88,7 @@ class RaftSettings:
         maximum=256 * MIB,
     )
     max_uncommitted_bytes: int = setting(
-        "writes accepted but not yet committed; above it clients are told to try again",
+        "writes accepted but not yet committed; above this limit clients must retry",
         default=16 * MIB,
         unit="bytes",
         minimum=2 * MIB,
@@ -126,7 +126,7 @@ class RaftSettings:
         maximum=4 * MIB,
     )
     snapshot_credits: int = setting(
-        "snapshot chunks in flight at once", default=8, unit="pieces", minimum=1, maximum=64
+        "snapshot chunks in flight at once", default=8, unit="chunks", minimum=1, maximum=64
     )
     snapshot_receivers: int = setting(
         "followers that are sent a snapshot at once; others wait", default=2, unit="followers", minimum=1, maximum=64
@@ -207,10 +207,10 @@ class StorageSettings:
 
 @table
 class ClientSettings:
-    """[clients]: how long the cluster waits for clients and nodes that are silent."""
+    """[clients]: timeouts for idle clients and unresponsive nodes."""
 
     expiry_s: int = setting(
-        "silence after which a client's deduplicated writes are forgotten",
+        "idle time after which a client's write deduplication state expires",
         default=3_600,
         unit="s",
         minimum=10,
@@ -224,14 +224,14 @@ class ClientSettings:
         maximum=60_000,
     )
     heartbeat_timeout_ms: int = setting(
-        "silence after which a node's check serfHealth turns critical",
+        "time without a heartbeat after which a node's serfHealth check turns critical",
         default=5_000,
         unit="ms",
         minimum=500,
         maximum=600_000,
     )
     reap_after_s: int = setting(
-        "silence after which a node is removed from the catalog",
+        "time without a heartbeat after which a node is removed from the catalog",
         default=259_200,
         unit="s",
         minimum=60,
@@ -244,7 +244,7 @@ class ClientSettings:
 
 @table
 class LimitSettings:
-    """[limits]: above each limit a request is refused, or its client is told to try again."""
+    """[limits]: requests above a limit are rejected, or must be retried."""
 
     pending_writes: int = setting(
         "writes that wait for their commit", default=16_384, unit="writes", minimum=16, maximum=1_000_000
@@ -260,10 +260,10 @@ class LimitSettings:
         maximum=1_000_000,
     )
     watch_wait_ms: int = setting(
-        "longest wait of a blocking read", default=600_000, unit="ms", minimum=1_000, maximum=3_600_000
+        "maximum wait of a blocking read", default=600_000, unit="ms", minimum=1_000, maximum=3_600_000
     )
     watch_idle_ms: int = setting(
-        "silence of a client after which its subscriptions expire",
+        "idle time after which a client's subscriptions expire",
         default=30_000,
         unit="ms",
         minimum=25_000,
@@ -276,9 +276,9 @@ class ServerEntry:
     """[[servers]]: one server of the first configuration."""
 
     name: str = setting("the server's name", form=NAME)
-    raft_address: str = setting("where it talks to other servers", form=SERVER_ADDRESS)
-    client_address: str = setting("where it talks to clients", form=SERVER_ADDRESS)
-    public_key: str = setting("public half of its key pair", form=PUBLIC_KEY)
+    raft_address: str = setting("its address for other servers", form=SERVER_ADDRESS)
+    client_address: str = setting("its address for clients", form=SERVER_ADDRESS)
+    public_key: str = setting("its public key", form=PUBLIC_KEY)
 
 
 @table
@@ -319,7 +319,7 @@ class ServerSettings(JoinPortSettings):
     )
     client_address: str = setting("where to listen for agents and clients", default="0.0.0.0:8311", form=SERVER_ADDRESS)
     client_advertise: str = setting(
-        "where clients reach client_address, likewise",
+        "where clients reach client_address; the default works as for raft_advertise",
         default="",
         form=SERVER_ADDRESS,
     )
@@ -339,16 +339,16 @@ class ServerSettings(JoinPortSettings):
         default=False,
     )
     admit: bool = setting(
-        "admit servers that know the secret: new ones as standbys, and those that have lost their disks in their old place; the"
-        " first leader gives this to the cluster, and later `Admit` of /v1/operator/autopilot/configuration changes "
-        "it; whoever has the secret can then get a copy of all data",
+        "admit servers that know the secret: new ones as standbys, and those that lost their disks as replacements; the"
+        " first leader stores this in the cluster; change it later with `Admit` in "
+        "/v1/operator/autopilot/configuration; anyone with the secret can then get a copy of all data",
         default=False,
     )
     log_format: str = setting("format of log lines", default="text", choices=("text", "json"))
     log_level: str = setting("minimum level to log", default="info", choices=("debug", "info", "warning", "error"))
     raft: RaftSettings = setting("timing and flow of consensus", default=RaftSettings())
     storage: StorageSettings = setting("files", default=StorageSettings())
-    clients: ClientSettings = setting("silence of clients and nodes", default=ClientSettings())
+    clients: ClientSettings = setting("timeouts for clients and nodes", default=ClientSettings())
     limits: LimitSettings = setting("limits", default=LimitSettings())
     audit: AuditSettings = setting("the audit log", default=AuditSettings())
     servers: tuple[ServerEntry, ...] = setting(
@@ -357,8 +357,8 @@ class ServerSettings(JoinPortSettings):
         default=(),
     )
     moved: tuple[MovedServer, ...] = setting(
-        "members that are at another address, or have another key, than the cluster's configuration says: for when "
-        "so many addresses have changed, or key pairs were lost, at once that no quorum can form; put the "
+        "overrides for members' addresses or keys in the cluster's configuration, for when so many have changed "
+        "at once that no quorum can form; put the "
         "same entries into every server's file, start them, make them permanent by `coordctl operator raft move-peer`"
         " and `change-key`, and remove them",
         default=(),
@@ -431,7 +431,7 @@ class ServerSettings(JoinPortSettings):
             ]
         for key, address in advertised:
             if address and is_wildcard(address):
-                yield key, f"= {address!r}: means every address of a host; name the one that others reach"
+                yield key, f"= {address!r}: is a wildcard address; use an address that other hosts can reach"
 
     def _own_entry_conflicts(self) -> Iterator[tuple[str, str]]:
         number, own = next(((n, entry) for n, entry in enumerate(self.servers) if entry.name == self.name), (0, None))

@@ -152,7 +152,7 @@ def test_sole_server_cannot_be_resynced(tmp_path: Path) -> None:
         command = [sys.executable, "-c", "from coordd.server.main import main; main()", "--config", str(server.config)]
         done = subprocess.run([*command, "--refill"], capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
         assert done.returncode == 2
-        assert "nobody could refill" in done.stderr
+        assert "no server to resync from" in done.stderr
         assert not server.data.exists()
 
 

@@ -70,7 +70,7 @@ def test_a_cluster_comes_back_from_one_disk_of_three(cluster: ServerCluster, tmp
     again, first = (addition(line) for name in (away.name, lost.name) for line in asked if f"add-peer {name} " in line)
     with cluster.client(only=left) as client:
         # Its old history must not come back. It may take its time to say hello.
-        wait_for(lambda: "before it was founded anew" in refusal(client, again), "the reason")
+        wait_for(lambda: "an earlier bootstrap" in refusal(client, again), "the reason")
     away.kill()
     shutil.rmtree(away.data)
     for server, request in ((lost, first), (away, again)):

@@ -77,7 +77,7 @@ def test_a_learner_is_ready_only_as_a_standby(
     monkeypatch.setattr(Node, "configuration", changed)
     assert find_obstacle(world.node, world.now) == obstacle
     monkeypatch.setattr(Node, "configuration", msgspec.structs.replace(changed, members=()))
-    assert find_obstacle(world.node, world.now) == "is no member of the cluster"
+    assert find_obstacle(world.node, world.now) == "is not a member of the cluster"
 
 
 @pytest.mark.parametrize(

@@ -139,7 +139,7 @@ class JoinPort:
             self._log.warning(
                 "a server or agent with another secret tried to connect",
                 port=self._socket.address,
-                advice="give all the same secret",
+                advice="use the same secret on all servers and agents",
             )
         for connection, frame in self._socket.iter_messages(_MESSAGES, _BYTES):
             try:
@@ -205,13 +205,13 @@ class JoinPort:
             call.unsent = []
         elif connection.lost or connection.rejected:
             if connection.rejected:
-                self._errors[call.seed] = f"{address} refuses this server: has it the same secret?"
+                self._errors[call.seed] = f"{address} rejected this server: check that both have the same secret"
             del self._calls[address]
             connection.close()
             self._resolver.failed(call.seed, address)
             return
         elif now - call.begun > _ANSWER_SECONDS:
-            self._errors[call.seed] = f"nobody answers at {address}"
+            self._errors[call.seed] = f"no response from {address}"
             self._resolver.failed(call.seed, address)
         for frame in connection.receive(_MESSAGES):
             try:

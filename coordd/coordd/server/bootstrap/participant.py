@@ -149,10 +149,10 @@ class BootstrapParticipant:
         elif isinstance(answer, AlreadyMember) and not self._awaits_commit(answer):
             self.obstacles[name] = (
                 f"server {name} belongs to a cluster already, {answer.cluster_id}: start the other servers of that cluster;"
-                f" if their disks are lost for good, type `coordctl operator recover` on {name}"
+                f" if their disks are permanently lost, run `coordctl operator recover` on {name}"
             )
         if server_name(sender) != name:
-            self.obstacles[name] = f"the name {name} leads to server {server_name(sender)}: correct one of them"
+            self.obstacles[name] = f"the name {name} resolves to server {server_name(sender)}: fix one of the names"
         elif isinstance(answer, Refused):
             self.obstacles[name] = answer.reason
         elif isinstance(answer, BallotRejected):
@@ -234,7 +234,7 @@ class BootstrapParticipant:
         if message.names != self._names or self._me.name not in self._names:
             return (
                 f"server {founder} bootstraps a cluster of {', '.join(message.names)}, but the file of {self._me.name} names"
-                f" {', '.join(self._names) or 'nobody'}: give both the same list"
+                f" {', '.join(self._names) or 'no servers'}: give both the same list"
             )
         return ""
 

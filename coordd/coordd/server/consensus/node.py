@@ -106,7 +106,7 @@ class Node(Role):
         self.resync.lost = machine.applied < base.index
         if self.resync.lost and not has_other_voter(recovered.newest_configuration, me):
             raise DamagedError(
-                f"the state file {base.state_file} holds entries up to {machine.applied}, but the log begins behind"
+                f"the state file {base.state_file} holds entries up to {machine.applied}, but the log begins after"
                 f" {base.index}: {RESTORE}"
             )
         if machine.applied > max(recovered.tail.last, recovered.promised):
@@ -131,7 +131,7 @@ class Node(Role):
             now,
         )
         if self.resync.lost:
-            self._report_state_lost("it lies below the beginning of the log", now)
+            self._report_state_lost("it is older than the first log entry", now)
 
     # --- --- events -------------------------------------------------------------------------------------------------------
 
@@ -329,7 +329,7 @@ class Node(Role):
         """Switch to the state of an installed snapshot, once the log refers to it."""
         now = self._clock()
         snapshot = self._installing or self.resync.adopting
-        invariant(snapshot is not None, "a snapshot was installed that nobody asked for", state_file=state_file)
+        invariant(snapshot is not None, "an unrequested snapshot was installed", state_file=state_file)
         if snapshot is None:
             return
         if snapshot.index < self.machine.applied:

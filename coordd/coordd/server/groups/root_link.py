@@ -21,7 +21,8 @@ _HAND_OVER_SECONDS = 10.0
 
 
 class Belonging:
-    """Proposes `BelongTo` until the state has it. Later the gateway keeps the servers up to date."""
+    """Registers the root cluster in the group's state, by proposing `BelongTo` until it is applied.
+    After that, the gateway keeps the root cluster's server list up to date."""
 
     def __init__(
         self,
@@ -30,9 +31,9 @@ class Belonging:
         propose: Callable[[Command, Waiter, float], None],
         told: DelegatedAcl,
     ) -> None:
-        first = settings.first_cluster
-        servers = tuple(ServerElsewhere(server.address, server.public_key) for server in first.servers)
-        self._command = BelongTo(first.name, first.cluster_id, servers, settings.cluster_name, first.token)
+        root = settings.first_cluster
+        servers = tuple(ServerElsewhere(server.address, server.public_key) for server in root.servers)
+        self._command = BelongTo(root.name, root.cluster_id, servers, settings.cluster_name, root.token)
         self._node = node
         self._propose = propose
         self._look_at = self._hand_over_at = 0.0
@@ -53,6 +54,6 @@ class Belonging:
         known = {(row.name, row.cluster_id, row.token) for row, _ in machine.datacenters()}
         if (command.name, command.cluster_id, command.token) not in known:
             waiter = Waiter(b"", 0, now + _PROPOSAL_SECONDS, then=lambda body: None)
-            with suppress(RequestError):  # the next look tries again
-                self._propose(SetHistory(first_use=True), waiter, now)  # keys can be copied from here only with it
+            with suppress(RequestError):  # retried at the next check
+                self._propose(SetHistory(first_use=True), waiter, now)  # mirroring keys from this group needs history
                 self._propose(command, waiter, now)

@@ -67,11 +67,11 @@ class Plan(NamedTuple):
         """Return the setting `join`, which must be identical on all servers that bootstrap the
         group."""
         number = self.group.number
-        places = (
+        addresses = (
             (member.name, meeting_address(member.raft_address, member.client_address, number))
             for member in self.members
         )
-        return [f"{name}={address}" for name, address in sorted(places)]
+        return [f"{name}={address}" for name, address in sorted(addresses)]
 
 
 def meeting_address(raft_address: str, client_address: str, number: int) -> str:
@@ -85,16 +85,16 @@ def meeting_address(raft_address: str, client_address: str, number: int) -> str:
 def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
     """Return the settings of a group's server. `own` holds the parent's settings."""
     group = plan.group
-    places = {
+    addresses = {
         "raft_address": address_of(own.raft_address, group.number),
         "client_address": address_of(own.client_address, group.number),
         "meeting_address": meeting_address(own.raft_address, own.client_address, group.number),
     }
     for key, address in (("raft_advertise", own.raft_advertised), ("client_advertise", own.client_advertised)):
         if not is_wildcard(address):
-            places[key] = address_of(address, group.number)
+            addresses[key] = address_of(address, group.number)
     raft = _table(own.raft)
-    if group.leader:  # else the group is led where this cluster would rather be led
+    if group.leader:  # otherwise the group inherits this server's priority
         raft["priority"] = _LEADS if group.leader == own.name else _FOLLOWS
     return {
         "name": own.name,
@@ -102,7 +102,7 @@ def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
         "data_dir": "data",
         "key_file": "server.key",
         "secret_file": "secret",
-        **places,
+        **addresses,
         "join": plan.join_addresses,
         "expect": 0 if plan.founded else len(plan.members),
         "admit": True,
@@ -124,8 +124,8 @@ def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
 
 
 def _table(settings: Any) -> dict[str, Any]:
-    """Return a settings table in file form. Where this server has lowered a value below the minimum
-    allowed in a file, the child lowers it itself."""
+    """Return a settings table as it is written to a file. A value that autosizing lowered below the
+    allowed minimum is written as that minimum; the child lowers it again."""
     minimum = {row.key: row.setting.minimum for row in describe(type(settings)) if row.setting.minimum is not None}
     return {
         key: max(value, minimum[key]) if key in minimum else value
@@ -216,10 +216,10 @@ class Groups:
         start: Start,
         tell_permissions: Callable[[Request, Callable[[ReplyBody], None], float], None],
     ) -> None:
-        """Create it without a process.
+        """Create the supervisor. No process is started yet.
 
         - `wake` makes the loop call `turn`.
-        - `tell_permissions` answers the request of a group's server (`Api`).
+        - `tell_permissions` resolves a token for a group's server.
         """
         self._node = node
         self._directory = directory = deps.settings.data_dir / DIRECTORY
@@ -341,7 +341,7 @@ class Groups:
             return
         server.let_go(server.child)
         if server.kill_at is None:
-            self._lost(server, f"it has ended with {describe_exit(status)}", now)
+            self._lost(server, f"exited with {describe_exit(status)}", now)
         server.child = server.kill_at = None
 
     def _begin(self, directory: str, server: _Server, now: float) -> None:
@@ -350,12 +350,12 @@ class Groups:
         def started(child: Child) -> None:
             server.starting, server.child, server.started_at = False, child, now
             self._watch(child.pipe, True)
-            if self._stopping or not (server.plan.founded or server.agrees(plan)):  # it has changed meanwhile
+            if self._stopping or not (server.plan.founded or server.agrees(plan)):  # the plan changed meanwhile
                 server.end(now)
 
         def failed(error: Exception) -> None:
             server.starting = False
-            self._lost(server, f"it can't be started: {error}", now)
+            self._lost(server, f"failed to start: {error}", now)
 
         server.starting = True
         self._helper.run(partial(self._start, self._directory / directory, plan), started, failed)

@@ -292,7 +292,8 @@ class Compaction:
         return self._node.machine.applied, self._all_bytes
 
     def _is_much_since(self, before: tuple[Index, int]) -> bool:
-        """Return whether much was applied since this position, or whether the state went back."""
+        """Return whether enough was applied since this position to trigger writeback, or the state
+        was rolled back."""
         (index, size), (old_index, old_size) = self._position(), before
         return not 0 <= index - old_index < _MUCH_ENTRIES or size - old_size >= _MUCH_BYTES
 

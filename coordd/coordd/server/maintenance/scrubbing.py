@@ -116,7 +116,7 @@ class Scrubbing:
 
     def _abort(self) -> None:
         self._report("scrub given up", "it held up checkpoints for too long: the state is too large")
-        self._finish("a copy of it was damaged" if self._suspect == self._state_file else "")
+        self._finish("its snapshot was damaged" if self._suspect == self._state_file else "")
 
     def _advance(self, scrub: Scrub) -> None:
         try:
@@ -132,12 +132,12 @@ class Scrubbing:
 
     def _finish(self, problem: str) -> None:
         now, still_current = self._clock(), self._state_file == self._node.state_file
-        taken = now - self._start[0] if self._start is not None else 0.0
+        elapsed = now - self._start[0] if self._start is not None else 0.0
         if self._scrub is not None:
             self._scrub.close()
         self._inspection = self._scrub = self._start = None
         self._state_file = ""
-        self.next_at = now + max(self._interval, _REST * taken)
+        self.next_at = now + max(self._interval, _REST * elapsed)
         if problem and still_current:
             self._node.lose_state(problem, now)
 

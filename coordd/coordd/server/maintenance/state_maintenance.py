@@ -81,12 +81,12 @@ class Comparison:
 
     def _decide(self, known: dict[ServerId, bytes], own: bytes) -> Verdict | None:
         """Return the verdict, or None if it depends on digests that have not arrived yet."""
-        open_still = False
+        undecided = False
         for digest in sorted(set(known.values())):
             if self._has_quorum(_holding(digest, known)):
                 return Verdict.OTHERS_WRONG if digest == own else Verdict.WRONG
-            open_still |= self._has_quorum(_holding(digest, known, otherwise=digest))
-        return None if open_still else Verdict.UNDECIDED
+            undecided |= self._has_quorum(_holding(digest, known, otherwise=digest))
+        return None if undecided else Verdict.UNDECIDED
 
 
 def _holding(digest: bytes, known: dict[ServerId, bytes], otherwise: bytes = b"") -> Callable[[ServerId], bool]:

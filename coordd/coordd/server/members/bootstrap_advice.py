@@ -19,8 +19,8 @@ def has_other_data(name: str) -> str:
     """Explain why a server with another cluster's data can't be added. It may hold the only copy of
     that data."""
     return (
-        f"server {name} has the data of another cluster, or of this one before it was founded anew: move its data folder"
-        " away, and start it with an empty one"
+        f"server {name} has the data of another cluster, or of an earlier bootstrap of this one: move its data"
+        " directory away, and start it with an empty one"
     )
 
 
@@ -47,24 +47,24 @@ def next_step(
     )
     own = Member(me, raft_address, client_address, public_key, voter=False)
     if me in by_id or (cluster_id and not by_id):
-        empty = "this server has an empty log: it waits for the leader of its cluster, which fills it"
-        alone = "if there are no other servers, move its data folder away, start it anew, and restore a backup"
-        return f"{empty}; {'nothing is to be done' if by_id else alone}"
+        empty = "this server has an empty log: it is waiting to catch up from its cluster's leader"
+        alone = "if there are no other servers, move its data directory away, restart it, and restore a backup"
+        return f"{empty}; {'no action is needed' if by_id else alone}"
     others = [other for other in settings.expected_names if other != name]
     if not by_id and len(others) < len(settings.expected_names):
         return f"this server bootstraps a cluster as soon as it has reached {', '.join(others) or 'nobody'}"
     if by_id and settings.has_secret and answer != "":
-        return answer or f"this server has asked the cluster of {', '.join(_names(by_id.values()))} to take it in"
+        return answer or f"this server has asked the cluster of {', '.join(_names(by_id.values()))} to admit it"
     earlier = next((member for member in by_id.values() if member.name == name), None)
     if earlier is None:
         add = f"`{add_peer(own, replaces=False)}`"
         if by_id:
-            return f"this server is no member of the cluster of {', '.join(_names(by_id.values()))}: {add} adds it"
+            return f"this server is not a member of the cluster of {', '.join(_names(by_id.values()))}: {add} adds it"
         bootstrap = "" if settings.join else "`coordctl operator raft bootstrap` creates one, "
         return f"this server belongs to no cluster yet: {bootstrap}{add} adds it to another"
     replace = f"`{add_peer(own, replaces=True)}`"
     if (earlier.raft_address, earlier.public_key) == (raft_address, public_key):
-        return f"the cluster expects the data that {name} had before: if they are lost, {replace}"
+        return f"the cluster expects the data that {name} had before: if it is lost, {replace}"
     return (
         f"the cluster has another server {name}, at {earlier.raft_address}: give this one another name, or, if that one is lost,"
         f" {replace}"

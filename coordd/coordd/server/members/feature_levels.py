@@ -59,7 +59,7 @@ class Levels:
     def has_heard(self, key: str) -> bool:
         return key in self._hellos
 
-    # --- rising -------------------------------------------------------------------------------------------------------
+    # --- raising the level--------------------------------------------------------------------------------------------
 
     def supported_by(self, member: Member) -> int | None:
         """Return the level that a member supports, or None if unknown for its current boot."""
@@ -125,7 +125,7 @@ class Levels:
         """Record that the core rejected the proposal, so that it is retried."""
         self._proposed = (0, 0)
 
-    # --- --- checks -------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def require(self, command: Command) -> None:
         """Check that all servers can apply this command. Raises: ConflictError with the names of
@@ -161,6 +161,6 @@ class Levels:
         supported = hello.level if hello else levels.FIRST
         if supported < needed:
             raise ConflictError(
-                f"the new server supports feature level {supported}, the cluster is at {needed}: install the version"
-                " that the other servers run there first"
+                f"the new server supports feature level {supported}, the cluster is at {needed}: first upgrade it to"
+                " the version that the other servers run"
             )

@@ -37,7 +37,7 @@ def require_own_name(settings: ServerSettings) -> None:
         )
     if not known and name in UNNAMED_HOSTS and settings.expected_names and name not in settings.expected_names:
         raise InUseError(
-            f"this host is called {name}, so it is none of {', '.join(settings.expected_names)}: name the host, or set name"
+            f"this host is called {name}, which is not one of {', '.join(settings.expected_names)}: rename it or set name"
         )
 
 
@@ -59,7 +59,7 @@ def require_listed_key(settings: ServerSettings, public_key: str) -> None:
         if entry.name == settings.name and entry.public_key != public_key:
             raise ConfigError(
                 f"key file {settings.key_file} holds the public key {public_key}, but servers[{number}].public_key"
-                f" of {settings.name} is {entry.public_key}: one of them is another server's"
+                f" of {settings.name} is {entry.public_key}: one of them belongs to another server"
             )
 
 
@@ -104,7 +104,7 @@ def require_key(
     for member in members:
         if member.id == me and public_key not in keys_of(member):
             default_advice = (
-                f"tell the cluster first: coordctl operator raft change-key {settings.name} --public-key '{public_key}'"
+                f"register the new key: coordctl operator raft change-key {settings.name} --public-key '{public_key}'"
             )
             raise ConfigError(
                 f"key file {settings.key_file} holds the public key {public_key}, but the cluster knows {settings.name}"

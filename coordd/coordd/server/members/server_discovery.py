@@ -64,8 +64,8 @@ def _members_in(reply: Servers) -> list[Member]:
 
 
 def _is_leader(key: str, reply: Servers) -> bool:
-    """Return whether the server with this key, which has sent the list, leads. Other servers may
-    not know the newest keys yet."""
+    """Return whether the sender of this reply, identified by `key`, is the leader. Other servers
+    may not know the newest keys yet."""
     return any(server.leader and key in (server.public_key, server.next_key) for server in reply.servers)
 
 
@@ -99,7 +99,7 @@ class ServerDiscovery:
         """Query rounds since the last reply."""
         self._learned_at = float("-inf")
         if self._join is not None:
-            deps.resolver.addresses(self._join.address)  # begins to look the name up, for the first round
+            deps.resolver.addresses(self._join.address)  # start resolving the name for the first round
 
     def turn(self, now: float) -> None:
         """Send due queries and handle the replies. Raises: ConfigError if the cluster has another
@@ -128,8 +128,8 @@ class ServerDiscovery:
         self._silent += 1
 
     def _resolved_targets(self) -> Iterator[tuple[str, str, str]]:
-        """Yield the client address, the numeric address and the key of each server to ask. A host
-        name may stand for several servers, of which only one has the key."""
+        """Yield the client address, numeric address and key of each server to query. A host name
+        may resolve to several servers, of which only one has the key."""
         for address, key in self._targets():
             for numeric in self._resolver.addresses(address):
                 yield address, numeric, key
@@ -145,7 +145,7 @@ class ServerDiscovery:
     def _warn_if_silent(self) -> None:
         if self._join is not None and not self._roster.configured and self._silent >= _SILENT_ROUNDS:
             self._silent = 0
-            reason = self._resolver.error(self._join.address) or "is it its client address?"
+            reason = self._resolver.error(self._join.address) or "check that this is its client address"
             self._log.warning(f"no answer from the server in [join]: {reason}", address=self._join.address)
 
     def _advance(self, question: _Query, now: float) -> None:

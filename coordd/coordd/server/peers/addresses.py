@@ -154,9 +154,9 @@ class PeerAddresses:
         """Return why a peer is unreachable, and what to do."""
         if not way.current:
             reason = self._resolver.error(way.address) or "its name is still being looked up"
-            return reason, "give that name an address in DNS or in /etc/hosts, or write the right name"
+            return reason, "add the name to DNS or /etc/hosts, or correct the name"
         if way.refused_at:
-            reason = f"who answers at {way.refused_at} has another key, or does not know the key of this server"
-            return reason, "correct the address if that is another host, else the public keys"
-        advice = "start it, or tell where it is now: in DNS if its address has a name, else by `coordctl operator raft move-peer`"
-        return f"nobody answers at {way.current}", advice
+            reason = f"the peer at {way.refused_at} has a different key, or does not know this server's key"
+            return reason, "correct the address if that is the wrong host; otherwise correct the public keys"
+        advice = "start it; if it has moved, update its DNS record or run `coordctl operator raft move-peer`"
+        return f"no response from {way.current}", advice

@@ -37,7 +37,7 @@ def require_free(others: Iterable[Member], key: str) -> None:
     """Raise ConflictError if the key belongs to one of these members."""
     for member in others:
         if key in keys_of(member):
-            raise ConflictError(f"that public key belongs to server {member.name}: make another pair for this one")
+            raise ConflictError(f"that public key belongs to server {member.name}: generate a new key pair")
 
 
 def announced(members: Iterable[Member], server: ServerId, key: str) -> ChangeKey:

@@ -90,7 +90,7 @@ class PeerLinks:
         earlier_names, self._listed_otherwise = self._listed_otherwise, self._roster.listed_with_stale_key()
         for name in sorted(self._listed_otherwise - earlier_names):
             self._log.warning(
-                "another key in [[servers]] than the cluster has", server=name, advice="write the new one there"
+                "another key in [[servers]] than the cluster has", server=name, advice="update the key in [[servers]]"
             )
 
     def _in_file(self, contacts: Mapping[str, str]) -> dict[str, tuple[str, ...]]:

@@ -333,7 +333,7 @@ class Snapshots:
         def verified(name: str | None) -> None:
             done()
             if name is None:
-                self._report("snapshot failed", "what arrived is not what was announced: it is asked for again")
+                self._report("snapshot failed", "the received snapshot is not what was announced: requesting it again")
                 return
             self._finished = name
             self.receive_seconds = self._clock() - expected.began

@@ -36,14 +36,14 @@ def test_operator_gets_advice_that_fits_the_cluster(tmp_path: Path) -> None:
     assert adding in nobody
     assert "bootstrap" not in advice(tmp_path, join=True)
     removed = advice(tmp_path, two)
-    assert "no member of the cluster of s2" in removed
+    assert "not a member of the cluster of s2" in removed
     assert adding in removed
     assert "bootstrap" not in removed
     assert replacing in advice(tmp_path, two, earlier)
     another = advice(tmp_path, two, remote)
     assert "give this one another name" in another
     well = advice(tmp_path, two, earlier, member(sid("s1")), cluster_id="c1")
-    assert "nothing is to be done" in well
+    assert "no action is needed" in well
     assert "coordctl" not in well
     assert "if there are no other servers" in advice(tmp_path, cluster_id="c1")
 
@@ -54,7 +54,7 @@ def test_server_with_the_secret_waits_for_the_leaders_reason(tmp_path: Path) -> 
     def told(answer: str | None) -> str:
         return next_step(given, sid("s1"), key("s1"), "", [member(sid("s2"))], answer)
 
-    assert told(None) == "this server has asked the cluster of s2 to take it in"
+    assert told(None) == "this server has asked the cluster of s2 to admit it"
     assert told("not yet") == "not yet"
     assert "add-peer s1" in told("")
 

@@ -138,7 +138,7 @@ def test_wrong_secret_is_logged_on_both_sides(hosts: list[Host]) -> None:
     hosts += [Host("s1", ports), Host("s2", ports, ClusterSecret(ClusterSecret.generate()))]
     until(lambda: all(len(host.log.lines) >= 2 for host in hosts), hosts, hurry=10)
     for host in hosts:
-        assert any("has it the same secret?" in line for line in host.log.lines)
+        assert any("both have the same secret" in line for line in host.log.lines)
         assert any("a server or agent with another secret" in line for line in host.log.lines)
         assert len(host.log.lines) < 6
         assert host.configuration is None
@@ -148,7 +148,7 @@ def test_unreachable_server_is_logged_once(hosts: list[Host]) -> None:
     ports = ports_of("s1", "s2")
     hosts.append(Host("s1", ports))
     until(lambda: hosts[0].log.lines, hosts, hurry=10)
-    assert hosts[0].log.lines == [f"no cluster yet: nobody answers at 127.0.0.1:{ports['s2']}"]
+    assert hosts[0].log.lines == [f"no cluster yet: no response from 127.0.0.1:{ports['s2']}"]
 
 
 def test_a_server_that_comes_late_to_a_cluster_with_a_leader_complains_of_nothing(hosts: list[Host]) -> None:

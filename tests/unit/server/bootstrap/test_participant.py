@@ -155,7 +155,7 @@ def test_what_an_operator_must_do_is_said() -> None:
         assert "`coordctl operator recover` on s2" in one.talk.obstacles["s2"]
         assert "empty" not in one.talk.obstacles["s2"], "it may be the only folder with the data"
     one.answers(s2=Promise(FIRST, THREE))
-    assert "leads to server s3" in one.talk.obstacles["s2"]
+    assert "resolves to server s3" in one.talk.obstacles["s2"]
     for question, words in {
         Prepare(FIRST, "other", NAMES): "the same cluster_name",
         Prepare(FIRST, "test", ("s1", "s2")): "the same list",

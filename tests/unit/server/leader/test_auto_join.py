@@ -88,7 +88,7 @@ def test_rule_75_removed_server_does_not_rejoin_automatically() -> None:
     assert judged(A, B, DEAD, here=removed).request is not None, (
         "its disk was found again, and the one after it is lost"
     )
-    assert "move its data folder away" in judged(A, B, DEAD, here=msgspec.structs.replace(HERE, cluster_id="c2")).text
+    assert "directory away" in judged(A, B, DEAD, here=msgspec.structs.replace(HERE, cluster_id="c2")).text
     assert decide_admission(JoinRequest(member(B.id), "c1", 1, 7), Membership("c1", True, (A, B), ())) is None
 
 

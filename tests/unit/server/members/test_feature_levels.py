@@ -188,7 +188,7 @@ def test_rule_95_a_server_that_supports_less_is_not_added(desk: Desk) -> None:
     raised(desk)
     (body,) = desk.told.to(add(desk, OLD))
     assert refusal(body)[0] == "conflict"
-    assert f"supports feature level 1, the cluster is at {NEW}: install" in refusal(body)[1]
+    assert f"supports feature level 1, the cluster is at {NEW}: first upgrade" in refusal(body)[1]
     assert desk.world.node.configuration is not None
     assert desk.world.node.configuration.member(sid("s4")) is None
 

@@ -101,7 +101,7 @@ def test_a_process_under_another_servers_key_ends_and_leaves_nothing(tmp_path: P
     command = [sys.executable, "-c", program, "--config", str(tmp_path / "server.toml")]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert ended.returncode == 2
-    assert "one of them is another server's" in ended.stderr
+    assert "one of them belongs to another server" in ended.stderr
     assert not (tmp_path / "data").exists()
 
 
@@ -172,7 +172,7 @@ def test_a_server_keeps_its_name_while_the_host_has_none(tmp_path: Path, monkeyp
         names = ("alpha", "beta", "gamma")
         return ServerSettings(cluster_name="prod", expect=3, join=names, secret="5" * 64, data_dir=tmp_path)
 
-    with pytest.raises(InUseError, match="called localhost, so it is none of alpha, beta, gamma"):
+    with pytest.raises(InUseError, match="called localhost, which is not one of alpha, beta, gamma"):
         require_own_name(on("localhost"))
     require_own_name(on("beta.example.com"))
     write_identity(tmp_path, new_identity("beta"))

@@ -290,7 +290,8 @@ def test_joining_server_logs_that_no_member_answers(make_room: MakeRoom) -> None
     room = make_room(bootstrapped=False, join=joining("10.0.0.7:8310", "s7"))
     for _ in range(5):
         room.round()
-    assert [event for event, _ in room.said] == ["no answer from the server in [join]: is it its client address?"] * 2
+    warning = "no answer from the server in [join]: check that this is its client address"
+    assert [event for event, _ in room.said] == [warning] * 2
 
 
 def test_members_are_those_reported() -> None:

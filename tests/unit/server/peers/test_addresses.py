@@ -123,7 +123,7 @@ def test_unreachable_server_is_logged_once_with_advice() -> None:
     world = World(s2=("10.0.0.2",))
     world.pass_time(60)
     (two, why_two, do_two), (three, why_three, do_three) = sorted(world.told)
-    assert (two, why_two) == ("s2", "nobody answers at 10.0.0.2:1")
+    assert (two, why_two) == ("s2", "no response from 10.0.0.2:1")
     assert "move-peer" in do_two
     assert (three, why_three) == ("s3", "the name s3 can't be resolved")
     assert "DNS" in do_three
@@ -133,4 +133,4 @@ def test_unreachable_server_is_logged_once_with_advice() -> None:
     world.refused = {"s3"}  # another host has its address now
     world.pass_time(60, up="s2")
     ((three, why, _),) = world.told
-    assert why == "who answers at 10.0.0.3:1 has another key, or does not know the key of this server"
+    assert why == "the peer at 10.0.0.3:1 has a different key, or does not know this server's key"

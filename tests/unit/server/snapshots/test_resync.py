@@ -223,7 +223,7 @@ def test_without_others_a_state_below_the_log_is_refused(world: World) -> None:
     world.node.compact(10, world.now)
     world.settle()
     world.files.quarantine(world.node.state_file)
-    with pytest.raises(DamagedError, match="begins behind"):
+    with pytest.raises(DamagedError, match="begins after"):
         world.restart()
 
 
