@@ -273,7 +273,7 @@ class AsyncClient(AsyncRequests):
         is still open."""
         if self._loop is not None:
             if not self._loop.is_closed():
-                raise TransportError("this client belongs to another event loop: make one for each")
+                raise TransportError("this client belongs to another event loop: create one client per loop")
             self._leave_loop()
             self._core.begin_anew(settings.clock())
             self._timer, self._soon = None, False

@@ -231,7 +231,7 @@ class Client(AnyClient):
         """Let the background thread call `work` with the current time. Raises: TransportError if
         that thread does not run."""
         if not self._thread.is_alive() and not self._closing:
-            raise TransportError("the thread of this client does not run here: make a client after a fork, not before")
+            raise TransportError("this client's thread is not running: create the client after a fork, not before")
         with self._lock:
             if self._closing:
                 raise TransportError("this client was closed")
@@ -313,7 +313,7 @@ def show(callback: Callable[[View | CoorddError], None], view: View | CoorddErro
     try:
         callback(view)
     except Exception:
-        _log.exception("the callback of a subscription has failed")
+        _log.exception("subscription callback failed")
 
 
 def _require_threads() -> None:
@@ -323,7 +323,7 @@ def _require_threads() -> None:
     if library in ("gevent", "eventlet"):
         keep = "monkey.patch_all(thread=False)" if library == "gevent" else "monkey_patch(thread=False)"
         raise ConfigError(
-            f"{library} has replaced the threads that this client needs: keep them by {keep}, or ask an agent over HTTP with "
+            f"{library} has replaced the threads that this client needs: call {keep}, or use "
             "coordd.client.http_client.HttpClient"
         )
 

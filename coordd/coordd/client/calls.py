@@ -81,9 +81,9 @@ def require_forwardable(body: Body | LocalBody, server: str, datacenter: str) ->
     """Raise InvalidError if the request can't be forwarded to a remote datacenter."""
     name = type(body).__name__
     if isinstance(body, LocalBody):
-        raise InvalidError(f"{name} is asked of this host's agent, and not of datacenter {datacenter}")
+        raise InvalidError(f"{name} is for the local agent and can't be forwarded to datacenter {datacenter}")
     if server or isinstance(body, SaveRequest | FollowLog | AgentBeat):
-        raise InvalidError(f"{name} is asked of a single server: connect to the servers of {datacenter} for it")
+        raise InvalidError(f"{name} can't be forwarded: connect to the servers of {datacenter} directly")
 
 
 def any_server_will_do(body: Body) -> bool:

@@ -44,9 +44,7 @@ def begin(prefix: str, since: Index | Changes | None) -> Steps[Index | Changes]:
     except HistoryOffError:
         done = yield request_types.write(SetHistory(first_use=True))
         if not request_types.expect(done, Done).ok:
-            raise HistoryOffError(
-                "an operator has switched the history of keys off: `coordctl operator history on`"
-            ) from None
+            raise HistoryOffError("key history is disabled: enable it with `coordctl operator history on`") from None
         return done.index if since is None else since
     now = request_types.expect(result.value, KvEvents).revision
     return cluster_of(result.index) * INDEXES + now if since is None else since
@@ -80,13 +78,13 @@ class Following:
         page = request_types.expect(answer.value, KvEvents)
         first = cluster_of(answer.index) * INDEXES
         if (moved := first != self._cluster * INDEXES) or page.is_of_another(self._cluster_id):
-            why = "the keys have moved to another cluster" if moved else "the cluster was founded anew"
+            why = "the keys have moved to another cluster" if moved else "the cluster was bootstrapped again"
             index = first + page.applied
             raise CompactedError(f"{why}: read the keys again, and continue from index {index}", str(index))
         self._cluster_id = page.cluster or self._cluster_id
         if page.applied < self._query.revision:
             raise FutureRevisionError(
-                f"the cluster has reached index {page.applied}, not {self._query.revision}: was it founded anew?"
+                f"the cluster has reached index {page.applied}, not {self._query.revision}: was it bootstrapped again?"
             )
         writes = groupby((*self._open, *page.events), lambda event: event.revision)
         batches = [(index, tuple(events)) for index, events in writes]

@@ -201,7 +201,7 @@ class ClientCore:
         Raises: BusyError if too many calls are in flight.
         """
         if self._exchange.open >= (MAX_CALLS if token is None else MAX_CALLS - OWN_CALLS):
-            raise BusyError("too many requests of this client are under way; wait for some to end")
+            raise BusyError("too many requests in flight on this client; wait for some to complete")
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
             require_forwardable(body, server, datacenter)
@@ -272,7 +272,7 @@ class ClientCore:
         if self.datacenter:
             raise InvalidError(f"subscriptions don't reach datacenter {self.datacenter}: repeat a read with its index")
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
-            raise BusyError("too many subscriptions of this client; end some")
+            raise BusyError("too many subscriptions on this client; close some")
         return Subscription(query, self.token if token is None else token, context)
 
     def follow(self, subscription: Subscription, now: float, shown: Index = 0) -> None:
@@ -446,7 +446,8 @@ class ClientCore:
             # A duplicate registration from a retry is harmless: the first one is never used, and
             # expires.
             body = Write(msgspec.Raw(encode(RegisterClient(self._name, self.rng.getrandbits(62) + 1))))
-            # Not longer than the writes can wait. An agent reports the reason of a failure only when the time is over.
+            # The timeout must not exceed the writes' deadlines: an agent reports a failure's cause
+            # only on timeout.
             longest = max(call.deadline for call in self._numbering.waiting) - now
             self._ask(body, now, partial(self._registered, self.token), timeout=min(_REGISTER_SECONDS, longest))
 
@@ -542,8 +543,8 @@ class ClientCore:
                 self.complaints.append(text)
             return
         self.complaints.append(
-            f"the cluster was founded anew: this program goes on with {new_cluster.cluster_name or 'the new one'}, "
-            f"{new_cluster.cluster_id}, in place of {self.servers.cluster_id}"
+            f"the cluster was bootstrapped again: switching to {new_cluster.cluster_name or 'the new one'}, "
+            f"{new_cluster.cluster_id}, from {self.servers.cluster_id}"
         )
         self._doubt.close()
         self.servers.ask_all = False
@@ -648,7 +649,7 @@ class ClientCore:
                 subscription.refusals += 1
                 if subscription.refusals == _REFUSALS_BEFORE_WARNING:
                     kind = type(subscription.query).__name__
-                    self.complaints.append(f"a subscription to {kind} is refused again and again: {text}")
+                    self.complaints.append(f"a subscription to {kind} keeps being rejected: {text}")
                 self._subscriptions.unplace(subscription, now + pause * self.rng.uniform(0.5, 1.0))
             case Error(code=code, text=text):
                 self._subscriptions.end(subscription)

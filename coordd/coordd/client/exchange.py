@@ -41,7 +41,7 @@ from coordd.messages.codec import encode_request, wrap_for_forwarding
 from coordd.messages.command import Failure
 
 _NO_EFFECT = ("not-leader", "no-leader", "busy", "timed-out")
-_LOST = "the connection was lost before the answer came"
+_LOST = "the connection was lost before the response arrived"
 
 
 class Send(NamedTuple):
@@ -82,7 +82,7 @@ class Exchange:
         self._last_leader = ""
         """The server that last answered a request that only a leader answers."""
         self.list_wanted = False
-        """Whether to ask for the list of servers: one has named a leader that we don't know."""
+        """Whether to refresh the server list, because a server has named an unknown leader."""
 
     def next_request(self) -> int:
         return next(self._requests)
@@ -285,13 +285,13 @@ class Exchange:
             self.complete(call, error)
 
     def _registration_expired(self, call: Call) -> None:
-        """Continue after a server said that it does not know this client's registration. The
-        refused attempt had no effect, but an earlier one may have had. In that case the write must
-        not be sent under another number, and the call ends."""
+        """Handle a server's report that this client's registration is unknown. If an earlier
+        attempt may have taken effect, fail the call: resending it under a new sequence number could
+        apply it twice."""
         if call.client == self._numbering.client:
             self._numbering.expired()
         if call.tries > 1 or call.doubt is not None:
-            self.complete(call, OutcomeUnknownError("the registration of this client has expired at the servers"))
+            self.complete(call, OutcomeUnknownError("this client's registration has expired"))
         else:
             call.tries = 0
             self._numbering.begin_anew(call)
@@ -359,21 +359,19 @@ class Exchange:
         if isinstance(refusal, BusyError | NoLeaderError | TimedOutError):
             return refusal
         if refusal is not None and self._servers.up:
-            return NoLeaderError("no server has led the cluster in the time given")
+            return NoLeaderError("no leader was elected before the deadline")
         wrong = ", ".join(self._servers.rejecting)
-        doubt = (
-            f" (the handshake with {wrong} failed: does it have the public key that was given for it?)" if wrong else ""
-        )
+        doubt = f" (the handshake with {wrong} failed: check the configured public key)" if wrong else ""
         if call.server and call.server not in self._servers.up:
-            return NoAnswerError(f"server {call.server} could not be reached, or is none of this cluster{doubt}")
+            return NoAnswerError(f"server {call.server} could not be reached, or is not in this cluster{doubt}")
         if not self._servers.up:
             targets = ", ".join(self._servers.targets) or self._servers.fault or ", ".join(self._servers.names)
-            return NoAnswerError(f"no server could be reached in the time given: {targets}{doubt}")
+            return NoAnswerError(f"no server could be reached before the deadline: {targets}{doubt}")
         if self._servers.agent:
             return NoAnswerError(
-                "no answer came from the agent in the time given; one of an earlier version than this program must be restarted"
+                "no response from the agent before the deadline; restart it if it is older than this program"
             )
-        return NoAnswerError("no answer came in the time given")
+        return NoAnswerError("no response before the deadline")
 
     def complete(self, call: Call, result: ReplyBody | RequestError) -> None:
         if not call.finished:
@@ -396,7 +394,7 @@ class Exchange:
 
 def _unknown(call: Call, refusal: RequestError | None) -> OutcomeUnknownError:
     """Return the error of a call that may have taken effect; `refusal` answered another attempt."""
-    doubt = call.doubt.text if call.doubt else "no answer came in time"
+    doubt = call.doubt.text if call.doubt else "no response before the deadline"
     another = f"; another attempt was refused: {refusal.text}" if refusal else ""
     return OutcomeUnknownError(f"{doubt}; the write may or may not have taken effect{another}")
 

@@ -56,9 +56,9 @@ class _RoutedCall:
 
     def __init__(self, body: Body) -> None:
         self.body = body
-        """The request, or that for the next part of a list."""
+        """The request, or the request for the next page of a list."""
         self.refusals = 0
-        """How often a cluster has said `moved`."""
+        """Number of `moved` replies so far."""
         self.core: ClientCore | None = None
         self.attempt: Call | None = None
         """The current attempt on `core`, or None while the request waits."""
@@ -132,7 +132,7 @@ class CoreWithGroups:
             self.first.start(call, now)
             return
         if len(self._trips) >= (MAX_CALLS if call.token == self.first.token else MAX_CALLS - OWN_CALLS):
-            raise BusyError("too many requests of this client are under way; wait for some to end")
+            raise BusyError("too many requests in flight on this client; wait for some to complete")
         trip = self._trips[call] = _RoutedCall(call.body)
         if (way := self._route(call, trip)) is None:
             return
@@ -210,7 +210,7 @@ class CoreWithGroups:
     def _go(self, call: Call, trip: _RoutedCall, now: float) -> None:
         """Send the call to the cluster that owns its keys, unless its deadline has passed."""
         if now >= call.deadline:
-            self._finish_trip(call, NoLeaderError("these keys are on their way to another cluster: try again"))
+            self._finish_trip(call, NoLeaderError("these keys are being moved to another cluster: try again"))
             return
         if (way := self._route(call, trip)) is not None:
             self._send(call, trip, way, now)
@@ -381,7 +381,7 @@ class CoreWithGroups:
         """Drop removed groups. Calls that may have taken effect there keep waiting for their
         reply."""
         known = {group.cluster_id for group in self._homes.groups.values()}
-        for cluster_id in [one for one in self.groups if one not in known]:
+        for cluster_id in [cached_id for cached_id in self.groups if cached_id not in known]:
             self._fetch_views(self.groups[cluster_id], now)
             core = self.groups[cluster_id].core
             for subscription in core.abandon_subscriptions():

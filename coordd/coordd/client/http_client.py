@@ -81,7 +81,7 @@ class Tls:
         else:
             context.load_default_certs()
         if self.key_file and not self.cert_file:
-            raise ConfigError(f"{self.key_file} is the key of a client's certificate: that is needed too")
+            raise ConfigError(f"{self.key_file} is a client key, but no client certificate was given")
         _load(self.key_file, Path.read_bytes)  # `load_cert_chain` would name the certificate in its error
         # Without a password, OpenSSL would ask for one on the terminal if the key is encrypted.
         _load(self.cert_file, lambda file: context.load_cert_chain(file, self.key_file, password=""))
@@ -141,7 +141,7 @@ class HttpClient(AnyClient):
 
     def _reset_threads(self) -> None:
         self._subscribed: WeakSet[HttpSubscribed] = WeakSet()
-        """Those whose thread is alive."""
+        """Subscriptions whose thread is still running."""
         self._pool = ThreadPoolExecutor(AT_ONCE, "coordd-http")
         self.renewer = Renewer(lambda ask: begin(self.ask, ask))  # renewals don't wait for the pool
 

@@ -81,10 +81,12 @@ def acquire(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
     """Join the queue, or keep waiting in it, until the lock is granted, and set `hold.tokens`.
     Raises: ConflictError if the lock is not free and `wait` is 0; LockTakenError on timeout;
     LockLostError if the session may have expired."""
-    of = hold.settings
-    if of.as_consul:
-        place = yield from semaphores.take(of.name, hold.session, of.places, of.wait, lambda: hold.guard.lost, clock)
-        hold.tokens = (place,)
+    settings = hold.settings
+    if settings.as_consul:
+        index = yield from semaphores.take(
+            settings.name, hold.session, settings.places, settings.wait, lambda: hold.guard.lost, clock
+        )
+        hold.tokens = (index,)
     else:
         hold.tokens = yield from _take_surely(hold, clock)
         hold.guard.waits = False
@@ -107,7 +109,7 @@ def _take_surely(hold: Hold, clock: Callable[[], float]) -> Steps[tuple[Index, .
         except (NotFoundError, InvalidError) as error:
             if hold.guard.is_certain:
                 raise
-            raise LockLostError(f"lock {hold.settings.name!r}: the session has ended while it waited") from error
+            raise LockLostError(f"lock {hold.settings.name!r}: the session expired while waiting") from error
         if hold.guard.is_certain:
             break
     return tokens
@@ -158,37 +160,37 @@ def end_session(hold: Hold) -> Steps[None]:
 
 
 def _release_locks(hold: Hold) -> Steps[None]:
-    of = hold.settings
-    if of.as_consul:
-        yield from semaphores.leave(of.name, hold.session, of.places)
+    settings = hold.settings
+    if settings.as_consul:
+        yield from semaphores.leave(settings.name, hold.session, settings.places)
     elif not hold.by_old_commands:
-        yield request_types.write(ReleaseLocks(hold.session, tuple(wanted.name for wanted in of.wanted)))
+        yield request_types.write(ReleaseLocks(hold.session, tuple(wanted.name for wanted in settings.wanted)))
     elif hold.tokens:
-        yield request_types.write(LockRelease(of.name, hold.token))
+        yield request_types.write(LockRelease(settings.name, hold.token))
     else:
-        yield request_types.write(LockCancel(of.name, hold.session))
+        yield request_types.write(LockCancel(settings.name, hold.session))
 
 
 def _take(
     hold: Hold, wanted: tuple[WantedLock, ...], wait: float | None, clock: Callable[[], float]
 ) -> Steps[tuple[Index, ...]]:
-    of = hold.settings
+    settings = hold.settings
     deadline = None if wait is None else clock() + wait
     # The servers remove the request from the queue after this time. A waiter without a deadline needs no such
     # limit: if it dies, its session ends.
     wait_ms = _FOREVER_MS if wait is None else int(min(wait * 1000, _FOREVER_MS))
-    command = AcquireLocks(hold.session, wanted, wait_ms, _user(of.purpose), of.refuse_circle)
+    command = AcquireLocks(hold.session, wanted, wait_ms, _user(settings.purpose), settings.refuse_circle)
     try:
         granted = yield from _ask_for(hold, command)
     except (ConflictError, InvalidError) as error:
-        if not _is_unknown(error) or wanted != (WantedLock(of.name),):
+        if not _is_unknown(error) or wanted != (WantedLock(settings.name),):
             raise
         hold.by_old_commands = True
         return (yield from _take_by_old_commands(hold, wait_ms, deadline, clock))
     if granted.tokens:
         return granted.tokens
     if wait_ms == 0:
-        raise request_types.unheld(granted.lock or of.name, granted.holder)
+        raise request_types.unheld(granted.lock or settings.name, granted.holder)
     # Read once without waiting. The entry that added the request to the queue may also have granted it.
     index = granted.index - 1
     while True:
@@ -201,7 +203,7 @@ def _take(
         if locks.lost:
             raise LockLostError(f"lock {locks.lost[0].name!r} was released by an operator: {locks.lost[0].reason}")
         if not locks.waiting:
-            raise LockTakenError(f"lock {of.name!r}: the place in the queue ended before the lock was granted")
+            raise LockTakenError(f"lock {settings.name!r}: removed from the queue before the lock was granted")
 
 
 def _ask_for(hold: Hold, command: AcquireLocks) -> Steps[AcquiredLocks]:
@@ -215,32 +217,34 @@ def _ask_for(hold: Hold, command: AcquireLocks) -> Steps[AcquiredLocks]:
 def _take_by_old_commands(
     hold: Hold, wait_ms: int, deadline: float | None, clock: Callable[[], float]
 ) -> Steps[tuple[Index, ...]]:
-    of = hold.settings
-    grant = request_types.expect((yield request_types.write(LockAcquire(of.name, hold.session, wait_ms))), LockGrant)
+    settings = hold.settings
+    grant = request_types.expect(
+        (yield request_types.write(LockAcquire(settings.name, hold.session, wait_ms))), LockGrant
+    )
     if not grant.token and wait_ms == 0:
-        raise request_types.unheld(of.name, grant.holder)
+        raise request_types.unheld(settings.name, grant.holder)
     token, index = grant.token, 0
     while not token:
         left = _time_left(hold, deadline, clock)
-        answer = yield request_types.read(ListLocks(of.name), index=index, wait=left if index else 0.0)
+        answer = yield request_types.read(ListLocks(settings.name), index=index, wait=left if index else 0.0)
         index = answer.index
         lock = next(iter(request_types.expect(answer.value, Locks).locks), None)
         if lock is not None and lock.holder == hold.session:
             token = lock.token
         elif lock is None or all(each.session != hold.session for each in lock.waiters):
-            raise LockTakenError(f"lock {of.name!r}: the place in the queue was lost before the lock was granted")
+            raise LockTakenError(f"lock {settings.name!r}: removed from the queue before the lock was granted")
     return (token,)
 
 
 def _time_left(hold: Hold, deadline: float | None, clock: Callable[[], float]) -> float:
     """Return the seconds that the next blocking read may take. Raises: LockLostError if the session
     may have ended, LockTakenError if the time to wait is over."""
-    of = hold.settings
+    settings = hold.settings
     if hold.guard.lost:
-        raise LockLostError(f"lock {of.name!r}: the session has ended while it waited")
+        raise LockLostError(f"lock {settings.name!r}: the session expired while waiting")
     left = _MAX_WAIT_SECONDS if deadline is None else min(_MAX_WAIT_SECONDS, deadline - clock())
     if left <= 0:
-        raise LockTakenError(f"lock {of.name!r} was not granted within the time that it was to be waited for")
+        raise LockTakenError(f"lock {settings.name!r} was not granted before the wait timed out")
     return left
 
 

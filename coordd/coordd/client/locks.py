@@ -85,9 +85,9 @@ class LockSettings:
         if self.places < 1:
             raise InvalidError(f"lock {self.name!r}: limit must be at least 1, not {self.places}")
         if not MIN_TTL_SECONDS <= self.ttl < math.inf:
-            raise InvalidError(f"lock {self.name!r}: a TTL is a time from {MIN_TTL_SECONDS} s, not {self.ttl} s")
+            raise InvalidError(f"lock {self.name!r}: ttl must be at least {MIN_TTL_SECONDS} s, not {self.ttl} s")
         if self.wait is not None and not self.wait >= 0:
-            raise InvalidError(f"lock {self.name!r}: wait must be a time from 0 s, not {self.wait} s")
+            raise InvalidError(f"lock {self.name!r}: wait must be at least 0 s, not {self.wait} s")
         if self.session and self.as_consul:
             raise InvalidError(
                 f"lock {self.name!r}: a Consul-compatible semaphore needs its own session; use fenced=True"
@@ -204,7 +204,7 @@ class Hold:
         """Raise LockLostError unless the lock is certain to be held now."""
         name = self.settings.name
         if self.guard.lost:
-            raise LockLostError(f"lock {name!r} is no longer surely held, {self.guard.why}: stop what depends on it")
+            raise LockLostError(f"lock {name!r} may be lost, {self.guard.why}: stop the work that it protects")
         if not self.tokens:
             raise LockLostError(f"lock {name!r} is not held")
 
@@ -260,7 +260,7 @@ class LockState:
         hold.check()
         if not self.is_fenced:
             raise InvalidError(
-                f"lock {self.name!r} has no fencing tokens, since Consul's clients share it: take it `fenced`"
+                f"lock {self.name!r} has no fencing tokens because it is Consul-compatible: use fenced=True"
             )
         return hold.fences[0]
 
@@ -293,7 +293,7 @@ class LockState:
 
     def _held(self) -> Hold:
         if self._hold is None:
-            raise LockLostError(f"lock {self.name!r} was not taken")
+            raise LockLostError(f"lock {self.name!r} was not acquired")
         return self._hold
 
 

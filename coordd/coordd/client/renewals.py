@@ -32,7 +32,7 @@ T = TypeVar("T")
 MAX_TOGETHER = 500
 """Maximum number of sessions per renewal request."""
 _BATCH_WINDOW_FRACTION = 1 / 6
-"""Sessions that are due within this share of their TTL are renewed along with those due now."""
+"""Sessions that are due within this fraction of their TTL join the current batch."""
 _MAX_REQUESTS = 8
 """Number of renewals that may be under way at the same time."""
 _MAX_TIMEOUT_SECONDS = 30.0
@@ -68,7 +68,7 @@ class Renewals:
         of_session = self._sessions.setdefault(hold.session, {})
         for name in names:
             if of_session.get(name, hold) is not hold:
-                raise InvalidError(f"lock {name!r} is taken in this session already: use that one")
+                raise InvalidError(f"lock {name!r} is already held by this session: reuse that lock")
         of_session.update(dict.fromkeys(names, hold))
         self._held[hold] = tell
         self._renewal_at = min(self._renewal_at, self._clock() + hold.guard.until_renewal)
@@ -121,18 +121,18 @@ class Renewals:
         if len(self._asked) == _MAX_REQUESTS:
             self._renewal_at = math.inf
             return []
-        asked = set().union(*self._asked)
+        in_flight = set().union(*self._asked)
         waits = sorted(
-            ((hold.guard.until_renewal, hold) for hold in self._held if hold.session not in asked),
+            ((hold.guard.until_renewal, hold) for hold in self._held if hold.session not in in_flight),
             key=lambda each: each[0],
         )
         if not waits or waits[0][0] > 0:
             self._renewal_at = now + waits[0][0] if waits else math.inf
             return []
-        along = dict.fromkeys(
+        batch = dict.fromkeys(
             hold.session for wait, hold in waits if wait <= _BATCH_WINDOW_FRACTION * hold.settings.ttl
         )
-        sessions = set(islice(along, self._maximum))
+        sessions = set(islice(batch, self._maximum))
         self._asked.append(sessions)
         return [hold for _, hold in waits if hold.session in sessions]
 

@@ -122,7 +122,7 @@ def write_body(command: Command) -> Write:
     try:
         encoded = encode(command)
     except (OverflowError, UnicodeEncodeError) as error:
-        raise InvalidError(f"the command holds a number or text that can't be kept: {error}") from error
+        raise InvalidError(f"the command contains a number or string that can't be encoded: {error}") from error
     if len(encoded) > MAX_COMMAND_BYTES:
         raise InvalidError(f"the command has {len(encoded)} bytes, more than the {MAX_COMMAND_BYTES} allowed")
     return Write(msgspec.Raw(encoded))
@@ -163,7 +163,7 @@ def require_readable(body: Read) -> Read:
     try:
         _reads.decode(_encoder.encode(body))
     except (*UNREADABLE, OverflowError, TypeError, UnicodeEncodeError) as error:
-        raise InvalidError(f"this can't be asked for: {error}") from error
+        raise InvalidError(f"invalid query: {error}") from error
     return body
 
 
@@ -185,7 +185,7 @@ def kv_put(
     fence: Fence | None = None,
 ) -> ClientRequest[Done]:
     if not isinstance(value, str | bytes | bytearray | memoryview):
-        raise InvalidError(f"the value of key {key!r} must be text or bytes, not {type(value).__name__}")
+        raise InvalidError(f"the value of key {key!r} must be str or bytes, not {type(value).__name__}")
     return _done(KvPut(key, value.encode() if isinstance(value, str) else value, flags, cas, acquire, release, fence))
 
 
@@ -266,7 +266,7 @@ def written(reply: ReplyBody) -> Done | LockGrant:
 
 def outdated(agent: str) -> ConflictError:
     return ConflictError(
-        f"the agent at {agent} is of an earlier version than this program, and this needs feature level 5 or a later one: "
+        f"the agent at {agent} is older than this program, and this needs feature level 5 or later: "
         "restart coordd-agent there"
     )
 

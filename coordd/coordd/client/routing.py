@@ -72,7 +72,7 @@ class KeyRouter:
         """The prefixes owned by groups, sorted."""
 
     def learn(self, groups: Groups, index: Index) -> None:
-        self.groups = {one.name: one for one in groups.groups}
+        self.groups = {entry.name: entry for entry in groups.groups}
         self._homes = ShardMap((one.prefix, one.cluster) for one in groups.homes)
         self._prefixes = sorted(one.prefix for one in groups.homes if one.cluster in self.groups)
         self.index = index
@@ -95,8 +95,8 @@ class KeyRouter:
         return Route(group, _with_index_of(body, group.number), following)
 
     def _by_name(self, body: Elsewhere) -> Route:
-        group, asked = self.groups.get(body.datacenter), unwrap_forwarded(body)
-        return Route(None, body) if group is None or asked is None else Route(group, asked)
+        group, inner = self.groups.get(body.datacenter), unwrap_forwarded(body)
+        return Route(None, body) if group is None or inner is None else Route(group, inner)
 
     def _page(self, body: Read, query: KvList) -> tuple[Read, str]:
         """Restrict a page to one cluster's keys if the list spans several, and also return the next
@@ -107,7 +107,7 @@ class KeyRouter:
         behind = query.after[1:] if query.after.startswith(_FROM) else f"{query.after}\0" if query.after else ""
         first, last = max(query.prefix, behind), prefix_end(query.prefix)
         borders = sorted({*inside, *filter(None, map(prefix_end, inside))})
-        end = next((one for one in borders if one > first and one != last), "")
+        end = next((border for border in borders if border > first and border != last), "")
         part = replace(query, after="", part=(first, end))
         return replace(body, query=part), _FROM + end if end else ""
 

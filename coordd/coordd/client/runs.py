@@ -33,7 +33,7 @@ def are_done(last: KvPair | None, turns: KvPair | None) -> tuple[str, ...]:
 
 
 def with_turn(done: tuple[str, ...], turn: str) -> bytes:
-    kept = [*(one for one in done if one != turn), turn][-_MAX_TURNS:]
+    kept = [*(run_id for run_id in done if run_id != turn), turn][-_MAX_TURNS:]
     while len(encoded := msgspec.json.encode(kept)) > _MAX_BYTES and len(kept) > 1:
         del kept[: len(kept) // 2]
     return encoded

@@ -61,7 +61,7 @@ def take(
             raise _used_as_mutex_error(name, places)
         holders = _holders(name, lock, places) & {pair.session for pair in pairs if pair is not lock}
         if lost():
-            raise LockLostError(f"semaphore {name!r}: the session may have ended while it waited")
+            raise LockLostError(f"semaphore {name!r}: the session may have expired while waiting")
         tries -= 1
         if len(holders) < places and (left > 0 or (wait == 0 and tries > 0)):
             done = yield _write(name, places, holders | {session}, lock)
@@ -112,7 +112,7 @@ def _holders(name: str, lock: KvPair | None, places: int) -> set[str]:
     except msgspec.MsgspecError as error:
         raise ConflictError(f"the key {lock.key!r} is not a valid semaphore: {error}") from error
     if state.limit != places:
-        raise ConflictError(f"{name!r} has {state.limit} places for others, not {places}")
+        raise ConflictError(f"{name!r} is already in use with limit {state.limit}, not {places}")
     return set(state.holders)
 
 
@@ -120,7 +120,7 @@ def _is_etcds(name: str, session: str, pairs: tuple[KvPair, ...], lock: KvPair |
     """Return whether an etcd client holds the lock or is next. Its key NAME/LEASE counts only if it
     is older than both the holder list and this session's key."""
     claims = [pair.create_index for pair in pairs if pair.session == lease_session(pair.key.removeprefix(f"{name}/"))]
-    others = [one.create_index for one in pairs if one is lock or one.session == session]
+    others = [pair.create_index for pair in pairs if pair is lock or pair.session == session]
     return bool(claims and others) and min(claims) < min(others)
 
 

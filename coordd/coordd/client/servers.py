@@ -266,6 +266,6 @@ class Doubt:
             return ""
         self._reported = True
         return (
-            f"no server of this program's cluster answers, but {', '.join(sorted(self._lists))} of another one: "
-            "start the others, or restart this program if it belongs there"
+            f"only servers of another cluster respond ({', '.join(sorted(self._lists))}): "
+            "start this cluster's servers, or restart this program to switch clusters"
         )

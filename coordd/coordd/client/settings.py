@@ -27,7 +27,7 @@ def clock() -> float:
 def seconds(value: object) -> float:
     """Return a number of seconds. Raises: InvalidError if the client's thread can't use it."""
     if not isinstance(value, int | float) or not abs(value) <= _MAX_SECONDS:
-        raise InvalidError(f"a time must be a number of seconds, not {value!r}")
+        raise InvalidError(f"a duration must be a number of seconds, not {value!r}")
     return value
 
 

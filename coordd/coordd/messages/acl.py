@@ -51,8 +51,8 @@ class Grants(RecordShape, frozen=True):
 
 
 class AclConfigure(CommandOfLevel2, frozen=True, tag="ac"):
-    """Enable ACLs, or change the default for what no rule mentions. While ACLs are off, anybody may
-    enable them."""
+    """Enable ACLs, or change the default policy. While ACLs are disabled, anybody may enable
+    them."""
 
     default: Literal["deny", "allow"] = "deny"
     disabled: Annotated[bool, since(5)] = False
@@ -61,7 +61,7 @@ class AclConfigure(CommandOfLevel2, frozen=True, tag="ac"):
 
 
 class AclStart(CommandOfLevel2, frozen=True, tag="ae"):
-    """Create the first management token, with everything that Consul keeps of a token."""
+    """Bootstrap ACLs: create the first management token, with all of Consul's token fields."""
 
     accessor: str
     secret_hash: bytes

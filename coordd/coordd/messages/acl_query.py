@@ -49,7 +49,7 @@ class Login(Wire, frozen=True, tag="li"):
 
 
 class TokenDetails(Row, frozen=True):
-    """What only clusters from feature level 2 on know about a token."""
+    """Token fields that exist from feature level 2 on."""
 
     grants: Grants = Grants()
     """The policies are repeated in `TokenInfo.policies`."""
@@ -62,7 +62,7 @@ class TokenDetails(Row, frozen=True):
     """Unix nanoseconds; 0 for tokens from before feature level 2."""
     method: str = ""
     sealed: str = ""
-    """Only shown to those who may write ACLs, like `key`. See `access/sealing.py`."""
+    """Requires acl:write to be shown, as does `key`. See `access/sealing.py`."""
     key: str = ""
     policy_ids: tuple[str, ...] = ()
     """Ids of `grants.policies`, in the same order."""

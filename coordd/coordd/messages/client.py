@@ -293,13 +293,13 @@ class View(Wire, frozen=True, tag="vw"):
     value: QueryResult
     filtered: bool = False
     changed: Index = 0
-    """Index of the last change to what the query covers, or 0 from an older server."""
+    """Index of the last change that affects the query, or 0 from an older server."""
 
 
 class Renewed(Wire, frozen=True, tag="rw"):
     ttl_ms: int
     gone: tuple[str, ...] | None = None
-    """Which of several sessions are gone or expiring. None if only the first one was looked at."""
+    """The sessions that are gone or expiring. None if the server checked only the first session."""
     lost: tuple[LostLock, ...] = ()
     """Locks that an operator has taken from these sessions."""
 
@@ -353,7 +353,7 @@ class Servers(Wire, frozen=True, tag="sl"):
             for entry in self.servers
             for address in (entry.client_address, entry.client_name)
         }
-        return tuple(ServerElsewhere(*one) for one in sorted(pairs) if one[0])
+        return tuple(ServerElsewhere(*pair) for pair in sorted(pairs) if pair[0])
 
 
 class PeerInfo(Row, frozen=True):
@@ -403,7 +403,7 @@ class ClusterHealth(Wire, frozen=True, tag="hl"):
     """How many voters may fail before the cluster stops."""
     servers: tuple[ServerHealth, ...]
     advice: tuple[str, ...] = ()
-    """Sentences about what the leader is about to do about its servers, or is waiting for."""
+    """Messages about the membership changes that the leader plans or is waiting for."""
 
 
 class LogRecord(Row, frozen=True):

@@ -207,7 +207,7 @@ class RegisterClient(CommandOfLevel1, frozen=True, tag="wr"):
 
 
 class ExpireClients(CommandOfLevel1, frozen=True, tag="wx"):
-    """Forget clients that have been silent for long. The leader proposes this."""
+    """Expire idle client registrations. The leader proposes this."""
 
     term: Term
     clients: tuple[int, ...]
@@ -388,7 +388,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="ok", omit_defaults
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag="no", omit_defaults=True):
-    """The command was wrong, and had no effect. `code` is one of those of `errors.RequestError`."""
+    """The command was rejected and had no effect. `code` is an `errors.RequestError` code."""
 
     index: Index
     code: str

@@ -66,7 +66,7 @@ class InviteDatacenter(CommandOfLevel7, frozen=True, tag="di"):
     expires: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
     """Unix nanoseconds."""
     offer: Annotated[Offer | None, since(9)] = None
-    """Its token is made when the guest joins."""
+    """The offer's token is created when the invited cluster joins."""
 
 
 class JoinDatacenter(CommandOfLevel7, frozen=True, tag="dj"):
@@ -82,10 +82,10 @@ class JoinDatacenter(CommandOfLevel7, frozen=True, tag="dj"):
     secret: bytes = b""
     """The secret of an invitation. The sender then needs no token."""
     shown_hash: Annotated[bytes, since(9)] = b""
-    """SHA-256 of the token that the other cluster's servers show here. A guest of an earlier
-    version shows the secret of its invitation instead."""
+    """SHA-256 of the token that the remote cluster's servers present. An invited cluster of an
+    earlier version presents the invitation's secret instead."""
     offer: Annotated[Offer | None, since(9)] = None
-    """What the other cluster may do here. With an invitation, its offer counts."""
+    """The remote cluster's permissions here. An invitation's offer takes precedence."""
 
 
 class RenewDatacenter(CommandOfLevel7, frozen=True, tag="dr"):

@@ -132,7 +132,7 @@ class Put(RecordShape, frozen=True, tag="p"):
     """The session to which the key is attached; "" for none. None keeps the present one, and gives
     `not-found` if there is no such key."""
     previous: bool = False
-    """Return what was there before."""
+    """Return the previous key-value pair."""
 
 
 @final
@@ -214,7 +214,7 @@ class SetHistory(CommandOfLevel5, frozen=True, tag="kh"):
     keep_ms: _Count = 300_000
     """Older events may be deleted, together with the next changes."""
     keep_bytes: _Count = 64 << 20
-    """Largest size of all events. Above it the oldest are deleted, however young they are."""
+    """Maximum total size of events. Above it the oldest are deleted, regardless of `keep_ms`."""
     first_use: bool = False
     """Change the settings only if nobody has done so yet. In any case `ok` tells whether the
     history is on. Any write access is enough for this."""
@@ -258,7 +258,7 @@ class ListKvEvents(Wire, frozen=True, tag="qke"):
     place: _Count = 0
     """How many changes of `revision` the client has seen; 0 for all of them."""
     previous: bool = False
-    """Include what was there before each change."""
+    """Include the previous key-value pair in each event."""
 
 
 class GetHistory(Wire, frozen=True, tag="qkh"):

@@ -1,4 +1,4 @@
-"""Describes requests and replies in logs for people, without secrets and long values."""
+"""Formats requests and replies for logs, omitting secrets and shortening long values."""
 
 from typing import Any
 
@@ -27,9 +27,9 @@ _SECRET_OF = {
     ExpireClients: "clients",
     local.RegisterService: "checks",
 }
-"""Secret fields of certain messages: keys that seal secrets, the identity of a client, with which
-anybody could use up its numbers, checks, whose URLs may contain passwords, and the id of an agent's
-run, which proves to whom a node belongs."""
+"""Secret fields of specific messages: sealing keys, tokens, client ids (with which anybody could
+use up the client's sequence numbers), and checks, whose URLs may contain passwords. `run` in
+`_SECRET` is an agent's run id, which proves node ownership."""
 MEMBER_CHANGES = (
     wire.BootstrapRequest,
     wire.AddServerRequest,
@@ -38,7 +38,7 @@ MEMBER_CHANGES = (
     wire.ChangeKeyRequest,
     wire.TransferRequest,
 )
-"""Requests of operators that change the servers of the cluster, or which of them leads."""
+"""Operator requests that change cluster membership or leadership."""
 _CHANGES = (
     wire.Write,
     Login,
@@ -53,7 +53,7 @@ _CHANGES = (
 
 
 def changes(body: wire.Body | local.LocalBody) -> bool:
-    """Return whether this request is meant to change something."""
+    """Return whether the request is a write."""
     if isinstance(body, Elsewhere):
         inner = unwrap_forwarded(body)
         return inner is None or changes(inner)
@@ -80,9 +80,8 @@ def described_request(body: wire.Body | local.LocalBody) -> tuple[str, str]:
 
 
 def outcome(reply: wire.ReplyBody) -> dict[str, Any]:
-    """Return the outcome of a request for the audit log, with the reason and the index. `outcome`
-    is "done", "denied", "refused" (a condition did not hold, or the request made no sense) or
-    "unknown"."""
+    """Return a request's outcome, reason and index for the audit log. `outcome` is "done",
+    "denied", "refused" (a condition failed, or the request was invalid) or "unknown"."""
     match reply:
         case wire.Error(code=code, text=text):
             kind = {"denied": "denied", "outcome-unknown": "unknown"}.get(code, "refused")
@@ -113,8 +112,8 @@ def _shown(name: str, value: object) -> str:
     if name == "steps" and isinstance(value, tuple):
         value = [type(step.change).__name__ for step in value if step.change is not None]
     if name == "operation":
-        value = [f"{type(one).__name__} {one.key}" for one in parts(value)]  # type: ignore[arg-type]  # an `Operation`
-    # Readers of the log may lack the right to read keys or events, so only the length of their content is shown.
+        value = [f"{type(part).__name__} {part.key}" for part in parts(value)]  # type: ignore[arg-type]  # an `Operation`
+    # Readers of the log may lack permission to read keys or events, so only the length is shown.
     return shortened(f"<{len(value)} bytes>" if isinstance(value, bytes) else repr(value))
 
 

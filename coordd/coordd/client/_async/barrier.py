@@ -39,7 +39,7 @@ class AsyncBarrier:
 
     def __init__(self, client: AsyncRequests, name: str, parties: int, *, party: str = "") -> None:
         if parties < 1:
-            raise InvalidError(f"barrier {name!r}: {parties} parties can't arrive")
+            raise InvalidError(f"barrier {name!r}: parties must be at least 1, not {parties}")
         self.name = name
         self.party = party or f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
         self._client = client
@@ -95,4 +95,4 @@ def _round_in(name: str, pair: KvPair | None) -> _Round:
     try:
         return msgspec.json.decode(pair.value or b"", type=_Round) if pair is not None else _Round()
     except msgspec.MsgspecError as error:
-        raise ConflictError(f"the key {name!r} is used for something else than a barrier") from error
+        raise ConflictError(f"the key {name!r} is in use, but not as a barrier") from error

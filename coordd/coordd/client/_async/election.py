@@ -68,9 +68,9 @@ class AsyncElection(AsyncLock):
         try:
             done = await self._client.ask(elections.proclaim(fence, self.session, value))
         except ConflictError as error:
-            raise LockLostError(f"election {self.name!r}: another leads") from error
+            raise LockLostError(f"election {self.name!r}: this candidate is no longer the leader") from error
         if not done.ok:
-            raise LockLostError(f"election {self.name!r}: another leads")
+            raise LockLostError(f"election {self.name!r}: this candidate is no longer the leader")
         self.value = value
 
     async def resign(self) -> None:

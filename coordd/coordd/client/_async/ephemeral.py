@@ -38,7 +38,7 @@ class _AsyncKept(ABC):
 
     def __init__(self, client: AsyncRequests, ttl: float) -> None:
         if not MIN_TTL_SECONDS <= ttl <= 86_400:
-            raise InvalidError(f"a TTL is a time from {MIN_TTL_SECONDS:g} s to a day, not {ttl} s")
+            raise InvalidError(f"ttl must be between {MIN_TTL_SECONDS:g} s and one day, not {ttl} s")
         self._client = client
         self._ttl = ttl
         self._ended = Event()
@@ -108,7 +108,7 @@ class AsyncEphemeralKey(_AsyncKept):
         for _ in range(_TRIES):
             existing = await self._client.kv_get(key)
             if existing is not None and not existing.session:
-                refused = "it is there already, and does not end with a process"
+                refused = "it already exists and is not ephemeral"
                 break
             # The key may still belong to a process that was killed, until its session ends. Replace it.
             free = (

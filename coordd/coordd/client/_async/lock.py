@@ -76,7 +76,7 @@ class AsyncLock(LockState):
         free and `wait` is 0, LockTakenError if it was not granted in time, or another
         RequestError."""
         if self._hold is not None:
-            raise InvalidError(f"lock {self.name!r}: one AsyncLock is taken once; make another")
+            raise InvalidError(f"lock {self.name!r}: each AsyncLock can be acquired only once; create a new one")
         attempts = locks.Attempts(self._settings, clock)
         while True:
             try:
@@ -134,15 +134,15 @@ class AsyncLock(LockState):
                     pairs = request_types.expect(result.value, KvPairs).pairs
                     if not semaphores.has_slot(of.name, hold.session, of.places, pairs):
                         why = (
-                            "the token may no longer read its place"
+                            "the token may no longer read its slot"
                             if result.filtered
-                            else "its place was deleted or replaced"
+                            else "its slot was deleted or replaced"
                         )
                         return lose(hold, why)
             except PASSING:
                 await sleep(locks.PAUSE_SECONDS)
             except CoorddError as error:
-                return lose(hold, f"its place can't be watched: {error}")
+                return lose(hold, f"its slot can't be watched: {error}")
 
     async def _quietly(self, steps: Steps[None]) -> None:
         with suppress(CoorddError):
@@ -154,9 +154,7 @@ class AsyncLock(LockState):
         not held, InvalidError for another client."""
         self.check()
         if client is not self._client:
-            raise InvalidError(
-                f"lock {self.name!r} is held by another client, which would end the session without asking"
-            )
+            raise InvalidError(f"lock {self.name!r} is held by another client, so its session can't be shared")
         return self.session
 
     async def upgrade(self, wait: float | None = None) -> None:

@@ -57,5 +57,5 @@ async def mark_done(client: AsyncRequests, lock: AsyncLock, done: tuple[str, ...
     try:
         await client.kv_put(runs.turns_key(lock.name), runs.with_turn(done, turn), fence=lock.fence)
     except DeniedError:
-        _log.warning("only the last turn is remembered: the token may not write the key %r", runs.turns_key(lock.name))
+        _log.warning("only the last run id is recorded: the token may not write the key %r", runs.turns_key(lock.name))
     await client.kv_put(runs.last_key(lock.name), turn, fence=lock.fence)

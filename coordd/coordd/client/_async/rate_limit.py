@@ -31,7 +31,7 @@ class AsyncRateLimit:
 
     def __init__(self, client: AsyncRequests, name: str, per_second: float, *, ttl: float = 15.0) -> None:
         if not per_second > 0:
-            raise InvalidError(f"rate {name!r}: {per_second} per second would allow nothing")
+            raise InvalidError(f"rate {name!r}: per_second must be positive, not {per_second}")
         self.per_second = per_second
         self.members = 1
         self._group = AsyncMembers(client, name, ttl, per_second, "per second")
@@ -58,7 +58,7 @@ class AsyncRateLimit:
             now = clock()
             at = max(now, self._next_at)
             if timeout is not None and at - now > timeout:
-                raise TimedOutError(f"rate {self._group.lock.name!r} allows the next one in {at - now:.3g} s only")
+                raise TimedOutError(f"rate {self._group.lock.name!r} exceeded: retry in {at - now:.3g} s")
             self._next_at = at + self.members / self.per_second
         if at > now:
             await sleep(at - now)

@@ -297,7 +297,7 @@ class AsyncRequests(ABC):
         """Return several locks for use in one `with` block. They are granted atomically: all or
         none. `AsyncLock.tokens` has the fencing token of each."""
         several = tuple(WantedLock(lock) if isinstance(lock, str) else lock for lock in wanted)
-        name = ", ".join(one.name for one in several)
+        name = ", ".join(lock.name for lock in several)
         settings = LockSettings(name, ttl, wait, lock_delay, node, purpose=purpose, several=several)
         return AsyncLock(self, settings, on_lost)
 

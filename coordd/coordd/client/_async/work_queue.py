@@ -86,9 +86,9 @@ class AsyncWorkQueue:
         self, client: AsyncRequests, name: str, *, ttl: float = 15.0, tries: int | None = 100, backoff: float = 1.0
     ) -> None:
         if len(name) > _MAX_NAME_LENGTH:
-            raise InvalidError(f"the name of a queue has up to {_MAX_NAME_LENGTH} characters, not {len(name)}")
+            raise InvalidError(f"a queue name must have at most {_MAX_NAME_LENGTH} characters, not {len(name)}")
         if tries is not None and tries < 1:
-            raise InvalidError(f"queue {name!r}: a job is tried at least once, not {tries} times")
+            raise InvalidError(f"queue {name!r}: tries must be at least 1, not {tries}")
         if not 0 <= backoff <= jobs.LONGEST_PAUSE_SECONDS:
             raise InvalidError(
                 f"queue {name!r}: backoff must be 0 to {jobs.LONGEST_PAUSE_SECONDS:g} s, not {backoff} s"
