@@ -85,7 +85,7 @@ class LockSettings:
         if self.places < 1:
             raise InvalidError(f"lock {self.name!r}: limit must be at least 1, not {self.places}")
         if not MIN_TTL_SECONDS <= self.ttl < math.inf:
-            raise InvalidError(f"lock {self.name!r}: ttl must be at least {MIN_TTL_SECONDS} s, not {self.ttl} s")
+            raise InvalidError(f"lock {self.name!r}: TTL must be at least {MIN_TTL_SECONDS} s, not {self.ttl} s")
         if self.wait is not None and not self.wait >= 0:
             raise InvalidError(f"lock {self.name!r}: wait must be at least 0 s, not {self.wait} s")
         if self.session and self.as_consul:

@@ -38,7 +38,7 @@ class _AsyncKept(ABC):
 
     def __init__(self, client: AsyncRequests, ttl: float) -> None:
         if not MIN_TTL_SECONDS <= ttl <= 86_400:
-            raise InvalidError(f"ttl must be between {MIN_TTL_SECONDS:g} s and one day, not {ttl} s")
+            raise InvalidError(f"TTL must be between {MIN_TTL_SECONDS:g} s and one day, not {ttl} s")
         self._client = client
         self._ttl = ttl
         self._ended = Event()
