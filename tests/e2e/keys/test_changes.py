@@ -120,5 +120,5 @@ def test_the_end_of_the_history_says_from_where_to_begin(cluster: Cluster) -> No
         client.kv_put("old", b"3")
         index = int(raised.value.hint) - 1
         assert next(client.changes(since=index)).events[0].pair.value == b"3"
-        with pytest.raises(FutureRevisionError, match="was it founded anew"):
+        with pytest.raises(FutureRevisionError, match="was it bootstrapped again"):
             next(client.changes(since=1 << 40))

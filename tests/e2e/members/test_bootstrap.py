@@ -134,7 +134,7 @@ def test_agents_and_programs_continue_with_a_rebootstrapped_cluster(tmp_path: Pa
                 assert program.kv_get("a") is None
                 program.kv_put("a", b"2")
                 wait_for(lambda: instances(program, "web"), "the agent to register again")
-            await_log(agent, "the cluster was founded anew")
+            await_log(agent, "the cluster was bootstrapped again")
         finally:
             agent.kill()
 

@@ -17,7 +17,7 @@ def test_rebootstrapped_cluster_stops_the_follower_even_with_a_higher_index() ->
     following = Following("a", 92, previous=False)
     (seen,) = following.take(page(93, "old"))
     for position in (following, Following("a", seen, previous=False)):
-        with pytest.raises(CompactedError, match=r"founded anew.* from index 127") as ended:
+        with pytest.raises(CompactedError, match=r"bootstrapped again.* from index 127") as ended:
             list(position.take(page(110, "new", applied=127)))
         assert ended.value.hint == "127"
 

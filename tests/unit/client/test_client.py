@@ -229,7 +229,7 @@ def test_a_server_with_another_key_than_the_pinned_one_is_not_used() -> None:
             """Not before the server has refused the handshake."""
             with pytest.raises(TimedOutError) as error:
                 ask()
-            return "failed: does it have the public key that was given for it?" in str(error.value)
+            return "failed: check the configured public key" in str(error.value)
 
         wait_until(lambda: told(lambda: client.kv_get("k")))
         assert told(lambda: client.request(InfoRequest(), server=server.address))

@@ -713,7 +713,7 @@ def test_an_unknown_outcome_says_where_the_doubt_comes_from_and_why_another_atte
     world.wait(3)
     doubt = "the write may or may not have taken effect"
     assert world.error(call).text == f"leadership was lost; {doubt}; another attempt was refused: no space left"
-    assert world.error(silent).text == f"no answer came in time; {doubt}"
+    assert world.error(silent).text == f"no response before the deadline; {doubt}"
 
 
 def test_a_result_is_believed_whatever_was_in_doubt_before() -> None:
@@ -936,7 +936,7 @@ def test_client_follows_a_rebootstrapped_cluster() -> None:
     world.says["m3"] = ""
     assert world.run(60) == "new"
     assert {"new0", "new1", "new2"} <= world.core.targets.keys()
-    assert [text.startswith("the cluster was founded anew") for text in world.core.complaints] == [True]
+    assert [text.startswith("the cluster was bootstrapped again") for text in world.core.complaints] == [True]
 
 
 @pytest.mark.parametrize(
@@ -956,7 +956,7 @@ def test_servers_of_another_cluster_do_not_lead_away_from_ones_own(says: dict[st
     assert world.run(60) == "old"
     world.says = dict.fromkeys(world.says, "old")
     assert world.run(60) == "old"
-    assert not any("founded anew" in text for text in world.core.complaints)
+    assert not any("bootstrapped again" in text for text in world.core.complaints)
 
 
 def test_a_key_is_doubted_until_its_server_is_up() -> None:
@@ -1263,7 +1263,7 @@ def test_refused_subscription_backs_off_and_is_logged_once() -> None:
         answered = len(asked)
         world.wait(0.2)
     assert 15 <= answered <= 40
-    assert [text.endswith("refused again and again: no more of them") for text in world.core.complaints] == [True]
+    assert [text.endswith("keeps being rejected: no more of them") for text in world.core.complaints] == [True]
 
 
 def test_a_denied_subscription_ends() -> None:

@@ -97,7 +97,7 @@ def test_name_resolves_to_all_its_addresses_until_a_server_is_up(monkeypatch: py
     named.targets(5)
     ((ended, error),) = named.core.take_completed()
     assert ended is call
-    assert str(error).endswith("in the time given: the name in s1:8311 can't be resolved")
+    assert str(error).endswith("before the deadline: the name in s1:8311 can't be resolved")
 
     named.known["s1:8311"] = ("10.0.0.1:8311", "10.0.0.2:8311")
     assert named.targets(1.1) == {"10.0.0.1:8311": "KEY", "10.0.0.2:8311": "KEY"}

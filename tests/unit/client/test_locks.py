@@ -268,7 +268,7 @@ def test_partly_refused_set_of_locks_leaves_nothing_held() -> None:
     outer = new_hold(LockSettings("b"), Clock())
     held.add(outer, list)
     both = LockSettings("a, b", several=(WantedLock("a"), WantedLock("b")), session=outer.session)
-    with pytest.raises(InvalidError, match="'b' is taken in this session already"):
+    with pytest.raises(InvalidError, match="'b' is already held by this session"):
         held.add(new_hold(both, Clock()), list)
     held.add(new_hold(LockSettings("a", session=outer.session), Clock()), list)
     twice = new_hold(LockSettings("c, c", several=(WantedLock("c"), WantedLock("c"))), Clock())
@@ -374,7 +374,7 @@ def test_a_waiter_notices_that_its_place_or_its_session_is_gone() -> None:
     _, _, steps = waiting(wait=None)
     asked(steps)
     asked(steps, LockGrant(5, position=1, holder="other"))
-    with pytest.raises(TimedOutError, match="place"):
+    with pytest.raises(TimedOutError, match="removed from the queue"):
         steps.send(locked(6, "other", 3, ()))
     _, hold, steps = waiting(wait=None)
     asked(steps)
@@ -501,7 +501,7 @@ def test_a_lock_that_became_free_with_the_request_for_it_is_not_waited_for() -> 
 
 def test_waiter_gets_the_reason_why_its_wait_ended() -> None:
     _, steps = waiting_for_two()
-    with pytest.raises(TimedOutError, match="place"):
+    with pytest.raises(TimedOutError, match="removed from the queue"):
         steps.send(of_session(9))
     _, steps = waiting_for_two()
     with pytest.raises(LockLostError, match="by an operator: repair"):
@@ -811,7 +811,7 @@ def test_the_error_of_the_work_is_not_hidden() -> None:
         with pytest.raises(ZeroDivisionError), client.lock("job"):
             raise ZeroDivisionError
         lock = client.lock("job")
-        with pytest.raises(LockLostError, match="not taken"):
+        with pytest.raises(LockLostError, match="not acquired"):
             lock.check()
 
 

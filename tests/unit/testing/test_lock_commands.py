@@ -122,7 +122,7 @@ def test_a_session_has_each_lock_once(client: Client) -> None:
     """The end of the inner block would free the lock of the outer one, which would not hear of it."""
     with client.lock("x", ttl=TTL) as held:
         for again in (client.lock("x", same_session_as=held), client.lock("x", same_session_as=held, shared=True)):
-            with pytest.raises(InvalidError, match="taken in this session already"):
+            with pytest.raises(InvalidError, match="already held by this session"):
                 again.acquire()
             again.release()
         with client.lock("y", same_session_as=held, ttl=TTL), pytest.raises(InvalidError):

@@ -58,7 +58,7 @@ async def test_holders_are_bounded_by_the_limit(served: Served) -> None:
         second = place(served)
         await second.acquire()
         assert sorted(await holders(served)) == sorted([first.session, second.session])
-        with pytest.raises(ConflictError, match="all 2 places"):
+        with pytest.raises(ConflictError, match="all 2 slots"):
             await place(served, wait=0).acquire()
         third = place(served)
         waiting = asyncio.ensure_future(third.acquire())
