@@ -61,7 +61,7 @@ def save(
         file, meta = save_in(call.link, file, keep, stale=stale)
     else:
         meta = save_as(call.link, file, stale=stale)
-    if not is_output(file):  # the sentence would follow the state in the same file
+    if not is_output(file):  # the message would be appended to the backup
         call.render.done(f"{file}: the state at index {meta.index}", **_facts(file, meta))
 
 
@@ -72,9 +72,9 @@ def check(call: Call, file: File) -> None:
     """Verify a backup and summarize its contents. Exit code 1 if it lacks the keys of a Raft group."""
     from coordd_cli.backups.files import opened
 
-    with opened(file) as found:
-        meta, groups = found.first.meta, {name: one.meta.rows.get("kv", 0) for name, one in found.groups.items()}
-        missing = found.missing()
+    with opened(file) as archive:
+        meta, groups = archive.first.meta, {name: one.meta.rows.get("kv", 0) for name, one in archive.groups.items()}
+        missing = archive.missing()
     facts = _facts(file, meta)
     if not call.render.json:
         del facts["rows"]
@@ -110,17 +110,17 @@ def restore(
     from coordd_cli.backups.files import opened, opened_at
 
     if dry_run and prefix is None:
-        raise UsageError("--dry-run compares keys: name their --prefix, or '' for all of them")
-    with opened_at(call, file, _moment(at), cluster) if at else opened(file) as found:
-        if missing := found.missing(prefix or ""):
+        raise UsageError("--dry-run requires --prefix; use '' for all keys")
+    with opened_at(call, file, _moment(at), cluster) if at else opened(file) as archive:
+        if missing := archive.missing(prefix or ""):
             call.render.note(_partial_message(file, missing))
         if prefix is not None:
-            _restore_keys(call, found, prefix, dry_run=dry_run)
+            _restore_keys(call, archive, prefix, dry_run=dry_run)
             return
-        index, left = backup_groups.restore(call.link, found)
+        index, left = backup_groups.restore(call.link, archive)
     call.render.done(f"{file}: restored, index {index}", file=str(file), index=index)
     if left:
-        call.render.note(f"the backup has no keys of these groups, which stay as they are: {', '.join(left)}")
+        call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
 
 
 def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) -> None:
@@ -137,12 +137,12 @@ def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) ->
     held = [one.key for one in changes if one.kind == "held" and one.then is not None]
     count = put_back(call.link, changes)
     then = f"{_utc(meta.time)}, index {meta.index}"
-    told = (
+    message = (
         f"keys restored as they were at {then}: {count}" if count else f"nothing to restore: all is as it was at {then}"
     )
-    call.render.done(told, keys=count, index=meta.index, new=new)
+    call.render.done(message, keys=count, index=meta.index, new=new)
     if new:
-        call.render.note(f"keys that are new since then stay: {shortened(' '.join(new))}")
+        call.render.note(f"keys created after the backup were kept: {shortened(' '.join(new))}")
     if held:
         call.render.note(f"keys that a session or lease holds now stay: {shortened(' '.join(held))}")
 
@@ -183,10 +183,10 @@ def show(
     *kinds, key = words
     if kinds not in ([], ["kv"]):
         raise UsageError(f"one key can be shown, not {' '.join(words)!r}")
-    with opened_at(call, file, _moment(at), cluster) if at else opened(file) as found:
-        if (owner := homes(found.first.meta.groups)(key)) in found.missing():
+    with opened_at(call, file, _moment(at), cluster) if at else opened(file) as archive:
+        if (owner := homes(archive.first.meta.groups)(key)) in archive.missing():
             raise CoorddError(_partial_message(file, [owner]))
-        value = next((one.value for one in found.all_keys() if one.key == key), None)
+        value = next((one.value for one in archive.all_keys() if one.key == key), None)
     if value is None:
         raise NotFoundError(f"there is no key {key!r} in {file}")
     sys.stdout.buffer.write(value)
@@ -213,7 +213,7 @@ def _moment(text: str) -> "Moment":
 
 
 def _last(time_: clock_time) -> datetime:
-    """Return when a clock last showed this time, here or in the time zone that is named."""
+    """Return the most recent occurrence of this time of day, in its time zone or the local one."""
     now = datetime.now(time_.tzinfo)
     today = datetime.combine(now, time_)
     return (today if today <= now else today - timedelta(days=1)).astimezone()

@@ -19,14 +19,15 @@ def completion(
     """Print a shell completion script. For bash, add eval "$(coordctl completion bash)" to ~/.bashrc."""
     from click.shell_completion import get_completion_class
 
-    found = get_completion_class(shell) if shell in SHELLS else None
-    if found is None:
+    completer = get_completion_class(shell) if shell in SHELLS else None
+    if completer is None:
         raise UsageError(f"there is no completion for {shell!r}; give one of {', '.join(SHELLS)}")
-    print(found(click.get_current_context().find_root().command, {}, "coordctl", COMPLETE).source())
+    print(completer(click.get_current_context().find_root().command, {}, "coordctl", COMPLETE).source())
 
 
 def answer(program: click.Command, question: str) -> int:
-    """Answer a shell that asks for a completion, by click: typer expects its own function."""
+    """Handle a shell's completion request with click, because typer expects its own shell
+    function."""
     from click.shell_completion import add_completion_class, shell_complete
 
     from coordd_cli.parsing.bash_completion import BashWords

@@ -104,7 +104,7 @@ class Invitation(msgspec.Struct, frozen=True):
 @command
 def list_datacenters(call: Call) -> None:
     """List the joined datacenters, nearest first, as seen by the server that answers."""
-    found = call.link.request(DatacentersRequest(), Datacenters)
+    datacenters = call.link.request(DatacentersRequest(), Datacenters)
     rows = [
         {
             "name": one.name,
@@ -116,7 +116,7 @@ def list_datacenters(call: Call) -> None:
             "cluster_id": one.cluster_id,
             "fault": one.fault,
         }
-        for one in found.joined
+        for one in datacenters.joined
     ]
     call.render.rows(rows, ["name", "state", "round_trip_ms", "last_contact_s", "requests", "refused", "fault"])
 
@@ -146,14 +146,14 @@ def invite(
     call.link.write(InviteDatacenter(_hashed(secret), expires * 10**9, _offer(service, prefix, write_prefix)), Done)
     _prepare(call, prefix, write_prefix)
     servers = [f"{one.address}@{one.public_key}" for one in own.for_remote()]
-    made = Invitation(own.cluster_name, own.cluster_id, servers, secret, expires, token=secret)
-    text = msgspec.json.format(msgspec.json.encode(made), indent=2)
+    invitation = Invitation(own.cluster_name, own.cluster_id, servers, secret, expires, token=secret)
+    text = msgspec.json.format(msgspec.json.encode(invitation), indent=2)
     if out is None:
         typer.echo(text.decode())
     else:
         write_new(out, text + b"\n")
     call.render.note(
-        f"on the other side: coordctl datacenter join FILE, until {time.strftime('%F %T', time.localtime(expires))}"
+        f"in the remote datacenter, run `coordctl datacenter join FILE` before {time.strftime('%F %T', time.localtime(expires))}"
     )
 
 
@@ -172,9 +172,9 @@ def join(
     """
     invitation = _read(file)
     own, name = _own(call), invitation.datacenter
-    there = tuple(ServerElsewhere(*one.split("@", 1)) for one in invitation.servers)
+    remote_servers = tuple(ServerElsewhere(*one.split("@", 1)) for one in invitation.servers)
     joining = JoinDatacenter(
-        name, invitation.cluster_id, there, own.cluster_name, offer=_offer(service, prefix, write_prefix)
+        name, invitation.cluster_id, remote_servers, own.cluster_name, offer=_offer(service, prefix, write_prefix)
     )
     joined = call.link.request(DatacentersRequest(), Datacenters).joined
     is_known = any((one.name, one.cluster_id) == (name, invitation.cluster_id) for one in joined)
@@ -193,17 +193,17 @@ def _join_with_new_tokens(
     refuses."""
     from coordd.client import request_types  # here, since help must not load it
 
-    shown_there = secrets.token_hex(32) if invitation.lets_draw else invitation.token
-    shown_here, name = secrets.token_hex(32), joining.name
-    call.link.write(msgspec.structs.replace(joining, token=shown_there, shown_hash=_hashed(shown_here)), Done)
+    outgoing_token = secrets.token_hex(32) if invitation.lets_draw else invitation.token
+    incoming_token, name = secrets.token_hex(32), joining.name
+    call.link.write(msgspec.structs.replace(joining, token=outgoing_token, shown_hash=_hashed(incoming_token)), Done)
     back = JoinDatacenter(
         own.cluster_name,
         own.cluster_id,
         own.for_remote(),
         known_as=name,
-        token=shown_here,
+        token=incoming_token,
         secret=invitation.secret.encode(),
-        shown_hash=_hashed(shown_there) if invitation.lets_draw else b"",
+        shown_hash=_hashed(outgoing_token) if invitation.lets_draw else b"",
     )
     try:
         _request_remote(call, name, request_types.write(back, numbered=False, timeout=_LINK_TIMEOUT_SECONDS / 3))
@@ -228,7 +228,7 @@ def leave(call: Call, name: Annotated[str, typer.Argument(help="The local name o
 def _own(call: Call) -> Servers:
     own = call.link.request(ServersRequest(), Servers)
     if not own.cluster_id:
-        raise ConflictError("this cluster is not founded yet: see `coordctl members`")
+        raise ConflictError("this cluster is not bootstrapped yet: see `coordctl members`")
     return own
 
 
@@ -237,23 +237,23 @@ def _read(file: Path) -> Invitation:
     with file.open("rb") as opened:
         content = opened.read(_LARGEST_FILE)
     try:
-        found = msgspec.json.decode(content, type=Invitation)
+        invitation = msgspec.json.decode(content, type=Invitation)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise ConfigError(f"{file} is not an invitation from `coordctl datacenter invite`: {error}") from error
-    if not all("@" in one for one in found.servers):
+    if not all("@" in one for one in invitation.servers):
         raise ConfigError(f"{file}: each server must be given as ADDRESS@KEY")
-    if found.expires <= time.time():
-        raise ConfigError(f"{file} is too old: make another with `coordctl datacenter invite`")
-    return found
+    if invitation.expires <= time.time():
+        raise ConfigError(f"{file} has expired: create a new invitation with `coordctl datacenter invite`")
+    return invitation
 
 
 def _knows(call: Call, name: str, cluster_id: str) -> bool:
-    """Return whether the other side has joined this cluster already."""
+    """Return whether the remote cluster has already joined this one."""
     from coordd.client import request_types
 
-    asked = request_types.request(DatacentersRequest(), _LINK_TIMEOUT_SECONDS / 3)
-    found = request_types.expect(_request_remote(call, name, asked), Datacenters)
-    return any(one.cluster_id == cluster_id for one in found.joined)
+    request = request_types.request(DatacentersRequest(), _LINK_TIMEOUT_SECONDS / 3)
+    datacenters = request_types.expect(_request_remote(call, name, request), Datacenters)
+    return any(one.cluster_id == cluster_id for one in datacenters.joined)
 
 
 def _request_remote(call: Call, name: str, asked: "ClientRequest[T]") -> T:
@@ -262,14 +262,14 @@ def _request_remote(call: Call, name: str, asked: "ClientRequest[T]") -> T:
     from coordd.client import request_types
 
     remote = replace(request_types.forward_to_datacenter(name, asked), token="")
-    until = time.monotonic() + _LINK_TIMEOUT_SECONDS
+    deadline = time.monotonic() + _LINK_TIMEOUT_SECONDS
     while True:
         try:
             return call.link.client.ask(remote)
         except (BusyError, NoPathError, OutcomeUnknownError, TimedOutError) as error:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise NoPathError(
-                    f"{name} is known here now, but the servers here don't reach it, so it does not know this cluster yet: "
+                    f"{name} is registered here, but the local servers can't reach it, so the join is incomplete: "
                     f"see `coordctl datacenter list`, then repeat this command ({error.text})"
                 ) from error
             time.sleep(_PAUSE_SECONDS)
@@ -296,5 +296,5 @@ def _prepare(call: Call, prefixes: list[str] | None, written: list[str] | None) 
     with suppress(DeniedError):  # so access control is on
         if not call.link.read(ExplainTokens("anonymous"), ExplainedTokens).enabled:
             call.render.note(
-                "access control is off here, so whoever reaches the other side may read and write everything"
+                "access control is off here, so any client of the remote datacenter can read and write everything"
             )

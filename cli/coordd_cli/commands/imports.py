@@ -95,7 +95,7 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
     secret = _secret(token_file)
     old = from_http(source, secret, tls_of(call.settings))
     if old.has_acl and not OldPermissions(old).sees_all(secret):
-        raise DeniedError("Consul leaves out what this token may not read: a token of management is needed")
+        raise DeniedError("Consul hides data that this token can't read: a token of management is needed")
     return old
 
 
@@ -144,25 +144,25 @@ def _import_files(
     from coordd_cli.consul.output_files import make_directory, new_files, next_steps, write_file
     from coordd_cli.consul.risks import refused, risks
 
-    found = read_directories(places, encoding)
-    is_server = str(found.settings.get("server")).lower() == "true"
+    config = read_directories(places, encoding)
+    is_server = str(config.settings.get("server")).lower() == "true"
     if not is_server and not call.resolved.servers and not dry_run:
         raise UsageError(
-            "Consul is no server here, so this host needs one of coordd's: begin on a host with a server, and name that one here"
+            "Consul runs as a client here, so this host needs a coordd server: import on a server host first, then name that server"
             " with --server ADDRESS@KEY"
         )
     public_key = _own_key(out / KEY_FILE, dry_run) if is_server else ""
-    converted = _convert(call, found, address, public_key)
+    converted = _convert(call, config, address, public_key)
     if not dry_run:
         make_directory(out / str(converted.agent["services_dir"]))
-    wanted = new_files(out, converted, found.definitions)
+    wanted = new_files(out, converted, config.definitions)
     registered = old.registered if old is not None else {}
     leaving = [
         *refused(wanted, out, faults_of),
-        *risks(converted.agent, found.definitions, _permissions(converted, old), registered),
+        *risks(converted.agent, config.definitions, _permissions(converted, old), registered),
     ]
     files = [{"file": str(one.path), "state": write_file(one, dry_run=dry_run)} for one in wanted]
-    for sentence in found.left_out:
+    for sentence in config.left_out:
         call.render.note(sentence)
     return {
         "settings": [one._asdict() for one in converted.remarks],

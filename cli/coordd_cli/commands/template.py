@@ -47,7 +47,7 @@ def template(
     ] = None,
     consul: Annotated[bool, typer.Option("--consul", help="Use consul-template's syntax (Go templates).")] = False,
     once: Annotated[bool, typer.Option("--once", help="Render the files, run the command, and exit.")] = False,
-    settle: Annotated[int, duration("Gather changes for so long first.")] = 0,
+    settle: Annotated[int, duration("How long to batch changes before rendering.")] = 0,
 ) -> None:
     """Render files from services and keys, and again whenever they change: coordctl template web.j2:web.conf --
     COMMAND.
@@ -67,7 +67,7 @@ def _about_agent(call: Call, once: bool, metric: str) -> str:
     """Return one of the agent's metrics. Unless `once` is set, wait for the agent."""
     from coordd.messages.client import Info, InfoRequest
 
-    pause = retry_backoff()
+    backoff = retry_backoff()
     while True:
         try:
             metrics = call.link.request(InfoRequest(), Info).figures
@@ -77,7 +77,7 @@ def _about_agent(call: Call, once: bool, metric: str) -> str:
             if once:
                 raise
             call.render.note(f"{error}; this will be tried again")
-            time.sleep(pause.next())
+            time.sleep(backoff.next())
         else:
             if metric not in metrics:
                 raise CoorddError(f"the agent's own {metric} is asked for, but a server is asked here")
@@ -170,17 +170,17 @@ class _Run:
     def run(self) -> None:
         from coordd_cli.watching.latest import Latest
 
-        pause = retry_backoff()
+        backoff = retry_backoff()
         again = None
         views = Latest(self._call, lasting=not self._once)
         while True:
-            found = [target.template.render(partial(_result, views)) for target in self._targets]
-            views.follow(query for one in found for query in one.queries)
-            if all(one.whole for one in found):
-                again = pause.after(self._write(views, found) and (not self._due or self._run_command()))
+            renderings = [target.template.render(partial(_result, views)) for target in self._targets]
+            views.follow(query for one in renderings for query in one.queries)
+            if all(one.whole for one in renderings):
+                again = backoff.after(self._write(views, renderings) and (not self._due or self._run_command()))
                 if self._once:
                     return
-            views.wait(again, partial(self._is_due, found))
+            views.wait(again, partial(self._is_due, renderings))
             time.sleep(self._settle)
             if self._reload.due:
                 self._read_again()
@@ -200,7 +200,7 @@ class _Run:
             try:
                 target.read_again()
             except ConfigError as error:
-                self._call.render.note(f"{error}; until this is mended the template is used as it was")
+                self._call.render.note(f"{error}; the previous template is used until this is fixed")
         self._call.close()
 
     def _write(self, views: "Latest", found: "list[Rendering]") -> bool:

@@ -119,7 +119,7 @@ class _Watch:
         query = QUERIES[kind](name)
         views = Latest(self._call)
         views.follow([query])
-        pause = retry_backoff()
+        backoff = retry_backoff()
         again = None
         while True:
             views.wait(again, lambda: reload.due)
@@ -136,7 +136,7 @@ class _Watch:
             done = not changes and bool(seen.index)
             if not done and (done := self._act(view.index, changes, list(items.values()))):
                 seen = Seen(view.index, fingerprints(items))
-            again = pause.after(done and self._keep(seen))
+            again = backoff.after(done and self._keep(seen))
 
     def run_for_each(self, name: str, since: int | None) -> None:
         """Act on each write to the cluster, in order, with all its changes together. A write whose
@@ -150,12 +150,12 @@ class _Watch:
             raise UsageError(
                 "--changes is not available over HTTP: name the agent's socket with --agent, or servers with --server"
             )
-        pause = retry_backoff()
+        backoff = retry_backoff()
         for one in resume(client, name.removesuffix("*"), seen, since):
             changes = changes_of(one.events, name)
-            while changes and (seconds := pause.after(self._act(one.index, changes, []))) is not None:
+            while changes and (seconds := backoff.after(self._act(one.index, changes, []))) is not None:
                 time.sleep(seconds)
-            while (seconds := pause.after(self._keep(Seen(one.index, cluster=one.cluster)))) is not None:
+            while (seconds := backoff.after(self._keep(Seen(one.index, cluster=one.cluster)))) is not None:
                 time.sleep(seconds)
 
     def _act(self, index: int, changes: "list[Change]", items: list[object]) -> bool:
@@ -164,10 +164,10 @@ class _Watch:
                 self._print(index, change)
             return True
         document = msgspec.json.encode({"index": index, "changes": changes, "items": items})
-        fault = run_handler(self._arguments, document)
-        if fault is not None:
-            self._call.render.note(f"{fault}, and will be run again")
-        return fault is None
+        error = run_handler(self._arguments, document)
+        if error is not None:
+            self._call.render.note(f"{error}, and will be run again")
+        return error is None
 
     def _print(self, index: int, change: "Change") -> None:
         if self._json:

@@ -72,14 +72,14 @@ def bootstrap(call: Call, out: Out = None) -> None:
     accessor, secret = _generate_token()
     try:
         _start(call, first_token(accessor, secret, "Bootstrap Token"))
-    except (ConflictError, BusyError):  # there are still servers of the first version
+    except (ConflictError, BusyError):  # some servers still run the first version
         call.link.write(AclBootstrap(accessor, _hash(secret)), Done)
     _hand_over(call, accessor, secret, out)
     call.render.note(
-        "what no rule names stays allowed, also without a token, until `coordctl acl default deny`"
+        "anything that no rule matches stays allowed, even without a token, until `coordctl acl default deny`"
         if _allows_by_default(call, secret)
-        else "from now on nothing is allowed without a token, and programs find no services. "
-        "If they have none yet: `coordctl acl default allow`, with this token"
+        else "from now on nothing is allowed without a token, and applications can't discover services. "
+        "If they have no tokens yet, run `coordctl acl default allow` with this token"
     )
 
 
@@ -87,10 +87,10 @@ def _allows_by_default(call: Call, secret: str) -> bool:
     """Return whether `acl default allow` is in effect. `secret` belongs to a management token."""
     from coordd.client import request_types
 
-    wanted = replace(request_types.read(ExplainTokens("anonymous")), token=secret)
+    request = replace(request_types.read(ExplainTokens("anonymous")), token=secret)
     try:
-        return request_types.expect(call.link.client.ask(wanted).value, ExplainedTokens).default == "allow"
-    except RequestError:  # the servers are too old for this question
+        return request_types.expect(call.link.client.ask(request).value, ExplainedTokens).default == "allow"
+    except RequestError:  # the servers are too old for this query
         return False
 
 
@@ -98,7 +98,7 @@ def _start(call: Call, command: AclStart) -> None:
     try:
         call.link.write(command, Done)
     except DeniedError:
-        # A numbered write needs a registered client, and without a valid token nobody can register.
+        # A deduplicated write needs a registered client, and registering needs a valid token.
         call.link.write(command, Done, numbered=False)
 
 
@@ -121,7 +121,7 @@ def why(
     denied."""
     from coordd.access.explain import explain, split_resource
 
-    split_resource(resource)  # a fault in it is told before anybody is asked
+    split_resource(resource)  # report an invalid resource before sending a request
     reason = explain(call.link.read(ExplainTokens(accessor), ExplainedTokens), accessor, resource, verb)
     call.render.one({"allowed": reason.allowed, "why": reason.why})
     if not reason.allowed:
@@ -144,8 +144,10 @@ def default_policy(
         done = call.link.write(AclConfigure(policy), Done)
         call.render.done(f"the default is {policy}", default=policy, index=done.index)
         return
-    found = call.link.read(ExplainTokens("anonymous"), ExplainedTokens)
-    call.render.one({"access_control": found.enabled, "default": found.default if found.enabled else "allow"})
+    explained = call.link.read(ExplainTokens("anonymous"), ExplainedTokens)
+    call.render.one(
+        {"access_control": explained.enabled, "default": explained.default if explained.enabled else "allow"}
+    )
 
 
 @app.command("join-token")
@@ -215,12 +217,12 @@ def update(
     Its roles, service identities and node identities are kept unless you give new ones; --role '' removes all of
     them.
     """
-    found = call.link.read(ListTokens(accessor), Tokens).tokens
-    if not found and accessor != "anonymous":
+    tokens = call.link.read(ListTokens(accessor), Tokens).tokens
+    if not tokens and accessor != "anonymous":
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
-    old = found[0].details if found else TokenDetails()
+    old = tokens[0].details if tokens else TokenDetails()
     if description is None:
-        description = found[0].description if found else ""
+        description = tokens[0].description if tokens else ""
     new = identities(policy or (), _named(service_identity), _named(node_identity))
     command = AclSetToken(
         accessor,
@@ -251,8 +253,8 @@ def _named(values: list[str] | None) -> list[str]:
 @command
 def list_tokens(call: Call) -> None:
     """List tokens. Their secrets are not stored, so they can't be shown."""
-    found = call.link.read(ListTokens(), Tokens).tokens
-    rows = [as_object(one) | (in_cells(one.details) if not call.render.json else {}) for one in found]
+    tokens = call.link.read(ListTokens(), Tokens).tokens
+    rows = [as_object(one) | (in_cells(one.details) if not call.render.json else {}) for one in tokens]
     call.render.rows(rows, ["accessor", "description", "policies", "management", "roles", "identities", "expires"])
 
 
@@ -317,8 +319,8 @@ def write_policy(
     if native != text and (ignored := translate_rules(text).ignored):
         call.render.note(f"nothing is ruled by {', '.join(ignored)}: a word that is not known, as in Consul")
     if dry_run:
-        found = call.link.read(ExplainTokens(), ExplainedTokens)
-        rows = [loss._asdict() for loss in losses(found, name, native)]
+        explained = call.link.read(ExplainTokens(), ExplainedTokens)
+        rows = [loss._asdict() for loss in losses(explained, name, native)]
         call.render.rows(rows, ["accessor", "description", "change", "right"])
         return
     known = {one.name: one.id for one in call.link.read(ListPolicies(), Policies).policies}
@@ -336,10 +338,10 @@ def list_policies(
     """List policies with their rules, including the read-only built-in policies."""
     from coordd.access.builtin import BUILTIN, as_stored
 
-    found = call.link.read(ListPolicies(name), Policies).policies
+    stored = call.link.read(ListPolicies(name), Policies).policies
     built_in = [as_stored(one) for one in BUILTIN if name in ("", one.name)]
-    known = {one.name for one in found}  # in the first version, policies could have the names of built-in ones
-    rows = [as_object(one) for one in (*(one for one in built_in if one.name not in known), *found)]
+    known = {one.name for one in stored}  # in the first version, policies could have the names of built-in ones
+    rows = [as_object(one) for one in (*(one for one in built_in if one.name not in known), *stored)]
     call.render.rows(rows, ["name", "description", "rules"])
 
 

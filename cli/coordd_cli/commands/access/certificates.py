@@ -46,19 +46,19 @@ def create_certificate(
     """Make a certificate for a client, or for a server with these names. Raises: ConfigError."""
     if "/" in name or not name.isprintable() or not name.strip("."):
         raise ConfigError(f"{name!a} can't be the name of the files")
-    if wrong := [one for one in names if not _HOST.fullmatch(one)]:
-        raise ConfigError(f"{wrong[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
+    if invalid := [one for one in names if not _HOST.fullmatch(one)]:
+        raise ConfigError(f"{invalid[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
     try:
         issuer = x509.load_pem_x509_certificate(authority.certificate.read_bytes())
         signing = serialization.load_pem_private_key(authority.key.read_bytes(), None)
-        also: list[x509.GeneralName] = [x509.DNSName(one) for one in names]
-        also += [x509.IPAddress(ipaddress.ip_address(one)) for one in addresses]
+        alt_names: list[x509.GeneralName] = [x509.DNSName(one) for one in names]
+        alt_names += [x509.IPAddress(ipaddress.ip_address(one)) for one in addresses]
     except OSError as error:
         raise ConfigError(
             f"{error.filename} can't be read: {error.strerror}; `coordctl tls ca create` comes first"
         ) from error
     except (ValueError, TypeError) as error:
-        raise ConfigError(f"no certificate was made: {error}") from error
+        raise ConfigError(f"can't create the certificate: {error}") from error
     if not isinstance(signing, ec.EllipticCurvePrivateKey):
         raise ConfigError(f"{authority.key} is not a key from `coordctl tls ca create`")
     key = ec.generate_private_key(ec.SECP256R1())
@@ -70,8 +70,8 @@ def create_certificate(
         .add_extension(x509.ExtendedKeyUsage([purpose]), False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing.public_key()), False)
     )
-    if also:
-        builder = builder.add_extension(x509.SubjectAlternativeName(also), False)
+    if alt_names:
+        builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), False)
     return _write(directory, name, builder.sign(signing, hashes.SHA256()), key)
 
 
@@ -117,7 +117,7 @@ def _write(directory: Path, name: str, certificate: x509.Certificate, key: ec.El
         try:
             write_new(path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
         except OSError:
-            written.key.unlink()  # it would be taken for the key of the certificate that is there
+            written.key.unlink()  # it would be mistaken for the key of the existing certificate
             raise
     except OSError as error:
         raise ConfigError(f"{path} can't be made: {error.strerror}") from error

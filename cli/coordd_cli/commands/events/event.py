@@ -30,7 +30,7 @@ def event(
         call.render.rows(rows, ["name", "payload", "node", "service", "tag", "id"])
         return
     if tag and not service:
-        raise UsageError("--tag goes with --service")
+        raise UsageError("--tag requires --service")
     fired = FireEvent(str(uuid.uuid4()), name, payload.encode("utf-8", "surrogateescape"), node, service, tag)
     done = call.link.write(fired, Done)
     id_ = event_id(fired, done.index)

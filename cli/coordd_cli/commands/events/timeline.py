@@ -1,4 +1,4 @@
-"""`coordctl timeline`: what has happened, the newest first."""
+"""`coordctl timeline`: list recent events, newest first."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -51,11 +51,11 @@ def timeline(
     if sum((bool(service), bool(node), lock is not None, key is not None)) > 1:
         raise UsageError("give one of --service, --node, --lock and --key")
     since = 0 if last is None else time.time_ns() - last * 10**6
-    asked = ListTimeline(service, node, lock, key)
-    found = _pages(lambda query: call.link.read(query, Timeline), asked, since, limit)
+    request = ListTimeline(service, node, lock, key)
+    events = _pages(lambda query: call.link.read(query, Timeline), request, since, limit)
     if key is not None:
-        found = sorted((*found, *_in_groups(call, key, since, limit)), key=lambda one: -one.time)[:limit]
-    rows = [as_object(one) | {"time": moment(one.time)} for one in found]
+        events = sorted((*events, *_in_groups(call, key, since, limit)), key=lambda one: -one.time)[:limit]
+    rows = [as_object(one) | {"time": moment(one.time)} for one in events]
     if not call.render.json:
         rows = [row | {"text": shortened(row["text"])} for row in rows]
     call.render.rows(rows, _COLUMNS)
@@ -64,14 +64,14 @@ def timeline(
 def _pages(
     read: Callable[[ListTimeline], Timeline], asked: ListTimeline, since: int, limit: int
 ) -> list[TimelineEvent]:
-    found = list[TimelineEvent]()
-    while len(found) < limit:
-        page = read(replace(asked, limit=min(limit - len(found), MAX_ROWS)))
-        found += [one for one in page.rows if one.time >= since]
+    events = list[TimelineEvent]()
+    while len(events) < limit:
+        page = read(replace(asked, limit=min(limit - len(events), MAX_ROWS)))
+        events += [one for one in page.rows if one.time >= since]
         asked = replace(asked, after=page.next)
         if not page.next or page.reached < since:
             break
-    return found
+    return events
 
 
 def _in_groups(call: Call, key: str, since: int, limit: int) -> Iterator[TimelineEvent]:
@@ -82,7 +82,7 @@ def _in_groups(call: Call, key: str, since: int, limit: int) -> Iterator[Timelin
 
     for group in (places(call.link) or ShardMap()).with_keys:
         if any(one.startswith(key) or key.startswith(one) for one in group.prefixes):
-            there = Side(call, group.name, first=False)
+            cluster = Side(call, group.name, first=False)
             with suppress(HistoryOffError):
-                for one in _pages(lambda query: there.read(query, Timeline), ListTimeline(key=key), since, limit):  # noqa: B023  asked at once
+                for one in _pages(lambda query: cluster.read(query, Timeline), ListTimeline(key=key), since, limit):  # noqa: B023  asked at once
                     yield replace(one, text=one.text or f"in {group.name}")

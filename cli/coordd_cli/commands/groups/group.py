@@ -55,15 +55,15 @@ def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[MirrorInfo]
     """Return a group's entry in `group list`. `back` holds the root cluster's mirrors."""
     from coordd_cli.commands.groups.moves import describe_progress
 
-    there = clusters.named(group.name)
-    found, copies, fault = Servers("", "", ()), tuple[MirrorInfo, ...](), ""
+    cluster = clusters.named(group.name)
+    membership, copies, problem = Servers("", "", ()), tuple[MirrorInfo, ...](), ""
     if not group.cluster_id:
-        fault = "not reached yet"
+        problem = "not reached yet"
     else:
         try:
-            found, copies = there.servers(), there.copies()
+            membership, copies = cluster.servers(), cluster.copies()
         except CoorddError as error:
-            fault = str(error)
+            problem = str(error)
     first = clusters.first.name
     stages = {one.prefix: _stage(one, first) for one in clusters.homes if one.cluster == group.name}
     for one in copies:
@@ -74,10 +74,10 @@ def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[MirrorInfo]
             stages[one.prefix] = f"copied to {first}{describe_progress(one)}"
     return {
         "name": group.name,
-        "leader": next((server_name(one.id) for one in found.servers if one.leader), ""),
-        "servers": [server_name(one.id) for one in found.servers],
+        "leader": next((server_name(one.id) for one in membership.servers if one.leader), ""),
+        "servers": [server_name(one.id) for one in membership.servers],
         "prefixes": [{"prefix": prefix, "stage": stage} for prefix, stage in sorted(stages.items())],
-        "fault": fault,
+        "fault": problem,
         "preferred_leader": group.leader,
         "cluster_id": group.cluster_id,
         "addresses": [f"{one.address}@{one.public_key}" for one in group.servers],
@@ -126,8 +126,8 @@ def add(
     clusters = Clusters(call)
     for one in prefixes:
         clusters.move(one, name)
-    told = f" with {', '.join(prefixes)}" if prefixes else ""
-    call.render.done(f"group {name} runs{told}", group=name, prefixes=prefixes)
+    suffix = f" with {', '.join(prefixes)}" if prefixes else ""
+    call.render.done(f"group {name} runs{suffix}", group=name, prefixes=prefixes)
 
 
 def _require_apart(prefixes: Sequence[str], homes: Sequence[PrefixOwner]) -> None:

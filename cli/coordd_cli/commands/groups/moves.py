@@ -1,12 +1,12 @@
-"""Move the keys with a prefix from one cluster to another that runs on the same servers.
+"""Move a key prefix between two Raft groups on the same servers.
 
-    source: SetHistory, so that its keys can be copied
-    target: FollowKeys(prefix, source)      it copies, while programs go on in the source
-    source: MoveKeys(prefix, target)        it lets go. The target copies the rest, and is in charge
-    source: deletes its old keys, because the target tells it to
+    source: SetHistory                      so that its keys can be mirrored
+    target: FollowKeys(prefix, source)      mirrors the keys while clients still use the source
+    source: MoveKeys(prefix, target)        gives up ownership; the target catches up and takes over
+    source: deletes its old keys when the target requests it
 
-`Clusters.move` first looks how far an earlier move has got, and goes on from there. So it can be
-repeated after an interruption at any point.
+`Clusters.move` resumes from wherever an earlier move stopped, so it can be rerun after any
+interruption.
 """
 
 import time
@@ -58,25 +58,25 @@ def wait(call: "Call", missing: Callable[[], str], patience: float | None = None
     """Wait until `missing` returns "". Raises: TimedOutError if its result stays the same for too
     long."""
     patience = STALL_TIMEOUT_SECONDS if patience is None else patience
-    moved_at = told_at = time.monotonic()
-    last = told = trouble = ""
+    progress_at = reported_at = time.monotonic()
+    last = reported = error_note = ""
     while True:
         try:
-            sentence, trouble = missing(), ""
+            status, error_note = missing(), ""
         except _TRANSIENT_ERRORS as error:
-            sentence, trouble = last, f" ({error})"
-        if not sentence and not trouble:
+            status, error_note = last, f" ({error})"
+        if not status and not error_note:
             return
         now = time.monotonic()
-        if sentence != last:
-            last, moved_at = sentence, now
-        if now - moved_at > patience:
+        if status != last:
+            last, progress_at = status, now
+        if now - progress_at > patience:
             raise TimedOutError(
-                f"given up after {patience:.0f} s without progress: {last}{trouble}. Run the same command again to resume"
+                f"given up after {patience:.0f} s without progress: {last}{error_note}. Run the same command again to resume"
             )
-        if now - told_at > _SILENCE_SECONDS and last + trouble != told:
-            told, told_at = last + trouble, now
-            call.render.note(f"waiting: {told}")
+        if now - reported_at > _SILENCE_SECONDS and last + error_note != reported:
+            reported, reported_at = last + error_note, now
+            call.render.note(f"waiting: {reported}")
         time.sleep(_PAUSE_SECONDS)
 
 
@@ -104,24 +104,24 @@ class Side:
 
     def copies(self) -> tuple[MirrorInfo, ...]:
         """Return all prefixes that this cluster mirrors. Like `servers`, this does not retry."""
-        found = self.ask(request_types.read(ListCopies(), timeout=_ANSWER_SECONDS)).value
-        return request_types.expect(found, Mirrors).copies
+        result = self.ask(request_types.read(ListCopies(), timeout=_ANSWER_SECONDS)).value
+        return request_types.expect(result, Mirrors).copies
 
     def home(self, prefix: str) -> PrefixOwner:
-        found = self.read(ListGroups(), Groups).homes
-        return next((one for one in found if one.prefix == prefix), PrefixOwner(prefix, "", 2))
+        owners = self.read(ListGroups(), Groups).homes
+        return next((one for one in owners if one.prefix == prefix), PrefixOwner(prefix, "", 2))
 
     def copy(self, prefix: str) -> MirrorInfo | None:
         """Return the progress of this cluster's mirror of the prefix, or None if it has none."""
         return next(iter(self.read(ListCopies(prefix), Mirrors).copies), None)
 
     def _patiently(self, ask: ClientRequest[T]) -> T:
-        until = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
+        deadline = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
         while True:
             try:
                 return self.ask(ask)
             except _TRANSIENT_ERRORS:
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise
                 time.sleep(_PAUSE_SECONDS)
 
@@ -134,11 +134,11 @@ class Clusters:
         own = call.link.request(ServersRequest(), Servers)
         self.first = Side(call, own.cluster_name, first=True)
         self.servers = own.servers
-        found = _groups(call, own)
-        if parent := next((one.cluster for one in found.homes if not one.prefix), ""):
-            raise ConflictError(f"{own.cluster_name} is a group of {parent}: ask the servers of {parent}")
-        self.homes = found.homes
-        self.groups = {one.name: one for one in found.groups}
+        shard_map = _groups(call, own)
+        if parent := next((one.cluster for one in shard_map.homes if not one.prefix), ""):
+            raise ConflictError(f"{own.cluster_name} is a group of {parent}: connect to the servers of {parent}")
+        self.homes = shard_map.homes
+        self.groups = {one.name: one for one in shard_map.groups}
 
     def named(self, name: str) -> Side:
         """Return a cluster. Raises: NotFoundError."""
@@ -159,7 +159,9 @@ class Clusters:
         home = self._settled(prefix)
         self._stop_copying(prefix, home, target)
         if home.name not in (target.name, self.first.name):
-            self._carry(prefix, home, self.first)  # also on the way to another group: they don't know each other
+            self._carry(
+                prefix, home, self.first
+            )  # moves between groups go through the root cluster: groups don't know each other
             home = self.first
         if home.name != target.name:
             self._carry(prefix, home, target)
@@ -183,14 +185,14 @@ class Clusters:
     def _carry(self, prefix: str, source: Side, target: Side) -> None:
         source.write(SetHistory(first_use=True))
         copy = target.copy(prefix)
-        if copy is None or copy.stopped:  # if it copies already, the same command would make it begin anew
+        if copy is None or copy.stopped:  # the same command would restart a running mirror
             target.write(FollowKeys(prefix, source.name, deletions=True))
         wait(self._call, lambda: _to_copy(prefix, source, target))
         try:
             source.write(MoveKeys(prefix, target.name))
         except ConflictError as error:
             raise ConflictError(
-                f"{prefix} stays in {source.name}: {error.text}. {target.name} has a copy now. Repeat this later, or give it up "
+                f"{prefix} stays in {source.name}: {error.text}. {target.name} now mirrors it. Retry later, or cancel the move "
                 f"with `coordctl group move {prefix} --to {source.name}`"
             ) from error
         self._arrive(prefix, source, target)
@@ -245,20 +247,20 @@ def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[st
     levels = [one.figures.get("feature_level", GROUPS_LEVEL) for one in answers.values()]
     if all(isinstance(level, int) and level < GROUPS_LEVEL for level in levels):
         return []  # servers of earlier versions would not answer
-    patience = min(SERVER_TIMEOUT_SECONDS, call.settings.timeout_s)
+    timeout = min(SERVER_TIMEOUT_SECONDS, call.settings.timeout_s)
     groups: tuple[GroupInfo, ...] = ()
     for consistency in ("default", "stale"):  # a server that has lost its data would know none
         with suppress(RequestError):
-            ask = request_types.read(ListGroups(), consistency=consistency, timeout=patience)
+            ask = request_types.read(ListGroups(), consistency=consistency, timeout=timeout)
             groups = request_types.expect(call.link.client.ask(ask).value, Groups).groups
             break
-    found = []
+    group_servers = []
     for group in groups:
         servers = servers_of(group, first)
         with suppress(RequestError):
-            servers = Side(call, group.name, first=False).servers(patience).servers or servers
-        found.append(GroupServers(group.name, servers, call.link.ask_servers(servers)))
-    return found
+            servers = Side(call, group.name, first=False).servers(timeout).servers or servers
+        group_servers.append(GroupServers(group.name, servers, call.link.ask_servers(servers)))
+    return group_servers
 
 
 def servers_of(group: GroupInfo, first: Iterable[ServerInfo]) -> tuple[ServerInfo, ...]:

@@ -36,17 +36,17 @@ def maint(
 ) -> None:
     """Set or list maintenance mode, which removes this host or one of its services from DNS. Services keep running."""
     if enable and disable:
-        raise UsageError("--enable and --disable exclude each other")
+        raise UsageError("--enable and --disable are mutually exclusive")
     if enable or disable:
         set_maintenance(call, service, reason if enable else None)
         return
     if reason:
-        raise UsageError("--reason goes with --enable")
-    found = [
+        raise UsageError("--reason requires --enable")
+    checks = [
         one for one in call.link.local_read(ListLocalChecks(service), Checks).checks if one.check.type == "maintenance"
     ]
     call.render.rows(
-        [{"node": one.node, "service": one.check.service_id, "reason": one.check.notes} for one in found],
+        [{"node": one.node, "service": one.check.service_id, "reason": one.check.notes} for one in checks],
         ["node", "service", "reason"],
     )
 
@@ -62,7 +62,7 @@ def reload(call: Call) -> None:
         for line in others:
             call.render.note(line)
         raise InvalidError(last) from error
-    call.render.done("the agent has read its files again", reloaded=True)
+    call.render.done("the agent has reloaded its configuration", reloaded=True)
     if reply.text:
         call.render.note(f"the catalog does not know yet: {reply.text}")
 
@@ -89,8 +89,8 @@ def monitor(
     exit_on_sigterm()
     as_json, after = log_json or call.render.json, 0
     while True:
-        wanted = ReadLog(after, log_level.lower(), as_json, WAIT_SECONDS * 1000)
-        reply = call.link.local(wanted, Ok, WAIT_SECONDS + ANSWER_SECONDS)
+        request = ReadLog(after, log_level.lower(), as_json, WAIT_SECONDS * 1000)
+        reply = call.link.local(request, Ok, WAIT_SECONDS + ANSWER_SECONDS)
         after = reply.index
         lines = [escaped(line) if as_json else visible(line) for line in reply.text.split("\n") if line]
         text = "".join(f"{line}\n" for line in lines)

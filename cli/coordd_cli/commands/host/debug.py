@@ -47,7 +47,7 @@ def debug(
                 archive.addfile(entry, io.BytesIO(content))
     except OSError as error:
         raise CoorddError(f"{path} can't be written: {error.strerror}") from error
-    call.render.done(f"{path}: look into it before you send it", file=path, parts=list(parts))
+    call.render.done(f"{path}: review it before you send it", file=path, parts=list(parts))
 
 
 def _host() -> dict[str, Any]:

@@ -50,15 +50,15 @@ def install_units(
         try:
             text = (source / name).read_text(encoding="utf-8").replace(_BIN, f"{programs}/")
             path.parent.mkdir(parents=True, exist_ok=True)
-            aside = path.with_name(f".{path.name}.new")
-            aside.write_text(text, encoding="utf-8")
-            aside.chmod(0o644)
-            aside.replace(path)
+            temporary = path.with_name(f".{path.name}.new")
+            temporary.write_text(text, encoding="utf-8")
+            temporary.chmod(0o644)
+            temporary.replace(path)
         except OSError as error:
             raise ConfigError(f"{path} can't be written: {os.strerror(error.errno or 0).lower()}") from error
         call.render.done(f"{path}", file=str(path))
     for closed in _close_files(root / _DIRECTORY):
-        call.render.note(f"{closed} stays closed to other users, though its directory will be open to them")
+        call.render.note(f"{closed} remains inaccessible to other users, although its directory becomes accessible")
 
 
 def _close_files(directory: Path) -> list[Path]:
@@ -70,18 +70,18 @@ def _close_files(directory: Path) -> list[Path]:
     """
     changed = []
     try:
-        around = directory.stat()
-        if around.st_mode & 0o001:
+        directory_stat = directory.stat()
+        if directory_stat.st_mode & 0o001:
             return []
         for path in sorted(directory.iterdir()):
-            found = path.lstat()
-            if stat.S_ISLNK(found.st_mode) or not found.st_mode & 0o007:
+            file_stat = path.lstat()
+            if stat.S_ISLNK(file_stat.st_mode) or not file_stat.st_mode & 0o007:
                 continue
-            for_group = (found.st_mode & 0o007) << 3  # members of the folder's group had the rights of other users
-            if found.st_gid == around.st_gid:
-                for_group = found.st_mode & 0o070
-            os.chown(path, -1, around.st_gid)
-            path.chmod(found.st_mode & 0o7700 | for_group)
+            for_group = (file_stat.st_mode & 0o007) << 3  # the directory's group had the permissions of "other"
+            if file_stat.st_gid == directory_stat.st_gid:
+                for_group = file_stat.st_mode & 0o070
+            os.chown(path, -1, directory_stat.st_gid)
+            path.chmod(file_stat.st_mode & 0o7700 | for_group)
             changed.append(path)
     except FileNotFoundError:
         return []

@@ -38,7 +38,7 @@ def sql(
     schema: Annotated[bool, typer.Option("--schema", help="Print the schema as SQL.")] = False,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print rows as CSV.")] = False,
     rows: Annotated[int, typer.Option(min=1, help="Maximum number of rows to print.")] = 1000,
-    within: Annotated[int, duration("Longest time to look.", default="10s")] = 10_000,
+    within: Annotated[int, duration("Query timeout.", default="10s")] = 10_000,
 ) -> None:
     """Query a server's replicated state with read-only SQL. The server may be running.
 
@@ -48,23 +48,23 @@ def sql(
 
     if schema and query:
         raise UsageError("--schema can't be combined with a query")
-    place = call.settings.data_dir if file is None else file
-    if file is None and not exists(place):
-        raise NotFoundError(f"there is no {place}: name the data directory of a server on this host with --file")
-    with (inspection.open_log if log else inspection.open_state)(place) as opened:
+    path = call.settings.data_dir if file is None else file
+    if file is None and not exists(path):
+        raise NotFoundError(f"there is no {path}: name the data directory of a server on this host with --file")
+    with (inspection.open_log if log else inspection.open_state)(path) as opened:
         if schema:
             print(opened.schema())
             return
         if query is None:
             call.render.rows(opened.tables(), ["name", "rows", "columns"])
             return
-        found, more = opened.query(query, seconds=within / 1000, rows=rows)
+        result, more = opened.query(query, seconds=within / 1000, rows=rows)
     if as_csv:
-        _print_csv(found)
-    elif found or call.render.json:
-        call.render.rows(found, list(found[0]) if found else [])
+        _print_csv(result)
+    elif result or call.render.json:
+        call.render.rows(result, list(result[0]) if result else [])
     if more:
-        call.render.note(f"there are more than {rows} rows: --rows prints more, and LIMIT asks for less")
+        call.render.note(f"there are more than {rows} rows: raise --rows, or add a LIMIT")
 
 
 def _print_csv(rows: list[dict[str, Any]]) -> None:

@@ -46,17 +46,17 @@ def validate(
 ) -> None:
     """Validate the configuration of a server or agent without starting it. Exit code 2 if it is invalid."""
     files = [file for path in paths or [Path("/etc/coordd")] for file in _files(path)]
-    found = {file: faults_of(file, not no_files) for file in files}
-    wrong = [fault for faults in found.values() for fault in faults]
+    by_file = {file: faults_of(file, not no_files) for file in files}
+    errors = [fault for faults in by_file.values() for fault in faults]
     if call.render.json:
-        call.render.rows([{"file": file, "faults": faults} for file, faults in found.items()], ["file"])
+        call.render.rows([{"file": file, "faults": faults} for file, faults in by_file.items()], ["file"])
     else:
-        for file, faults in found.items():
+        for file, faults in by_file.items():
             print(f"{file}: {'wrong' if faults else 'valid'}")
-        for fault in wrong:
+        for fault in errors:
             call.render.note(fault)
-    if wrong:
-        raise ConfigError(f"errors found: {len(wrong)}")
+    if errors:
+        raise ConfigError(f"errors found: {len(errors)}")
 
 
 def _files(path: Path) -> list[Path]:
@@ -90,8 +90,8 @@ def faults_of(file: Path, with_files: bool = True) -> list[str]:
         errors="replace",
         check=False,
     )
-    told = [line.partition(": ")[2] for line in done.stderr.splitlines() if line.startswith("coordd")]
-    return told or ([f"{file} can't be checked: {done.stderr.strip()}"] if done.returncode else [])
+    errors = [line.partition(": ")[2] for line in done.stderr.splitlines() if line.startswith("coordd")]
+    return errors or ([f"{file} can't be checked: {done.stderr.strip()}"] if done.returncode else [])
 
 
 def _reader(file: Path) -> str:

@@ -44,15 +44,15 @@ def get(call: Call, key: Key) -> None:
 
     As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
     """
-    found = call.link.read(KvGet(key), KvPairs).pairs
-    if not found and key.startswith("/"):
-        found = call.link.read(KvGet(key[1:]), KvPairs).pairs if key[1:] else ()
-    if not found:
+    pairs = call.link.read(KvGet(key), KvPairs).pairs
+    if not pairs and key.startswith("/"):
+        pairs = call.link.read(KvGet(key[1:]), KvPairs).pairs if key[1:] else ()
+    if not pairs:
         raise NotFoundError(f"there is no key {key!r}")
     if call.render.json:
-        call.render.one(key_document(found[0]))
+        call.render.one(key_document(pairs[0]))
     else:
-        sys.stdout.buffer.write(found[0].value)
+        sys.stdout.buffer.write(pairs[0].value)
         sys.stdout.buffer.flush()
 
 
@@ -97,15 +97,15 @@ def delete(
     """Delete a key. Succeeds even if the key does not exist."""
     cas = cas if modify_index is None else modify_index
     if recurse and (cas is not None or fence is not None):
-        raise UsageError("--recurse goes neither with --cas nor with --fence")
-    there = _is_there(call, key, recurse)
+        raise UsageError("--recurse can't be combined with --cas or --fence")
+    existed = _is_there(call, key, recurse)
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
     nothing = "nothing to delete: no key has this prefix" if recurse else "nothing to delete: there is no such key"
-    if not there and key[1:] and key.startswith("/") and _is_there(call, key[1:], recurse):
+    if not existed and key[1:] and key.startswith("/") and _is_there(call, key[1:], recurse):
         nothing += f"; {key[1:]} is another one"
-    told = f"deleted, index {done.index}" if there else nothing
-    call.render.done(f"{key}: {told}", key=key, index=done.index, deleted=there)
+    outcome = f"deleted, index {done.index}" if existed else nothing
+    call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed)
 
 
 def _own_name(call: Call, key: str) -> str:
@@ -127,7 +127,7 @@ def _content(call: Call, value: str) -> bytes:
     """Return the bytes that the argument stands for. `@alice` is the value itself if there is no
     such file, because earlier versions took every value like this."""
     if value.startswith("@") and value != "@-" and not os.path.lexists(value[1:]):
-        call.render.note(f"there is no file {value[1:]}: the value is {value} itself (--literal says so)")
+        call.render.note(f"there is no file {value[1:]}: the value is {value} itself (--literal hides this note)")
         return value.encode("utf-8", "surrogateescape")
     return read_bytes(value)
 
@@ -163,10 +163,10 @@ def list_(
         names = call.link.read(KvList(prefix, keys_only=True, separator=separator), Keys).keys
         call.render.rows([{"key": name} for name in names], ["key"])
     else:
-        found = call.link.read(KvList(prefix), KvPairs).pairs
+        pairs = call.link.read(KvList(prefix), KvPairs).pairs
         rows = [
             key_document(one) if call.render.json else key_document(one) | {"value": shortened(one.value)}
-            for one in found
+            for one in pairs
         ]
         call.render.rows(rows, ["key", "value", "version", "modify_index"])
 
@@ -230,9 +230,9 @@ def export(call: Call, prefix: Prefix = "") -> None:
     from coordd_cli.key_writes import records_holders
 
     prefix = _own_prefix(call, prefix)
-    found = call.link.read(KvList(prefix, lasting=True), KvPairs).pairs
+    stored = call.link.read(KvList(prefix, lasting=True), KvPairs).pairs
     pairs = [
-        {"key": one.key, "flags": one.flags, "value": _text(one)} for one in found if not records_holders(one.flags)
+        {"key": one.key, "flags": one.flags, "value": _text(one)} for one in stored if not records_holders(one.flags)
     ]
     print(escaped(json.dumps(pairs, indent="\t", ensure_ascii=False)))
 
@@ -253,7 +253,7 @@ def import_(
         pairs = _pairs_in(read_text(data))
     except InvalidError as error:
         raise InvalidError(f"{error.text}{about_file(data)}. Nothing was written") from error
-    # Not `link.read`: it would tell a token with few rights that the result was filtered.
+    # Not `link.read`: it would warn a token with few permissions that the result was filtered.
     locks = expect(call.link.client.read(ListLocks(prefix=prefix, keys=True)).value, Locks).locks
     held = {one.key for one in pairs} & {one.name.removeprefix(prefix) for one in locks if one.key}
     held |= {one.key for one in pairs if (isinstance(one, _HttpPair) and one.session) or records_holders(one.flags)}

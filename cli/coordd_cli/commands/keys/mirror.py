@@ -67,7 +67,7 @@ def promote(
     conflicts.
     """
     _done(call, PromoteKeys(prefix, incomplete))
-    call.render.done(f"{prefix} is written here from now on", prefix=prefix)
+    call.render.done(f"{prefix} is now writable here", prefix=prefix)
 
 
 @app.command("unfollow")
@@ -76,19 +76,19 @@ def unfollow(call: Call, prefix: Copied) -> None:
     """Stop mirroring a prefix. Its keys are kept, and become writable here."""
     while not call.link.write(UnfollowKeys(prefix), Done).ok:
         pass
-    call.render.done(f"{prefix} belongs to this datacenter alone", prefix=prefix)
+    call.render.done(f"{prefix} is no longer mirrored", prefix=prefix)
 
 
 @app.command("mirrors")
 @command
 def copies(call: Call) -> None:
     """List the prefixes that are mirrored from another datacenter, or were promoted here."""
-    found = call.link.read(ListCopies(), Mirrors).copies
+    mirrors = call.link.read(ListCopies(), Mirrors).copies
     columns = ["prefix", "written in", "state", "behind", "last contact", "aside"]
     if call.render.json:
-        call.render.rows([_document(one) for one in found], columns)
+        call.render.rows([_document(one) for one in mirrors], columns)
     else:
-        call.render.rows([_line(one) for one in found], columns)
+        call.render.rows([_line(one) for one in mirrors], columns)
 
 
 def _document(one: MirrorInfo) -> dict[str, object]:
@@ -141,12 +141,12 @@ def aside(
             pass
         call.render.done(f"{prefix}: all conflicts are deleted", prefix=prefix)
         return
-    found = list[ConflictingKey]()
+    conflicts = list[ConflictingKey]()
     page = call.link.read(ListAside(prefix), Conflicts)
     while page.more and page.keys:
-        found += page.keys
+        conflicts += page.keys
         page = call.link.read(ListAside(prefix, page.keys[-1].key), Conflicts)
-    found += page.keys
+    conflicts += page.keys
     rows = [
         {
             "key": one.key,
@@ -159,7 +159,7 @@ def aside(
             "flags": one.flags,
             "index": one.modify_index,
         }
-        for one in found
+        for one in conflicts
     ]
     call.render.rows(rows, ["key", "value", "deleted", "index"])
 

@@ -56,13 +56,13 @@ def transact(
     """
     lines = steps or [line for line in read_text("-").splitlines() if line.strip()]
     if not lines:
-        raise UsageError("there is no step in what was read; see coordctl txn --help")
-    made = _steps(lines)
-    result = call.link.client.transact(made)
+        raise UsageError("no steps on standard input; see coordctl txn --help")
+    parsed = _steps(lines)
+    result = call.link.client.transact(parsed)
     if isinstance(result, Done):
         if not result.ok:
             raise ConflictError("nothing was changed: a condition did not hold")
-        raise CoorddError("the transaction took effect, but what it showed was lost")
+        raise CoorddError("the transaction took effect, but its results were lost")
     if result.errors:
         faults = [f"{_named(lines[one.step])}: {one.text}" for one in result.errors]
         raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
@@ -88,13 +88,13 @@ def _steps(lines: Sequence[str]) -> tuple[Step, ...]:
     with it. The line itself becomes an empty step, so that each step has the number of its line."""
     split = [_words(line) for line in lines]
     fences = [parse_fence(words[2]) for words in split if _is_fence(words)]
-    made = []
+    steps = []
     for line, words in zip(lines, split, strict=True):
         fence = fences.pop() if fences and words[0] in ("put", "delete") else None
-        made.append(Step() if _is_fence(words) else _step(line, words, fence))
+        steps.append(Step() if _is_fence(words) else _step(line, words, fence))
     if fences:
         raise UsageError("`if lock` needs a `put` or `delete` for each lock")
-    return tuple(made)
+    return tuple(steps)
 
 
 def _is_fence(words: list[str]) -> bool:

@@ -48,7 +48,7 @@ def elect(
         _show(call, name, follow)
         return
     if follow:
-        raise UsageError("--follow prints who leads: it takes no command")
+        raise UsageError("--follow can't be combined with a command")
     from coordd_cli.locks.locked_run import run_locked
 
     candidate = call.link.client.election(
@@ -79,9 +79,9 @@ def _refuse_etcd(call: Call, name: str) -> None:
     """Raise NotFoundError if the leader is an etcd client, which publishes its name under another
     key."""
     with suppress(DeniedError):
-        found = call.link.client.read(ListLocks(name)).value
-        if isinstance(found, Locks) and any(lock.holder.startswith(LEASE) for lock in found.locks):
-            raise NotFoundError(f"one of etcd's clients leads {name!r}: see `etcdctl elect --listen {name}`")
+        result = call.link.client.read(ListLocks(name)).value
+        if isinstance(result, Locks) and any(lock.holder.startswith(LEASE) for lock in result.locks):
+            raise NotFoundError(f"an etcd client leads {name!r}: see `etcdctl elect --listen {name}`")
 
 
 def _print(call: Call, name: str, leader: "Leader | None") -> None:

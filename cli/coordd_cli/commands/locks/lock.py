@@ -146,11 +146,11 @@ def run(
 @command
 def list_(call: Call, prefix: Prefix = "") -> None:
     """List locks that have holders or waiters, and keys that are locked through Consul's API (?acquire=)."""
-    asked = call.link.read(ListLocks(prefix=prefix, keys=True), Locks)
-    found = [one for one in asked.locks if one.name.startswith(prefix)]
-    sessions = {one.id: one for one in call.link.read(ListSessions(), Sessions).sessions} if found else {}
-    rows = [lock_document(one, sessions.get(one.holder)) for one in found]
-    kind = ["kind"] if any(one.key for one in found) else []
+    result = call.link.read(ListLocks(prefix=prefix, keys=True), Locks)
+    locks = [one for one in result.locks if one.name.startswith(prefix)]
+    sessions = {one.id: one for one in call.link.read(ListSessions(), Sessions).sessions} if locks else {}
+    rows = [lock_document(one, sessions.get(one.holder)) for one in locks]
+    kind = ["kind"] if any(one.key for one in locks) else []
     call.render.rows(rows, ["name", "holder", "token", "waiting", "held_by", "purpose", *kind])
 
 
@@ -158,12 +158,12 @@ def list_(call: Call, prefix: Prefix = "") -> None:
 @command
 def info(call: Call, name: LockName) -> None:
     """Show a lock's holders, its waiters and its previous holder."""
-    found = call.link.read(ListLocks(name, past=True, keys=True), Locks).locks
-    lock = next((one for one in found if one.holder), found[0] if found else None)
+    locks = call.link.read(ListLocks(name, past=True, keys=True), Locks).locks
+    lock = next((one for one in locks if one.holder), locks[0] if locks else None)
     if lock is None or not lock.holder:
         _refuse_semaphore(call, name)
     if lock is None:
-        raise NotFoundError(f"nobody holds lock {name!r}, waits for it, or has had it lately")
+        raise NotFoundError(f"lock {name!r} has no holder, waiter or recent holder")
     sessions = {one.id: one for one in call.link.read(ListSessions(), Sessions).sessions}
     document = lock_document(lock, sessions.get(lock.holder)) | {"past": [past_document(one) for one in lock.past]}
     if call.render.json:
@@ -228,9 +228,9 @@ def _refuse_semaphore(call: Call, name: str) -> None:
 @command
 def graph(call: Call, prefix: Prefix = "") -> None:
     """Show the wait-for graph of locks. Exit code 1 if there is a deadlock."""
-    found = call.link.read(GetLockGraph(prefix), LockGraph)
+    wait_graph = call.link.read(GetLockGraph(prefix), LockGraph)
     sessions = {one.id: one.name or one.id for one in call.link.read(ListSessions(), Sessions).sessions}
-    circles = [[sessions.get(one, one) for one in circle] for circle in found.circles]
+    deadlocks = [[sessions.get(one, one) for one in circle] for circle in wait_graph.circles]
     rows = [
         {
             "lock": wait.name,
@@ -239,15 +239,15 @@ def graph(call: Call, prefix: Prefix = "") -> None:
             "for": [sessions.get(one, one) for one in wait.blocked_by],
             "blocked_by": wait.blocked_by,
         }
-        for wait in found.waits
+        for wait in wait_graph.waits
     ]
     if call.render.json:
-        call.render.one({"waits": rows, "circles": found.circles, "partial": found.partial})
+        call.render.one({"waits": rows, "circles": wait_graph.circles, "partial": wait_graph.partial})
     else:
         call.render.rows(rows, ["lock", "waiting", "for"])
-    if found.partial:
-        call.render.note("there are more waits than these; give a prefix")
-    for circle in circles:
-        call.render.note(f"they wait for each other: {', '.join(circle)}")
-    if circles:
+    if wait_graph.partial:
+        call.render.note("the graph is incomplete; narrow it with a prefix")
+    for circle in deadlocks:
+        call.render.note(f"deadlock: they wait for each other: {', '.join(circle)}")
+    if deadlocks:
         raise typer.Exit(1)

@@ -19,8 +19,8 @@ app = noun("List and destroy sessions.")
 @command
 def list_(call: Call, node: Annotated[str, typer.Option(help="Only sessions of this node.")] = "") -> None:
     """List sessions."""
-    found = call.link.read(ListSessions(node=node), Sessions).sessions
-    rows = [as_object(one) for one in found]
+    sessions = call.link.read(ListSessions(node=node), Sessions).sessions
+    rows = [as_object(one) for one in sessions]
     call.render.rows(rows, ["id", "name", "node", "ttl_ms", "lock_delay_ms", "behavior"])
 
 
@@ -30,7 +30,7 @@ def destroy(
     call: Call, id: Annotated[str, typer.Argument(help="The session's id.", autocompletion=completion.sessions)]
 ) -> None:
     """Destroy a session, which releases its locks or deletes its keys. Succeeds even if the session does not exist."""
-    there = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
+    existed = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
     done = call.link.write(DestroySession(id), Done)
-    told = f"session {id} has ended" if there else f"nothing to end: there is no session {id}"
-    call.render.done(told, id=id, index=done.index, ended=there)
+    message = f"session {id} has ended" if existed else f"nothing to end: there is no session {id}"
+    call.render.done(message, id=id, index=done.index, ended=existed)

@@ -30,11 +30,11 @@ def list_nodes(
     call: Call, name: Annotated[str, typer.Argument(help="Show only this node.", autocompletion=completion.nodes)] = ""
 ) -> None:
     """List the hosts of the catalog, with addresses and status."""
-    found = [one for one in call.link.read(ListNodes(), Nodes).nodes if name in ("", one.node)]
-    if name and not found:
+    matching = [one for one in call.link.read(ListNodes(), Nodes).nodes if name in ("", one.node)]
+    if name and not matching:
         raise NotFoundError(f"there is no node {name}")
     statuses = _node_statuses(call.link.read(ListChecks(), Checks))
-    rows = [{**as_object(one), "status": statuses.get(one.node, "")} for one in found]
+    rows = [{**as_object(one), "status": statuses.get(one.node, "")} for one in matching]
     call.render.rows(rows, ["node", "address", "status", "meta"])
 
 
@@ -51,7 +51,7 @@ def deregister(
     done = call.link.write(Deregister(name), Done)
     call.render.done(f"node {name} is deregistered", node=name, index=done.index)
     if alive:
-        call.render.note("its agent lives and registers it again: to keep it out, stop that agent")
+        call.render.note("its agent is running and will register it again: stop the agent to remove it permanently")
 
 
 @command
@@ -114,7 +114,7 @@ def _server_state(server: ServerInfo, answers: Mapping[str, Info]) -> str:
 
 
 def _agents(call: Call) -> list[dict[str, str]]:
-    found = call.link.read(ListNodes(), Nodes, "stale").nodes
+    catalog_nodes = call.link.read(ListNodes(), Nodes, "stale").nodes
     checks = call.link.read(ListChecks(ids=(NODE_CHECK, CONFLICT_CHECK, REFUSED_CHECK)), Checks, "stale")
     for one in checks.checks:
         if one.check.id == CONFLICT_CHECK:
@@ -125,7 +125,7 @@ def _agents(call: Call) -> list[dict[str, str]]:
         if one.check.output == SCRIPTS_OFF:
             call.render.note(f"{one.node}: check {one.check.id} is not run: {SCRIPTS_OFF}")
     statuses = _node_statuses(checks)
-    for note in _same_addresses(one for one in found if statuses.get(one.node) == "passing"):
+    for note in _same_addresses(one for one in catalog_nodes if statuses.get(one.node) == "passing"):
         call.render.note(note)
     return [
         {
@@ -137,7 +137,7 @@ def _agents(call: Call) -> list[dict[str, str]]:
             "id": one.node_id,
             "version": str(one.later.get("agent_version", "")),
         }
-        for one in found
+        for one in catalog_nodes
         if one.node in statuses
     ]
 
@@ -156,7 +156,7 @@ def _same_addresses(alive: Iterable[NodeInfo]) -> Iterator[str]:
             others = f" and {len(names) - 2} more" if len(names) > 2 else ""
             yield (
                 f"{names[0]}, {names[1]}{others} have one address, {address}: set `address` in the agents' files "
-                "to what each host alone has"
+                "to a unique address for each host"
             )
 
 

@@ -82,15 +82,15 @@ def history(
 ) -> None:
     """Show or configure the key history, which `coordctl watch --changes` and etcd's API need. Writes are slightly
     faster without it."""
-    found = call.link.read(GetHistory(), HistoryInfo)
+    current = call.link.read(GetHistory(), HistoryInfo)
     if switch not in ("", "on", "off"):
         raise UsageError(f"{switch!r} is neither on nor off")
     if not switch and keep is None and keep_mib is None:
-        call.render.one(as_object(found))
+        call.render.one(as_object(current))
         return
-    if not switch and not found.enabled:
-        raise UsageError("there is no history: coordctl operator history on")
-    before = found if found.enabled else SetHistory()
+    if not switch and not current.enabled:
+        raise UsageError("key history is off; enable it with `coordctl operator history on`")
+    before = current if current.enabled else SetHistory()
     wanted = SetHistory(
         switch != "off",
         before.keep_ms if keep is None else int(keep * 1000),
@@ -105,7 +105,7 @@ def history(
 def bootstrap(call: Call) -> None:
     """Bootstrap the cluster, once, from the servers listed in the contacted server's configuration file."""
     reply = call.link.request(BootstrapRequest(), Ok)
-    call.render.done("the cluster is founded", index=reply.index)
+    call.render.done("the cluster is bootstrapped", index=reply.index)
 
 
 @raft.command("list-peers")
@@ -140,7 +140,7 @@ def list_peers(call: Call) -> None:
     columns = ["name", "raft_address", "client_address", "role", "match", "contact_ms", "level", "priority", "version"]
     call.render.rows(rows, columns)
     if "leader" not in roles.values():
-        call.render.note("no server leads: the cluster is not founded, or most of its voters can't reach each other")
+        call.render.note("no server leads: the cluster is not bootstrapped, or has no quorum")
 
 
 @raft.command("add-peer")
@@ -267,27 +267,27 @@ def recover(
     from coordd.backups.recovery import Survivor, force_new_cluster, inspect_server, plan
 
     if write and not survivors:
-        raise UsageError("--write needs all servers whose disk is left: run it without arguments on each host first")
-    found = inspect_server(config)
+        raise UsageError("--write needs all surviving servers: run it without arguments on each host first")
+    content = inspect_server(config)
     again = "coordctl operator recover" + ("" if config == _CONFIG else f" --config {shlex.quote(str(config))}")
     if not survivors:
-        _show(call, found, again)
+        _show(call, content, again)
         return
-    decided = plan(found, [Survivor.parse(text) for text in survivors])
+    decided = plan(content, [Survivor.parse(text) for text in survivors])
     if not write:
         _explain(call, decided, again)
         return
-    if decided.chosen != found.member.name:
+    if decided.chosen != content.member.name:
         raise UsageError(f"{decided.chosen} is newer than this server: run it there")
-    cluster = found.configuration.cluster_name
+    cluster = content.configuration.cluster_name
     for text in decided.may_be_lost:
         call.render.note(text)
     call.render.note(f"This server leaves its cluster, with {', '.join(decided.lost)}, and begins a new one.")
-    call.render.note(f"Type the cluster's name, {cluster}, to go on:")
+    call.render.note(f"Type the cluster's name, {cluster}, to continue:")
     if sys.stdin.readline().strip() != cluster:
         raise UsageError("that is not its name: nothing was changed")
-    kept = force_new_cluster(found)
-    call.render.done(f"Start the server now. The files that it had are in {kept}.", copy=kept)
+    kept = force_new_cluster(content)
+    call.render.done(f"Start the server now. Its previous files are in {kept}.", copy=kept)
 
 
 def _show(call: Call, found: "DirectoryContent", again: str) -> None:
@@ -308,8 +308,8 @@ def _show(call: Call, found: "DirectoryContent", again: str) -> None:
         }
     )
     if found.damage:
-        call.render.note("This server can't be the first of a new cluster: leave it out below.")
-    call.render.note(f"Do this on each host whose disk is left. Then: {again} {found.end} …")
+        call.render.note("This server can't bootstrap a new cluster: leave it out below.")
+    call.render.note(f"Run this on each surviving host. Then: {again} {found.end} …")
 
 
 def _explain(call: Call, decided: "Plan", again: str) -> None:

@@ -37,7 +37,7 @@ def resolve(
         bool, typer.Option("--trace", help="Show each instance of the service, and why it is not in the answer.")
     ] = False,
     dns_port: Annotated[
-        int, typer.Option(min=0, max=65535, help="The agent's DNS address, if it is not detected automatically.")
+        int, typer.Option(min=0, max=65535, help="The agent's DNS port, if it is not detected automatically.")
     ] = 0,
 ) -> None:
     """Query the agent's DNS server. Exit code 3 if there is no such name or record."""
@@ -67,32 +67,32 @@ def resolve(
 
 
 def _trace(call: Call, question: bytes) -> None:
-    found = call.link.local(TraceQuestion(question), DnsTrace)
-    if not found.service:
+    trace = call.link.local(TraceQuestion(question), DnsTrace)
+    if not trace.service:
         raise InvalidError("only names of services and prepared queries have instances to show")
-    rows = [as_object(one) for one in found.instances]
-    known = {(one.node, one.id) for one in found.instances}
+    rows = [as_object(one) for one in trace.instances]
+    known = {(one.node, one.id) for one in trace.instances}
     rows += [
-        _hidden(one) for one in _visible(call, found.service) if (one.node.node, one.service.service.id) not in known
+        _hidden(one) for one in _visible(call, trace.service) if (one.node.node, one.service.service.id) not in known
     ]
     seen = {row["id"] for row in rows}
     rows += [
         _local_only(one)
         for one in call.link.local_services()
-        if one.service.name == found.service and (one.refused or one.service.id not in seen)
+        if one.service.name == trace.service and (one.refused or one.service.id not in seen)
     ]
     if call.render.json:
-        call.render.one(as_object(found) | {"instances": rows})
+        call.render.one(as_object(trace) | {"instances": rows})
         return
     if rows:
         call.render.rows(rows, ["id", "node", "address", "port", "status", "answered", "reason"])
     else:
-        call.render.note(f"no service {found.service!r} is known; `coordctl services list` shows those that are")
+        call.render.note(f"no service {trace.service!r} is known; `coordctl services list` shows those that are")
     call.render.note(
-        f"{found.rcode}, {found.size} of at most {found.most} bytes; "
+        f"{trace.rcode}, {trace.size} of at most {trace.most} bytes; "
         + (
-            f"the agent's view is {found.age_ms} ms old"
-            if found.age_ms >= 0
+            f"the agent's view is {trace.age_ms} ms old"
+            if trace.age_ms >= 0
             else "the agent has no view of the service"
         )
     )

@@ -58,7 +58,7 @@ def register(call: Call, name: Annotated[str, typer.Argument(help="The service's
         raise UsageError(f"{name} is a file: put it into the agent's services_dir and type `coordctl reload`")
     (service, later), checks = described_service(name, given), registered_checks(given)
     if later and (obstacle := call.link.client.agent_obstacle()):
-        raise obstacle  # the agent would leave these fields out without a word
+        raise obstacle  # the agent would silently drop these fields
     reply = call.link.local(RegisterService(service, checks, later), Ok)
     _print_result(call, f"service {service.id} is registered", service.id, reply)
     if fault := dns_fault(name):
@@ -107,9 +107,9 @@ def list_services(
 ) -> None:
     """List the catalog's services, the instances of one, or the agent's own."""
     if local:
-        found = [one for one in call.link.local_services() if name in ("", one.service.name)]
-        call.render.rows(list(map(_local_row, found)), ["service", "id", "port", "tags", "file"])
-        for one in found:
+        registered = [one for one in call.link.local_services() if name in ("", one.service.name)]
+        call.render.rows(list(map(_local_row, registered)), ["service", "id", "port", "tags", "file"])
+        for one in registered:
             if one.refused:
                 call.render.note(f"the catalog does not take {one.service.id}: {one.refused}")
             if one.maintenance is not None:
@@ -132,9 +132,9 @@ def _worst_statuses(call: Call) -> dict[str, str]:
     """Return the worst status of each service whose instances or their nodes are not passing."""
     worst: dict[str, str] = {}
     for status in ("warning", "critical"):
-        found = call.link.read(ListChecks(status=status), Checks).checks
-        names = {one.service_name for one in found if one.service_name}
-        for node in {one.node for one in found if not one.check.service_id}:
+        failing = call.link.read(ListChecks(status=status), Checks).checks
+        names = {one.service_name for one in failing if one.service_name}
+        for node in {one.node for one in failing if not one.check.service_id}:
             entries = call.link.read(NodeCatalog(node), Catalog).entries
             names |= {service.service.name for entry in entries for service in entry.services}
         worst |= dict.fromkeys(names, status)
@@ -177,10 +177,10 @@ def list_checks(
     if status not in ("", *get_args(CheckStatus)):
         raise UsageError(f"--status {status}: a check is passing, warning or critical")
     if local:
-        found = call.link.local_read(ListLocalChecks(service), Checks).checks
+        listed = call.link.local_read(ListLocalChecks(service), Checks).checks
     else:
-        found = call.link.read(ListChecks(node, service, status, times=True), Checks).checks
-    wanted = [one for one in found if node in ("", one.node) and status in ("", one.check.status)]
+        listed = call.link.read(ListChecks(node, service, status, times=True), Checks).checks
+    wanted = [one for one in listed if node in ("", one.node) and status in ("", one.check.status)]
     rows = [check_document(one) for one in wanted]
     if not call.render.json:
         rows = [row | {"output": shortened(row["output"] or row["notes"])} for row in rows]
