@@ -73,14 +73,17 @@ def check(call: Call, file: File) -> None:
     from coordd_cli.backups.files import opened
 
     with opened(file) as archive:
-        meta, groups = archive.first.meta, {name: one.meta.rows.get("kv", 0) for name, one in archive.groups.items()}
+        meta, groups = (
+            archive.first.meta,
+            {name: group.meta.rows.get("kv", 0) for name, group in archive.groups.items()},
+        )
         missing = archive.missing()
     facts = _facts(file, meta)
     if not call.render.json:
         del facts["rows"]
         facts |= {f"rows of {name}": count for name, count in sorted(meta.rows.items())}
         if meta.groups:
-            facts["groups"] = ", ".join(f"{one.name} ({groups.get(one.name, 'no')} keys)" for one in meta.groups)
+            facts["groups"] = ", ".join(f"{group.name} ({groups.get(group.name, 'no')} keys)" for group in meta.groups)
     call.render.one(facts)
     if missing:
         raise CoorddError(_partial_message(file, missing))
@@ -128,13 +131,13 @@ def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) ->
 
     changes, meta = compare(call.link, prefix, found.all_keys()), found.first.meta
     if dry_run:
-        rows = [one.document() for one in changes]
+        rows = [change.document() for change in changes]
         if not call.render.json:
-            rows = [{**row, **one.shown()} for row, one in zip(rows, changes, strict=True)]
+            rows = [{**row, **change.shown()} for row, change in zip(rows, changes, strict=True)]
         call.render.rows(rows, ["key", "change", "now", "then"])
         return
-    new = [one.key for one in changes if one.kind == "new"]
-    held = [one.key for one in changes if one.kind == "held" and one.then is not None]
+    new = [change.key for change in changes if change.kind == "new"]
+    held = [change.key for change in changes if change.kind == "held" and change.then is not None]
     count = put_back(call.link, changes)
     then = f"{_utc(meta.time)}, index {meta.index}"
     message = (
@@ -144,7 +147,7 @@ def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) ->
     if new:
         call.render.note(f"keys created after the backup were kept: {shortened(' '.join(new))}")
     if held:
-        call.render.note(f"keys that a session or lease holds now stay: {shortened(' '.join(held))}")
+        call.render.note(f"keys held by a session or lease were kept: {shortened(' '.join(held))}")
 
 
 @backup.command("follow")
@@ -186,7 +189,7 @@ def show(
     with opened_at(call, file, _moment(at), cluster) if at else opened(file) as archive:
         if (owner := homes(archive.first.meta.groups)(key)) in archive.missing():
             raise CoorddError(_partial_message(file, [owner]))
-        value = next((one.value for one in archive.all_keys() if one.key == key), None)
+        value = next((pair.value for pair in archive.all_keys() if pair.key == key), None)
     if value is None:
         raise NotFoundError(f"there is no key {key!r} in {file}")
     sys.stdout.buffer.write(value)
@@ -235,4 +238,4 @@ def _facts(file: Path, meta: "Meta") -> dict[str, object]:
         "access_control": meta.access_control,
         "bytes": meta.size,
         "rows": dict(sorted(meta.rows.items())),
-    } | ({"groups": [one.name for one in meta.groups]} if meta.groups else {})
+    } | ({"groups": [group.name for group in meta.groups]} if meta.groups else {})

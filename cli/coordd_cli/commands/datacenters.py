@@ -107,16 +107,16 @@ def list_datacenters(call: Call) -> None:
     datacenters = call.link.request(DatacentersRequest(), Datacenters)
     rows = [
         {
-            "name": one.name,
-            "state": "reached" if one.up else "no path",
-            "round_trip_ms": round(one.round_trip_us / 1000, 1) if one.round_trip_us else "",
-            "last_contact_s": round(one.contact_ms / 1000, 1) if one.contact_ms >= 0 else "",
-            "requests": one.requests,
-            "refused": one.refused,
-            "cluster_id": one.cluster_id,
-            "fault": one.fault,
+            "name": remote.name,
+            "state": "reached" if remote.up else "no path",
+            "round_trip_ms": round(remote.round_trip_us / 1000, 1) if remote.round_trip_us else "",
+            "last_contact_s": round(remote.contact_ms / 1000, 1) if remote.contact_ms >= 0 else "",
+            "requests": remote.requests,
+            "refused": remote.refused,
+            "cluster_id": remote.cluster_id,
+            "fault": remote.fault,
         }
-        for one in datacenters.joined
+        for remote in datacenters.joined
     ]
     call.render.rows(rows, ["name", "state", "round_trip_ms", "last_contact_s", "requests", "refused", "fault"])
 
@@ -145,7 +145,7 @@ def invite(
     expires = int(time.time() + hours * 3600)
     call.link.write(InviteDatacenter(_hashed(secret), expires * 10**9, _offer(service, prefix, write_prefix)), Done)
     _prepare(call, prefix, write_prefix)
-    servers = [f"{one.address}@{one.public_key}" for one in own.for_remote()]
+    servers = [f"{server.address}@{server.public_key}" for server in own.for_remote()]
     invitation = Invitation(own.cluster_name, own.cluster_id, servers, secret, expires, token=secret)
     text = msgspec.json.format(msgspec.json.encode(invitation), indent=2)
     if out is None:
@@ -172,12 +172,12 @@ def join(
     """
     invitation = _read(file)
     own, name = _own(call), invitation.datacenter
-    remote_servers = tuple(ServerElsewhere(*one.split("@", 1)) for one in invitation.servers)
+    remote_servers = tuple(ServerElsewhere(*server.split("@", 1)) for server in invitation.servers)
     joining = JoinDatacenter(
         name, invitation.cluster_id, remote_servers, own.cluster_name, offer=_offer(service, prefix, write_prefix)
     )
     joined = call.link.request(DatacentersRequest(), Datacenters).joined
-    is_known = any((one.name, one.cluster_id) == (name, invitation.cluster_id) for one in joined)
+    is_known = any((remote.name, remote.cluster_id) == (name, invitation.cluster_id) for remote in joined)
     if is_known:  # the tokens of both sides stay
         call.link.write(joining, Done)
     if not (is_known and _knows(call, name, own.cluster_id)):
@@ -222,7 +222,7 @@ def leave(call: Call, name: Annotated[str, typer.Argument(help="The local name o
     """
     if not call.link.write(LeaveDatacenter(name), Done).ok:
         raise NotFoundError(f"no datacenter {name} is joined: see `coordctl datacenter list`")
-    call.render.done(f"{name} is left", datacenter=name)
+    call.render.done(f"left datacenter {name}", datacenter=name)
 
 
 def _own(call: Call) -> Servers:
@@ -240,7 +240,7 @@ def _read(file: Path) -> Invitation:
         invitation = msgspec.json.decode(content, type=Invitation)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise ConfigError(f"{file} is not an invitation from `coordctl datacenter invite`: {error}") from error
-    if not all("@" in one for one in invitation.servers):
+    if not all("@" in server for server in invitation.servers):
         raise ConfigError(f"{file}: each server must be given as ADDRESS@KEY")
     if invitation.expires <= time.time():
         raise ConfigError(f"{file} has expired: create a new invitation with `coordctl datacenter invite`")
@@ -253,7 +253,7 @@ def _knows(call: Call, name: str, cluster_id: str) -> bool:
 
     request = request_types.request(DatacentersRequest(), _LINK_TIMEOUT_SECONDS / 3)
     datacenters = request_types.expect(_request_remote(call, name, request), Datacenters)
-    return any(one.cluster_id == cluster_id for one in datacenters.joined)
+    return any(remote.cluster_id == cluster_id for remote in datacenters.joined)
 
 
 def _request_remote(call: Call, name: str, asked: "ClientRequest[T]") -> T:

@@ -116,15 +116,15 @@ def _import_state(
 
     counts: dict[str, dict[str, Any]] = {}
     refused: list[dict[str, Any]] = []
-    for one in transfer(old, target(call.resolved, out), secret, dry_run=dry_run):
-        row = counts.setdefault(one.kind, {"kind": one.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
-        row[one.state] += 1
-        if one.state == "refused":
-            refused.append({"kind": one.kind, "name": one.name, "reason": one.reason})
+    for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run):
+        row = counts.setdefault(item.kind, {"kind": item.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
+        row[item.state] += 1
+        if item.state == "refused":
+            refused.append({"kind": item.kind, "name": item.name, "reason": item.reason})
     left = [
         {"kind": kind, "name": f"all {count}", "reason": "they are not taken over"} for kind, count in old.left.items()
     ]
-    return {"state": list(counts.values()), "refused": refused + [one for one in left if one["name"] != "all 0"]}
+    return {"state": list(counts.values()), "refused": refused + [item for item in left if item["name"] != "all 0"]}
 
 
 def _known_encoding(name: str) -> str:
@@ -161,16 +161,16 @@ def _import_files(
         *refused(wanted, out, faults_of),
         *risks(converted.agent, config.definitions, _permissions(converted, old), registered),
     ]
-    files = [{"file": str(one.path), "state": write_file(one, dry_run=dry_run)} for one in wanted]
+    files = [{"file": str(file.path), "state": write_file(file, dry_run=dry_run)} for file in wanted]
     for sentence in config.left_out:
         call.render.note(sentence)
     return {
-        "settings": [one._asdict() for one in converted.remarks],
+        "settings": [remark._asdict() for remark in converted.remarks],
         "files": files,
-        "leaves_dns": [one._asdict() for one in leaving],
+        "leaves_dns": [risk._asdict() for risk in leaving],
         "next": [
-            one._asdict()
-            for one in next_steps(converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places)
+            step._asdict()
+            for step in next_steps(converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places)
         ],
     }
 
@@ -191,7 +191,7 @@ def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Conv
     from coordd_cli.consul.conversion import Host, convert
 
     known = list(interfaces())
-    servers = tuple((one.address, one.public_key) for one in call.resolved.servers)
+    servers = tuple((server.address, server.public_key) for server in call.resolved.servers)
     host = Host(
         socket.gethostname(), lambda text: find_address(text or address, known), public_key, servers, _read_directory
     )
@@ -204,8 +204,8 @@ def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Conv
 def _read_directory(directory: str) -> str:
     """Return the concatenated contents of all files in a directory. Raises: UsageError."""
     try:
-        files = sorted(one for one in Path(directory).iterdir() if is_file(one)) if directory else []
-        return "".join(f"{one.read_text(encoding='ascii').strip()}\n" for one in files).rstrip()
+        files = sorted(file for file in Path(directory).iterdir() if is_file(file)) if directory else []
+        return "".join(f"{file.read_text(encoding='ascii').strip()}\n" for file in files).rstrip()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"the certificates in {directory} can't be read: {error}") from error
 

@@ -175,8 +175,8 @@ class _Run:
         views = Latest(self._call, lasting=not self._once)
         while True:
             renderings = [target.template.render(partial(_result, views)) for target in self._targets]
-            views.follow(query for one in renderings for query in one.queries)
-            if all(one.whole for one in renderings):
+            views.follow(query for rendering in renderings for query in rendering.queries)
+            if all(rendering.whole for rendering in renderings):
                 again = backoff.after(self._write(views, renderings) and (not self._due or self._run_command()))
                 if self._once:
                     return
@@ -207,13 +207,13 @@ class _Run:
         """Write the files of all templates that could be rendered. Returns False if one of them
         could not be written."""
         written = True
-        for target, one in zip(self._targets, found, strict=True):
-            hidden = next(filter(None, (_hidden_part(views, query) for query in one.queries)), "")
-            if one.fault:
-                self._fail(CoorddError(one.fault))
+        for target, rendering in zip(self._targets, found, strict=True):
+            hidden = next(filter(None, (_hidden_part(views, query) for query in rendering.queries)), "")
+            if rendering.fault:
+                self._fail(CoorddError(rendering.fault))
                 continue
             try:
-                self._due |= target.write(one.text.encode(errors="surrogateescape"), self._show, hidden)
+                self._due |= target.write(rendering.text.encode(errors="surrogateescape"), self._show, hidden)
             except DeniedError as error:
                 self._fail(error)
             except CoorddError as error:

@@ -151,11 +151,11 @@ class _Watch:
                 "--changes is not available over HTTP: name the agent's socket with --agent, or servers with --server"
             )
         backoff = retry_backoff()
-        for one in resume(client, name.removesuffix("*"), seen, since):
-            changes = changes_of(one.events, name)
-            while changes and (seconds := backoff.after(self._act(one.index, changes, []))) is not None:
+        for batch in resume(client, name.removesuffix("*"), seen, since):
+            changes = changes_of(batch.events, name)
+            while changes and (seconds := backoff.after(self._act(batch.index, changes, []))) is not None:
                 time.sleep(seconds)
-            while (seconds := backoff.after(self._keep(Seen(one.index, cluster=one.cluster)))) is not None:
+            while (seconds := backoff.after(self._keep(Seen(batch.index, cluster=batch.cluster)))) is not None:
                 time.sleep(seconds)
 
     def _act(self, index: int, changes: "list[Change]", items: list[object]) -> bool:

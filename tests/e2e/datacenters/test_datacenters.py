@@ -93,7 +93,7 @@ def test_two_clusters_join_by_one_file_and_ask_each_other(pair: tuple[Cluster, C
             "round trips at both ends",
         )
     assert "reached" in coordctl(one, "datacenter", "list")
-    assert "is left" in coordctl(one, "datacenter", "leave", "dc2")
+    assert "left datacenter dc2" in coordctl(one, "datacenter", "leave", "dc2")
     wait_for(lambda: not processes(one), "the end of the gateway")
     coordctl(one, "datacenter", "leave", "dc2", code=3)
 

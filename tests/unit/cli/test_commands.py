@@ -89,8 +89,8 @@ def test_a_first_slash_is_taken_as_consuls_command_takes_it(server: SmallCluster
     assert run("get", "app/a") == run("get", "/app/a") == (0, "1")
     assert run("list", "/app/", "--keys")[1].split() == ["KEY", "app/a"]
     assert [one["key"] for one in json.loads(run("export", "/app")[1])] == ["app/a"]
-    assert "app/a is another one" in run("delete", "/app/a")[1]
-    assert "app/ is another one" in run("delete", "/app/", "--recurse")[1]
+    assert "app/a is a different key" in run("delete", "/app/a")[1]
+    assert "app/ is a different key" in run("delete", "/app/", "--recurse")[1]
     assert "nothing to delete" in run("delete", "/", "--recurse")[1]
     assert run("get", "app/a") == (0, "1")
     server.seed(KvPut("/app/x", b"of etcd"))  # its clients name keys so
@@ -408,7 +408,7 @@ def test_the_operators_commands(server: SmallCluster, environment: Environment) 
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    assert "founded" in run("bootstrap")
+    assert "bootstrapped" in run("bootstrap")
     peers = json.loads(run("list-peers", "--output", "json"))
     assert [(one["name"], one["role"], one["match"]) for one in peers] == [("s1", "leader", 9)]
     assert run("log").splitlines()[1].split() == ["3", "1", "KvPut", "key", "a"]
@@ -424,12 +424,12 @@ def test_the_operators_commands(server: SmallCluster, environment: Environment) 
     assert isinstance(added, AddServerRequest)
     assert (added.learner, added.standby) == (True, True), "older servers know only the first"
     server.replies[RemoveServersRequest] = Ok()
-    assert run("remove-peer", "s4") == "no longer of the cluster: s4\n"
-    assert run("remove-peer", "s2", "s3", "--force") == "no longer of the cluster: s2, s3\n"
+    assert run("remove-peer", "s4") == "removed from the cluster: s4\n"
+    assert run("remove-peer", "s2", "s3", "--force") == "removed from the cluster: s2, s3\n"
     asked = [one for one in server.seen if isinstance(one, RemoveServersRequest)]
     assert asked == [RemoveServersRequest(("s4",)), RemoveServersRequest(("s2", "s3"), force=True)]
     server.replies[MoveServerRequest] = Ok(5)
-    assert run("move-peer", "s4", "--raft", "1.1.1.2:1", "--force") == "the cluster knows the addresses of s4\n"
+    assert run("move-peer", "s4", "--raft", "1.1.1.2:1", "--force") == "updated the addresses of s4\n"
     assert MoveServerRequest("s4", "1.1.1.2:1", "", force=True) in server.seen
     server.replies[ChangeKeyRequest] = Ok()
     assert run("change-key", "s4", "--public-key", "k" * 40) == "s4 may be restarted with its new key pair\n"
@@ -446,7 +446,7 @@ def test_autopilot_commands(server: SmallCluster, environment: Environment) -> N
     lines = run().splitlines()
     assert lines[1].split() == ["s1", "leader", "x", "yes", "20", "5"]
     assert lines[2:] == [
-        "Voters that may fail now without harm: 0.",
+        "Voter failures that the cluster can tolerate: 0.",
         "Autopilot has no changes planned.",
     ]
     server.replies[HealthRequest] = ClusterHealth(True, 0, (one,), ("s2 is removed",))
@@ -552,7 +552,7 @@ def test_missing_file_marker_is_distinguished_from_invalid_text(
 
 def test_unknown_word_in_a_policy_is_reported(server: SmallCluster, environment: Environment) -> None:
     for rules, told in (
-        ('kay "a" { policy = "read" }', "nothing is ruled by kay"),
+        ('kay "a" { policy = "read" }', "ignored, as in Consul: kay"),
         ('key "a" { policy = "read" }', ""),
     ):
         done = coordctl(*server.option, "acl", "policy", "write", "p", rules, environment=environment)
@@ -606,7 +606,7 @@ def test_sessions(server: SmallCluster, environment: Environment) -> None:
     empty = coordctl(*server.option, "session", "list", "--output", "json", environment=environment)
     assert json.loads(empty.stdout) == []
     done = coordctl(*server.option, "session", "destroy", "none", environment=environment)
-    assert (done.returncode, done.stdout) == (0, "nothing to end: there is no session none\n")
+    assert (done.returncode, done.stdout) == (0, "nothing to destroy: there is no session none\n")
 
 
 def loaded_by(*arguments: str, environment: Environment) -> set[str]:

@@ -46,4 +46,4 @@ def test_hosts_with_the_same_address_are_named() -> None:
     alone = [node("a", "10.0.0.1"), node("b", "10.0.0.2"), node("c", "127.0.0.1"), node("d", "127.0.0.1")]
     assert list(_same_addresses(alone)) == []
     (note,) = _same_addresses([*alone, node("e", "10.0.0.1")])
-    assert note.startswith("a, e have one address, 10.0.0.1")
+    assert note.startswith("a, e have the same address, 10.0.0.1")

@@ -254,7 +254,7 @@ def _named(values: list[str] | None) -> list[str]:
 def list_tokens(call: Call) -> None:
     """List tokens. Their secrets are not stored, so they can't be shown."""
     tokens = call.link.read(ListTokens(), Tokens).tokens
-    rows = [as_object(one) | (in_cells(one.details) if not call.render.json else {}) for one in tokens]
+    rows = [as_object(info) | (in_cells(info.details) if not call.render.json else {}) for info in tokens]
     call.render.rows(rows, ["accessor", "description", "policies", "management", "roles", "identities", "expires"])
 
 
@@ -267,7 +267,7 @@ def delete_token(
     ],
 ) -> None:
     """Delete a token. Exit code 3 if it does not exist, so that a typo can't look like a revocation."""
-    if not any(one.accessor == accessor for one in call.link.read(ListTokens(), Tokens).tokens):
+    if not any(info.accessor == accessor for info in call.link.read(ListTokens(), Tokens).tokens):
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
     done = call.link.write(AclDeleteToken(accessor), Done)
     call.render.done(f"token {accessor} is deleted", accessor=accessor, index=done.index)
@@ -317,13 +317,13 @@ def write_policy(
     except InvalidError as error:
         raise InvalidError(error.text + about_file(rules)) from error
     if native != text and (ignored := translate_rules(text).ignored):
-        call.render.note(f"nothing is ruled by {', '.join(ignored)}: a word that is not known, as in Consul")
+        call.render.note(f"unknown rule types are ignored, as in Consul: {', '.join(ignored)}")
     if dry_run:
         explained = call.link.read(ExplainTokens(), ExplainedTokens)
         rows = [loss._asdict() for loss in losses(explained, name, native)]
         call.render.rows(rows, ["accessor", "description", "change", "right"])
         return
-    known = {one.name: one.id for one in call.link.read(ListPolicies(), Policies).policies}
+    known = {info.name: info.id for info in call.link.read(ListPolicies(), Policies).policies}
     command = AclSetPolicy(known.get(name) or str(uuid.uuid4()), name, native, text, description)
     done = call.link.write(command, Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
@@ -339,9 +339,9 @@ def list_policies(
     from coordd.access.builtin import BUILTIN, as_stored
 
     stored = call.link.read(ListPolicies(name), Policies).policies
-    built_in = [as_stored(one) for one in BUILTIN if name in ("", one.name)]
-    known = {one.name for one in stored}  # in the first version, policies could have the names of built-in ones
-    rows = [as_object(one) for one in (*(one for one in built_in if one.name not in known), *stored)]
+    built_in = [as_stored(info) for info in BUILTIN if name in ("", info.name)]
+    known = {info.name for info in stored}  # in the first version, policies could have the names of built-in ones
+    rows = [as_object(info) for info in (*(info for info in built_in if info.name not in known), *stored)]
     call.render.rows(rows, ["name", "description", "rules"])
 
 

@@ -46,13 +46,13 @@ def create_certificate(
     """Make a certificate for a client, or for a server with these names. Raises: ConfigError."""
     if "/" in name or not name.isprintable() or not name.strip("."):
         raise ConfigError(f"{name!a} can't be the name of the files")
-    if invalid := [one for one in names if not _HOST.fullmatch(one)]:
+    if invalid := [host for host in names if not _HOST.fullmatch(host)]:
         raise ConfigError(f"{invalid[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
     try:
         issuer = x509.load_pem_x509_certificate(authority.certificate.read_bytes())
         signing = serialization.load_pem_private_key(authority.key.read_bytes(), None)
-        alt_names: list[x509.GeneralName] = [x509.DNSName(one) for one in names]
-        alt_names += [x509.IPAddress(ipaddress.ip_address(one)) for one in addresses]
+        alt_names: list[x509.GeneralName] = [x509.DNSName(host) for host in names]
+        alt_names += [x509.IPAddress(ipaddress.ip_address(address)) for address in addresses]
     except OSError as error:
         raise ConfigError(
             f"{error.filename} can't be read: {error.strerror}; `coordctl tls ca create` comes first"

@@ -26,7 +26,7 @@ def event(
     if not name:
         if payload or node or service or tag:
             raise UsageError("an event needs a name: --name NAME")
-        rows = [_document(one) for one in call.link.read(ListEvents(), Events).events]
+        rows = [_document(info) for info in call.link.read(ListEvents(), Events).events]
         call.render.rows(rows, ["name", "payload", "node", "service", "tag", "id"])
         return
     if tag and not service:

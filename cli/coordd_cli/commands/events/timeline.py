@@ -55,7 +55,7 @@ def timeline(
     events = _pages(lambda query: call.link.read(query, Timeline), request, since, limit)
     if key is not None:
         events = sorted((*events, *_in_groups(call, key, since, limit)), key=lambda one: -one.time)[:limit]
-    rows = [as_object(one) | {"time": moment(one.time)} for one in events]
+    rows = [as_object(event) | {"time": moment(event.time)} for event in events]
     if not call.render.json:
         rows = [row | {"text": shortened(row["text"])} for row in rows]
     call.render.rows(rows, _COLUMNS)
@@ -67,7 +67,7 @@ def _pages(
     events = list[TimelineEvent]()
     while len(events) < limit:
         page = read(replace(asked, limit=min(limit - len(events), MAX_ROWS)))
-        events += [one for one in page.rows if one.time >= since]
+        events += [event for event in page.rows if event.time >= since]
         asked = replace(asked, after=page.next)
         if not page.next or page.reached < since:
             break
@@ -81,8 +81,8 @@ def _in_groups(call: Call, key: str, since: int, limit: int) -> Iterator[Timelin
     from coordd_cli.commands.groups.moves import Side
 
     for group in (places(call.link) or ShardMap()).with_keys:
-        if any(one.startswith(key) or key.startswith(one) for one in group.prefixes):
+        if any(prefix.startswith(key) or key.startswith(prefix) for prefix in group.prefixes):
             cluster = Side(call, group.name, first=False)
             with suppress(HistoryOffError):
-                for one in _pages(lambda query: cluster.read(query, Timeline), ListTimeline(key=key), since, limit):  # noqa: B023  asked at once
-                    yield replace(one, text=one.text or f"in {group.name}")
+                for event in _pages(lambda query: cluster.read(query, Timeline), ListTimeline(key=key), since, limit):  # noqa: B023  asked at once
+                    yield replace(event, text=event.text or f"in {group.name}")

@@ -38,12 +38,13 @@ def list_groups(call: Call) -> None:
 
     clusters = Clusters(call)
     back = call.link.read(ListCopies(), Mirrors).copies if clusters.groups else ()
-    rows = [_document(clusters, one, back) for one in clusters.groups.values()]
+    rows = [_document(clusters, group, back) for group in clusters.groups.values()]
     if not call.render.json:
         for row in rows:
             row["servers"] = ", ".join(row["servers"])
             row["prefixes"] = ", ".join(
-                one["prefix"] + (f" ({one['stage']})" if one["stage"] != _HERE else "") for one in row["prefixes"]
+                entry["prefix"] + (f" ({entry['stage']})" if entry["stage"] != _HERE else "")
+                for entry in row["prefixes"]
             )
     call.render.rows(rows, ["name", "leader", "servers", "prefixes", "fault"])
 
@@ -65,22 +66,22 @@ def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[MirrorInfo]
         except CoorddError as error:
             problem = str(error)
     first = clusters.first.name
-    stages = {one.prefix: _stage(one, first) for one in clusters.homes if one.cluster == group.name}
-    for one in copies:
-        if not one.in_charge and one.prefix not in stages:
-            stages[one.prefix] = f"copied from {first}{describe_progress(one)}"
-    for one in back:
-        if not one.in_charge and one.datacenter == group.name:
-            stages[one.prefix] = f"copied to {first}{describe_progress(one)}"
+    stages = {owner.prefix: _stage(owner, first) for owner in clusters.homes if owner.cluster == group.name}
+    for mirror in copies:
+        if not mirror.in_charge and mirror.prefix not in stages:
+            stages[mirror.prefix] = f"copied from {first}{describe_progress(mirror)}"
+    for mirror in back:
+        if not mirror.in_charge and mirror.datacenter == group.name:
+            stages[mirror.prefix] = f"copied to {first}{describe_progress(mirror)}"
     return {
         "name": group.name,
-        "leader": next((server_name(one.id) for one in membership.servers if one.leader), ""),
-        "servers": [server_name(one.id) for one in membership.servers],
+        "leader": next((server_name(server.id) for server in membership.servers if server.leader), ""),
+        "servers": [server_name(server.id) for server in membership.servers],
         "prefixes": [{"prefix": prefix, "stage": stage} for prefix, stage in sorted(stages.items())],
         "fault": problem,
         "preferred_leader": group.leader,
         "cluster_id": group.cluster_id,
-        "addresses": [f"{one.address}@{one.public_key}" for one in group.servers],
+        "addresses": [f"{server.address}@{server.public_key}" for server in group.servers],
     }
 
 
@@ -113,8 +114,8 @@ def add(
     clusters = Clusters(call)
     prefixes = list(dict.fromkeys(prefix or []))
     _require_apart(prefixes, clusters.homes)
-    voters = [one for one in clusters.servers if one.voter]
-    if leader is not None and leader not in [server_name(one.id) for one in voters]:
+    voters = [server for server in clusters.servers if server.voter]
+    if leader is not None and leader not in [server_name(server.id) for server in voters]:
         raise NotFoundError(f"no voter is named {leader}: see `coordctl members`")
     if name not in clusters.groups:
         chosen = leader if leader is not None else _free_leader(voters, clusters.groups.values())
@@ -124,8 +125,8 @@ def add(
         raise ConflictError(f"{name} exists already, and {clusters.group(name).leader or 'any server'} should lead it")
     wait(call, lambda: _missing(call, name))
     clusters = Clusters(call)
-    for one in prefixes:
-        clusters.move(one, name)
+    for key_prefix in prefixes:
+        clusters.move(key_prefix, name)
     suffix = f" with {', '.join(prefixes)}" if prefixes else ""
     call.render.done(f"group {name} runs{suffix}", group=name, prefixes=prefixes)
 
@@ -134,9 +135,9 @@ def _require_apart(prefixes: Sequence[str], homes: Sequence[PrefixOwner]) -> Non
     """Check prefixes before anything is done. Raises: InvalidError, ConflictError."""
     if "" in prefixes:
         raise InvalidError("a group gets keys with a prefix, not all keys")
-    known = {*prefixes, *(one.prefix for one in homes)}
+    known = {*prefixes, *(owner.prefix for owner in homes)}
     for prefix in prefixes:
-        if other := next((one for one in known if one != prefix and _overlap(one, prefix)), ""):
+        if other := next((candidate for candidate in known if candidate != prefix and _overlap(candidate, prefix)), ""):
             why = "name one of them" if other in prefixes else f"{other} was moved already"
             raise ConflictError(f"{prefix} and {other} overlap, so they can't be moved separately: {why}")
 
@@ -147,8 +148,12 @@ def _overlap(one: str, other: str) -> bool:
 
 def _free_leader(voters: Sequence[ServerInfo], groups: Iterable[GroupInfo]) -> str:
     """Choose the leader of a new group: the voter that leads the fewest groups."""
-    preferred = [one.leader for one in groups]
-    return min((preferred.count(name := server_name(one.id)) + one.leader, name) for one in voters)[1] if voters else ""
+    preferred = [group.leader for group in groups]
+    return (
+        min((preferred.count(name := server_name(server.id)) + server.leader, name) for server in voters)[1]
+        if voters
+        else ""
+    )
 
 
 def _missing(call: Call, name: str) -> str:
@@ -160,7 +165,9 @@ def _missing(call: Call, name: str) -> str:
         return "" if clusters.named(name).servers().cluster_id else f"the servers of {name} don't agree yet"
     servers = servers_of(group, clusters.servers)
     answers = call.link.ask_servers(servers)
-    silent = [f"{server_name(one.id)} ({one.client_address})" for one in servers if one.public_key not in answers]
+    silent = [
+        f"{server_name(server.id)} ({server.client_address})" for server in servers if server.public_key not in answers
+    ]
     if silent:
         return f"{name} starts on {', '.join(silent)}. If that takes long, see the server's log: its port may be in use"
     return f"the servers of {name} are bootstrapping"
@@ -199,8 +206,8 @@ def merge(call: Call, name: Name) -> None:
     clusters = Clusters(call)
     clusters.group(name)
     copies = call.link.read(ListCopies(), Mirrors).copies
-    prefixes = {one.prefix for one in clusters.homes if one.cluster == name}
-    prefixes |= {one.prefix for one in copies if one.datacenter == name}
+    prefixes = {owner.prefix for owner in clusters.homes if owner.cluster == name}
+    prefixes |= {mirror.prefix for mirror in copies if mirror.datacenter == name}
     for prefix in sorted(prefixes):
         clusters.move(prefix, clusters.first.name)
     _remove(call, name)

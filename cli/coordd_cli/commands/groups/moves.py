@@ -72,7 +72,7 @@ def wait(call: "Call", missing: Callable[[], str], patience: float | None = None
             last, progress_at = status, now
         if now - progress_at > patience:
             raise TimedOutError(
-                f"given up after {patience:.0f} s without progress: {last}{error_note}. Run the same command again to resume"
+                f"timed out after {patience:.0f} s without progress: {last}{error_note}. Run the same command again to resume"
             )
         if now - reported_at > _SILENCE_SECONDS and last + error_note != reported:
             reported, reported_at = last + error_note, now
@@ -109,7 +109,7 @@ class Side:
 
     def home(self, prefix: str) -> PrefixOwner:
         owners = self.read(ListGroups(), Groups).homes
-        return next((one for one in owners if one.prefix == prefix), PrefixOwner(prefix, "", 2))
+        return next((owner for owner in owners if owner.prefix == prefix), PrefixOwner(prefix, "", 2))
 
     def copy(self, prefix: str) -> MirrorInfo | None:
         """Return the progress of this cluster's mirror of the prefix, or None if it has none."""
@@ -135,10 +135,10 @@ class Clusters:
         self.first = Side(call, own.cluster_name, first=True)
         self.servers = own.servers
         shard_map = _groups(call, own)
-        if parent := next((one.cluster for one in shard_map.homes if not one.prefix), ""):
+        if parent := next((owner.cluster for owner in shard_map.homes if not owner.prefix), ""):
             raise ConflictError(f"{own.cluster_name} is a group of {parent}: connect to the servers of {parent}")
         self.homes = shard_map.homes
-        self.groups = {one.name: one for one in shard_map.groups}
+        self.groups = {group.name: group for group in shard_map.groups}
 
     def named(self, name: str) -> Side:
         """Return a cluster. Raises: NotFoundError."""
@@ -222,10 +222,10 @@ def _groups(call: "Call", own: Servers) -> Groups:
         return request_types.expect(call.link.client.ask(ask).value, Groups)
     except TimedOutError as error:
         levels = {
-            server_name(one.id): answers[one.public_key].figures.get("feature_level_supported", GROUPS_LEVEL)
+            server_name(server.id): answers[server.public_key].figures.get("feature_level_supported", GROUPS_LEVEL)
             for answers in [call.link.ask_servers(own.servers)]
-            for one in own.servers
-            if one.public_key in answers
+            for server in own.servers
+            if server.public_key in answers
         }
         old = [name for name, level in levels.items() if isinstance(level, int) and level < GROUPS_LEVEL]
         if not old:
@@ -244,7 +244,7 @@ class GroupServers(NamedTuple):
 def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[str, Info]) -> list[GroupServers]:
     """Return the servers of all groups, or nothing if no server of the root cluster can report
     them."""
-    levels = [one.figures.get("feature_level", GROUPS_LEVEL) for one in answers.values()]
+    levels = [info.figures.get("feature_level", GROUPS_LEVEL) for info in answers.values()]
     if all(isinstance(level, int) and level < GROUPS_LEVEL for level in levels):
         return []  # servers of earlier versions would not answer
     timeout = min(SERVER_TIMEOUT_SECONDS, call.settings.timeout_s)
@@ -265,10 +265,12 @@ def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[st
 
 def servers_of(group: GroupInfo, first: Iterable[ServerInfo]) -> tuple[ServerInfo, ...]:
     """Return a group's servers, with the keys and names of the co-located root servers."""
-    names = {one.public_key: server_name(one.id) for one in first}
+    names = {server.public_key: server_name(server.id) for server in first}
     return tuple(
-        ServerInfo(ServerId(names.get(one.public_key, "")), "", one.address, one.public_key, voter=True, leader=False)
-        for one in group.servers
+        ServerInfo(
+            ServerId(names.get(server.public_key, "")), "", server.address, server.public_key, voter=True, leader=False
+        )
+        for server in group.servers
     )
 
 
@@ -281,7 +283,7 @@ def _to_copy(prefix: str, source: Side, target: Side) -> str:
     if copy.whole and copy.current_at == copy.heard_at:
         return ""
     if copy.whole and not copy.trouble:
-        return f"{target.name} has not caught up with what programs write below {prefix}"
+        return f"{target.name} has not caught up with the writes under {prefix}"
     return f"{target.name} copies {prefix} from {source.name}{describe_progress(copy)}"
 
 

@@ -43,10 +43,12 @@ def maint(
     if reason:
         raise UsageError("--reason requires --enable")
     checks = [
-        one for one in call.link.local_read(ListLocalChecks(service), Checks).checks if one.check.type == "maintenance"
+        entry
+        for entry in call.link.local_read(ListLocalChecks(service), Checks).checks
+        if entry.check.type == "maintenance"
     ]
     call.render.rows(
-        [{"node": one.node, "service": one.check.service_id, "reason": one.check.notes} for one in checks],
+        [{"node": entry.node, "service": entry.check.service_id, "reason": entry.check.notes} for entry in checks],
         ["node", "service", "reason"],
     )
 

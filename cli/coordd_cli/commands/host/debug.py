@@ -66,13 +66,13 @@ def _host() -> dict[str, Any]:
 def _servers(call: Call) -> list[dict[str, Any]]:
     servers = call.link.request(ServersRequest(), Servers).servers
     answers = call.link.ask_servers(servers)
-    return [{**as_object(one), "info": as_object(answers.get(one.public_key))} for one in servers]
+    return [{**as_object(server), "info": as_object(answers.get(server.public_key))} for server in servers]
 
 
 def _log(call: Call) -> list[dict[str, Any]]:
     """Return the last log entries without their texts, which name keys."""
     records = call.link.request(LogRequest(count=_LOG_ENTRIES), LogTail).records
-    return [{"index": one.index, "term": one.term, "kind": one.kind} for one in records]
+    return [{"index": record.index, "term": record.term, "kind": record.kind} for record in records]
 
 
 def _or_reason(ask: Callable[[], Any]) -> Any:

@@ -103,7 +103,7 @@ def delete(
     _require(done, key, cas)
     nothing = "nothing to delete: no key has this prefix" if recurse else "nothing to delete: there is no such key"
     if not existed and key[1:] and key.startswith("/") and _is_there(call, key[1:], recurse):
-        nothing += f"; {key[1:]} is another one"
+        nothing += f"; {key[1:]} is a different key"
     outcome = f"deleted, index {done.index}" if existed else nothing
     call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed)
 
@@ -165,8 +165,8 @@ def list_(
     else:
         pairs = call.link.read(KvList(prefix), KvPairs).pairs
         rows = [
-            key_document(one) if call.render.json else key_document(one) | {"value": shortened(one.value)}
-            for one in pairs
+            key_document(pair) if call.render.json else key_document(pair) | {"value": shortened(pair.value)}
+            for pair in pairs
         ]
         call.render.rows(rows, ["key", "value", "version", "modify_index"])
 
@@ -214,7 +214,7 @@ def _pairs_in(text: str) -> list[_Pair] | list[_HttpPair]:
         raise InvalidError("there is nothing to import: the file or text is empty")
     try:
         document = read_json(text)
-        is_answer = isinstance(document, list) and any("Key" in one for one in document if isinstance(one, dict))
+        is_answer = isinstance(document, list) and any("Key" in entry for entry in document if isinstance(entry, dict))
         return msgspec.convert(document, list[_HttpPair]) if is_answer else msgspec.convert(document, list[_Pair])
     except (ValueError, RecursionError) as error:  # also msgspec's
         raise InvalidError(f"this is not the JSON of `kv export`: {error}") from error
@@ -232,7 +232,9 @@ def export(call: Call, prefix: Prefix = "") -> None:
     prefix = _own_prefix(call, prefix)
     stored = call.link.read(KvList(prefix, lasting=True), KvPairs).pairs
     pairs = [
-        {"key": one.key, "flags": one.flags, "value": _text(one)} for one in stored if not records_holders(one.flags)
+        {"key": pair.key, "flags": pair.flags, "value": _text(pair)}
+        for pair in stored
+        if not records_holders(pair.flags)
     ]
     print(escaped(json.dumps(pairs, indent="\t", ensure_ascii=False)))
 
@@ -255,9 +257,11 @@ def import_(
         raise InvalidError(f"{error.text}{about_file(data)}. Nothing was written") from error
     # Not `link.read`: it would warn a token with few permissions that the result was filtered.
     locks = expect(call.link.client.read(ListLocks(prefix=prefix, keys=True)).value, Locks).locks
-    held = {one.key for one in pairs} & {one.name.removeprefix(prefix) for one in locks if one.key}
-    held |= {one.key for one in pairs if (isinstance(one, _HttpPair) and one.session) or records_holders(one.flags)}
-    writes = [KvPut(prefix + one.key, one.value or b"", one.flags) for one in pairs if one.key not in held]
+    held = {entry.key for entry in pairs} & {entry.name.removeprefix(prefix) for entry in locks if entry.key}
+    held |= {
+        pair.key for pair in pairs if (isinstance(pair, _HttpPair) and pair.session) or records_holders(pair.flags)
+    }
+    writes = [KvPut(prefix + pair.key, pair.value or b"", pair.flags) for pair in pairs if pair.key not in held]
     write_keys(call.link, writes)
     call.render.done(f"keys imported: {len(writes)}", keys=len(writes))
     if held:

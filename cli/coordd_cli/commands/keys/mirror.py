@@ -42,9 +42,9 @@ def follow(
     The keys become read-only here. Keys that exist only here are saved as conflicts: see `kv conflicts`.
     """
     _done(call, FollowKeys(prefix, source, delete_missing))
-    if not all(one.returns for one in call.link.read(ListCopies(prefix), Mirrors).copies):
+    if not all(mirror.returns for mirror in call.link.read(ListCopies(prefix), Mirrors).copies):
         call.render.note(
-            f"{source} may not read {prefix} here, so it could not follow after `coordctl kv promote {prefix}`. Let it do so"
+            f"{source} may not read {prefix} here, so it can't mirror it after `coordctl kv promote {prefix}`. Grant access"
             f" in its policy: `coordctl acl policy list` shows datacenter-…"
         )
     call.render.done(
@@ -86,9 +86,9 @@ def copies(call: Call) -> None:
     mirrors = call.link.read(ListCopies(), Mirrors).copies
     columns = ["prefix", "written in", "state", "behind", "last contact", "aside"]
     if call.render.json:
-        call.render.rows([_document(one) for one in mirrors], columns)
+        call.render.rows([_document(mirror) for mirror in mirrors], columns)
     else:
-        call.render.rows([_line(one) for one in mirrors], columns)
+        call.render.rows([_line(mirror) for mirror in mirrors], columns)
 
 
 def _document(one: MirrorInfo) -> dict[str, object]:
@@ -149,17 +149,17 @@ def aside(
     conflicts += page.keys
     rows = [
         {
-            "key": one.key,
+            "key": conflict.key,
             **(
-                text_or_base64("value", one.value or b"")
+                text_or_base64("value", conflict.value or b"")
                 if call.render.json
-                else {"value": shortened(one.value or b"")}
+                else {"value": shortened(conflict.value or b"")}
             ),
-            "deleted": one.value is None,
-            "flags": one.flags,
-            "index": one.modify_index,
+            "deleted": conflict.value is None,
+            "flags": conflict.flags,
+            "index": conflict.modify_index,
         }
-        for one in conflicts
+        for conflict in conflicts
     ]
     call.render.rows(rows, ["key", "value", "deleted", "index"])
 

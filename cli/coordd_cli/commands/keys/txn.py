@@ -64,7 +64,7 @@ def transact(
             raise ConflictError("nothing was changed: a condition did not hold")
         raise CoorddError("the transaction took effect, but its results were lost")
     if result.errors:
-        faults = [f"{_named(lines[one.step])}: {one.text}" for one in result.errors]
+        faults = [f"{_named(lines[error.step])}: {error.text}" for error in result.errors]
         raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
     _show(call, result)
 

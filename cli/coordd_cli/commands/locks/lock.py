@@ -44,7 +44,7 @@ class _Locks(Noun):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
         names = self.commands[_RUN].params[0].shell_complete(ctx, incomplete)
-        return [*(one for one in super().shell_complete(ctx, incomplete) if one.value != _RUN), *names]
+        return [*(item for item in super().shell_complete(ctx, incomplete) if item.value != _RUN), *names]
 
     def _is_verb(self, args: list[str]) -> bool:
         """Return whether a verb follows the shared options. Without any word it is `list`."""
@@ -131,7 +131,7 @@ def run(
     seconds = ttl / 1000, None if wait is None else wait / 1000
     purpose = purpose or once[:512]
     if also:
-        wanted = [WantedLock(one, shared) for one in (name, *also)]
+        wanted = [WantedLock(lock_name, shared) for lock_name in (name, *also)]
         held = call.link.client.locks(wanted, ttl=seconds[0], wait=seconds[1], purpose=purpose)
     else:
         held = call.link.client.lock(
@@ -147,10 +147,10 @@ def run(
 def list_(call: Call, prefix: Prefix = "") -> None:
     """List locks that have holders or waiters, and keys that are locked through Consul's API (?acquire=)."""
     result = call.link.read(ListLocks(prefix=prefix, keys=True), Locks)
-    locks = [one for one in result.locks if one.name.startswith(prefix)]
-    sessions = {one.id: one for one in call.link.read(ListSessions(), Sessions).sessions} if locks else {}
-    rows = [lock_document(one, sessions.get(one.holder)) for one in locks]
-    kind = ["kind"] if any(one.key for one in locks) else []
+    locks = [entry for entry in result.locks if entry.name.startswith(prefix)]
+    sessions = {session.id: session for session in call.link.read(ListSessions(), Sessions).sessions} if locks else {}
+    rows = [lock_document(entry, sessions.get(entry.holder)) for entry in locks]
+    kind = ["kind"] if any(entry.key for entry in locks) else []
     call.render.rows(rows, ["name", "holder", "token", "waiting", "held_by", "purpose", *kind])
 
 
@@ -159,21 +159,23 @@ def list_(call: Call, prefix: Prefix = "") -> None:
 def info(call: Call, name: LockName) -> None:
     """Show a lock's holders, its waiters and its previous holder."""
     locks = call.link.read(ListLocks(name, past=True, keys=True), Locks).locks
-    lock = next((one for one in locks if one.holder), locks[0] if locks else None)
+    lock = next((entry for entry in locks if entry.holder), locks[0] if locks else None)
     if lock is None or not lock.holder:
         _refuse_semaphore(call, name)
     if lock is None:
         raise NotFoundError(f"lock {name!r} has no holder, waiter or recent holder")
-    sessions = {one.id: one for one in call.link.read(ListSessions(), Sessions).sessions}
-    document = lock_document(lock, sessions.get(lock.holder)) | {"past": [past_document(one) for one in lock.past]}
+    sessions = {session.id: session for session in call.link.read(ListSessions(), Sessions).sessions}
+    document = lock_document(lock, sessions.get(lock.holder)) | {"past": [past_document(entry) for entry in lock.past]}
     if call.render.json:
         call.render.one(document)
         return
-    for one in (*document["holders"], *document["queue"]):
-        one["by"] = one["by"] or described_session(sessions.get(one["session"]))
-    rows = [{"state": "shares it" if one["shared"] else "holds it", **one} for one in document["holders"]]
-    rows += [{"state": f"waits, place {place}", "token": "", **one} for place, one in enumerate(document["queue"], 1)]
-    rows += [{"state": one["how"], **one} for one in document["past"]]
+    for entry in (*document["holders"], *document["queue"]):
+        entry["by"] = entry["by"] or described_session(sessions.get(entry["session"]))
+    rows = [{"state": "shares it" if entry["shared"] else "holds it", **entry} for entry in document["holders"]]
+    rows += [
+        {"state": f"waits, place {place}", "token": "", **entry} for place, entry in enumerate(document["queue"], 1)
+    ]
+    rows += [{"state": entry["how"], **entry} for entry in document["past"]]
     call.render.rows(rows, ["state", "token", "by", "since", "session"])
 
 
@@ -211,7 +213,7 @@ def release(
 
 
 def _is_locked_key(call: Call, name: str) -> bool:
-    return any(one.key for one in call.link.read(ListLocks(name, keys=True), Locks).locks)
+    return any(entry.key for entry in call.link.read(ListLocks(name, keys=True), Locks).locks)
 
 
 def _refuse_semaphore(call: Call, name: str) -> None:
@@ -229,14 +231,14 @@ def _refuse_semaphore(call: Call, name: str) -> None:
 def graph(call: Call, prefix: Prefix = "") -> None:
     """Show the wait-for graph of locks. Exit code 1 if there is a deadlock."""
     wait_graph = call.link.read(GetLockGraph(prefix), LockGraph)
-    sessions = {one.id: one.name or one.id for one in call.link.read(ListSessions(), Sessions).sessions}
-    deadlocks = [[sessions.get(one, one) for one in circle] for circle in wait_graph.circles]
+    sessions = {session.id: session.name or session.id for session in call.link.read(ListSessions(), Sessions).sessions}
+    deadlocks = [[sessions.get(session, session) for session in circle] for circle in wait_graph.circles]
     rows = [
         {
             "lock": wait.name,
             "waiting": sessions.get(wait.session, wait.session),
             "session": wait.session,
-            "for": [sessions.get(one, one) for one in wait.blocked_by],
+            "for": [sessions.get(session, session) for session in wait.blocked_by],
             "blocked_by": wait.blocked_by,
         }
         for wait in wait_graph.waits

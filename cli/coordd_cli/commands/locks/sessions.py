@@ -20,7 +20,7 @@ app = noun("List and destroy sessions.")
 def list_(call: Call, node: Annotated[str, typer.Option(help="Only sessions of this node.")] = "") -> None:
     """List sessions."""
     sessions = call.link.read(ListSessions(node=node), Sessions).sessions
-    rows = [as_object(one) for one in sessions]
+    rows = [as_object(session) for session in sessions]
     call.render.rows(rows, ["id", "name", "node", "ttl_ms", "lock_delay_ms", "behavior"])
 
 
@@ -32,5 +32,5 @@ def destroy(
     """Destroy a session, which releases its locks or deletes its keys. Succeeds even if the session does not exist."""
     existed = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
     done = call.link.write(DestroySession(id), Done)
-    message = f"session {id} has ended" if existed else f"nothing to end: there is no session {id}"
+    message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
     call.render.done(message, id=id, index=done.index, ended=existed)

@@ -30,11 +30,11 @@ def list_nodes(
     call: Call, name: Annotated[str, typer.Argument(help="Show only this node.", autocompletion=completion.nodes)] = ""
 ) -> None:
     """List the hosts of the catalog, with addresses and status."""
-    matching = [one for one in call.link.read(ListNodes(), Nodes).nodes if name in ("", one.node)]
+    matching = [node for node in call.link.read(ListNodes(), Nodes).nodes if name in ("", node.node)]
     if name and not matching:
         raise NotFoundError(f"there is no node {name}")
     statuses = _node_statuses(call.link.read(ListChecks(), Checks))
-    rows = [{**as_object(one), "status": statuses.get(one.node, "")} for one in matching]
+    rows = [{**as_object(node), "status": statuses.get(node.node, "")} for node in matching]
     call.render.rows(rows, ["node", "address", "status", "meta"])
 
 
@@ -80,9 +80,9 @@ def members(call: Call) -> None:
             f"{name} runs without the data that it had: if it is lost, add {name} again with "
             f"`coordctl operator raft add-peer {name} --replaces {name}`"
         )
-    for one in servers:
-        if one.public_key in answers:
-            for sentence in problems_of(server_name(one.id), answers[one.public_key].figures):
+    for server in servers:
+        if server.public_key in answers:
+            for sentence in problems_of(server_name(server.id), answers[server.public_key].figures):
                 call.render.note(sentence)
 
 
@@ -91,16 +91,16 @@ def _server_rows(servers: Iterable[ServerInfo], answers: Mapping[str, Info], gro
 
     return [
         {
-            "name": server_name(one.id),
+            "name": server_name(server.id),
             "kind": "group" if group else "server",
-            "address": one.client_address,
-            "state": _server_state(one, answers),
-            "role": role_of(one, answers),
-            "id": one.id,
-            "version": version_of(one, answers),
+            "address": server.client_address,
+            "state": _server_state(server, answers),
+            "role": role_of(server, answers),
+            "id": server.id,
+            "version": version_of(server, answers),
             **({"group": group} if group else {}),
         }
-        for one in servers
+        for server in servers
     ]
 
 
@@ -116,29 +116,29 @@ def _server_state(server: ServerInfo, answers: Mapping[str, Info]) -> str:
 def _agents(call: Call) -> list[dict[str, str]]:
     catalog_nodes = call.link.read(ListNodes(), Nodes, "stale").nodes
     checks = call.link.read(ListChecks(ids=(NODE_CHECK, CONFLICT_CHECK, REFUSED_CHECK)), Checks, "stale")
-    for one in checks.checks:
-        if one.check.id == CONFLICT_CHECK:
-            call.render.note(one.check.output)
-        elif one.check.id == REFUSED_CHECK:
-            call.render.note(f"{one.node}: {one.check.output}")
-    for one in call.link.read(ListChecks(output=SCRIPTS_OFF), Checks, "stale").checks:
-        if one.check.output == SCRIPTS_OFF:
-            call.render.note(f"{one.node}: check {one.check.id} is not run: {SCRIPTS_OFF}")
+    for entry in checks.checks:
+        if entry.check.id == CONFLICT_CHECK:
+            call.render.note(entry.check.output)
+        elif entry.check.id == REFUSED_CHECK:
+            call.render.note(f"{entry.node}: {entry.check.output}")
+    for entry in call.link.read(ListChecks(output=SCRIPTS_OFF), Checks, "stale").checks:
+        if entry.check.output == SCRIPTS_OFF:
+            call.render.note(f"{entry.node}: check {entry.check.id} is not run: {SCRIPTS_OFF}")
     statuses = _node_statuses(checks)
-    for note in _same_addresses(one for one in catalog_nodes if statuses.get(one.node) == "passing"):
+    for note in _same_addresses(node for node in catalog_nodes if statuses.get(node.node) == "passing"):
         call.render.note(note)
     return [
         {
-            "name": one.node,
+            "name": node.node,
             "kind": "agent",
-            "address": one.address,
-            "state": _STATES.get(statuses[one.node], statuses[one.node]),
+            "address": node.address,
+            "state": _STATES.get(statuses[node.node], statuses[node.node]),
             "role": "",
-            "id": one.node_id,
-            "version": str(one.later.get("agent_version", "")),
+            "id": node.node_id,
+            "version": str(node.later.get("agent_version", "")),
         }
-        for one in catalog_nodes
-        if one.node in statuses
+        for node in catalog_nodes
+        if node.node in statuses
     ]
 
 
@@ -148,14 +148,14 @@ def _same_addresses(alive: Iterable[NodeInfo]) -> Iterator[str]:
     from coordd.settings.host_address import is_reachable
 
     by_address: dict[str, list[str]] = {}
-    for one in alive:
-        if is_reachable(one.address):
-            by_address.setdefault(one.address, []).append(one.node)
+    for node in alive:
+        if is_reachable(node.address):
+            by_address.setdefault(node.address, []).append(node.node)
     for address, names in by_address.items():
         if len(names) > 1:
             others = f" and {len(names) - 2} more" if len(names) > 2 else ""
             yield (
-                f"{names[0]}, {names[1]}{others} have one address, {address}: set `address` in the agents' files "
+                f"{names[0]}, {names[1]}{others} have the same address, {address}: set `address` in the agents' files "
                 "to a unique address for each host"
             )
 
@@ -178,4 +178,4 @@ def info(
 
 
 def _node_statuses(checks: Checks) -> dict[str, str]:
-    return {one.node: one.check.status for one in checks.checks if one.check.id == NODE_CHECK}
+    return {entry.node: entry.check.status for entry in checks.checks if entry.check.id == NODE_CHECK}

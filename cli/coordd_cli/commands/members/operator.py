@@ -55,17 +55,23 @@ def autopilot(call: Call) -> None:
         return
     rows = [
         {
-            "name": server_name(one.id),
-            "role": "leader" if one.leader else "voter" if one.voter else "standby" if one.standby else "learner",
-            "zone": one.zone,
-            "healthy": one.healthy,
-            "healthy_s": one.stable_ms // 1000,
-            "contact_ms": one.contact_ms,
+            "name": server_name(server.id),
+            "role": "leader"
+            if server.leader
+            else "voter"
+            if server.voter
+            else "standby"
+            if server.standby
+            else "learner",
+            "zone": server.zone,
+            "healthy": server.healthy,
+            "healthy_s": server.stable_ms // 1000,
+            "contact_ms": server.contact_ms,
         }
-        for one in health.servers
+        for server in health.servers
     ]
     call.render.rows(rows, list(rows[0]))
-    call.render.done(f"Voters that may fail now without harm: {health.failure_tolerance}.")
+    call.render.done(f"Voter failures that the cluster can tolerate: {health.failure_tolerance}.")
     for sentence in health.advice or ("Autopilot has no changes planned.",):
         call.render.done(sentence)
 
@@ -116,25 +122,25 @@ def list_peers(call: Call) -> None:
 
     servers = call.link.request(ServersRequest(), Servers).servers
     answers = call.link.ask_servers(servers)
-    roles = {one.id: role_of(one, answers) for one in servers}
-    leader = next((answers.get(one.public_key) for one in servers if roles[one.id] == "leader"), None)
+    roles = {server.id: role_of(server, answers) for server in servers}
+    leader = next((answers.get(server.public_key) for server in servers if roles[server.id] == "leader"), None)
     peers: dict[str, PeerInfo] = {peer.id: peer for peer in leader.peers} if leader else {}
     rows = []
-    for one in servers:
-        peer = peers.get(one.id)
+    for server in servers:
+        peer = peers.get(server.id)
         rows.append(
             {
-                "name": server_name(one.id),
-                "raft_address": one.raft_address,
-                "client_address": one.client_address,
-                "role": "standby" if peer and peer.role == "standby" else roles[one.id],
+                "name": server_name(server.id),
+                "raft_address": server.raft_address,
+                "client_address": server.client_address,
+                "role": "standby" if peer and peer.role == "standby" else roles[server.id],
                 "match": peer.match if peer else None,
                 "contact_ms": peer.contact_ms if peer else None,
                 "level": (peer.level or None) if peer else None,
                 "priority": peer.priority if peer else None,
-                "id": one.id,
-                "public_key": one.public_key,
-                "version": version_of(one, answers),
+                "id": server.id,
+                "public_key": server.public_key,
+                "version": version_of(server, answers),
             }
         )
     columns = ["name", "raft_address", "client_address", "role", "match", "contact_ms", "level", "priority", "version"]
@@ -182,7 +188,7 @@ def remove_peer(
 ) -> None:
     """Remove servers from the cluster, all in one change."""
     reply = call.link.request(RemoveServersRequest(tuple(names), force), Ok)
-    call.render.done(f"no longer of the cluster: {', '.join(names)}", names=names, index=reply.index)
+    call.render.done(f"removed from the cluster: {', '.join(names)}", names=names, index=reply.index)
 
 
 @raft.command("move-peer")
@@ -198,7 +204,7 @@ def move_peer(
 ) -> None:
     """Change a server's addresses. An address that you omit is unchanged."""
     reply = call.link.request(MoveServerRequest(name, raft_address, client_address, force), Ok)
-    call.render.done(f"the cluster knows the addresses of {name}", name=name, index=reply.index)
+    call.render.done(f"updated the addresses of {name}", name=name, index=reply.index)
 
 
 @raft.command("change-key")
@@ -239,7 +245,7 @@ def log(
 ) -> None:
     """Show entries of a server's log."""
     records = call.link.request(LogRequest(first, count), LogTail).records
-    rows = [as_object(one) for one in records]
+    rows = [as_object(record) for record in records]
     call.render.rows(rows, ["index", "term", "kind", "text"])
 
 

@@ -62,7 +62,7 @@ def resolve(
     if call.render.json:
         call.render.one(asdict(answer))
     else:
-        rows = [asdict(one) for one in (*answer.answers, *answer.additional)]
+        rows = [asdict(record) for record in (*answer.answers, *answer.additional)]
         call.render.rows(rows, ["name", "ttl", "type", "data"])
 
 
@@ -70,16 +70,18 @@ def _trace(call: Call, question: bytes) -> None:
     trace = call.link.local(TraceQuestion(question), DnsTrace)
     if not trace.service:
         raise InvalidError("only names of services and prepared queries have instances to show")
-    rows = [as_object(one) for one in trace.instances]
-    known = {(one.node, one.id) for one in trace.instances}
+    rows = [as_object(instance) for instance in trace.instances]
+    known = {(instance.node, instance.id) for instance in trace.instances}
     rows += [
-        _hidden(one) for one in _visible(call, trace.service) if (one.node.node, one.service.service.id) not in known
+        _hidden(entry)
+        for entry in _visible(call, trace.service)
+        if (entry.node.node, entry.service.service.id) not in known
     ]
     seen = {row["id"] for row in rows}
     rows += [
-        _local_only(one)
-        for one in call.link.local_services()
-        if one.service.name == trace.service and (one.refused or one.service.id not in seen)
+        _local_only(entry)
+        for entry in call.link.local_services()
+        if entry.service.name == trace.service and (entry.refused or entry.service.id not in seen)
     ]
     if call.render.json:
         call.render.one(as_object(trace) | {"instances": rows})

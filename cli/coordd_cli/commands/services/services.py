@@ -107,13 +107,13 @@ def list_services(
 ) -> None:
     """List the catalog's services, the instances of one, or the agent's own."""
     if local:
-        registered = [one for one in call.link.local_services() if name in ("", one.service.name)]
+        registered = [entry for entry in call.link.local_services() if name in ("", entry.service.name)]
         call.render.rows(list(map(_local_row, registered)), ["service", "id", "port", "tags", "file"])
-        for one in registered:
-            if one.refused:
-                call.render.note(f"the catalog does not take {one.service.id}: {one.refused}")
-            if one.maintenance is not None:
-                call.render.note(f"{one.service.id} is in maintenance: {one.maintenance or 'no reason given'}")
+        for entry in registered:
+            if entry.refused:
+                call.render.note(f"the catalog does not take {entry.service.id}: {entry.refused}")
+            if entry.maintenance is not None:
+                call.render.note(f"{entry.service.id} is in maintenance: {entry.maintenance or 'no reason given'}")
         return
     if name:
         health = call.link.read(ServiceHealth(name), Health).entries
@@ -121,7 +121,10 @@ def list_services(
     else:
         names = call.link.read(ListServices(), ServiceNames).services
         worst = _worst_statuses(call)
-        rows = [{"service": one, "tags": tags, "status": worst.get(one, "passing")} for one, tags in names]
+        rows = [
+            {"service": service_name, "tags": tags, "status": worst.get(service_name, "passing")}
+            for service_name, tags in names
+        ]
         call.render.rows(rows, ["service", "tags", "status"])
     for refused in call.link.read(ListChecks(ids=(REFUSED_CHECK,)), Checks).checks:
         if refused.check.id == REFUSED_CHECK:  # older servers return all checks
@@ -133,8 +136,8 @@ def _worst_statuses(call: Call) -> dict[str, str]:
     worst: dict[str, str] = {}
     for status in ("warning", "critical"):
         failing = call.link.read(ListChecks(status=status), Checks).checks
-        names = {one.service_name for one in failing if one.service_name}
-        for node in {one.node for one in failing if not one.check.service_id}:
+        names = {info.service_name for info in failing if info.service_name}
+        for node in {info.node for info in failing if not info.check.service_id}:
             entries = call.link.read(NodeCatalog(node), Catalog).entries
             names |= {service.service.name for entry in entries for service in entry.services}
         worst |= dict.fromkeys(names, status)
@@ -180,8 +183,8 @@ def list_checks(
         listed = call.link.local_read(ListLocalChecks(service), Checks).checks
     else:
         listed = call.link.read(ListChecks(node, service, status, times=True), Checks).checks
-    wanted = [one for one in listed if node in ("", one.node) and status in ("", one.check.status)]
-    rows = [check_document(one) for one in wanted]
+    wanted = [info for info in listed if node in ("", info.node) and status in ("", info.check.status)]
+    rows = [check_document(info) for info in wanted]
     if not call.render.json:
         rows = [row | {"output": shortened(row["output"] or row["notes"])} for row in rows]
     call.render.rows(rows, ["node", "check", "service", "status", "since", "output"])

@@ -241,7 +241,7 @@ def test_a_leader_is_found_under_its_own_address_and_not_under_that_of_the_one_b
     lead("new")
     server.seed(KvPut("a/pool/.lock", b"new places", semaphores.FLAGS))
     before = run("kv", "list", "-o", "json")
-    assert "holds now stay: a/primary" in run("backup", "restore", file, "--prefix", "a/")
+    assert "lease were kept: a/primary" in run("backup", "restore", file, "--prefix", "a/")
     assert run("kv", "list", "-o", "json") == before
     assert [one["key"] for one in json.loads(exported)] == ["a/primary"]
     text = json.dumps([{"key": "a/boss/.lock", "flags": elections.FLAGS, "value": "b2xk"}])

@@ -192,7 +192,7 @@ def test_keys_that_are_written_faster_than_mirrored_stay(monkeypatch: pytest.Mon
     late = replace(copy_of(place), whole=True, heard_at=2, current_at=1)
     monkeypatch.setattr(moves, "STALL_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(moves.Side, "copy", lambda self, prefix: late if self.name == "metrics" else None)
-    with pytest.raises(TimedOutError, match="has not caught up with what programs write below m/"):
+    with pytest.raises(TimedOutError, match="has not caught up with the writes under m/"):
         WAYS["metrics"](place.clusters())
 
 

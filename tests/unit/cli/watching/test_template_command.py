@@ -110,7 +110,7 @@ def test_templates_are_read_again_on_sighup_and_files_in_them_followed(
         wait_for(lambda: made.read_text() == "one b", "its change")
         source.write_text("{{ if }}")
         process.send_signal(signal.SIGHUP)
-        wait_for(lambda: "the template is used as it was" in said.read_text(), "the wrong template")
+        wait_for(lambda: "the previous template is used" in said.read_text(), "the wrong template")
         source.write_text(f'two {{{{ file "{included}" }}}}')
         process.send_signal(signal.SIGHUP)
         wait_for(lambda: made.read_text() == "two b", "the new template")
