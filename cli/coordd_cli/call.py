@@ -62,7 +62,7 @@ CONSISTENCY: TypeAlias = Annotated[
     typer.Option(
         "--consistency",
         metavar="default|consistent|stale",
-        help="Who answers a read: the leader; any server, once a majority agrees; any server, maybe with old data.",
+        help="Who serves a read: the leader; any server, after a quorum check; any server, possibly stale.",
     ),
 ]
 
@@ -79,7 +79,7 @@ SHARED: dict[str, Any] = {
 _CONTEXT = "typer_context"
 _HOW_TO_BE_ALLOWED = (
     "--token-file or COORD_TOKEN_FILE names the file with a token's secret. "
-    "Who runs the cluster makes one: coordctl acl token create"
+    "An operator can create one: coordctl acl token create"
 )
 
 

@@ -88,8 +88,8 @@ class Link:
         """Pipeline several commands, with up to 64 in flight. Yield each command's result or error,
         in order."""
         rest = iter(commands)
-        while some := list(islice(rest, _MAX_IN_FLIGHT)):
-            writes = [self.client.start(request_types.write(one)) for one in some]
+        while batch := list(islice(rest, _MAX_IN_FLIGHT)):
+            writes = [self.client.start(request_types.write(one)) for one in batch]
             for one in writes:
                 try:
                     yield one.result()
@@ -103,7 +103,7 @@ class Link:
         """Ask the agent about its own host. Raises: ConfigError if the settings name servers."""
         if self._resolved.direct and not self._resolved.over_http:
             raise ConfigError(
-                f"this is asked of a host's agent, but {self._resolved.source('servers')} "
+                f"this command needs a host's agent, but {self._resolved.source('servers')} "
                 "names servers; name the agent with --agent"
             )
         # The library passes on any body, though its types allow only those that servers understand.
@@ -115,10 +115,10 @@ class Link:
     def local_services(self) -> list[RegisteredService]:
         """Return the agent's services. Agents of version 0.1 don't report their definition
         files."""
-        found = self.local(ListLocalServices(with_owners=True), ReadResult).value
-        if isinstance(found, Registered):
-            return list(found.services)
-        entries = found.entries if isinstance(found, Catalog) else ()
+        result = self.local(ListLocalServices(with_owners=True), ReadResult).value
+        if isinstance(result, Registered):
+            return list(result.services)
+        entries = result.entries if isinstance(result, Catalog) else ()
         return [RegisteredService(one.service) for entry in entries for one in entry.services]
 
     def ask_servers(self, servers: Sequence[ServerInfo]) -> dict[str, Info]:
@@ -132,16 +132,16 @@ class Link:
             timeout=SERVER_TIMEOUT_SECONDS,
         )
         try:
-            asked: dict[str, Future[Info]] = {
+            pending: dict[str, Future[Info]] = {
                 one.public_key: direct.start(request_types.info(one.client_address)) for one in servers
             }
-            return {key: answer for key, future in asked.items() if (answer := _answer(future)) is not None}
+            return {key: answer for key, future in pending.items() if (answer := _answer(future)) is not None}
         finally:
             direct.close()
 
 
 def role_of(server: ServerInfo, answers: Mapping[str, Info]) -> str:
-    """Return `leader`, `voter` or `learner`. A server that answers knows best whether it leads."""
+    """Return `leader`, `voter` or `learner`. A server's own report of its role takes precedence."""
     own = answers[server.public_key].figures.get("role") if server.public_key in answers else None
     if own == "leader" or (own is None and server.leader):
         return "leader"
@@ -171,9 +171,9 @@ def _client(resolved: Resolved) -> "Client | HttpClient":
     if resolved.over_http:
         from coordd.client.http_client import HttpClient
 
-        given = resolved.settings
+        settings = resolved.settings
         return HttpClient(
-            given.http, token=token, timeout=timeout, tls=tls_of(given), auth=given.http_auth, datacenter=there
+            settings.http, token=token, timeout=timeout, tls=tls_of(settings), auth=settings.http_auth, datacenter=there
         )
     if resolved.direct:
         servers = [(one.address, one.public_key) for one in resolved.servers]
@@ -187,7 +187,7 @@ def _answer(future: "Future[Info]") -> Info | None:
     try:
         return future.result()
     except DeniedError:
-        return Info({})  # it runs, but the token may not read its figures
+        return Info({})  # the server runs, but the token may not read its metrics
     except CoorddError:
         return None
 
@@ -205,34 +205,34 @@ def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
     if resolved.direct or resolved.over_http:
         return resolved
     path, source = _agent_socket(resolved), resolved.source("agent")
-    fault = _socket_fault(path)
-    is_denied = isinstance(fault, PermissionError)
+    error = _socket_fault(path)
+    is_denied = isinstance(error, PermissionError)
     if is_denied and resolved.settings.agent is None:
         other = resolved.with_http(DEFAULT_HTTP)
         if not lasting:
             _require_http(other, path)
         return other
-    if fault is None or lasting:
+    if error is None or lasting:
         return resolved
     advice = "is coordd-agent running? --server asks a server instead"
     if is_denied:
         advice = f"only root and the agent's user may use it; without {source} the agent is asked over HTTP"
     raise TransportError(
-        f"no agent can be reached at {path} ({source}): {fault.strerror or fault}; {advice}"
-    ) from fault
+        f"no agent can be reached at {path} ({source}): {error.strerror or error}; {advice}"
+    ) from error
 
 
 def _require_resolved(resolved: Resolved) -> None:
-    """Raise ConfigError if the name of no server can be resolved."""
-    faults = []
+    """Raise ConfigError if none of the servers' names can be resolved."""
+    problems = []
     for server in resolved.servers:
         try:
             look_up(server.address)
         except ConfigError as error:
-            faults.append(str(error))
+            problems.append(str(error))
         else:
             return
-    raise ConfigError(f"{resolved.source('servers')}: {'; '.join(faults)}")
+    raise ConfigError(f"{resolved.source('servers')}: {'; '.join(problems)}")
 
 
 def _socket_fault(path: Path) -> OSError | None:

@@ -41,13 +41,13 @@ def temporary_for(path: Path) -> Iterator[Path]:
         target = path.resolve()  # a symbolic link stays, and what it names is replaced
         if not exists(target) or os.access(target.parent, os.W_OK):
             directory, name = target.parent, target.name
-    descriptor, aside = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
+    descriptor, temporary = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
     os.close(descriptor)
     try:
-        yield Path(aside)
+        yield Path(temporary)
     finally:
         with suppress(FileNotFoundError):
-            os.unlink(aside)
+            os.unlink(temporary)
 
 
 def replace_with(aside: Path, path: Path) -> None:
@@ -89,13 +89,13 @@ def require_writable(path: Path) -> None:
 def replace_file(path: Path, content: bytes) -> None:
     """Replace a file's content, and keep its mode and owner. Raises: CoorddError."""
     try:
-        with temporary_for(path) as aside:
-            with aside.open("wb") as file:
+        with temporary_for(path) as temporary:
+            with temporary.open("wb") as file:
                 file.write(content)
                 _take_over_permissions(file.fileno(), path)
                 file.flush()
                 os.fsync(file.fileno())
-            replace_with(aside, path)
+            replace_with(temporary, path)
     except OSError as error:
         raise CoorddError(f"{path} can't be written: {error.strerror or error}") from error
 

@@ -32,10 +32,10 @@ def write_keys(link: Link, writes: Collection[KvPut]) -> None:
     reasons: dict[str, list[str]] = {}
     for key, error in refused[:_MAX_NAMED]:
         reasons.setdefault(error.text, []).append(key)
-    told = [f"{', '.join(keys)}: {reason}" for reason, keys in reasons.items()]
+    parts = [f"{', '.join(keys)}: {reason}" for reason, keys in reasons.items()]
     if len(refused) > _MAX_NAMED:
-        told.append(f"{len(refused) - _MAX_NAMED} more were refused")
-    raise type(refused[0][1])(f"{'; '.join(told)}. Keys written: {len(writes) - len(refused)}")
+        parts.append(f"{len(refused) - _MAX_NAMED} more were refused")
+    raise type(refused[0][1])(f"{'; '.join(parts)}. Keys written: {len(writes) - len(refused)}")
 
 
 def _command(write: KvPut) -> Command:

@@ -61,7 +61,7 @@ def options(
         typer.Option("--version", "-v", callback=_print_version, is_eager=True, help="Print the version and exit."),
     ] = False,
 ) -> None:
-    given = {
+    shared = {
         "agent": agent,
         "servers": servers,
         "token_file": token_file,
@@ -70,7 +70,7 @@ def options(
         "consistency": consistency,
         "datacenter": datacenter,
     }
-    remember_options(context, given)
+    remember_options(context, shared)
 
 
 def _escaped(error: UnicodeError) -> tuple[str, int]:

@@ -193,9 +193,9 @@ def resolve(options: Mapping[str, Any], environ: Mapping[str, str], user: Path, 
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     ranks: dict[str, int] = {}
-    places = [_options(options), _environment(environ), _file(user), _system(system), _of_consul(environ)]
-    for rank, place in enumerate(places):
-        for key, (value, source) in place.items():
+    layers = [_options(options), _environment(environ), _file(user), _system(system), _of_consul(environ)]
+    for rank, layer in enumerate(layers):
+        for key, (value, source) in layer.items():
             if key not in values:
                 values[key], sources[key], ranks[key] = value, source, rank
     return Resolved(CliSettings(**values), sources, ranks)
@@ -223,11 +223,11 @@ def _environment(environ: Mapping[str, str]) -> _Source:
 
 def _of_consul(environ: Mapping[str, str]) -> _Source:
     kinds = {row.key: row.kind for row in describe(CliSettings)}
-    given = {key: (name, text) for key, name in CONSUL.items() if (text := environ.get(name))}
+    variables = {key: (name, text) for key, name in CONSUL.items() if (text := environ.get(name))}
     is_https = from_string(bool, environ.get(_CONSUL_HTTPS, "")) is True
-    if is_https and "http" in given and "://" not in given["http"][1]:
-        given["http"] = given["http"][0], f"https://{given['http'][1]}"
-    return {key: _checked(key, from_string(kinds[key], text), name) for key, (name, text) in given.items()}
+    if is_https and "http" in variables and "://" not in variables["http"][1]:
+        variables["http"] = variables["http"][0], f"https://{variables['http'][1]}"
+    return {key: _checked(key, from_string(kinds[key], text), name) for key, (name, text) in variables.items()}
 
 
 def _checked(key: str, value: Any, source: str) -> tuple[Any, str]:
@@ -254,6 +254,6 @@ def _file(path: Path) -> _Source:
         if not exists(path):
             return {}
     except OSError:
-        pass  # the folder may not be entered, which `load` reports
+        pass  # the directory is not accessible, which `load` reports
     settings = load(CliSettings, path)
     return {key.lower(): (getattr(settings, key.lower()), str(path)) for key in read_toml(path)}

@@ -65,14 +65,14 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
     NotFoundError if the named cluster has no backup.
     """
     owners = {backup: cluster_of(backup) for backup in backups}
-    found = {owner for owner in owners.values() if owner is not None}
+    origins = {owner for owner in owners.values() if owner is not None}
     for backup, owner in owners.items():  # an unknown id is that of the only cluster with this name
-        same = [one for one in found if one.id and owner is not None and one.may_be(owner)]
+        same = [origin for origin in origins if origin.id and owner is not None and origin.may_be(owner)]
         owners[backup] = same[0] if len(same) == 1 else owner
     clusters = sorted({owner for owner in owners.values() if owner is not None})
     chosen = [one for one in clusters if not named or named in one]
     if len(chosen) > 1:
-        listed = f"these backups are of several clusters: {', '.join(map(str, clusters))}"
+        listed = f"these backups belong to several clusters: {', '.join(map(str, clusters))}"
         if named:
             raise UsageError(f"{listed}; name one by its id, with --cluster")
         try:

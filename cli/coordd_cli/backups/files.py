@@ -44,7 +44,7 @@ class _Saved(NamedTuple):
     def require_complete(self) -> None:
         if self.errors:
             reasons = "; ".join(f"{group}: {error}" for group, error in self.errors.items())
-            raise CoorddError(f"{self.file} has all but the keys of some groups ({reasons})")
+            raise CoorddError(f"{self.file} lacks the keys of some groups ({reasons})")
 
 
 def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
@@ -110,7 +110,7 @@ def _archive(stack: ExitStack, file: Path, source: IO[bytes], group: str = "") -
     try:
         return read(packed, stack.enter_context(tempfile.TemporaryFile()))
     except InvalidError as error:
-        raise InvalidError(f"{file} can't be taken as a backup: {error.text}") from error
+        raise InvalidError(f"{file} is not a valid backup: {error.text}") from error
     finally:
         if packed is not source:
             packed.close()
@@ -144,8 +144,8 @@ def _state_at(stack: ExitStack, moment: Moment, backup: Path, archive: Archive) 
 def _group_at(stack: ExitStack, moment: Moment, backups: list[Path], group: GroupArchive) -> Archive:
     """Return the state of a group at a moment. If its log ends before that, nothing was written
     since. Raises: CoorddError."""
-    found = ((backup, meta) for backup in reversed(backups) if (meta := group_in(backup, group.name)) is not None)
-    of_group = ((backup, meta) for backup, meta in found if meta.cluster_id == group.cluster_id)
+    candidates = ((backup, meta) for backup in reversed(backups) if (meta := group_in(backup, group.name)) is not None)
+    of_group = ((backup, meta) for backup, meta in candidates if meta.cluster_id == group.cluster_id)
     backup, meta = next(((one, meta) for one, meta in of_group if moment.reached_by(meta)), (None, None))
     if backup is None or meta is None:
         raise NotFoundError(f"there is no backup of the group {group.name} from before that moment")
@@ -162,16 +162,16 @@ def _group_at(stack: ExitStack, moment: Moment, backups: list[Path], group: Grou
 def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> _Saved:
     """Save the state to a temporary file, check it, and give it the name that `name` returns.
     Raises: CoorddError."""
-    with _told(f"{beside} can't be written"), temporary_for(beside) as aside:
-        with aside.open("w+b") as out:
-            errors = save(link, out, aside.parent, stale=stale)
+    with _told(f"{beside} can't be written"), temporary_for(beside) as temporary:
+        with temporary.open("w+b") as out:
+            errors = save(link, out, temporary.parent, stale=stale)
             out.flush()
             os.fsync(out.fileno())
-        with opened(aside) as backup:
+        with opened(temporary) as backup:
             meta = backup.first.meta
         file = name(meta)
-        replace_with(aside, file)
-        _sync(aside.parent)
+        replace_with(temporary, file)
+        _sync(temporary.parent)
     return _Saved(file, meta, errors)
 
 
@@ -179,15 +179,15 @@ def _remove_all_but(keep: int, directory: Path, cluster: Origin) -> None:
     """Remove the oldest backups of a cluster with their logs, and temporary files that were left.
     Backups that can't be read count as this cluster's, or they would stay forever. The newest `keep`
     complete backups stay, however many partial ones follow them."""
-    own = [one for one in kept_in(directory) if (its := cluster_of(one)) is None or its.may_be(cluster)]
+    own = [path for path in kept_in(directory) if (origin := cluster_of(path)) is None or origin.may_be(cluster)]
     complete = [backup for backup in own if not _is_partial(backup)]
     for old in sorted({*own[:-keep]} - {*complete[-keep:]}):
         old.unlink(missing_ok=True)
         for log in (log_of(old), *directory.glob(log_of(old, "*").name)):
             log.unlink(missing_ok=True)
-    for aside in directory.glob(".state*"):
-        if aside.stat().st_mtime < time.time() - _ABANDONED_SECONDS:
-            aside.unlink(missing_ok=True)
+    for temporary in directory.glob(".state*"):
+        if temporary.stat().st_mtime < time.time() - _ABANDONED_SECONDS:
+            temporary.unlink(missing_ok=True)
 
 
 def _is_partial(backup: Path) -> bool:

@@ -48,13 +48,13 @@ def places(link: Link, *, stale: bool = False) -> ShardMap | None:
     consistency: Consistency = "stale" if stale else "default"
     ask = request_types.read(ListGroups(), consistency=consistency, timeout=_ANSWER_SECONDS)
     try:
-        found = request_types.expect(link.client.ask(ask).value, Groups)
+        reply = request_types.expect(link.client.ask(ask).value, Groups)
     except TimedOutError:
         return None
-    homes = {one.prefix: one for one in found.homes}
-    moving = next((one.prefix for one in found.homes if one.prefix and one.cluster and not one.stage), "")
+    homes = {one.prefix: one for one in reply.homes}
+    moving = next((one.prefix for one in reply.homes if one.prefix and one.cluster and not one.stage), "")
     first = homes[""].cluster if "" in homes else ""
-    return ShardMap({one.name: one for one in found.groups}, () if first else groups_with_keys(found), moving, first)
+    return ShardMap({one.name: one for one in reply.groups}, () if first else groups_with_keys(reply), moving, first)
 
 
 class Backup(NamedTuple):
@@ -73,8 +73,8 @@ class Backup(NamedTuple):
     def all_keys(self) -> Iterator[ArchivedKey]:
         home = homes(self.first.meta.groups)
         for name, archive in {"": self.first, **self.groups}.items():
-            found = archive.keys()
-            yield from (one for one in found if home(one.key) == name)
+            keys = archive.keys()
+            yield from (archived for archived in keys if home(archived.key) == name)
 
 
 def missing_groups(meta: Meta) -> list[str]:
@@ -109,13 +109,13 @@ def save(link: Link, out: IO[bytes], directory: Path, *, stale: bool = False) ->
             if before is None and info.feature_level >= AddGroup.introduced:
                 raise TimedOutError("the servers did not report their groups: try again")
             known = before or ShardMap()
-            files, faults = list[IO[bytes]](), dict[str, CoorddError]()
+            files, errors = list[IO[bytes]](), dict[str, CoorddError]()
             for group in known.with_keys:
                 file: IO[bytes] = stack.enter_context(TemporaryFile(dir=directory))
                 try:
                     _save_group(link, known.groups[group.name], info.cluster, file)
                 except CoorddError as error:
-                    faults[group.name] = error
+                    errors[group.name] = error
                     file.truncate(0)
                 files.append(file)
             writer.group_of = known.first
@@ -127,8 +127,8 @@ def save(link: Link, out: IO[bytes], directory: Path, *, stale: bool = False) ->
                 file.seek(0)
                 shutil.copyfileobj(file, out)
             if not known.moving and (before is None or places(link, stale=stale) == before):
-                return faults
-    raise BusyError("keys are on their way from one cluster to another: try again")
+                return errors
+    raise BusyError("keys are being moved between clusters: try again")
 
 
 def _save_group(link: Link, group: GroupInfo, first: str, file: IO[bytes]) -> None:
@@ -153,16 +153,16 @@ def restore(link: Link, backup: Backup) -> tuple[Index, list[str]]:
     own = asked(link)
     _require_place(backup.first.meta, now, own)
     if now.moving:
-        raise ConflictError(f"the keys below {now.moving} are on their way to another cluster: try again")
+        raise ConflictError(f"the keys below {now.moving} are being moved to another cluster: try again")
     left = []
     for group in now.with_keys:
         chunks = _chunks(backup, group.name, now)
-        if (its := backup.groups.get(group.name)) is not None:
-            info = its.meta.info
-        elif (some := next(chunks, None)) is not None:
+        if (archive := backup.groups.get(group.name)) is not None:
+            info = archive.meta.info
+        elif (first_chunk := next(chunks, None)) is not None:
             info, chunks = (
                 replace(backup.first.meta.info, access_control=False, cluster_id=""),
-                chain([some], chunks),
+                chain([first_chunk], chunks),
             )
         else:
             left.append(group.name)
@@ -202,5 +202,5 @@ def _require_place(meta: Meta, now: ShardMap, own: Origin) -> None:
     elif group or meta.group_of:
         raise ConflictError(
             f"this backup has only the keys of the group {group or meta.cluster}, and would replace all of {own.name}:"
-            " --prefix '' gives back these keys, wherever they live now"
+            " --prefix '' restores these keys to their current owners"
         )

@@ -29,7 +29,8 @@ _POLL_SECONDS = 5.0
 _RETRY_SECONDS = 30.0
 """How long to wait before retrying an unreachable group."""
 _BETWEEN_SECONDS = 600.0
-"""Time between two backups without a log entry, which could otherwise fill the disk."""
+"""Minimum time between two backups with no log entry in between, so that they can't fill the
+disk."""
 
 
 class LogFollower:
@@ -95,7 +96,7 @@ class LogFollower:
                 if (meta := group_in(backup, self._group)) is not None and meta.cluster_id == self._cluster.id:
                     yield backup
                 continue
-            if (its := cluster_of(backup)) is None or its.may_be(self._cluster):
+            if (origin := cluster_of(backup)) is None or origin.may_be(self._cluster):
                 yield backup
 
     def _wait(self, reason: str) -> bool:
@@ -109,7 +110,7 @@ class LogFollower:
         index, again_at = self._own
         if self._log.index == index and time.monotonic() < again_at:
             return self._wait(
-                f"the servers cut their log before a backup is ready ({reason}): raise their trailing_entries;"
+                f"the servers compact their log before a backup is ready ({reason}): raise their trailing_entries;"
                 f" the next try is {_BETWEEN_SECONDS / 60:.0f} minutes after the last"
             )
         self._render.note(f"a gap after entry {self._log.index}, so a new backup begins: {reason}")
@@ -168,7 +169,7 @@ class _Group:
 
 
 class Followers:
-    """Follow the logs of a cluster and of its groups, also of those that are added later. Mutable."""
+    """Follows the logs of a cluster and its groups, including groups added later. Mutable."""
 
     def __init__(self, link: Link, directory: Path, render: Renderer) -> None:
         self._link, self._directory, self._render = link, directory, render
@@ -194,10 +195,10 @@ class Followers:
         """Start following new groups and drop removed ones. Return the seconds until the next
         poll."""
         try:
-            found = places(self._link)
-            if found is None:
+            shard_map = places(self._link)
+            if shard_map is None:
                 return _BETWEEN_SECONDS
-            wanted = {one.cluster_id: found.groups[one.name] for one in found.with_keys}
+            wanted = {group.cluster_id: shard_map.groups[group.name] for group in shard_map.with_keys}
             for ended in self._groups.keys() - wanted.keys():
                 self._groups.pop(ended).link.close()
             for cluster_id in wanted.keys() - self._groups.keys():

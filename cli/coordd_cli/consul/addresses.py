@@ -62,9 +62,9 @@ def interfaces() -> Iterator[Interface]:
     import psutil
 
     default, states = _default_route(), psutil.net_if_stats()
-    found = [(name, one) for name, several in psutil.net_if_addrs().items() for one in several]
+    addresses = [(name, one) for name, several in psutil.net_if_addrs().items() for one in several]
     for family in (socket.AF_INET, socket.AF_INET6):
-        for name, one in found:
+        for name, one in addresses:
             if one.family == family:
                 is_up = name not in states or states[name].isup
                 yield Interface(name, one.address.partition("%")[0], one.netmask or "", name == default, is_up)
@@ -82,20 +82,20 @@ def find_address(text: str, known: list[Interface]) -> str:
     """Return the address that a setting means: the setting itself, or what its template finds. An
     empty setting means the first private IPv4 address, as in Consul. Raises: ValueError if there is
     no such address."""
-    found = text.strip()
-    if not found:
+    address = text.strip()
+    if not address:
         private = [one for one in known if one.network.version == 4 and one.network.ip.is_private]
-        found = _attribute("address", _sorted("default", _chosen("flags", _HERE_ALONE, private, wanted=False)))
-    elif "{{" in found:
+        address = _attribute("address", _sorted("default", _chosen("flags", _HERE_ALONE, private, wanted=False)))
+    elif "{{" in address:
         try:
-            found = fill_in(found, known)
+            address = fill_in(address, known)
         except TemplateError as error:
-            raise ValueError(f"this template is not understood, {error}; give the address with --address") from error
-    if not found:
+            raise ValueError(f"invalid template, {error}; pass the address with --address") from error
+    if not address:
         raise ValueError("no interface of this host has such an address; give one with --address")
-    if not is_ip(found.strip("[]")):
-        raise ValueError("it is no IP address")
-    return found.strip("[]")
+    if not is_ip(address.strip("[]")):
+        raise ValueError("it is not an IP address")
+    return address.strip("[]")
 
 
 def fill_in(template: str, known: Sequence[Interface]) -> str:
@@ -190,9 +190,9 @@ _RFCS: Mapping[str, list[_Network]] = {
 
 
 def _chosen(by: str, values: str, found: Iterable[Interface], *, wanted: bool = True) -> list[Interface]:
-    judge = _CHOICES[by.lower()]
+    matches = _CHOICES[by.lower()]
     parts = [values] if by.lower() in ("name", "address") else values.split("|")
-    return [one for one in found if any(judge(part, one) for part in parts) == wanted]
+    return [one for one in found if any(matches(part, one) for part in parts) == wanted]
 
 
 _ATTRIBUTES: Mapping[str, Callable[[Interface], Any]] = {

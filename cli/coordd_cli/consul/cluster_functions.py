@@ -94,18 +94,20 @@ class _Cluster:
         are the ones that are passing."""
         if not name:
             return []
-        found = _SERVICE.fullmatch(name)
-        if found is None:
+        parsed = _SERVICE.fullmatch(name)
+        if parsed is None:
             raise ValueError(f"{name!r} is not a valid service: expected [TAG.]NAME[|STATE,...]")
-        wanted = [one.strip() for one in ",".join((*states, found["states"] or "")).split(",") if one.strip()]
+        wanted = [one.strip() for one in ",".join((*states, parsed["states"] or "")).split(",") if one.strip()]
         for state in wanted:
             if state not in _STATES:
                 raise ValueError(f"{state!r} is not a service status: expected one of {', '.join(_STATES)}")
-        answer = self._ask_in(found["datacenter"], q.ServiceHealth(found["name"]))
+        answer = self._ask_in(parsed["datacenter"], q.ServiceHealth(parsed["name"]))
         entries = answer.entries if answer else ()
-        if not entries and found["name"].lower() == SERVERS:
-            entries = self._servers(found["datacenter"])
-        instances = [_instance(one) for one in entries if not found["tag"] or found["tag"] in one.service.service.tags]
+        if not entries and parsed["name"].lower() == SERVERS:
+            entries = self._servers(parsed["datacenter"])
+        instances = [
+            _instance(one) for one in entries if not parsed["tag"] or parsed["tag"] in one.service.service.tags
+        ]
         fitting = [one for one in instances if "any" in wanted or one["Status"] in (wanted or ("passing",))]
         return sorted(fitting, key=lambda one: (one["Node"], one["ID"]))
 
@@ -181,8 +183,8 @@ class _Cluster:
 
 def _place(asked: str) -> tuple[str, str]:
     """Divide `config/app@dc2` into the key and the datacenter, or "" if none is named."""
-    found = _DATACENTER.search(asked)
-    return _DATACENTER.sub("", asked).removeprefix("/"), found[1] if found else ""
+    suffix = _DATACENTER.search(asked)
+    return _DATACENTER.sub("", asked).removeprefix("/"), suffix[1] if suffix else ""
 
 
 def _service_of_node(service: ServiceDefinition) -> Record:

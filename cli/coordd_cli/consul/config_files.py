@@ -80,7 +80,7 @@ def read_directories(places: Iterable[Path], encoding: str = "") -> Found:
     for place in places:
         files, inner = _files(place)
         found.left_out.extend(
-            f"{one} is not read, as by Consul: name it too if it is meant" for one in inner if one not in places
+            f"{one} is not read, as in Consul: pass it explicitly to include it" for one in inner if one not in places
         )
         for file in files:
             text = _read(file, encoding)
@@ -160,8 +160,8 @@ def _several(value: Any) -> list[Any]:
 
 def _plain(definition: Any) -> dict[str, Any]:
     """Return a definition with one spelling of each key: in lower case, without underscores."""
-    given = definition.items() if isinstance(definition, Mapping) else ()
-    return {name.lower().replace("_", ""): value for name, value in given}
+    items = definition.items() if isinstance(definition, Mapping) else ()
+    return {name.lower().replace("_", ""): value for name, value in items}
 
 
 def _program(check: Mapping[str, Any]) -> str:

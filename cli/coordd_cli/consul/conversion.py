@@ -12,7 +12,7 @@ from coordd_cli.consul.settings import SETTINGS, Adapted, setting_for
 
 TAKEN, DIFFERS, MISSING = "taken over", "meant differently", "not there"
 _FIRST_FREE_PORT = 1024
-"""Only root, and programs that root allows to, may listen at lower ports."""
+"""Binding a lower port requires root or CAP_NET_BIND_SERVICE."""
 HTTP_PORT, DNS_PORT, RAFT_PORT, CLIENT_PORT = 8500, 8600, 8310, 8311
 _ADDRESSES = re.compile(r"\{\{.*?\}\}|\S+")
 """One of the addresses in a setting. A template among them may contain blanks."""
@@ -95,12 +95,12 @@ def _names(settings: Mapping[str, Any], before: str) -> Iterator[str]:
 def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     """Convert Consul's settings for this host. Raises: ValueError if the host's address can't be
     found."""
-    given = _Given(settings)
+    source = _Given(settings)
     files: dict[str, dict[str, Any]] = {"agent": {}, "server": {}}
-    remarks = [one for name in given.names() for one in _take(name, given, files)]
-    has_server = given.text("server").lower() == "true"
-    secrets, service_token = _tokens(given, files["agent"])
-    _complete_agent(given, host, files["agent"], secrets, remarks)
+    remarks = [one for name in source.names() for one in _take(name, source, files)]
+    has_server = source.text("server").lower() == "true"
+    secrets, service_token = _tokens(source, files["agent"])
+    _complete_agent(source, host, files["agent"], secrets, remarks)
     if has_server:
         _complete_server(host, files)
     else:
@@ -150,7 +150,7 @@ def put(table: dict[str, Any], key: str, value: Any) -> None:
 def _watch(watch: Any) -> str:
     """Return a remark with the `coordctl watch` command that replaces this watch."""
     if not isinstance(watch, Mapping):
-        return "it is no watch"
+        return "it is not a valid watch"
     kinds = {
         "key": ("kv", "key", ""),
         "keyprefix": ("kv", "prefix", "*"),
@@ -194,8 +194,8 @@ def _complete_agent(
     dns.setdefault("alt_domain", "coord")
     dns["nxdomain_above_names"] = [dns["domain"]]
     for name, port, key in (("http", HTTP_PORT, "http"), ("dns", DNS_PORT, "dns"), ("https", -1, "http.tls")):
-        places = _ADDRESSES.findall(given.text(f"addresses.{name}", "client_addr")) or ["127.0.0.1"]
-        hosts = [one for one in places if not one.startswith("unix:")]
+        addresses = _ADDRESSES.findall(given.text(f"addresses.{name}", "client_addr")) or ["127.0.0.1"]
+        hosts = [one for one in addresses if not one.startswith("unix:")]
         chosen = given.get(f"ports.{name}")
         number = port if chosen is None else int(chosen)  # 0 is off, as -1 is
         here = f"agent.toml: {key}.address"
@@ -216,7 +216,7 @@ def _complete_agent(
                 remarks.append(Remark(DIFFERS, "addresses.http", here, note))
     open_to = [agent["http"]["address"], *agent["http"].get("more_addresses", ())]
     if any(one and not one.startswith(("127.", "[::1]")) for one in open_to):
-        note = "names under which other hosts ask this one, such as consul.example.com, have to be listed there"
+        note = "list the names that other hosts use for this one there, such as consul.example.com"
         remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.hosts", note))
     if agent.get("http", {}).get("tls"):
         _tls(given, host, agent["http"]["tls"], files)
@@ -253,8 +253,8 @@ def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) 
         given, "tls.https.verify_incoming", "tls.defaults.verify_incoming", "verify_incoming_https", "verify_incoming"
     ):
         tls["client_ca_file"] = of("ca_file") or _AUTHORITIES  # without one nobody gets in, as with Consul
-        if not of("ca_file") and (found := host.read_folder(of("ca_path"))):
-            files[_AUTHORITIES] = found
+        if not of("ca_file") and (certificates := host.read_folder(of("ca_path"))):
+            files[_AUTHORITIES] = certificates
 
 
 def _tokens(given: _Given, agent: dict[str, Any]) -> tuple[dict[str, str], str]:

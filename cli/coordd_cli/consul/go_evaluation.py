@@ -114,16 +114,16 @@ class Evaluation:
         self._nodes(chosen, its_dot, inner, out)
 
     def _range(self, node: Block, dot: Any, scopes: _Scopes, out: list[str]) -> None:
-        found = self._do(node.head._replace(variables=()), dot, scopes)
+        collection = self._do(node.head._replace(variables=()), dot, scopes)
         names = node.head.variables
         with _at(node.head.line):
-            items = _items(found)
+            items = _items(collection)
         is_empty = True
         for key, value in items:
             is_empty = False
             self._steps += 1
             if self._steps > _MAX_STEPS:
-                raise TemplateError(f"line {node.head.line}: the loops have more than {_MAX_STEPS} turns")
+                raise TemplateError(f"line {node.head.line}: the loops have more than {_MAX_STEPS} iterations")
             scope = dict(zip(names, (key, value) if len(names) > 1 else (value,), strict=False))
             try:
                 self._nodes(node.body, value, [*scopes, scope], out)
@@ -143,13 +143,13 @@ class Evaluation:
         first, *others = command.words
         if isinstance(first, Name) and first.name in ("and", "or"):
             return self._logic(first.name, others, piped, dot, scopes)
-        given = [self._value(one, dot, scopes) for one in others] + piped
+        arguments = [self._value(one, dot, scopes) for one in others] + piped
         if isinstance(first, Name) and first.name[0] not in "$.":
-            return self._function(first.name)(*given)
+            return self._function(first.name)(*arguments)
         value = self._value(first, dot, scopes)
         if callable(value):
-            return value(*given)
-        if given:
+            return value(*arguments)
+        if arguments:
             raise TypeError(f"{shown(value)[:40]} is not a function")
         return value
 

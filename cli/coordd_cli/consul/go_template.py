@@ -129,7 +129,7 @@ class _Parser:
         self._templates: dict[str, tuple[Node, ...]] = {}
         self._functions: dict[str, int] = {}
         self._loops = 0
-        """How many loops the present place is in."""
+        """The current loop nesting depth."""
         self._line = 1
         self._tokens: list[Token] = []
 
@@ -239,24 +239,24 @@ class _Parser:
 
     def _operand(self) -> Expression:
         token = self._take()
-        found: Expression
+        operand: Expression
         if token.value == "(":
-            found = self._pipe()
+            operand = self._pipe()
             if not self._tokens or self._take().value != ")":
                 raise self._error("a bracket is not closed")
         elif token.kind in ("text", "number") or token.value in _CONSTANTS:
-            found = Value(_literal(token.value))
+            operand = Value(_literal(token.value))
         elif token.kind == "field":
-            found = Field(Name("."), token.value[1:])
+            operand = Field(Name("."), token.value[1:])
         elif token.kind in ("variable", "word") or token.value == ".":
-            found = Name(token.value)
+            operand = Name(token.value)
             if token.kind == "word":
                 self._functions.setdefault(token.value, self._line)
         else:
             raise self._error(f"{token.value} is not allowed here")
         while self._tokens and self._tokens[0].kind == "field" and not self._tokens[0].spaced:
-            found = Field(found, self._take().value[1:])
-        return found
+            operand = Field(operand, self._take().value[1:])
+        return operand
 
     def _take(self) -> Token:
         if not self._tokens:
@@ -271,25 +271,25 @@ class _Parser:
         tokens, at = [], 0
         code = code.rstrip()
         while at < len(code):
-            found = _TOKEN.match(code, at)
-            if found is None:
+            matched = _TOKEN.match(code, at)
+            if matched is None:
                 raise self._error(f"{code[at:].strip()[:20]} can't be read")
-            value = found[0].strip()
-            tokens.append(Token(str(found.lastgroup), value, found[0][0].isspace()))
-            at = found.end()
+            value = matched[0].strip()
+            tokens.append(Token(str(matched.lastgroup), value, matched[0][0].isspace()))
+            at = matched.end()
         return tokens
 
 
 def _pieces(text: str) -> Iterator[tuple[int, str | None, str]]:
-    """Divide a template into texts and actions. Yields the line, the code of an action or None, and
-    the text. A dash, as in `{{- name -}}`, removes the white space on that side."""
+    """Split a template into literal text and actions. Yield the line number, the action's code or
+    None, and the text. A dash, as in `{{- name -}}`, trims the white space on that side."""
     at, trims = 0, False
-    for found in _ACTION.finditer(text):
-        before = text[at : found.start()]
+    for action in _ACTION.finditer(text):
+        before = text[at : action.start()]
         before = before.lstrip(_SPACE) if trims else before
-        yield text.count("\n", 0, at) + 1, None, before.rstrip(_SPACE) if found["trim"] else before
-        yield text.count("\n", 0, found.start()) + 1, found["code"], ""
-        at, trims = found.end(), bool(found["after"])
+        yield text.count("\n", 0, at) + 1, None, before.rstrip(_SPACE) if action["trim"] else before
+        yield text.count("\n", 0, action.start()) + 1, action["code"], ""
+        at, trims = action.end(), bool(action["after"])
     if "{{" in text[at:]:
         raise TemplateError(f"line {text.count(chr(10), 0, text.index('{{', at)) + 1}: an action is not closed")
     yield text.count("\n", 0, at) + 1, None, text[at:].lstrip(_SPACE) if trims else text[at:]
@@ -323,7 +323,7 @@ def _literal(text: str) -> Any:
         content = to_text(_ESCAPE.sub(_unescaped, text[1:-1]).encode(errors="surrogateescape"))
         return ord(content) if text[0] == "'" else content
     except (ValueError, TypeError, OverflowError) as error:
-        raise TemplateError(f"{text} is no value") from error
+        raise TemplateError(f"{text} is not a valid literal") from error
 
 
 def _number(text: str) -> int | float:

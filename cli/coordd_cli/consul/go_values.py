@@ -50,7 +50,7 @@ def shown(value: Any) -> str:
 
 
 def _float(value: float) -> str:
-    """Return the shortest number that reads back the same, from a million on with an exponent."""
+    """Return the shortest form that round-trips, with an exponent from one million up."""
     if not math.isfinite(value):
         return "NaN" if math.isnan(value) else f"{value:+f}".replace("inf", "Inf")
     digits, _, exponent = f"{Decimal(repr(value)).normalize():e}".partition("e")
@@ -93,7 +93,7 @@ def format_values(form: str, *values: Any) -> str:
         nonlocal at
         at += 1
         if at > len(values):
-            raise ValueError(f"printf has no value for the {at}. verb of {form!r}")
+            raise ValueError(f"printf has no value for verb {at} of {form!r}")
         return values[at - 1]
 
     def one(found: re.Match[str]) -> str:

@@ -79,7 +79,7 @@ def write_file(file: NewFile, *, dry_run: bool = False) -> str:
 def give_to_service(path: Path) -> None:
     """Make the user of server and agent the owner of a file, if root has written it."""
     if os.geteuid() == 0:
-        with suppress(KeyError):  # without that user, server and agent run as somebody else
+        with suppress(KeyError):  # without that user, the server and the agent run as another user
             user = pwd.getpwnam(SERVICE_USER)
             os.chown(path, user.pw_uid, user.pw_gid)
 

@@ -54,35 +54,35 @@ def risks(
             yield from (Risk(name, one.file.name, reason) for reason in _reasons(instance, scripts, permissions))
     defined = {instance.id for one in definitions for instance in one.instances()}
     for name in sorted({name for id_, name in registered.items() if id_ not in defined}):
-        yield Risk(name, "", "no file defines it: whoever has registered it over HTTP has to do so again")
+        yield Risk(name, "", "no file defines it: it must be registered over HTTP again")
     for key, path in agent.get("http", {}).get("tls", {}).items():
-        if key.endswith("_file") and (fault := _unreadable(Path(path))):
-            yield Risk("the HTTPS API", "agent.toml", f"{path}: {fault}")
+        if key.endswith("_file") and (problem := _unreadable(Path(path))):
+            yield Risk("the HTTPS API", "agent.toml", f"{path}: {problem}")
 
 
 def refused(files: Iterable[NewFile], directory: Path, faults_of: Callable[[Path], list[str]]) -> Iterator[Risk]:
-    """Yield what the new agent would refuse in these files, which are meant for `directory`.
-    `faults_of` has the agent check them in a temporary one."""
+    """Yield the problems that the new agent would report for these files, which are meant for
+    `directory`. `faults_of` runs the agent's validation in a temporary directory."""
     with TemporaryDirectory() as name:
-        aside = Path(name)
-        (aside / "services.d").mkdir()
+        temporary = Path(name)
+        (temporary / "services.d").mkdir()
         for one in files:
-            (aside / one.path.relative_to(directory)).write_text(one.content, encoding="utf-8")
-        for fault in faults_of(aside / "agent.toml"):
-            its_own, _, of_file = fault.partition(f"{aside}/")
+            (temporary / one.path.relative_to(directory)).write_text(one.content, encoding="utf-8")
+        for problem in faults_of(temporary / "agent.toml"):
+            its_own, _, of_file = problem.partition(f"{temporary}/")
             file, _, reason = ("agent.toml", "", its_own) if its_own else of_file.partition(": ")
             service = "all of this host" if file == "agent.toml" else f"all of {file}"
-            yield Risk(service, Path(file).name, reason.replace(f"{aside}/", ""))
+            yield Risk(service, Path(file).name, reason.replace(f"{temporary}/", ""))
 
 
 def _reasons(instance: Instance, scripts: bool, permissions: AgentTokens | None) -> Iterator[str]:
     for program in instance.programs:
         if not scripts:
             yield f'a check runs {program}, and `checks.scripts` is "off": set it to "files" in agent.toml'
-        elif program == "docker" and (fault := _unreadable(_DOCKER)):
-            yield f"a check looks into a container by {_DOCKER}: {fault}"
-        elif program != "docker" and (fault := _not_runnable(program)):
-            yield f"a check runs {program}: {fault}"
+        elif program == "docker" and (problem := _unreadable(_DOCKER)):
+            yield f"a check looks into a container by {_DOCKER}: {problem}"
+        elif program != "docker" and (problem := _not_runnable(program)):
+            yield f"a check runs {program}: {problem}"
     if permissions and instance.name:
         # If a service's own token may not register it, the agent's token is tried.
         secrets = (instance.token or permissions.services or permissions.own, permissions.own)
@@ -91,10 +91,10 @@ def _reasons(instance: Instance, scripts: bool, permissions: AgentTokens | None)
 
 
 def _not_runnable(program: str) -> str:
-    found = shutil.which(program)
-    if found is None and not exists(Path(program)):
+    resolved = shutil.which(program)
+    if resolved is None and not exists(Path(program)):
         return "there is no such program"
-    return _unreadable(Path(found or program), stat.S_IXUSR | stat.S_IRUSR)
+    return _unreadable(Path(resolved or program), stat.S_IXUSR | stat.S_IRUSR)
 
 
 def _unreadable(path: Path, wanted: int = stat.S_IRUSR) -> str:
@@ -116,6 +116,7 @@ def _unreadable(path: Path, wanted: int = stat.S_IRUSR) -> str:
 
 
 def _allows(about: os.stat_result, uid: int, groups: set[int], wanted: int) -> bool:
-    """Return whether a file's mode allows this user what is wanted, as bits of the owner."""
+    """Return whether a file's mode grants this user the `wanted` permissions, given as owner
+    bits."""
     shift = 0 if about.st_uid == uid else 3 if about.st_gid in groups else 6
     return about.st_mode & (wanted >> shift) == wanted >> shift

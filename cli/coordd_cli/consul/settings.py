@@ -93,7 +93,9 @@ def _ttls(value: Any) -> list[dict[str, Any]]:
 def _name(value: Any) -> Any:
     """Return the value as one label of a DNS name."""
     name = "-".join("".join(letter if letter.isascii() and letter.isalnum() else " " for letter in str(value)).split())
-    return str(value) if name == value else Adapted(name, f"{value} has other signs than letters, digits and hyphens")
+    return (
+        str(value) if name == value else Adapted(name, f"{value} has characters other than letters, digits and hyphens")
+    )
 
 
 _LEVELS = {"trace": "debug", "warn": "warning", "err": "error"}
@@ -222,7 +224,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("check_update_interval", "agent.sync.output_interval_s", convert=_time("s", 0, 86_400)),
     Setting("check_output_max_size discard_check_output", note="an output has at most 4,096 bytes"),
     Setting("enable_agent_tls_for_checks", note="name certificates in the check itself, as `tls_ca_file`"),
-    # logs and figures
+    # logs and metrics
     Setting("log_level", "server.log_level", convert=lambda value: _LEVELS.get(str(value).lower(), str(value).lower())),
     Setting(
         "log_json",
@@ -264,7 +266,9 @@ def _node(value: Any) -> Any:
     """Return the value as DNS labels, separated by dots."""
     parts = [_name(part) for part in str(value).split(".")]
     name = ".".join(part.value if isinstance(part, Adapted) else part for part in parts)
-    return name if name == value else Adapted(name, f"{value} has other signs than letters, digits, hyphens and dots")
+    return (
+        name if name == value else Adapted(name, f"{value} has characters other than letters, digits, hyphens and dots")
+    )
 
 
 _BY_NAME: Mapping[str, Setting] = {name: one for one in SETTINGS for name in one.names}
@@ -273,7 +277,7 @@ _BY_NAME: Mapping[str, Setting] = {name: one for one in SETTINGS for name in one
 def setting_for(name: str) -> Setting | None:
     """Return the row for a setting, or for the table that contains it."""
     while name:
-        if found := _BY_NAME.get(name):
-            return found
+        if row := _BY_NAME.get(name):
+            return row
         name = name.rpartition(".")[0]
     return None

@@ -64,7 +64,7 @@ def _content(path: Path) -> bytes:
     if b'"Format": "coordd' in files.get("meta.json", b""):
         raise ConfigError(f"{path} is a backup of coordd: coordctl backup restore {path}")
     if hashlib.sha256(files[_STATE]).hexdigest() not in files[_SUMS].decode(errors="replace"):
-        raise ConfigError(f"{path} is damaged: the checksum of its {_STATE} is another one")
+        raise ConfigError(f"{path} is damaged: the checksum of its {_STATE} does not match")
     return files[_STATE]
 
 
@@ -155,29 +155,29 @@ def _value(content: bytes, at: int) -> tuple[Any, int]:
     if first < 0xC0:
         kind, mask = ("map", 0x0F) if first < 0x90 else ("list", 0x0F) if first < 0xA0 else ("text", 0x1F)
         return _READERS[kind](content, at, first & mask)
-    raise ValueError(f"byte {at - 1} is 0x{first:02x}, which is no value")
+    raise ValueError(f"byte {at - 1} is 0x{first:02x}, which is not valid MessagePack")
 
 
 def _text(content: bytes, at: int, size: int) -> tuple[str, int]:
     if at + size > len(content):
-        raise ValueError("it ends within a text")
+        raise ValueError("it ends inside a string")
     return content[at : at + size].decode("utf-8", "surrogateescape"), at + size
 
 
 def _list(content: bytes, at: int, size: int) -> tuple[list[Any], int]:
-    found = []
+    items = []
     for _ in range(size):
-        one, at = _value(content, at)
-        found.append(one)
-    return found, at
+        item, at = _value(content, at)
+        items.append(item)
+    return items, at
 
 
 def _map(content: bytes, at: int, size: int) -> tuple[Mapping[str, Any], int]:
-    found = {}
+    entries = {}
     for _ in range(size):
         key, at = _value(content, at)
-        found[key], at = _value(content, at)
-    return found, at
+        entries[key], at = _value(content, at)
+    return entries, at
 
 
 _READERS: Mapping[str, Callable[[bytes, int, int], tuple[Any, int]]] = {"text": _text, "list": _list, "map": _map}

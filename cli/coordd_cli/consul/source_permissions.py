@@ -49,8 +49,8 @@ class OldPermissions:
 
     def _names(self, links: Iterable[Mapping[str, str]] | None) -> Iterator[str]:
         for link in links or ():
-            if found := builtin(link["ID"]):
-                yield found.name
+            if policy := builtin(link["ID"]):
+                yield policy.name
             elif link["ID"] in self._policies:
                 yield self._policies[link["ID"]]["Name"]
 
@@ -60,8 +60,8 @@ class OldPermissions:
         strings = [rules for one in grants for _, rules in identity_rules(one)]
         known = {one["Name"]: one for one in self._state.policies if self.is_here(one)}
         for name in {name for one in grants for name in one.policies}:
-            if found := builtin(name):
-                strings.append(found.rules)
+            if policy := builtin(name):
+                strings.append(policy.rules)
             elif name in known:
                 strings.append(_rules(known[name]))
         default: Literal["allow", "deny"] = "allow" if self._state.acl_default == "allow" else "deny"

@@ -76,14 +76,12 @@ class _Consul:
             reply = self._connection.getresponse()
             content = reply.read()
         except (OSError, http.client.HTTPException) as error:
-            raise TransportError(f"Consul can't be asked at {self._address}: {error}") from error
+            raise TransportError(f"Consul can't be reached at {self._address}: {error}") from error
         if reply.status in absent:
             return None
         text = content[:200].decode(errors="replace").strip()
         if reply.status == _FORBIDDEN:
-            raise DeniedError(
-                f"Consul at {self._address} refuses /v1/{path}: {text}; a token of management may read all"
-            )
+            raise DeniedError(f"Consul at {self._address} refuses /v1/{path}: {text}; use a management token")
         try:
             if reply.status == http.client.OK:
                 return json.loads(content)
@@ -129,7 +127,7 @@ def _read_acl(consul: _Consul, policies: Iterable[Mapping[str, Any]], state: Old
     state.policies = [consul.get(f"acl/policy/{one['ID']}") for one in policies]
     state.roles = consul.get("acl/roles") or []
     state.tokens = [
-        found for one in consul.get("acl/tokens") if (found := consul.get(f"acl/token/{one['AccessorID']}")) is not None
+        token for one in consul.get("acl/tokens") if (token := consul.get(f"acl/token/{one['AccessorID']}")) is not None
     ]
     state.left["auth methods"] = len(consul.get("acl/auth-methods") or [])
     state.left["binding rules"] = len(consul.get("acl/binding-rules") or [])

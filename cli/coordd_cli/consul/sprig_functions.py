@@ -117,20 +117,20 @@ def _merged(override: bool) -> Callable[..., dict[str, Any]]:
 
 
 def _distinct(values: Iterable[Any]) -> list[Any]:
-    found: list[Any] = []
-    for one in values:
-        if one not in found:
-            found.append(one)
-    return found
+    unique: list[Any] = []
+    for value in values:
+        if value not in unique:
+            unique.append(value)
+    return unique
 
 
 def _dig(*words: Any) -> Any:
-    *keys, default, found = words
+    *keys, default, current = words
     for key in keys:
-        if key not in found:
+        if key not in current:
             return default
-        found = found[key]
-    return found
+        current = current[key]
+    return current
 
 
 def _fail(message: str) -> str:
@@ -157,8 +157,8 @@ def _directory(path: str) -> str:
 
 
 def _clean(path: str) -> str:
-    found = posixpath.normpath(path)
-    return found[1:] if found.startswith("//") else found
+    normalized = posixpath.normpath(path)
+    return normalized[1:] if normalized.startswith("//") else normalized
 
 
 def _file_name(path: str) -> str:
@@ -178,7 +178,7 @@ def _round(value: Any, digits: int, up_from: float = 0.5) -> float:
 
 
 _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
-    # texts
+    # strings
     "trim": str.strip,
     "trimAll": lambda signs, text: text.strip(signs),
     "trimall": lambda signs, text: text.strip(signs),

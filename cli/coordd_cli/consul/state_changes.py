@@ -119,11 +119,11 @@ def _tokens(old: OldState, present: Present) -> _Rows:
             yield shown, "it has expired", None
             continue
         if one["SecretID"] == HIDDEN:
-            yield shown, "its secret is hidden: ask Consul with a token that may write ACLs", None
+            yield shown, "its secret is hidden: read from Consul with a token that may write ACLs", None
             continue
         grants, roles = permissions.grants(one), tuple(role["ID"] for role in one.get("Roles") or ())
         if accessor == ANONYMOUS and accessor not in present.tokens and not (grants.policies or roles):
-            continue  # the anonymous token without rights exists in every cluster
+            continue  # the anonymous token without permissions exists in every cluster
         known = present.tokens.get(accessor)
         if known is not None and _is_same(known, one["Description"], grants, roles):
             yield shown, "", _SAME
@@ -166,10 +166,10 @@ def _queries(old: OldState, present: Present) -> _Rows:
         failover = service.get("Failover") or {}
         name, token = one["Name"] or one["ID"], one.get("Token") or ""
         if one.get("Session"):
-            yield name, "it ends with a session, and sessions are made anew", None
+            yield name, "it is bound to a session, and sessions are not imported", None
             continue
         if token and token not in accessors:
-            yield name, "the token that it lends can't be read: ask Consul with a token of management", None
+            yield name, "its token can't be read: read from Consul with a management token", None
             continue
         targets = failover.get("Targets") or ()
         if service.get("Peer") or service.get("SamenessGroup") or not all(map(_is_datacenter, targets)):

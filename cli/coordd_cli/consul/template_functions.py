@@ -69,18 +69,18 @@ def _why_missing(name: str) -> str | None:
 
 
 _REFUSED: Mapping[str, str] = {
-    "secrets?|pki(Cert|Sign)": "Vault is not asked: have the secret written to a file, and read it by `file`",
+    "secrets?|pki(Cert|Sign)": "Vault is not supported: have the secret written to a file, and read it by `file`",
     "connect|ca(Leaf|Roots)": "there is no service mesh",
-    "nomad.*": "Nomad is not asked",
+    "nomad.*": "Nomad is not supported",
     "partitions|peerings|exportedServices": "there are no partitions and no peering",
-    "parseYAML": "there is no reader of YAML: use parseJSON",
+    "parseYAML": "YAML parsing is not supported: use parseJSON",
     "plugin": "programs are not run: have one write a file, and read that by `file`",
     "writeToFile": "each file has a template of its own: --also IN:OUT",
     "spew_.*": "use toJSONPretty",
-    "sprig_(rand.*|shuffle|uuidv4|gen.*|build.*|bcrypt|htpasswd|encryptAES|now|ago)": "its result is another one each time, "
+    "sprig_(rand.*|shuffle|uuidv4|gen.*|build.*|bcrypt|htpasswd|encryptAES|now|ago)": "its result differs each time, "
     "so the file would never stay as it is",
     "sprig_.*[dD]ate.*|sprig_duration.*|sprig_unixEpoch": "use timestamp",
-    "sprig_.*": "Sprig is here without it",
+    "sprig_.*": "this Sprig function is not supported",
 }
 """By a pattern of names: why there are no such functions, and what to use in their place."""
 
@@ -90,24 +90,24 @@ _REFUSED: Mapping[str, str] = {
 
 def _by_key(pairs: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, Record]]:
     """Group keys by the first part of their names."""
-    found: dict[str, dict[str, Record]] = {}
+    groups: dict[str, dict[str, Record]] = {}
     for pair in pairs:
         first, slash, rest = pair["Key"].partition("/")
         if slash:
-            found.setdefault(first, {})[rest] = Record(pair, Key=rest)
-    return found
+            groups.setdefault(first, {})[rest] = Record(pair, Key=rest)
+    return groups
 
 
 def _by_meta(names: str, services: Iterable[Mapping[str, Any]]) -> dict[str, list[Any]]:
     """Group services by the values of some metadata. `names` is such as `version,shard|int`."""
-    found: dict[str, list[Any]] = {}
+    groups: dict[str, list[Any]] = {}
     for service in services:
         parts = []
         for name, _, kind in (one.partition("|") for one in names.split(",")):
             value = service["ServiceMeta"].get(name, "")
             parts.append(f"{int(value or 0):05}" if kind == "int" else value or f"_no_{name}_")
-        found.setdefault("_".join(re.sub(r"[^a-zA-Z0-9_-]", "_", one) for one in parts), []).append(service)
-    return found
+        groups.setdefault("_".join(re.sub(r"[^a-zA-Z0-9_-]", "_", one) for one in parts), []).append(service)
+    return groups
 
 
 def _by_tag(services: Iterable[Mapping[str, Any]]) -> dict[str, list[Any]]:
@@ -119,25 +119,25 @@ def _by_port(services: Iterable[Mapping[str, Any]]) -> dict[int, list[Any]]:
 
 
 def _grouped(pairs: Iterable[tuple[K, Any]]) -> dict[K, list[Any]]:
-    found: dict[K, list[Any]] = {}
+    groups: dict[K, list[Any]] = {}
     for key, value in pairs:
-        found.setdefault(key, []).append(value)
-    return found
+        groups.setdefault(key, []).append(value)
+    return groups
 
 
 def _exploded(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Turn keys such as `a/b` into nested maps."""
-    found: dict[str, Any] = {}
+    tree: dict[str, Any] = {}
     for key, value in pairs:
         *directories, name = key.split("/")
-        inner = found
+        inner = tree
         for directory in directories:
             inner = inner.setdefault(directory, {})
             if not isinstance(inner, dict):
                 raise ValueError(f"{key} can't be below {directory}, which has a value")
         if name:
             inner[name] = value
-    return found
+    return tree
 
 
 def _scratch() -> Record:
@@ -185,7 +185,7 @@ def _kind(value: Any) -> type | None:
 def _equal(first: Any, *others: Any) -> bool:
     for other in others:
         if None not in (first, other) and _kind(first) is not _kind(other):
-            raise TypeError(f"{shown(first)[:40]} and {shown(other)[:40]} are of two kinds, and can't be compared")
+            raise TypeError(f"{shown(first)[:40]} and {shown(other)[:40]} have different types, and can't be compared")
         if first == other:
             return True
     return False
@@ -232,9 +232,9 @@ def _reckon(work: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     def result(by: Any, value: Any) -> Any:
         if _kind(by) is not int or _kind(value) is not int:
             raise TypeError(f"{shown(value)[:40]} or {shown(by)[:40]} is not a number")
-        found = work(value, by)
+        number = work(value, by)
         is_json = isinstance(value, JsonNumber) or isinstance(by, JsonNumber)
-        return JsonNumber(found) if is_json and found == int(found) else found
+        return JsonNumber(number) if is_json and number == int(number) else number
 
     return result
 
@@ -250,7 +250,7 @@ def _divide(value: Any, by: Any) -> Any:
 def _number(kind: Callable[[str], Any], form: str) -> Callable[[str], Any]:
     def read(text: str) -> Any:
         if text and not re.fullmatch(form, text, re.IGNORECASE):
-            raise ValueError(f"{text!r} is no such number")
+            raise ValueError(f"{text!r} is not a valid number of this type")
         return kind(text or "0")
 
     return read
@@ -302,7 +302,7 @@ def _title(text: str) -> str:
 
 def _indent(by: int, text: str) -> str:
     if by < 0:
-        raise ValueError("a text can't be indented by less than nothing")
+        raise ValueError("the indent must not be negative")
     return re.sub("^(?=.)", " " * by, text, flags=re.MULTILINE)
 
 
@@ -370,7 +370,7 @@ _PLAIN: Mapping[str, Callable[..., Any]] = {
     "join": lambda between, texts: between.join(map(shown, texts)),
     "split": _split,
     "splitToMap": _split_to_map,
-    # texts
+    # strings
     "toLower": str.lower,
     "toUpper": str.upper,
     "toTitle": _title,

@@ -79,22 +79,22 @@ def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -
         return
     try:
         for kind in KINDS:
-            found = changes(kind, old, _present(link, old, own))
-            yield from found if dry_run else _write(link, found)
+            planned = changes(kind, old, _present(link, old, own))
+            yield from planned if dry_run else _write(link, planned)
     finally:
         link.close()
 
 
 def _open(old: OldState, resolved: Resolved, manager: Document | None, dry_run: bool) -> tuple[Link, str]:
-    """Connect to the cluster, and return the secret that is used, too. Access control is switched
-    on if only Consul had it. Raises: ConflictError if no token of management is known for that."""
+    """Connect to the cluster, and return the link and the secret in use. Enable ACLs if only Consul
+    had them. Raises: ConflictError if that needs a management token and none is known."""
     own = resolved.read_token()
     link = Link(_with_token(resolved, ""))
     try:
         enabled = _patiently(lambda: link.read(ResolveToken(), TokenRules)).enabled
         if old.has_acl and manager is None and not enabled:
             raise ConflictError(
-                "Consul had access control, but no token of management that lasts was found there, and without one everybody may do"
+                "Consul had access control, but no non-expiring management token was found there, and without one everybody may do"
                 " everything here: begin with `coordctl acl bootstrap`, and import with that token"
             )
         if manager is not None and not enabled and not dry_run:

@@ -63,9 +63,9 @@ class Stage:
     keep: bool
     folder: Path = field(default_factory=lambda: Path(tempfile.mkdtemp(prefix="coordd-demo-")))
     servers: dict[str, LocalServer] = field(default_factory=dict)
-    """Those that have a key pair."""
+    """The servers that have a key pair."""
     agents: dict[str, LocalAgent] = field(default_factory=dict)
-    """Each stands for a host of its own."""
+    """Each agent simulates a separate host."""
     helpers: list[Daemon] = field(default_factory=list)
     commands: "list[subprocess.Popen[str]]" = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)

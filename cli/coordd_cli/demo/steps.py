@@ -128,22 +128,22 @@ def register(stage: Stage) -> None:
     def passing(instances: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
         return instances if [one["status"] for one in instances] == ["passing"] else None
 
-    found = stage.poll(
+    listed = stage.poll(
         "the check passing", passing, _PASSING_SECONDS, *stage.via_agent("h2"), "services", "list", "web"
     )
-    stage.expect(found[0]["node"] == "h1", "web on h1 is passing, as h2 sees it")
+    stage.expect(listed[0]["node"] == "h1", "web on h1 is passing, as h2 sees it")
 
 
 def resolve(stage: Stage) -> None:
-    found = {}
+    records = {}
     for record_type, name in (("A", "web.service.coord"), ("SRV", "_web._tcp.service.coord"), ("A", "h1.node.coord")):
         answer = until_dns(stage, "h2", name, record_type, lambda answer: bool(answer.answers))
-        found[name] = [one.data for one in answer.answers]
-        stage.show(f"{name} {record_type} {found[name]}")
+        records[name] = [one.data for one in answer.answers]
+        stage.show(f"{name} {record_type} {records[name]}")
     unknown = stage.ask_dns("h2", "nothing.service.coord", "A")
     stage.show(f"nothing.service.coord A {unknown.status}")
     srv = f"1 1 {stage.http_port} "
-    right = found["web.service.coord"] == ["127.0.0.1"] and found["_web._tcp.service.coord"][0].startswith(srv)
+    right = records["web.service.coord"] == ["127.0.0.1"] and records["_web._tcp.service.coord"][0].startswith(srv)
     stage.expect(right and unknown.status == "NXDOMAIN", "h2 answers A and SRV for h1's service, and NXDOMAIN")
 
 
@@ -212,10 +212,10 @@ def kill_leader(stage: Stage) -> None:
 
 
 def show_survival(stage: Stage) -> None:
-    asked = stage.as_token()
-    locks = stage.run(*asked, "lock", "list", "--output", "json").json()
+    token = stage.as_token()
+    locks = stage.run(*token, "lock", "list", "--output", "json").json()
     held: dict[str, Any] = next((one for one in locks if one["name"] == "backup-long"), {})
-    value = stage.run(*asked, "kv", "get", "backup/done").output
+    value = stage.run(*token, "kv", "get", "backup/done").output
     facts = {
         "lock": held.get("token") == stage.notes["token"] and stage.notes["holder"].poll() is None,
         "key": value == "yesterday",
@@ -234,8 +234,8 @@ def restart_server(stage: Stage) -> None:
         matches = {peer["name"]: peer["match"] for peer in peers if peer["match"]}
         return True if matches.get(host.name, 0) >= max(matches.values(), default=1) else None
 
-    asked = [*stage.as_token(), "operator", "raft", "list-peers"]
-    stage.poll(f"{host.name} catching up", caught_up, _CATCH_UP_SECONDS, *asked)
+    arguments = [*stage.as_token(), "operator", "raft", "list-peers"]
+    stage.poll(f"{host.name} catching up", caught_up, _CATCH_UP_SECONDS, *arguments)
     stale = ["--server", host.address, *stage.as_token(), "--consistency", "stale"]
     value = stage.run(*stale, "kv", "get", "survivor").output
     stage.show(f"{host.name} itself says of the key written while it was away: {value!r}")
@@ -268,9 +268,9 @@ def until_dropped(stage: Stage, name: str, timeout: float) -> float:
 
 
 def peers_of(stage: Stage) -> list[dict[str, Any]]:
-    found = stage.run(*stage.as_token(), "operator", "raft", "list-peers", "--output", "json").json()
-    stage.show(", ".join(f"{peer['name']}: {peer['role']}" for peer in found))
-    peers: list[dict[str, Any]] = found
+    listed = stage.run(*stage.as_token(), "operator", "raft", "list-peers", "--output", "json").json()
+    stage.show(", ".join(f"{peer['name']}: {peer['role']}" for peer in listed))
+    peers: list[dict[str, Any]] = listed
     return peers
 
 
@@ -279,8 +279,8 @@ def leader_of(peers: list[dict[str, Any]]) -> str:
 
 
 def term_of(stage: Stage, host: LocalServer) -> int:
-    asked = ["--server", host.address, *stage.as_token()]
-    return int(stage.run(*asked, "info", "term").output)
+    arguments = ["--server", host.address, *stage.as_token()]
+    return int(stage.run(*arguments, "info", "term").output)
 
 
 def transfer_leadership(stage: Stage) -> None:
@@ -288,7 +288,7 @@ def transfer_leadership(stage: Stage) -> None:
     done = stage.run(*stage.as_token(), "operator", "raft", "transfer-leader")
     stage.show(f"took {done.seconds:.2f} s with the start of coordctl")
     after = leader_of(peers_of(stage))
-    stage.expect(after not in ("", before), f"another server leads than {before}")
+    stage.expect(after not in ("", before), f"a server other than {before} is the leader")
 
 
 def add_server(stage: Stage) -> None:
@@ -298,14 +298,14 @@ def add_server(stage: Stage) -> None:
     stage.start_daemon(host)
     host.wait_ready()
     where = ["--raft", host.raft_address, "--client", host.client_address, "--public-key", host.public_key]
-    asked = [*stage.as_token(), "operator", "raft"]
-    added = stage.run(*asked, "add-peer", host.name, *where)
+    arguments = [*stage.as_token(), "operator", "raft"]
+    added = stage.run(*arguments, "add-peer", host.name, *where)
     stage.show(added.output.strip())
 
     def voting(peers: list[dict[str, Any]]) -> bool:
         return any(peer["name"] == host.name and peer["role"] == "voter" for peer in peers)
 
-    stage.poll("s4 becoming a voter", lambda peers: voting(peers) or None, _CATCH_UP_SECONDS, *asked, "list-peers")
+    stage.poll("s4 becoming a voter", lambda peers: voting(peers) or None, _CATCH_UP_SECONDS, *arguments, "list-peers")
     stage.expect(len(peers_of(stage)) == 4, "s4 is a voter")
 
 
@@ -316,15 +316,15 @@ def remove_server(stage: Stage) -> None:
     removed = stage.servers[name]
     term = term_of(stage, leader)
     stage.run(*stage.as_token(), "operator", "raft", "remove-peer", name)
-    said = stage.until_logged(removed, "removed", _CATCH_UP_SECONDS)
-    stage.show(f"{name} logs: {said['event']} ({said.get('advice', '')})")
+    logged = stage.until_logged(removed, "removed", _CATCH_UP_SECONDS)
+    stage.show(f"{name} logs: {logged['event']} ({logged.get('advice', '')})")
     time.sleep(_CALM_SECONDS)
     removed.stop()
     undisturbed = term_of(stage, leader) == term
     left = peers_of(stage)
     names = [peer["name"] for peer in left]
     stage.expect(
-        undisturbed and name not in names and leader_of(left) == leader.name, f"{name} left, {leader.name} leads on"
+        undisturbed and name not in names and leader_of(left) == leader.name, f"{name} left, {leader.name} still leads"
     )
 
 
@@ -338,11 +338,11 @@ STEPS: tuple[Step, ...] = (
     Step("denied", "Try what the token does not allow", deny),
     Step("register", "Register a service with an HTTP check", register),
     Step("dns", "Ask the other host's DNS", resolve),
-    Step("locks", "Two take a lock in turn", queue_for_lock),
+    Step("locks", "Two clients take a lock in turn", queue_for_lock),
     Step("fence", "Hold a lock, and write under its fencing token", hold_lock),
     Step("transfer", "Hand leadership over", transfer_leadership),
     Step("kill", "Kill the leader", kill_leader),
-    Step("survival", "Look what survived", show_survival),
+    Step("survival", "Check what survived", show_survival),
     Step("restart", "Start the killed server again", restart_server),
     Step("add", "Add a fourth server", add_server),
     Step("remove", "Remove a server", remove_server),

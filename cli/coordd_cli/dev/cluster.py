@@ -63,7 +63,7 @@ class DevOptions:
     initial_management: str = ""
     """Secret of the first management token. If it is empty, `acl bootstrap` makes that token."""
     scripts: bool = False
-    """Whether all checks may run programs, also those that were registered over HTTP."""
+    """Whether all checks may run programs, including checks registered over HTTP."""
     etcd_port: int | None = None
     """0: etcd's API is off. None: the usual port, or a free one if that is taken; off if the package
     `protobuf` is missing."""
@@ -114,12 +114,12 @@ def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram
         except ProcessError:
             _end(running)
             taken = [one.role for one in running if one.process.returncode == IN_USE]
-            given = (
+            fixed_ports = (
                 (options.raft_port, options.client_port)
                 if "server" in taken
                 else (options.http_port, options.dns_port, options.etcd_port is not None)
             )
-            choice = not all(given) and (new or "server" not in taken)
+            choice = not all(fixed_ports) and (new or "server" not in taken)
             if not (taken and choice) or tries == _PORT_TRIES:
                 raise
             if "server" in taken:
@@ -154,8 +154,8 @@ def _forget_server(directory: Path) -> None:
 
 
 def _check(option: str, text: str, form: Format) -> None:
-    if (fault := form.find_error(text)) is not None:
-        raise ConfigError(f"option {option} = {text!r}: must be {form.text} ({fault})")
+    if (problem := form.find_error(text)) is not None:
+        raise ConfigError(f"option {option} = {text!r}: must be {form.text} ({problem})")
 
 
 def _place(directory: Path, options: DevOptions) -> _Place:
@@ -167,10 +167,10 @@ def _place(directory: Path, options: DevOptions) -> _Place:
         raft = _kept_port(before, "raft", options.raft_port, known)
         client = _kept_port(before, "client", options.client_port, known)
     else:
-        given = {RAFT_PORT: options.raft_port, CLIENT_PORT: options.client_port}
-        usual = [port for port, wanted in given.items() if not wanted]
+        requested = {RAFT_PORT: options.raft_port, CLIENT_PORT: options.client_port}
+        usual = [port for port, wanted in requested.items() if not wanted]
         free = iter(free_ports(len(usual), usual))
-        raft, client = (wanted or next(free) for wanted in given.values())
+        raft, client = (wanted or next(free) for wanted in requested.values())
     dns = options.dns_port or free_ports(1, [DNS_PORT])[0]
     http = options.http_port or free_ports(1, [HTTP_PORT])[0]
     etcd = options.etcd_port
@@ -178,7 +178,7 @@ def _place(directory: Path, options: DevOptions) -> _Place:
         etcd = free_ports(1, [ETCD_PORT])[0] if _has_protobuf() else 0
     host = "127.0.0.1" if loopback() == "127.0.0.1" else "[::1]"
     node = _node(directory, options.domain)
-    # The server has the node's name: DNS tells the names of servers, and in Consul servers are nodes.
+    # The server gets the node's name: DNS returns server names, and in Consul servers are nodes.
     server = LocalServer(directory, _kept(directory, "name", node), (raft, client), host, shared=True)
     return _Place(directory, server, LocalAgent(directory, node, (dns, http), host, shared=True), etcd)
 
@@ -249,12 +249,12 @@ def _wait_for_node(place: _Place, running: list[LocalProgram]) -> None:
                 program.check_alive()
             try:
                 answer = client.read(NodeCatalog(place.agent.name))
-                found = request_types.expect(answer.value, Catalog)
+                catalog = request_types.expect(answer.value, Catalog)
             except CoorddError:
                 return False
             if answer.filtered and not token:
                 raise dev_acl.locked_out(place.folder)
-            return any(one.check.status == "passing" for entry in found.entries for one in entry.checks)
+            return any(one.check.status == "passing" for entry in catalog.entries for one in entry.checks)
 
         wait_for("registering the node", look, READY_SECONDS)
 
@@ -281,7 +281,7 @@ def _announce(render: Renderer, place: _Place, options: DevOptions) -> None:
         print(f"    dig @{host.strip('[]')} -p {place.agent.dns_port} web.service.{options.domain}\n")
         if options.etcd_port is None and not place.etcd:
             print("etcd's API is off: it needs the package protobuf (pip install protobuf).")
-        print(f"The web page is at {http}/ui/, logs are in {place.folder}. Ctrl-C ends both.")
+        print(f"The web UI is at {http}/ui/, logs are in {place.folder}. Ctrl-C stops both.")
     sys.stdout.flush()
 
 

@@ -94,7 +94,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
             _release(call, held)
     if survivors:
         raise (LockLostError if outcome.lock_lost else CoorddError)(
-            f"these processes can't be ended: {survivors}; lock {held.name!r} is not given back, others get it after its TTL"
+            f"these processes can't be killed: {survivors}; lock {held.name!r} is not released, and expires after its TTL"
         )
     if outcome.lock_lost:
         raise LockLostError(f"lock {held.name!r} was lost or could soon have been, so the command was ended: {why}")
@@ -116,16 +116,16 @@ def _explained(call: Call, held: "Lock") -> Iterator[None]:
     """Report this host's position in the queue, and the lock's holder."""
     over = threading.Event()
 
-    def tell() -> None:
-        told, pause = "", Backoff(_SILENT_SECONDS, _LONGEST_SILENCE_SECONDS)
-        while not over.wait(pause.next()):
+    def report_position() -> None:
+        reported, backoff = "", Backoff(_SILENT_SECONDS, _LONGEST_SILENCE_SECONDS)
+        while not over.wait(backoff.next()):
             with contextlib.suppress(CoorddError):
                 sentence = _queue_sentence(call, held)
-                if sentence != told and not over.is_set():
+                if sentence != reported and not over.is_set():
                     call.render.note(sentence)
-                    told = sentence
+                    reported = sentence
 
-    threading.Thread(target=tell, name="queue", daemon=True).start()
+    threading.Thread(target=report_position, name="queue", daemon=True).start()
     try:
         yield
     finally:
@@ -149,8 +149,8 @@ def _holder(call: Call, lock: LockInfo) -> str:
     others = f" and {len(lock.holders) - 1} more" if len(lock.holders) > 1 else ""
     if first is None:
         sessions = call.link.read(ListSessions(), Sessions).sessions
-        found = next((one for one in sessions if one.id == lock.holder), None)
-        return f"held by {described_session(found) or lock.holder}{others}"
+        session = next((one for one in sessions if one.id == lock.holder), None)
+        return f"held by {described_session(session) or lock.holder}{others}"
     since = time.strftime("%H:%M:%S", time.localtime(first.since / 1e9))
     return f"held by {described_user(first.user)}{others} since {since}"
 

@@ -45,11 +45,11 @@ class Noun(TyperGroup):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             verbs = self.list_commands(ctx)
-            told = suggestions.command_for(_words(ctx), args, verbs)
-            if not told and not get_close_matches(args[0], verbs):  # click names a verb that is spelt alike
-                told = self._as_listing(ctx, args[0])
-            if told:
-                ctx.fail(told)
+            hint = suggestions.command_for(_words(ctx), args, verbs)
+            if not hint and not get_close_matches(args[0], verbs):  # click names a verb that is spelt alike
+                hint = self._as_listing(ctx, args[0])
+            if hint:
+                ctx.fail(hint)
         return super().resolve_command(ctx, args)
 
     def _as_listing(self, ctx: click.Context, name: str) -> str:
@@ -68,10 +68,10 @@ class Noun(TyperGroup):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands with whole sentences. click would cut them to one line."""
-        found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-        width = max(map(len, found))
+        commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
+        width = max(map(len, commands))
         for heading, names in self.headings(ctx).items():
-            shown = [(name.ljust(width), _first_sentence(one.help or "")) for name in names if (one := found[name])]
+            shown = [(name.ljust(width), _first_sentence(one.help or "")) for name in names if (one := commands[name])]
             with formatter.section(heading):
                 formatter.write_dl(shown)
 
@@ -80,9 +80,9 @@ def show_help(context: click.Context, words: Sequence[str]) -> None:
     for word in words:
         if not isinstance(context.command, click.Group):
             break
-        name, found, _ = context.command.resolve_command(context, [word])
-        if found is not None:
-            context = click.Context(found, info_name=name, parent=context)
+        name, subcommand, _ = context.command.resolve_command(context, [word])
+        if subcommand is not None:
+            context = click.Context(subcommand, info_name=name, parent=context)
     click.echo(context.get_help())
 
 
@@ -161,26 +161,26 @@ def explain_options(command: click.Command) -> None:
         args = _with_program_apart(ctx, args)
         ctx.meta[_BEFORE_SEPARATOR] = len([*_positional_indexes(ctx, args)])
         typed = list(args)
-        if not isinstance(command, click.Group) and (told := suggestions.about_server(typed, _words(ctx))):
-            ctx.fail(told)
+        if not isinstance(command, click.Group) and (hint := suggestions.about_server(typed, _words(ctx))):
+            ctx.fail(hint)
         try:
             return parse(ctx, args)
         except click.UsageError as error:
-            if not isinstance(command, click.Group) and (told := suggestions.command_for(_words(ctx), typed, ())):
-                ctx.fail(told)  # words behind a command that has none of its own
+            if not isinstance(command, click.Group) and (hint := suggestions.command_for(_words(ctx), typed, ())):
+                ctx.fail(hint)  # extra words after a command that has no subcommands
             if not isinstance(error, click.NoSuchOption):
                 raise
             # For -recurse, click names only -r.
             name = error.option_name
             whole = next((word for word in typed if word.startswith(name) or _holds(word, name)), name)
             shown = whole.partition("=")[0]
-            told = suggestions.option_for(shown, _words(ctx))
+            hint = suggestions.option_for(shown, _words(ctx))
             arguments = [(one.name or "").upper() for one in command.params if isinstance(one, click.Argument)]
             is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
-            if not told and arguments and is_value and not whole.startswith("--"):
+            if not hint and arguments and is_value and not whole.startswith("--"):
                 line = " ".join([ctx.command_path, *arguments[:-1], "--", whole])
-                told = f"Put -- before a value that begins with -, as in: {line}"
-            text = f"No such option: {shown}. {told}".rstrip()
+                hint = f"Put -- before a value that begins with -, as in: {line}"
+            text = f"No such option: {shown}. {hint}".rstrip()
             raise click.NoSuchOption(shown, text, error.possibilities, ctx) from None
 
     command.parse_args = parse_args  # type: ignore[method-assign]
@@ -198,13 +198,13 @@ def _positional_indexes(ctx: click.Context, args: Sequence[str]) -> Iterator[int
         name for option in options if not (option.is_flag or option.count) for name in _spellings(option, ctx)
     }
     words = iter(enumerate(args))
-    for place, word in words:
+    for position, word in words:
         if word == "--":
             return
         if word in with_value:
             next(words, None)
         elif word == "-" or not word.startswith("-"):
-            yield place
+            yield position
 
 
 def _with_program_apart(ctx: click.Context, args: list[str]) -> list[str]:

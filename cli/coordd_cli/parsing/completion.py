@@ -40,11 +40,13 @@ def _complete(find: Callable[[Call, str], Iterable[str]]) -> Complete:
 
     def complete(context: typer.Context, incomplete: str) -> list[str]:
         with suppress(CoorddError):
-            given = _given(context) | {"timeout_s": SECONDS}
-            call = Call(resolve(given, os.environ, user_file(os.environ), system_file()))
+            options = _given(context) | {"timeout_s": SECONDS}
+            call = Call(resolve(options, os.environ, user_file(os.environ), system_file()))
             try:
-                found = [name for name in find(call, incomplete) if name.startswith(incomplete) and name.isprintable()]
-                return _for_the_line(found[:MAX_NAMES], incomplete)
+                matches = [
+                    name for name in find(call, incomplete) if name.startswith(incomplete) and name.isprintable()
+                ]
+                return _for_the_line(matches[:MAX_NAMES], incomplete)
             finally:
                 call.close()
         return []
@@ -70,11 +72,11 @@ def _names(query: "Callable[[str], Query]", names: Callable[[Any], Iterable[str]
 
 def _given(context: typer.Context | None) -> dict[str, Any]:
     """Return the shared options that are in the line already."""
-    given: dict[str, Any] = {}
+    options: dict[str, Any] = {}
     while context is not None:
-        given = {name: value for name in _SHARED if (value := context.params.get(name))} | given
+        options = {name: value for name in _SHARED if (value := context.params.get(name))} | options
         context = context.parent  # type: ignore[assignment]  # click's, which has the same
-    return given
+    return options
 
 
 keys = _names(lambda typed: q.KvList(typed, keys_only=True, separator="/"), lambda found: found.keys)

@@ -13,7 +13,7 @@ from coordd_cli.call import UsageError
 from coordd_cli.parsing.values import milliseconds, pairs
 
 _ALONE = frozenset({"interval_ms", "timeout_ms"})
-"""Options that may stand without a check, because version 0.1 accepted that."""
+"""Options that are allowed without a check, because version 0.1 accepted that."""
 _BY_FIELD = {kind.field: kind for kind in KINDS}
 _OFFERED = [one for name, one in SETTINGS.items() if name not in _BY_FIELD or not _BY_FIELD[name].files_only]
 _OF_SERVICE = [field for field in SERVICE if field.is_native and not field.setting.required]
@@ -82,9 +82,9 @@ def registered_checks(options: Mapping[str, Any]) -> tuple[CheckSpec, ...]:
     if not kinds:
         idle = [flag(one) for one in _OFFERED if values[one.name] != one.setting.default and one.name not in _ALONE]
         if idle:
-            raise UsageError(f"{idle[0]} describes a check; say also what is to be checked, for example by --http")
+            raise UsageError(f"{idle[0]} describes a check; also specify what to check, for example with --http")
         return ()
     spec = CheckSpec(**values)
-    if fault := find_error(spec):
-        raise UsageError(fault)
+    if problem := find_error(spec):
+        raise UsageError(problem)
     return (spec,)

@@ -47,7 +47,7 @@ CONSUL: Mapping[str, str] = {
 
 ABSENT: Mapping[str, str] = {
     "acl translate-rules": "rules in the form before Consul 1.4 are not read",
-    "config": "there is no service mesh; settings stand in files under /etc/coordd",
+    "config": "there is no service mesh; settings are in files under /etc/coordd",
     "connect": "there is no service mesh",
     "intention": "there is no service mesh",
     "import etcd": "`etcdctl make-mirror` copies the keys, as docs/from-etcd.md says",
@@ -122,7 +122,7 @@ OTHERS: Mapping[str, str] = {
     "top": "info",
     # what people try first
     "check": "checks",
-    "checks critical": "checks, where what is not well stands first",
+    "checks critical": "checks, which lists failing checks first",
     "cluster": "members",
     "dig": "resolve NAME",
     "dns": "resolve NAME",
@@ -159,7 +159,7 @@ OTHERS: Mapping[str, str] = {
 }
 
 OPTIONS: Mapping[str, str] = {
-    # of one command, which counts before one of the same name below
+    # options of one command, which take precedence over the general ones below
     "acl token create ttl": "--expires-ttl DURATION",
     "kv delete prefix": "--recurse",
     "lock n": "--limit NUMBER",
@@ -169,7 +169,7 @@ OPTIONS: Mapping[str, str] = {
     "watch key": "the name after the kind, as in: coordctl watch kv NAME -- COMMAND",
     "watch prefix": "a star, as in: coordctl watch kv 'PREFIX*' -- COMMAND",
     "watch service": "the name after the kind, as in: coordctl watch service NAME -- COMMAND",
-    # of any
+    # options of any command
     "A": "nothing: there are no namespaces",
     "base64": "-o json, where a binary value is in base64",
     "ca-file": "the environment: CONSUL_CACERT=FILE",
@@ -178,7 +178,7 @@ OPTIONS: Mapping[str, str] = {
     "detailed": "-o json",
     "endpoints": "--server ADDRESS@KEY",
     "format": "-o json",
-    "duration": "nothing: what there is now is saved; see coordctl monitor",
+    "duration": "nothing: the current state is saved; see coordctl monitor",
     "filter": "-o json, and a program such as jq",
     "from-key": "coordctl kv list PREFIX",
     "http-addr": "the environment: CONSUL_HTTP_ADDR=ADDRESS",
@@ -203,8 +203,8 @@ OPTIONS: Mapping[str, str] = {
     "shell": "nothing, or a shell as the command: -- sh -c 'FIRST; SECOND'",
     "segment": "nothing: there are no segments",
     "stale": "--consistency stale",
-    "state": "nothing: what is not well stands first",
-    "status": "nothing: what is not well stands first",
+    "state": "nothing: unhealthy entries are listed first",
+    "status": "nothing: unhealthy entries are listed first",
     "tags": "nothing: tags are shown",
     "token": "--token-file FILE, or the environment: COORD_TOKEN",
     "try": "--wait DURATION",
@@ -246,8 +246,8 @@ def command_for(before: Sequence[str], words: Sequence[str], verbs: Collection[s
         if here := CONSUL.get(known) or OTHERS.get(known):
             return f"There is no command '{known}'. Use: coordctl {here}"
     alike = next((group for group in _ALIKE if words[0] in group), ())
-    if found := next((verb for verb in alike if verb in verbs), ""):
-        return f"There is no command '{words[0]}'. Use: coordctl {' '.join([*before, found])}"
+    if synonym := next((verb for verb in alike if verb in verbs), ""):
+        return f"There is no command '{words[0]}'. Use: coordctl {' '.join([*before, synonym])}"
     return ""
 
 

@@ -19,13 +19,13 @@ PolicyNames: TypeAlias = Annotated[
     typer.Option(
         "--policy",
         "--policy-name",
-        help="What this policy allows. May be repeated.",
+        help="Grant this policy. May be repeated.",
         autocompletion=completion.policies,
     ),
 ]
 RoleNames: TypeAlias = Annotated[
     list[str] | None,
-    typer.Option("--role", "--role-name", help="What this role may. May be repeated.", autocompletion=completion.roles),
+    typer.Option("--role", "--role-name", help="Grant this role. May be repeated.", autocompletion=completion.roles),
 ]
 ServiceNames: TypeAlias = Annotated[
     list[str] | None,
@@ -54,7 +54,7 @@ ExpiresAfter: TypeAlias = Annotated[
 def expiry_of(expires_after: int | None) -> int:
     """Return the token's expiry in Unix nanoseconds, or 0 for never. Raises: UsageError."""
     if expires_after == 0:
-        raise UsageError("--expires-after 0s: the token would be gone at once")
+        raise UsageError("--expires-after 0s: the token would expire immediately")
     return time.time_ns() + expires_after * 10**6 if expires_after else 0
 
 
@@ -63,7 +63,7 @@ def identities(policies: Sequence[str], services: Sequence[str], nodes: Sequence
     datacenter."""
     for name in (*services, *nodes):
         if ":" in name:
-            raise UsageError(f"{name!r}: an identity counts in this cluster; name it without a datacenter")
+            raise UsageError(f"{name!r}: an identity applies to this cluster; name it without a datacenter")
     return Grants(
         tuple(policies), tuple(map(ServiceIdentity, services)), tuple(NodeIdentity(name, "") for name in nodes)
     )

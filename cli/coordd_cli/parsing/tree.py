@@ -112,22 +112,22 @@ class CommandTree(Noun):
 def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:
     """Return whether a command line asks for JSON. Words after `--` are another program's."""
     words = words[: words.index("--")] if "--" in words else words
-    given = [
+    formats = [
         word.partition("=")[2] or following
         for word, following in zip(words, [*words[1:], ""], strict=False)
         if word.partition("=")[0] in ("-o", "--output", "-output")
     ]
-    return (given or [environ.get("COORD_OUTPUT", "")])[-1] == "json"
+    return (formats or [environ.get("COORD_OUTPUT", "")])[-1] == "json"
 
 
 def _load(name: str) -> click.Command:
     module, _, member = COMMANDS[name].rpartition(".")
-    found = getattr(import_module(f"coordd_cli.commands.{module}"), member)
+    target = getattr(import_module(f"coordd_cli.commands.{module}"), member)
     part = typer.Typer(rich_markup_mode=None)
-    if isinstance(found, typer.Typer):
-        part.add_typer(found, name=name)
+    if isinstance(target, typer.Typer):
+        part.add_typer(target, name=name)
     else:
-        part.command(name)(found)
+        part.command(name)(target)
     group = typer.main.get_group(part)
     complete(group)
     return group.commands[name]

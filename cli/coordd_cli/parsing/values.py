@@ -20,10 +20,10 @@ def milliseconds(text: str | int) -> int:
     """Convert `500ms`, `10s`, `1.5m`, `1h`, or seconds. typer's `parser` gets the default, too."""
     if isinstance(text, int):
         return text
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h|)", text.strip())
-    if found is None:
+    parsed = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h|)", text.strip())
+    if parsed is None:
         raise typer.BadParameter(f"{text!r} is not a valid duration; expected for example 500ms, 10s, 5m or 1h")
-    return round(float(found[1]) * _UNITS[found[2] or "s"])
+    return round(float(parsed[1]) * _UNITS[parsed[2] or "s"])
 
 
 def duration(help: str, *names: str, default: str | bool = False) -> Any:
@@ -66,7 +66,7 @@ def read_text(value: str) -> str:
     try:
         return decode_text(read_bytes(value))
     except UnicodeDecodeError as error:
-        raise _unreadable(value, "it is not UTF-8; save it so") from error
+        raise _unreadable(value, "it is not UTF-8; save it as UTF-8") from error
 
 
 def read_document(value: str) -> str:

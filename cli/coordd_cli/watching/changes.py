@@ -45,7 +45,7 @@ class Seen(msgspec.Struct, frozen=True):
     items: dict[str, str] = {}
     """Fingerprint of each item, by id."""
     cluster: str = ""
-    """With `--changes`: the cluster in which the index counts."""
+    """With `--changes`: the id of the cluster that the index belongs to."""
 
 
 QUERIES: Mapping[str, Callable[[str], Query]] = {

@@ -41,9 +41,7 @@ def print_patiently(text: bytes, note: Callable[[str], None]) -> None:
                 raise
             seconds = pause.next()
             if seconds == _FIRST_PAUSE_SECONDS:
-                note(
-                    f"the output can't be written: {os.strerror(error.errno).lower()}; this goes on when there is space"
-                )
+                note(f"the output can't be written: {os.strerror(error.errno).lower()}; waiting for free space")
             time.sleep(seconds)
 
 

@@ -111,7 +111,7 @@ class Latest:
     def _tell_of_path(self, datacenter: str) -> None:
         if datacenter not in self._without_path:
             self._without_path.add(datacenter)
-            self._note(f"there is no path to datacenter {datacenter}; this goes on when there is one")
+            self._note(f"there is no path to datacenter {datacenter}; waiting for one")
 
     def _tell_of_permissions(self, query: AnyQuery) -> None:
         if query not in self._outdated:
@@ -150,5 +150,5 @@ class Latest:
         reached = bool(self._client.connected)
         if reached != self._reached:
             self._reached = reached
-            fate = "is reached" if reached else "can't be reached; this goes on when it can"
+            fate = "is reachable again" if reached else "can't be reached; retrying"
             self._note(f"{self._link.asked} {fate}")

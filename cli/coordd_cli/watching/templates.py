@@ -63,10 +63,10 @@ class Stamp(NamedTuple):
 def stamp(path: Path) -> Stamp | None:
     """Return the stamp of a file, or None if there is no such file."""
     try:
-        found = path.stat()
+        status = path.stat()
     except OSError:
         return None
-    return Stamp(found.st_mtime_ns, found.st_size, found.st_ino)
+    return Stamp(status.st_mtime_ns, status.st_size, status.st_ino)
 
 
 def has_changed(one: Rendering) -> bool:
@@ -95,8 +95,8 @@ class Template:
             raise ConfigError(f"{error.filename or path}, line {error.lineno}: {error.message}{hint}") from error
 
     def render(self, lookup: Lookup) -> Rendering:
-        asked = _Dependencies(lookup)
-        return asked.rendering(self._path, lambda: self._template.render(_Functions(asked).table()))
+        dependencies = _Dependencies(lookup)
+        return dependencies.rendering(self._path, lambda: self._template.render(_Functions(dependencies).table()))
 
 
 def _load(directory: Path, name: str) -> tuple[str, str, Callable[[], bool]] | None:
@@ -128,9 +128,9 @@ class ConsulTemplate:
         from coordd_cli.consul.go_evaluation import Evaluation
         from coordd_cli.consul.template_functions import functions
 
-        asked = _Dependencies(lookup)
-        known = functions(asked.ask, self._about_agent, asked.read)
-        return asked.rendering(self._path, Evaluation(self._parsed, known).text)
+        dependencies = _Dependencies(lookup)
+        known = functions(dependencies.ask, self._about_agent, dependencies.read)
+        return dependencies.rendering(self._path, Evaluation(self._parsed, known).text)
 
 
 class _Dependencies:
@@ -187,9 +187,9 @@ class _Functions:
         return self._ask(q.ListServices())
 
     def key(self, name: str, default: str | None = None) -> str:
-        found = self._ask(q.KvGet(name))
-        if found:
-            value = found[0]["value"]
+        pairs = self._ask(q.KvGet(name))
+        if pairs:
+            value = pairs[0]["value"]
             if value is None:
                 raise CoorddError(f"the value of key {name!r} is not text")
             return str(value)
@@ -200,14 +200,14 @@ class _Functions:
     def keys(self, prefix: str, required: bool = False) -> list[Document]:
         """Return all keys that begin with a prefix. `name` in each is what follows the prefix. With
         `required` it is an error if there are none."""
-        found = self._ask(q.KvList(prefix))
-        if required and not found and self._asked.whole:
+        pairs = self._ask(q.KvList(prefix))
+        if required and not pairs and self._asked.whole:
             raise CoorddError(f"there are no keys that begin with {prefix!r}")
-        return [one | {"name": one["key"].removeprefix(prefix)} for one in found]
+        return [one | {"name": one["key"].removeprefix(prefix)} for one in pairs]
 
     def node(self, name: str) -> Document | None:
-        found = self._ask(q.NodeCatalog(name))
-        return found[0] if found else None
+        nodes = self._ask(q.NodeCatalog(name))
+        return nodes[0] if nodes else None
 
     def nodes(self) -> list[Document]:
         return self._ask(q.ListNodes())

@@ -56,7 +56,7 @@ tls cert create -server -dc dc1: tls cert create HOST | members -server: ADDRESS
 kv tree: kv list | checks critical: checks | members -filter=x: jq
 kv put a b --lease=1: /v1/session/create | kv put a b --ttl 5s: /v1/session/create | acl token create -ttl=1h: --expires-ttl
 get --limit 5: kv get | kv list a --limit 5: head | kv get --print-value-only a: prints the value | kv get a -raw: prints the value
-services list -tags: tags are shown | checks -state=critical: stands first | members -status=alive: stands first
+services list -tags: tags are shown | checks -state=critical: listed first | members -status=alive: listed first
 operator raft remove-peer -address=h:1: the name alone | debug -duration=10s: coordctl monitor | validate -quiet x: /dev/null
 services web: services list web | nodes h1: nodes list h1 | session x: session list
 template -template a:b: template --consul | members -segment=x: no segments | acl role create -name x: /v1/acl/role

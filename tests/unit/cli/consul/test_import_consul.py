@@ -190,7 +190,7 @@ def test_a_client_of_consul_gets_an_agent_alone_and_a_further_server_joins(tmp_p
     assert client.agent["http"]["address"] == "0.0.0.0:8500"
     told = {(one.part, one.setting): one.note for one in client.remarks}
     assert "h-2 here" in told[DIFFERS, "node_name"]
-    assert "names under which other hosts ask" in told[DIFFERS, "addresses.http"]
+    assert "names that other hosts use" in told[DIFFERS, "addresses.http"]
     server = converted({**settings, "server": True}, servers=(("10.0.0.1:8311", KEY),), public_key=KEY).server
     assert server["join"] == {"address": "10.0.0.1:8311", "public_key": KEY}
     assert "bootstrap" not in server
@@ -355,7 +355,7 @@ def test_host_without_a_detectable_address_gets_advice(environment: dict[str, st
         "import", "consul", str(tmp_path), "--out", str(tmp_path), "--address", "10.0.0.7", environment=environment
     )
     assert (done.returncode, load(AgentSettings, tmp_path / "agent.toml").address) == (0, "10.0.0.7"), done.stderr
-    assert "it is no IP address" in done.stdout
+    assert "it is not an IP address" in done.stdout
     with pytest.raises(ValueError, match="--address"):
         convert({}, Host("h1", lambda text: find_address(text, [Interface("lo", "127.0.0.1")])))
 

@@ -330,7 +330,7 @@ def test_what_cannot_be_ended_keeps_the_lock_until_its_ttl(server: SmallCluster,
         process.terminate()
         assert process.wait(60) == 1
         assert process.stderr is not None
-        assert f"can't be ended: sleep ({pid})" in process.stderr.read()
+        assert f"can't be killed: sleep ({pid})" in process.stderr.read()
         assert locks(server, environment)["a"]
         assert not has_ended(pid)
         wait_for(lambda: not locks(server, environment).get("a"))
