@@ -87,29 +87,29 @@ class CliSettings:
         default="",
     )
     http_auth: str = setting(
-        "name and password for a proxy before that agent, as user:password", default="", secret=True
+        "credentials for a proxy in front of that agent, as user:password", default="", secret=True
     )
     http_ca_file: Path | None = setting(
         "file with authorities that may have signed the agent's certificate; those that the host trusts if left out",
         default=None,
     )
-    http_ca_dir: Path | None = setting("folder whose files hold such authorities", default=None)
-    http_cert_file: Path | None = setting("certificate to show to an agent that demands one", default=None)
+    http_ca_dir: Path | None = setting("directory of such CA certificates", default=None)
+    http_cert_file: Path | None = setting("client certificate, for an agent that requires one", default=None)
     http_key_file: Path | None = setting("its private key", default=None)
     http_server_name: str = setting("name that the agent's certificate is for, if not the address's", default="")
     http_verify: bool = setting("check the agent's certificate", default=True)
     servers: tuple[str, ...] = setting("servers to talk to in place of the local agent", default=(), form=SERVER)
     token: str = setting("secret of the ACL token", default="", secret=True)
     token_file: Path | None = setting("file with the secret of the ACL token", default=None)
-    datacenter: str = setting("a joined datacenter to ask in place of this one", default="")
+    datacenter: str = setting("a joined datacenter to query instead of this one", default="")
     output: str = setting("how results are printed", default="table", choices=("table", "json"))
     timeout_s: float = setting("how long to wait for an answer", default=10.0, unit="s", minimum=0.05, maximum=3600)
     consistency: str = setting(
         "which servers may answer a read", default="default", choices=("default", "consistent", "stale")
     )
-    dns_address: str = setting("where the agent answers DNS, if not where it says itself", default="", form=ADDRESS)
+    dns_address: str = setting("the agent's DNS address, if not the one that it reports", default="", form=ADDRESS)
     data_dir: Path = setting(
-        "data folder of a server on this host, for `coordctl sql`", default=Path("/var/lib/coordd")
+        "data directory of a server on this host, for `coordctl sql`", default=Path("/var/lib/coordd")
     )
 
 

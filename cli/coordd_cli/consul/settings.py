@@ -102,13 +102,13 @@ _LEVELS = {"trace": "debug", "warn": "warning", "err": "error"}
 _NO_MESH = "there is no service mesh"
 _DATACENTERS = "other datacenters are joined by `coordctl datacenter join`"
 _NO_GOSSIP = "nothing to do: there is no gossip"
-_OWN_KEYS = "nothing to do: servers and agents always talk encrypted, each with a key pair of its own"
-_BY_ITSELF = "nothing to do: the cluster finds it out by itself"
+_OWN_KEYS = "nothing to do: traffic is always encrypted, and each server and agent has its own key pair"
+_BY_ITSELF = "nothing to do: the cluster determines it automatically"
 
 SETTINGS: tuple[Setting, ...] = (
     # the node
     Setting("node_name", "agent.node", convert=lambda value: _node(value)),
-    Setting("node_id disable_host_node_id", note="nothing to do: an agent draws an id of its own, and keeps it"),
+    Setting("node_id disable_host_node_id", note="nothing to do: an agent generates its own id, and keeps it"),
     Setting("node_meta", "agent.meta", convert=_strings),
     Setting("tagged_addresses", "agent.tagged_addresses", convert=_strings),
     Setting("locality.region", "agent.region", convert=str),
@@ -121,13 +121,13 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("data_dir", note="nothing to do: the units make /var/lib/coordd and /var/lib/coordd-agent"),
     # who belongs together
     Setting("server", "server.name", "server and agent are two programs, each with a file"),
-    Setting("bootstrap bootstrap_expect", "server.bootstrap", "the first server founds the cluster, others are added"),
+    Setting("bootstrap bootstrap_expect", "server.bootstrap", "the first server bootstraps; others are added"),
     Setting(
         "retry_join start_join",
         "agent.servers",
         "a server is known by its public key: name those that exist with --server ADDRESS@KEY",
     ),
-    Setting("retry_interval retry_max rejoin_after_leave", note="nothing to do: agents and servers try for ever"),
+    Setting("retry_interval retry_max rejoin_after_leave", note="nothing to do: agents and servers retry forever"),
     Setting("encrypt encrypt_verify_incoming encrypt_verify_outgoing disable_keyring_file", note=_OWN_KEYS),
     Setting("reconnect_timeout", "server.clients.reap_after_s", convert=_time("s", 60, 31_536_000)),
     Setting("autopilot", note="PUT /v1/operator/autopilot/configuration takes the same values"),
@@ -163,22 +163,22 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("dns_config.soa.min_ttl", "agent.dns.soa.minimum_ttl_s", convert=_within(0, 2**31 - 1)),
     Setting(
         "dns_config.allow_stale dns_config.max_stale dns_config.use_cache dns_config.cache_max_age discovery_max_stale",
-        note="nothing to do: the agent is told of changes, and answers on without servers; `cache.max_stale_ms` sets an age limit",
+        note="nothing to do: the agent receives changes, and answers without servers; `cache.max_stale_ms` sets an age limit",
     ),
     Setting("translate_wan_addrs", note="nothing to do: answers about other datacenters have their `wan` addresses"),
     # HTTP
-    Setting("ui_config.enabled ui", "agent.http.ui", "another page", _yes),
+    Setting("ui_config.enabled ui", "agent.http.ui", "a different web UI", _yes),
     Setting("ui_config.dashboard_url_templates.service", "agent.http.dashboard_url", convert=_same),
-    Setting("ui_config ui_dir ui_content_path", note="the page is always under /ui"),
+    Setting("ui_config ui_dir ui_content_path", note="the web UI is always at /ui"),
     Setting("limits.http_max_conns_per_client", "agent.http.connections_per_address", convert=_connections),
     Setting("max_query_time", "server.limits.watch_wait_ms", convert=_time("ms", 1_000, 3_600_000)),
     Setting(
         "http_config",
-        note="let only this host reach the API, or use access control; a proxy before it can add headers and refuse paths",
+        note="let only this host reach the API, or use access control; a proxy in front of it can add headers and refuse paths",
     ),
     Setting(
         "limits performance default_query_time session_ttl_min",
-        note="nothing to do: `[limits]` of a server, and `http.requests_per_s` of an agent, bound what clients ask",
+        note="nothing to do: `[limits]` of a server, and `http.requests_per_s` of an agent, limit client requests",
     ),
     # TLS
     Setting("tls.https.cert_file tls.defaults.cert_file cert_file", "agent.http.tls.cert_file"),
@@ -192,7 +192,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting(
         "tls.https.ca_path tls.defaults.ca_path ca_path",
         "agent.http.tls.client_ca_file",
-        "if clients need one: the folder's files become one",
+        "if clients need one: the directory's files are concatenated",
     ),
     Setting("tls.https tls.defaults tls_min_version tls_cipher_suites", note="nothing to do: TLS 1.2 or later"),
     Setting("tls.internal_rpc tls.grpc auto_encrypt auto_config auto_reload_config", note=_OWN_KEYS),
@@ -216,7 +216,7 @@ SETTINGS: tuple[Setting, ...] = (
     ),
     Setting(
         "acl acl_datacenter acl_down_policy acl_agent_master_token acl_replication_token acl_ttl enable_acl_replication",
-        note="nothing to do: agents learn of changes at once, and go on with what they know without a leader",
+        note="nothing to do: agents learn of changes at once, and use cached rules without a leader",
     ),
     # checks
     Setting("enable_script_checks", "agent.checks.scripts"),
@@ -237,7 +237,9 @@ SETTINGS: tuple[Setting, ...] = (
         note="systemd has the log: journalctl -u coordd-agent",
     ),
     Setting("audit", "agent.audit.file", "the first `path` of its sinks"),
-    Setting("telemetry", note="let Prometheus read /metrics and /metrics/servers of an agent; it can hand figures on"),
+    Setting(
+        "telemetry", note="let Prometheus read /metrics and /metrics/servers of an agent; it can forward the metrics"
+    ),
     # storage
     Setting("raft_snapshot_threshold", "server.raft.compact_after_entries", convert=_within(10, 10_000_000)),
     Setting("raft_trailing_logs", "server.raft.trailing_entries", convert=_within(0, 10_000_000)),
@@ -247,7 +249,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("watches", note="a unit of its own with `coordctl watch`"),
     Setting(
         "leave_on_terminate skip_leave_on_interrupt",
-        note="an agent that is stopped keeps its place; /v1/agent/leave gives it up",
+        note="a stopped agent stays registered; /v1/agent/leave deregisters it",
     ),
     Setting("connect config_entries enable_central_service_config default_intention_policy", note=_NO_MESH),
     Setting("primary_datacenter primary_gateways primary_gateways_interval peering", note=_DATACENTERS),

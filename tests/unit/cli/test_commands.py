@@ -529,7 +529,7 @@ def test_tokens_with_roles_identities_and_an_end(server: SmallCluster, environme
     assert (changed["description"], changed["expires"]) == ("a", made["expires"])
     assert "no role 'dev'" in run("create", "--role", "dev", status=3)
     assert "without a datacenter" in run("create", "--node-identity", "n1:dc1", status=2)
-    assert "gone at once" in run("create", "--expires-ttl", "0", status=2)
+    assert "expire immediately" in run("create", "--expires-ttl", "0", status=2)
     assert "no token with the accessor" in run("update", "none", status=3)
 
 
