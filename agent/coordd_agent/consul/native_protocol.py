@@ -49,7 +49,8 @@ async def _request(request: Request) -> Answer:
 async def _reply(request: Request, asked: LocalRequest) -> ReplyBody:
     """Answer the request inside. Raises: RequestError."""
     request.cluster.allow(min(max(0, asked.budget_ms) / 1000, LONGEST_S))
-    # The agent's socket does not ask for this right: only the agent's own user can open it, who may read all this.
+    # The local socket skips this permission check: only the agent's own user can open it, and that
+    # user may read all of this.
     if isinstance(asked.body, InfoRequest | TraceQuestion):
         READ.require(await request.cluster.authorizer(), request)
     if isinstance(asked.body, RegisterService):

@@ -77,7 +77,7 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
 def _operation(endpoint: Endpoint, answer: Json) -> Json:
     reading = endpoint.method == "GET" and endpoint.reads
     by_name = {one.name: one for one in (*(_READING if reading else ()), *_ALL, *endpoint.parameters)}
-    places = [
+    path_parameters = [
         {"name": name, "in": "path", "required": True, "schema": _SCHEMAS["string"]}
         for name in _PLACE.findall(endpoint.path)
     ]
@@ -88,7 +88,7 @@ def _operation(endpoint: Endpoint, answer: Json) -> Json:
         "operationId": _name(endpoint),
         "summary": endpoint.summary,
         "tags": [endpoint.path.split("/")[2] if endpoint.path.startswith("/v1/") else "other"],
-        "parameters": [*places, *map(_parameter, by_name.values())],
+        "parameters": [*path_parameters, *map(_parameter, by_name.values())],
         "responses": {"200": done, "default": {"$ref": "#/components/responses/Fault"}},
     }
     if endpoint.takes is not None:

@@ -4,8 +4,8 @@ Any page that a browser on this host shows can send requests to this host's port
 user's knowledge. Two headers give it away:
 
 - `Origin` names the page's site. It must be the host that the request is sent to.
-- `Host` is the name under which the page reached this agent. An attacker can point the name
-  of his own page at this host after it was loaded (DNS rebinding), and then both headers
+- `Host` is the name under which the page reached this agent. An attacker can point the domain
+  of a malicious page at this host once it has loaded (DNS rebinding), and then both headers
   agree. So the agent answers only to IP addresses, which can't be rebound, to names without a
   dot, to those in `http.hosts`, and to the names in its TLS certificate: a browser refuses a
   connection with any other.

@@ -1,8 +1,8 @@
-"""Decodes the paths of URLs, and removes their empty, `.` and `..` parts.
+"""Decodes URL paths, and removes their empty, `.` and `..` segments.
 
-Keys of Consul may hold any bytes, and those of coordd are text. So each byte that is not part of
-valid UTF-8 becomes a character of its own, from U+10FF80 to U+10FFFF, and different keys stay
-different. Consul's JSON shows such a byte as U+FFFD, and so does `shown`.
+Consul's keys may hold any bytes, while coordd's keys are strings. So each byte that is not valid
+UTF-8 maps to its own character, from U+10FF80 to U+10FFFF, and distinct keys stay distinct.
+Consul's JSON shows such a byte as U+FFFD, and so does `shown`.
 """
 
 import codecs

@@ -1,17 +1,17 @@
-"""One HTTP connection: parses requests with httptools, and answers them one after the other.
+"""One HTTP connection: parses requests with httptools, and answers them in order.
 
-The way of a request:
+A request passes through three steps:
 
-1. `data_received` feeds the parser, which calls the methods `on_…`. They collect an
-  `Incoming`.
-2. `on_message_complete` puts the complete request into the queue `_ready`.
-3. `_answer_next` takes the next request from the queue, once the reply to the one before is
-  written, and asks `Handler` (the `Application`) for the reply.
+1. `data_received` feeds the parser, whose `on_…` callbacks build an `Incoming`.
 
-A client can't make the agent keep more than a limited amount: the head of a request, its body (by
-the endpoint's limit) and the time for both are limited. While a request waits in the queue, nothing
-more is read from the connection. If the client disconnects, a GET that is being answered is
-cancelled. A request that changes something goes on, so that it is not left half done.
+2. `on_message_complete` appends the complete request to the queue `_ready`.
+
+3. Once the previous reply is written, `_answer_next` passes the next request to the `Handler` (the
+   `Application`).
+
+Memory per client is bounded: the request head and body have size limits and timeouts, and reading
+pauses while a request is queued. If the client disconnects, a GET in progress is cancelled. A write
+continues, so that it is not left half applied.
 """
 
 import asyncio
@@ -295,7 +295,8 @@ class Connection(asyncio.Protocol):
             path,
             query,
             self._headers,
-            # A proxy that has passed on chunks from a client of HTTP/1.0 may see the body end elsewhere.
+            # A proxy that forwarded chunks from an HTTP/1.0 client may disagree on where the body
+            # ends.
             keep_alive=self._parser.should_keep_alive() and not (in_chunks and version == "1.0"),
             chunked=version != "1.0",
             address=self.address,

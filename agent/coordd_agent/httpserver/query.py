@@ -19,12 +19,14 @@ def parse_query(raw: bytes) -> dict[str, list[str]]:
     parts = raw.decode("latin-1").split("&")
     if len(parts) > MAX_PARAMETERS:
         raise HttpError(400, f"more than {MAX_PARAMETERS} parameters")
-    found: dict[str, list[str]] = {}
+    parameters: dict[str, list[str]] = {}
     for part in parts:
         if part:
             name, _, value = part.partition("=")
-            found.setdefault(_decoded(name), []).append(_decoded(value, KEEP_BYTES if name in _OF_KEYS else "replace"))
-    return found
+            parameters.setdefault(_decoded(name), []).append(
+                _decoded(value, KEEP_BYTES if name in _OF_KEYS else "replace")
+            )
+    return parameters
 
 
 def _decoded(text: str, errors: str = "replace") -> str:

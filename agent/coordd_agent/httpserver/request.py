@@ -17,7 +17,7 @@ class Incoming(msgspec.Struct):
     """The path as it was sent, with its `%` escapes."""
     query: bytes
     headers: dict[str, str] = {}
-    """By name in lower case. Of several headers with one name the first counts, as in Consul."""
+    """Keyed by lowercase name. If a header is repeated, the first value wins, as in Consul."""
     body: bytes = b""
     held: int = 0
     """Bytes of the body, and of a large reply, that `BodyMemory` has counted for this request."""

@@ -124,7 +124,7 @@ WARN_S = 30 * DAY_S
 
 def expiry_of(settings: TlsSettings) -> float | None:
     """Return when the first of the agent's certificates expires, or the last of the authorities of
-    clients: from then on nobody gets in. In seconds since 1970, or None if no file says so."""
+    clients: after that, no client can connect. In seconds since 1970, or None if no file says so."""
     ends = _end(settings.cert_file, min), _end(settings.client_ca_file, max)
     return min((end for end in ends if end is not None), default=None)
 

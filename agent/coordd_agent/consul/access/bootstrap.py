@@ -49,9 +49,9 @@ async def _bootstrap(request: Request) -> Answer:
         index = (await request.cluster.write(command)).index
     except DeniedError as error:
         raise HttpError(403, f"Permission denied: {error.text}") from error
-    made = TokenInfo(accessor, command.description, (), True, index, index, TokenDetails(created=time.time_ns()))
+    token = TokenInfo(accessor, command.description, (), True, index, index, TokenDetails(created=time.time_ns()))
     # Programs written for Consul's first ACLs look for the secret under `ID`.
-    return Answer({"ID": secret} | msgspec.to_builtins(token_document(made, secret)))
+    return Answer({"ID": secret} | msgspec.to_builtins(token_document(token, secret)))
 
 
 def _replication(request: Request) -> Answer:
@@ -78,9 +78,11 @@ async def _authorize(request: Request) -> Answer:
         raise HttpError(400, f"Bad request: Refusing to process more than {_MAX_CHECKS} authorizations at once")
     authorizer = await request.cluster.authorizer()
     answers = []
-    for one in payload:
-        segment = {"Segment": one.segment} if one.segment else {}
-        answers.append({"Resource": one.resource, **segment, "Access": one.access, "Allow": _allows(authorizer, one)})
+    for action in payload:
+        segment = {"Segment": action.segment} if action.segment else {}
+        answers.append(
+            {"Resource": action.resource, **segment, "Access": action.access, "Allow": _allows(authorizer, action)}
+        )
     return Answer(answers)
 
 

@@ -37,8 +37,8 @@ def policy_document(one: PolicyInfo) -> AclPolicy:
 
 
 def built_in(name_or_id: str) -> PolicyInfo | None:
-    found = builtin(name_or_id)
-    return as_stored(found) if found is not None else None
+    policy = builtin(name_or_id)
+    return as_stored(policy) if policy is not None else None
 
 
 def synthetic_policy(description: str, rules: str, datacenters: Sequence[str] = ()) -> AclPolicy:
@@ -69,8 +69,8 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
     grants = token.details.grants
     if token.management:
         grants = msgspec.structs.replace(grants, policies=(GLOBAL_MANAGEMENT, *grants.policies))
-    roles, granted, found = await _permissions_of(request, grants, token.details.roles)
-    policies = {one.id: policy_document(one) for one in found}
+    roles, granted, policy_infos = await _permissions_of(request, grants, token.details.roles)
+    policies = {one.id: policy_document(one) for one in policy_infos}
     policies |= {one.id: one for each in granted for one in _of_identities(each)}
     explained = await request.cluster.find(ExplainTokens(token.accessor), ExplainedTokens)
     return {
@@ -102,8 +102,8 @@ async def _permissions_of(
     granted = [grants, *(one.grants for one in own)]
     stored = {policy.name: policy for policy in await stored_policies(request)}
     names = dict.fromkeys(name for grant_set in granted for name in grant_set.policies)
-    found = (stored.get(name) or built_in(name) for name in names)
-    return own, granted, [one for one in found if one is not None]
+    policies = (stored.get(name) or built_in(name) for name in names)
+    return own, granted, [one for one in policies if one is not None]
 
 
 def _of_identities(grants: Grants) -> Iterator[AclPolicy]:
@@ -115,9 +115,9 @@ def _of_identities(grants: Grants) -> Iterator[AclPolicy]:
     for node in grants.nodes:
         alone = Grants(nodes=(msgspec.structs.replace(node, here=True),))
         yield _of_one(f'for node identity "{node.node}"', alone, (node.datacenter,))
-    for one in grants.templates:
-        alone = Grants(templates=(msgspec.structs.replace(one, here=True),))
-        yield _of_one(f"generated from templated policy: {one.template}", alone, one.datacenters)
+    for template in grants.templates:
+        alone = Grants(templates=(msgspec.structs.replace(template, here=True),))
+        yield _of_one(f"generated from templated policy: {template.template}", alone, template.datacenters)
 
 
 def _of_one(about: str, alone: Grants, datacenters: Sequence[str]) -> AclPolicy:

@@ -252,7 +252,7 @@ async def _delete_rule(request: Request) -> Answer:
     return Answer(True)
 
 
-# --- in and out ---------------------------------------------------------------------------------------------------------
+# --- login and logout -------------------------------------------------------------------------------------------------
 
 
 async def _log_in(request: Request) -> Answer:
@@ -299,7 +299,9 @@ ENDPOINTS = (
     Endpoint(
         "PUT", "/v1/acl/auth-method/{name}", _put_method, "Create or change an auth method", ACL_WRITE, takes=_Method
     ),
-    Endpoint("DELETE", "/v1/acl/auth-method/{name}", _delete_method, "Delete an auth method, its rules and tokens", ACL_WRITE),
+    Endpoint(
+        "DELETE", "/v1/acl/auth-method/{name}", _delete_method, "Delete an auth method, its rules and tokens", ACL_WRITE
+    ),
     Endpoint(
         "GET",
         "/v1/acl/binding-rules",

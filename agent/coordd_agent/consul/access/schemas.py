@@ -105,4 +105,4 @@ class GivenToken(AclToken):
     name: str = ""
     """Sent by clients for versions after Consul 1.21, and not stored."""
     expiration_ttl: Duration = msgspec.field(name="ExpirationTTL", default=0)
-    expiration_time: datetime | None = None  # type: ignore[assignment]  # a text elsewhere, which has nanoseconds
+    expiration_time: datetime | None = None  # type: ignore[assignment]  # a string in responses, for nanoseconds

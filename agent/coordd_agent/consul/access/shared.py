@@ -49,7 +49,7 @@ ACL_READ, ACL_WRITE = Access("cluster", "acl"), Access("cluster", "acl", "write"
 its errors."""
 
 
-# --- what comes in ------------------------------------------------------------------------------------------------------
+# --- requests ---------------------------------------------------------------------------------------------------------
 
 
 def body(request: Request, shape: type[T], what: str) -> T:
@@ -166,7 +166,7 @@ async def policy_names(request: Request, links: Sequence[AclLink]) -> tuple[str,
     return tuple(dict.fromkeys(names))
 
 
-# --- what goes out ------------------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 def grants_document(grants: Grants, policy_ids: Iterable[str]) -> dict[str, Any]:

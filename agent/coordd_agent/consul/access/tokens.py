@@ -45,7 +45,7 @@ _RESERVED = "00000000-0000-0000-0000-0000000000"
 _BY_ACCESSOR = "Failed acl token lookup by accessor: "
 
 
-# --- what goes out ------------------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 def token_document(one: TokenInfo, secret: str) -> AclToken:
@@ -103,7 +103,7 @@ def _management_id(one: TokenInfo) -> tuple[str, ...]:
 
 
 def _with_anonymous(found: Tokens) -> tuple[TokenInfo, ...]:
-    """Add the anonymous token, which always exists. It is only stored once somebody has changed it."""
+    """Add the anonymous token, which always exists. It is only stored once it has been modified."""
     if any(token.accessor == ANONYMOUS for token in found.tokens):
         return found.tokens
     return (NOBODY, *found.tokens)
@@ -155,7 +155,8 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
     except DeniedError:
         known = False
     if not known:
-        # In Consul only this read asks the leader about the token; others refuse it before. So a leader is known here.
+        # In Consul, only this read resolves the token on the leader; other reads reject it earlier.
+        # So this reply reports a known leader.
         about = FAILED_READ_HEADERS | {"X-Consul-KnownLeader": "true"}
         return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about)
 
@@ -166,7 +167,7 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
     return Read(OwnToken(), show)
 
 
-# --- what comes in ------------------------------------------------------------------------------------------------------
+# --- requests ---------------------------------------------------------------------------------------------------------
 
 
 async def _create(request: Request) -> Answer[AclToken]:

@@ -17,7 +17,7 @@ from coordd_agent.services.registrar import Change
 T = TypeVar("T", ConsulService, ConsulCheck)
 
 READ = Access("agent", "agent")
-BY_SERVICE = Access("anybody", why="the service decides, and which one that is only the endpoint finds out")
+BY_SERVICE = Access("anybody", why="the endpoint looks up the service, then authorizes against it")
 FILTERED = Access("anybody", why="results are filtered by the caller's permissions")
 _NO_SCRIPTS = (
     "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
@@ -38,9 +38,9 @@ async def change_if_allowed(request: Request, require: Callable[..., None], chan
     """Change this host's registrations. `require` is a function of `local_rights`. Raises:
     RequestError."""
     local, node = request.agent.local, request.agent.node
-    judge = partial(require, await request.cluster.authorizer(), node=node)
-    judge(local.registered)
-    await local.change(authorized(judge, change))
+    authorize = partial(require, await request.cluster.authorizer(), node=node)
+    authorize(local.registered)
+    await local.change(authorized(authorize, change))
 
 
 def require_takes(request: Request, checks: Iterable[CheckSpec]) -> None:

@@ -55,7 +55,7 @@ _TOKEN_KINDS: dict[str, Use | None] = {
 """This agent's use for each of Consul's token types, or None if it has none."""
 
 
-# --- what it is -------------------------------------------------------------------------------------------------------
+# --- agent information ------------------------------------------------------------------------------------------------
 
 
 async def _leader(request: Request) -> ServerInfo | None:
@@ -219,7 +219,7 @@ async def _force_leave(request: Request) -> Answer:
     return Answer()
 
 
-# --- what operators do ------------------------------------------------------------------------------------------------
+# --- operator actions -------------------------------------------------------------------------------------------------
 
 
 async def _maintenance(request: Request) -> Answer:

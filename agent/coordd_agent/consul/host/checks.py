@@ -62,11 +62,11 @@ async def _register(request: Request) -> Answer:
     authorizer = await request.cluster.authorizer()
     absent = NotFoundError(f'ServiceID "{service_id}" does not exist') if service_id else None
 
-    def judge(known: Registrations) -> None:
+    def authorize(known: Registrations) -> None:
         require_change(authorizer, known, node, service_id, absent)
         require_check_ids(authorizer, known, node, (spec.id,))
 
-    judge(local.registered)
+    authorize(local.registered)
     require_takes(request, (spec,))
 
     def change(known: Registrations) -> Registrations:
@@ -77,7 +77,7 @@ async def _register(request: Request) -> Answer:
         (own,) = [spec] if from_another else with_unique_ids(known, service_id, [spec])
         return add_check(known, local.with_existing_status(own), service_id)
 
-    await local.change(authorized(judge, change))
+    await local.change(authorized(authorize, change))
     return Answer()
 
 

@@ -64,10 +64,10 @@ async def _register(request: Request) -> Answer:
     authorizer, local = await request.cluster.authorizer(), request.agent.local
     chosen = {check.check_id for check in (given.check, *given.checks) if check is not None}
 
-    def judge(known: Registrations) -> None:
+    def authorize(known: Registrations) -> None:
         require_registration(authorizer, known, request.agent.node, service, chosen)
 
-    judge(local.registered)
+    authorize(local.registered)
     if problem := tagged_address_error(service):
         raise HttpError(500, problem)
     require_takes(request, wanted.checks)
@@ -79,7 +79,7 @@ async def _register(request: Request) -> Answer:
             known, service, specs, keep_checks=not replace, as_consul=True, token=request.token, later=wanted.later
         )
 
-    await local.change(authorized(judge, change))
+    await local.change(authorized(authorize, change))
     return Answer()
 
 

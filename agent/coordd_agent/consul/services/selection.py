@@ -44,8 +44,8 @@ async def by_distance(request: Request, near: str | None = None, *, itself_first
         return lambda items, node_of: items
     near = await _node_of(request, near)
     result = await request.cluster.find(ListCoordinates(), Coordinates)
-    places = {node.lower(): one for node, one in result.nodes}
-    seconds = rtt_from(near, places, itself_first=itself_first)
+    coordinates = {node.lower(): one for node, one in result.nodes}
+    seconds = rtt_from(near, coordinates, itself_first=itself_first)
     return lambda items, node_of: sorted(items, key=lambda item: seconds(node_of(item)))
 
 

@@ -112,12 +112,8 @@ def _service(name: str, checks: Sequence[CheckInfo], instances: Sequence[HealthE
 
 
 def _reason(checks: Iterable[CheckInfo]) -> str:
-    """Return the reason that somebody gave for maintenance, or ""."""
+    """Return the maintenance reason, or ""."""
     return next((check.check.notes for check in checks if in_maintenance(check.check.id) is not None), "")
 
 
-ENDPOINTS = (
-    Endpoint(
-        "GET", "/v1/coordd/troubles", _troubles, "Unhealthy nodes and services, with instance counts"
-    ),
-)
+ENDPOINTS = (Endpoint("GET", "/v1/coordd/troubles", _troubles, "Unhealthy nodes and services, with instance counts"),)
