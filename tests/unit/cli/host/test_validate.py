@@ -74,7 +74,7 @@ def test_all_errors_of_a_server_file_are_reported_and_files_can_be_skipped(envir
     assert "can't be read" in done.stderr
     assert "public key of alpha is still the example placeholder" in done.stderr
     done = coordctl("validate", "--no-files", str(file), environment=environment)
-    assert ("can't be read" in done.stderr, "of the example" in done.stderr) == (False, True)
+    assert ("can't be read" in done.stderr, "example placeholder" in done.stderr) == (False, True)
 
 
 @pytest.mark.parametrize(
