@@ -91,7 +91,8 @@ class Caller:
         return request_types.expect((await self.read(query)).value, kind)
 
     async def ask(self, body: AnyBody, kind: type[T], server: str = "") -> T:
-        """Send a request as `request` does, and return the answer, which must be of this kind."""
+        """Send a request like `request`, and return the reply, which must have the expected
+        type."""
         return request_types.expect(await self.request(body, server), kind)
 
     async def read_as_asked(self, query: Query) -> ReadResult:

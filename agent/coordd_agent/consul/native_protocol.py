@@ -1,5 +1,5 @@
-"""/v1/coordd/request: the protocol of `coordd.client` over HTTP, where the agent's socket is out of
-reach."""
+"""/v1/coordd/request: the protocol of `coordd.client` over HTTP, for clients that can't reach the
+agent's socket."""
 
 from typing import cast
 
@@ -47,7 +47,7 @@ async def _request(request: Request) -> Answer:
 
 
 async def _reply(request: Request, asked: LocalRequest) -> ReplyBody:
-    """Answer the request inside. Raises: RequestError."""
+    """Answer the native request in the HTTP body. Raises: RequestError."""
     request.cluster.allow(min(max(0, asked.budget_ms) / 1000, LONGEST_S))
     # The local socket skips this permission check: only the agent's own user can open it, and that
     # user may read all of this.

@@ -24,7 +24,7 @@ class ReadOptions:
     wait_s: float = DEFAULT_WAIT_S
     cached: bool = False
     max_age_s: float = math.inf
-    """The greatest age of an answer from the cache."""
+    """The maximum age of a cached response."""
 
 
 DEFAULT_READ = ReadOptions()
@@ -65,7 +65,7 @@ def waiting(parameters: Parameters) -> tuple[int, float]:
 
 
 def cache_age(header: str) -> float:
-    """Return the greatest age of a cached answer in seconds. Raises: HttpError."""
+    """Return the maximum age of a cached response in seconds. Raises: HttpError."""
     max_age_s = math.inf
     for part in header.split(","):
         name, equals, value = part.strip().lower().partition("=")

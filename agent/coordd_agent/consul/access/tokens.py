@@ -1,5 +1,5 @@
-"""/v1/acl/token: the agent draws the secret of a new token, and the servers only get its hash and
-an encrypted copy (`coordd/access/sealing.py`)."""
+"""/v1/acl/token: the agent generates a new token's secret, and the servers only get its hash and an
+encrypted copy (`coordd/access/sealing.py`)."""
 
 import time
 import uuid

@@ -35,8 +35,8 @@ def definition(request: Request, shape: type[T]) -> T:
 
 
 async def change_if_allowed(request: Request, require: Callable[..., None], change: Change) -> None:
-    """Change this host's registrations. `require` is a function of `local_rights`. Raises:
-    RequestError."""
+    """Change this host's registrations. `require` is a permission check from `local_permissions`.
+    Raises: RequestError."""
     local, node = request.agent.local, request.agent.node
     authorize = partial(require, await request.cluster.authorizer(), node=node)
     authorize(local.registered)
@@ -44,7 +44,7 @@ async def change_if_allowed(request: Request, require: Callable[..., None], chan
 
 
 def require_takes(request: Request, checks: Iterable[CheckSpec]) -> None:
-    """Raises: HttpError if a check runs a program and the agent takes no such checks over HTTP."""
+    """Raises: HttpError for a script check, unless the agent accepts script checks over HTTP."""
     if any(check.script for check in checks) and not request.agent.local.runner.scripts_by_request:
         raise HttpError(500, _NO_SCRIPTS)
 

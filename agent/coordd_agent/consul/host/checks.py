@@ -95,11 +95,11 @@ async def _deregister(request: Request) -> Answer:
 
 
 def _meant(request: Request, authorizer: Authorizer) -> dict[str, LocalCheck]:
-    """Return the checks that the path names, by their stored ids.
+    """Return the checks that the path names, keyed by their stored ids.
 
-    Of several services that have registered a check with the same id only one can have it
-    (`with_unique_ids`), and clients can't know which. So all are meant that the caller may change, or
-    else all. Raises: NotFoundError.
+    If several services register the same check id, only one keeps it (`with_unique_ids`), and
+    clients can't know which. So the id matches all such checks that the caller may change, or all
+    of them if it may change none. Raises: NotFoundError.
     """
     known, node = request.agent.local.registered, request.agent.node
     if not (found := checks_with(known, request.arguments["id"])):

@@ -1,6 +1,7 @@
-"""/v1/status and /v1/coordd: the servers with their progress, agents with their versions, and readiness.
+"""/v1/status and /v1/coordd: the servers with their progress, agents with their versions, and
+readiness.
 
-What Consul's API does not have begins with coordd's name, so that it never hides an endpoint of Consul.
+coordd's own endpoints are under /v1/coordd, so that they never shadow one of Consul's.
 """
 
 import asyncio

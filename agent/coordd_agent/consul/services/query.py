@@ -189,7 +189,8 @@ async def _stored(request: Request, query_id: str) -> bool:
 
 
 def _hash(request: Request, token: str) -> bytes:
-    """Return the hash of the query's token, or none without access control: it need not exist then."""
+    """Return the hash of the query's token. With ACLs disabled there is no hash, and the token need
+    not exist."""
     return hash_of(token) if request.agent.acl_enabled and token else b""
 
 

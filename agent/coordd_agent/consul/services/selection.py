@@ -50,8 +50,8 @@ async def by_distance(request: Request, near: str | None = None, *, itself_first
 
 
 async def _node_of(request: Request, near: str) -> str:
-    """Return the node that `near=` means. `_agent` is this agent's, and so is `_ip`, unless a proxy
-    names another address in `X-Forwarded-For`."""
+    """Return the node that `near=` names. `_agent` is the local node. So is `_ip`, unless a proxy
+    sends another address in `X-Forwarded-For`."""
     asker = _address(request.headers.get("x-forwarded-for", "").partition(",")[0])
     if near == "_ip" and asker is not None:
         nodes = (await request.cluster.find(ListNodes(), Nodes)).nodes
