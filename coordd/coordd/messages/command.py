@@ -193,7 +193,7 @@ class ExpireSessions(CommandOfLevel1, frozen=True, tag="sx"):
     Their locks are not granted to others before the TTL elapses."""
 
 
-# --- --- deduplicated writes ---------------------------------------------------------------------------------------------
+# --- deduplicated writes ---------------------------------------------------------------------------------------------
 
 
 class RegisterClient(CommandOfLevel1, frozen=True, tag="wr"):

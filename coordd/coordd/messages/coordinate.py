@@ -1,10 +1,9 @@
-"""Network coordinates (Vivaldi, Dabek et al. 2004): positions whose distances are the round-trip
+"""Network coordinates (Vivaldi, Dabek et al. 2004): positions whose distances estimate round-trip
 times between nodes.
 
-Each node has eight dimensions and a height, which stands for the way from the node to the core of
-the network. When node A measures a round trip to B, A moves a little, so that their distance comes
-closer to the measured time. So the round trip between any two nodes can be estimated, even if they
-have never exchanged a message.
+Each node has eight dimensions and a height, which models its access link to the network core. When
+node A measures a round trip to B, A moves so that their distance approaches the measured time. The
+round trip between any two nodes can then be estimated, even if they have never exchanged a message.
 """
 
 import math

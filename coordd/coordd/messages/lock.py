@@ -175,7 +175,7 @@ class ListSessionLocks(Wire, frozen=True, tag="qla"):
 
 
 class GetLockGraph(Wire, frozen=True, tag="qlg"):
-    """Return which sessions wait for which. Result: LockGraph."""
+    """Return the wait-for graph of sessions. Result: LockGraph."""
 
     prefix: str = ""
     """Only locks with this name prefix. Deadlocks are detected only among these."""
@@ -235,13 +235,13 @@ class LockWait(Row, frozen=True):
     name: str
     session: str
     blocked_by: tuple[str, ...]
-    """Sessions that hold the lock and exclude this one, and the one before it in the queue."""
+    """The sessions that hold the lock in a conflicting mode, and the preceding waiter."""
 
 
 class LockGraph(Wire, frozen=True, tag="rlg"):
     waits: tuple[LockWait, ...]
-    """By lock, and then by place in the queue."""
+    """Sorted by lock, then by queue position."""
     circles: tuple[tuple[str, ...], ...] = ()
     """Deadlocks: sets of sessions that wait for each other until one gives up or loses a lock."""
     partial: bool = False
-    """There are more waits or holders than one answer covers. Ask for a prefix."""
+    """The graph was truncated. Use a prefix to narrow it."""

@@ -33,7 +33,7 @@ class CopiedTo(RecordShape, frozen=True):
     place: _Count = 0
     """As in `ListKvEvents`: 0 if all changes of that revision are copied."""
     stamp: _Count = 0
-    """Time of that revision's first change. It tells two histories with the same numbers apart."""
+    """Time of that revision's first change. It distinguishes histories with the same revisions."""
     upto: str = ""
     scanned: bool = False
 
@@ -55,8 +55,8 @@ class CopyPart(RecordShape, frozen=True, tag="rcp"):
     holder: str
     """Id of the cluster that was promoted in this epoch; "" in epoch 0."""
     changes: tuple[CopiedKey, ...] = ()
-    """Changes of keys that are copied already and, if `page`, all keys from `after.upto` on and
-    before `to.upto`."""
+    """Changes to keys that are already mirrored. With `page`, also all keys in the range
+    [`after.upto`, `to.upto`)."""
     page: bool = False
     anew: bool = False
     """The changes after the position were compacted, so a full resync starts."""
@@ -89,7 +89,7 @@ class YieldKeys(CommandOfLevel7, frozen=True, tag="cy"):
     """The new owner's mirror position when it was promoted."""
 
 
-# --- what people ask --------------------------------------------------------------------------------------------------
+# --- operator requests ------------------------------------------------------------------------------------------------
 
 
 class FollowKeys(CommandOfLevel7, frozen=True, tag="cf"):
@@ -144,9 +144,9 @@ class MirrorInfo(Row, frozen=True):
     stopped: str = ""
     """Why replication is waiting for an operator, or ""."""
     trouble: str = ""
-    """Why the last attempt has failed; "" if it has not."""
+    """The error of the last attempt, or ""."""
     heard_at: int = 0
-    """When the other side has last answered, in Unix nanoseconds; 0 for never."""
+    """Time of the remote cluster's last response, in Unix nanoseconds; 0 for never."""
     current_at: int = 0
     """When the mirror was last in sync with the source."""
     aside: int = 0
@@ -191,7 +191,7 @@ class Conflicts(Wire, frozen=True, tag="rca"):
     more: bool = False
 
 
-# --- what the leader does ---------------------------------------------------------------------------------------------
+# --- leader commands --------------------------------------------------------------------------------------------------
 
 
 class CopyKeys(CommandOfLevel7, frozen=True, tag="cc"):
@@ -202,7 +202,7 @@ class CopyKeys(CommandOfLevel7, frozen=True, tag="cc"):
     source: str
     part: CopyPart | None = None
     trouble: str = ""
-    """Why there is no part."""
+    """The error that prevented fetching a batch."""
     at: _Count = 0
     """When the other side answered, in Unix nanoseconds by the clock here. The replicated time may
     be hours behind that."""

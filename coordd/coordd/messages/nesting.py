@@ -1,5 +1,5 @@
-"""Measures how deeply a JSON text is nested, without parsing it. Most parsers fail on deep texts,
-at limits that differ, so these are refused before."""
+"""Measures the nesting depth of JSON without parsing it. Parsers fail at different depths, so
+deeply nested input is rejected first."""
 
 import re
 

@@ -36,8 +36,8 @@ _Paged = KvList | ListChecks | ListLocks | ServiceHealth
 
 def first_page(query: Q) -> Q:
     """Return the query for the first page. A query whose result is never long is returned as it is."""
-    one = isinstance(query, ListLocks) and query.name
-    if isinstance(query, _Paged) and query.after is None and not one:
+    is_single_lock = isinstance(query, ListLocks) and query.name
+    if isinstance(query, _Paged) and query.after is None and not is_single_lock:
         return msgspec.structs.replace(query, after="")
     return query
 
@@ -52,7 +52,7 @@ def next_page(query: Query, value: QueryResult) -> Query | None:
 
 
 def joined(pages: Sequence[QueryResult]) -> QueryResult:
-    """Join all pages to one result."""
+    """Merge all pages into one result."""
     first = pages[0]
     if len(pages) == 1:
         return first

@@ -34,13 +34,13 @@ class RequestVote(Message, frozen=True, tag="rv"):
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True):
-    """A silent follower, as its leader knows it."""
+    """The leader's record of an unresponsive follower."""
 
     server: ServerId
     boot: int
-    """Number of its last start."""
+    """The follower's last known boot counter."""
     end: End
-    """The end of what the follower has acknowledged."""
+    """The last log position that the follower acknowledged."""
 
 
 class VoteResponse(Message, frozen=True, tag="vr"):
@@ -75,7 +75,7 @@ class AppendResponse(Message, frozen=True, tag="ar"):
 
     session: int
     boot: int
-    """Number of the follower's start. After a new one the leader probes again, because entries that
+    """The follower's boot counter. When it changes the leader probes again, because entries that
     were not synced may be gone."""
     index: Index
     rejected: Index | None = None
@@ -103,17 +103,19 @@ class Heartbeat(Message, frozen=True, tag="hb"):
     """The newest round whose answer from this follower had arrived when this was sent. So this
     message was sent after that answer."""
     election_timeout: float = 0.0
-    """How many seconds the leader advises to wait for it, by what it measures; 0 for no advice."""
+    """The election timeout in seconds that the leader recommends from its measurements; 0 for
+    none."""
     rank: int = 0
-    """How many steps of priority are above this follower: healthy voters there campaign first."""
+    """The number of priority levels above this follower's. Healthy voters at those levels campaign
+    first."""
     heard_in: int = 0
-    """The `boot` of the follower when it gave the answer that `heard` names."""
+    """The follower's `boot` when it responded to the round `heard`."""
     owed: End = (0, 0)
     """The last log position that earlier boots of the follower acknowledged to this leader. A
     follower restored from an older disk image can't otherwise know that it lost entries (rule
     111)."""
     absent: tuple[Absent, ...] = ()
-    """Silent followers, for the next leader: they may come back when it leads."""
+    """Unresponsive followers, passed on because they may return under the next leader."""
     clock_ahead: float | None = None
     """How many seconds the follower's clock is ahead of those of the other servers, or 0. None if
     that is unknown (`server/consensus/clock_skew.py`)."""
@@ -277,5 +279,5 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True):
 
     version: int
     cluster_id: str
-    """Empty only for Hello and FoundingNote."""
+    """Empty only for Hello and BootstrapEnvelope."""
     message: PeerMessage

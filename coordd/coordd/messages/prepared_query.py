@@ -39,12 +39,12 @@ class PreparedQuery(RecordShape, frozen=True):
     node_meta: dict[str, str] = {}
     service_meta: dict[str, str] = {}
     mesh: bool = False
-    """Choose instances that stand in for the service in a service mesh."""
+    """Select the service's mesh instances, such as its proxies."""
     nearest_datacenters: int = 0
     datacenters: tuple[str, ...] = ()
-    """Where to look if there is no instance in this datacenter."""
+    """Failover datacenters, used if this one has no instance."""
     ttl: str = ""
-    """TTL of DNS answers, such as "10s"; "" for that of the service."""
+    """TTL of DNS answers, such as "10s"; "" for the service's TTL."""
     template: bool = False
     regexp: str = ""
     """The groups of this regular expression are the values of `${match(n)}` in a template."""
@@ -84,10 +84,10 @@ class ListPreparedQueries(Wire, frozen=True, tag="qb"):
 
 
 class FindPreparedQuery(Wire, frozen=True, tag="qf"):
-    """Return the query that answers to a name or id, with its template filled in. Result:
+    """Return the query that matches a name or id, with its template rendered. Result:
     PreparedQueries with one query or none.
 
-    This needs no permission. Callers without the right to read the query get an outline. In the
+    This needs no permission. Callers without read permission for the query get an outline. In the
     next request, `ServiceHealth.prepared` must then be the id from this result.
     """
 

@@ -27,28 +27,28 @@ class KvGet(Wire, frozen=True, tag="qk"):
 
 
 class KvList(Wire, frozen=True, tag="ql"):
-    """Return all keys with a prefix, in the order of their bytes. Result: KvPairs, or Keys with
-    `keys_only` or `separator`.
+    """Return all keys with a prefix, in byte order. Result: KvPairs, or Keys with `keys_only` or
+    `separator`.
 
-    `separator` cuts each key behind the first separator after the prefix, and returns each result
-    once. With "/" the keys `app/a/x` and `app/a/y` under `app/` become `app/a/`.
+    `separator` truncates each key after the first separator past the prefix, and removes
+    duplicates. With "/" the keys `app/a/x` and `app/a/y` under `app/` become `app/a/`.
     """
 
     prefix: str
     keys_only: bool = False
     separator: str = ""
     after: str | None = None
-    """For reading page by page (`pages.py`): "" for the first page, then the `next` of the page
-    before. None returns everything at once."""
+    """The pagination cursor (`pages.py`): "" for the first page, then the previous page's `next`.
+    None returns everything at once."""
     only_index: bool = False
-    """Only the index of the reply is wanted. The result means nothing."""
+    """Request only the reply's index. Ignore the result."""
     containing: str = ""
     """With `keys_only`: only keys that contain this string after the prefix, ignoring case.
     `separator` then applies after the match. An empty page may have a `next`. Older servers ignore
     this."""
     part: tuple[str, str] | None = None
-    """With `after`: return only the keys from the first text on and before the second one, where ""
-    sets no end. Clients set this when the keys live in several clusters (`groups.py`)."""
+    """With `after`: return only keys in this half-open range; an end of "" is unbounded. Clients
+    set this when the keys span several clusters (`groups.py`)."""
     lasting: bool = False
     """Omit ephemeral keys, because a copy would outlive their session or lease. Older servers
     ignore this."""
@@ -63,8 +63,8 @@ class ListNodes(Wire, frozen=True, tag="qn"):
     address: str = ""
     """Return only the nodes with this address. An older server ignores this."""
     later: tuple[tuple[str, str], ...] = ()
-    """Return only the nodes that have at least one of these later fields, each given as name and
-    value. An older server ignores this."""
+    """Return only nodes that match at least one of these extension fields (name, value). An older
+    server ignores this."""
 
 
 class NodeCatalog(Wire, frozen=True, tag="qo"):
@@ -142,8 +142,8 @@ class ListLocks(Wire, frozen=True, tag="qy"):
     past: bool = False
     """Include the last holders, also for a lock that is free. This works only for a single lock."""
     keys: bool = False
-    """After the locks, return the keys that a session of Consul's API holds (`?acquire=`), and say
-    with each lock the name and node of its holder's session. An older server ignores this."""
+    """Also return keys locked through Consul's API (`?acquire=`), after the locks, and include the
+    name and node of each holder's session. An older server ignores this."""
 
 
 class ListPolicies(Wire, frozen=True, tag="qp"):

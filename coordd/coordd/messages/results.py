@@ -63,7 +63,9 @@ class CheckInfo(Row, frozen=True):
 
 def status_of(checks: Iterable[CheckInfo]) -> str:
     """Return the worst status of these checks, as Consul's clients see it."""
-    return worst_of("maintenance" if in_maintenance(one.check.id) is not None else one.check.status for one in checks)
+    return worst_of(
+        "maintenance" if in_maintenance(info.check.id) is not None else info.check.status for info in checks
+    )
 
 
 class Trouble(Row, frozen=True, order=True):
@@ -92,7 +94,7 @@ def trouble_of(name: str, statuses: Sequence[str], reason: str, since: Sequence[
         status = "warning" if serving else "critical"
     else:
         status = "warning" if "warning" in statuses else worst_of(statuses)
-    times = [time for one, time in zip(statuses, since, strict=False) if one != "passing"]
+    times = [time for instance_status, time in zip(statuses, since, strict=False) if instance_status != "passing"]
     began = (min if serving else max)(times, default=0)
     return Trouble(name, status, reason[:LONGEST_REASON], serving, len(statuses), began)
 
@@ -135,7 +137,7 @@ class HealthEntry(Row, frozen=True):
 
     @property
     def status(self) -> CheckStatus:
-        return max((one.check.status for one in self.checks), key=severity, default="passing")
+        return max((info.check.status for info in self.checks), key=severity, default="passing")
 
 
 class CatalogEntry(Row, frozen=True):
@@ -183,7 +185,7 @@ class LockInfo(Row, frozen=True):
     past: tuple[PastHolder, ...] = ()
     """The last holders, the newest first, if they were asked for."""
     key: bool = False
-    """Whether this is the key `name`, which a session holds through Consul's API, and no lock."""
+    """Whether this row is a key locked through Consul's API, rather than a native lock."""
     session_name: str = ""
     """Name and node of the holder's session, with `ListLocks.keys`, if the token may read it."""
     session_node: str = ""
@@ -238,7 +240,7 @@ class Catalog(Wire, frozen=True, tag="rc"):
 class ServiceNames(Wire, frozen=True, tag="rs"):
     services: tuple[tuple[str, tuple[str, ...]], ...]
     troubles: Troubles | None = None
-    """Given instead of the names, if it was asked for."""
+    """Returned instead of the names if `ListServices.troubles` is set."""
     version: str = ""
     """With `ListServices.instances`, for a token that may not read everything: a digest that changes with
     the instances that the token may read."""
@@ -291,7 +293,7 @@ class Registered(Wire, frozen=True, tag="rg"):
 
 
 class TokenRules(Wire, frozen=True, tag="rr"):
-    """The rights of a token. `access.authorizer.Authorizer` is built from it."""
+    """The permissions of a token, from which `access.authorizer.Authorizer` is built."""
 
     accessor: str
     """Empty for the anonymous token."""
@@ -303,7 +305,7 @@ class TokenRules(Wire, frozen=True, tag="rr"):
     default: Literal["deny", "allow"] = "deny"
     """Applies to everything that no rule mentions."""
     policies: tuple[str, ...] = ()
-    """Names of the policies to which the first of `rules` belong, if they were asked for."""
+    """Names of the policies of the leading `rules`, if `ResolveToken.with_names` is set."""
     salt: str = ""
     """Salt for the passwords of etcd's users; "" for the id of the cluster."""
 
@@ -318,7 +320,7 @@ class StepError(Row, frozen=True):
 
 class Transacted(Wire, frozen=True, tag="rx"):
     """The result of a transaction. If there are errors, nothing has changed and nothing is
-    returned. Each returned thing has the number of the step that asked for it."""
+    returned. Each returned object is paired with the number of the step that read it."""
 
     index: Index
     """Index of the command; 0 for `ReadTransaction`, whose result only changes with its content."""
@@ -330,7 +332,7 @@ class Transacted(Wire, frozen=True, tag="rx"):
 
 
 def without_details(result: CommandResult | Transacted | KvOutcome) -> CommandResult:
-    """Return the short form of a write's result, for clients that ask again. It tells whether the
+    """Return the short form of a write's result, which retries receive. It reports whether the
     write took effect, or whether its comparisons held."""
     if isinstance(result, Transacted):
         return Done(result.index, ok=not result.errors)

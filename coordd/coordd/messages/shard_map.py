@@ -47,7 +47,9 @@ class ShardMap:
         for keys in reach(item):
             has_others = has_others or keys is _NON_KEY_STATE
             home = next((shard for shard in self._homes if shard.keys.holds(keys)), _HERE)
-            inside = next((one for one in self._homes if one.cluster != home.cluster and _cuts(one.keys, keys)), home)
+            inside = next(
+                (shard for shard in self._homes if shard.cluster != home.cluster and _cuts(shard.keys, keys)), home
+            )
             other = owner if owner is not None and owner.cluster != home.cluster else inside
             if other.cluster != home.cluster:
                 apart = home if home.cluster else other
@@ -82,7 +84,7 @@ def reach(item: Command | Query) -> Iterator[ByteRange]:
             yield from (_key(key), _NON_KEY_STATE)
         case KvList(prefix, part=(first, end)):
             whole = byte_range(prefix, prefix_end(prefix))
-            ends = [one for one in (whole.end, bytes_of(end)) if one]
+            ends = [bound for bound in (whole.end, bytes_of(end)) if bound]
             yield ByteRange(max(whole.first, bytes_of(first)), min(ends, default=b""))
         case KvList(prefix) | KvDeleteTree(prefix):
             yield byte_range(prefix, prefix_end(prefix))

@@ -53,7 +53,7 @@ _CHANGES = (
 
 
 def changes(body: wire.Body | local.LocalBody) -> bool:
-    """Return whether the request is a write."""
+    """Return whether the request is meant to change state."""
     if isinstance(body, Elsewhere):
         inner = unwrap_forwarded(body)
         return inner is None or changes(inner)

@@ -1,4 +1,4 @@
-"""The query for how much the cluster holds."""
+"""The query for the number of nodes, services and keys in the cluster."""
 
 from coordd.messages.shapes import Wire
 

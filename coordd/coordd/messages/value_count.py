@@ -9,7 +9,7 @@ from sys import getsizeof
 import msgspec
 
 FREE_BYTES = 4 * 1024
-"""The memory of a request that a limit on the number of requests covers."""
+"""The memory allowance per request that is covered by the limit on the request count."""
 MAX_VALUES = 32 * 1024
 """Limit for one request, counting arrays, maps and everything in them. An agent registers 64
 services and checks at once, each with 10 to 50 values."""

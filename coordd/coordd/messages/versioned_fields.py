@@ -58,7 +58,7 @@ def without_dispensable(command: T, level: int) -> T:
 
 def _each_without(value: Any, level: int) -> Any:
     if isinstance(value, tuple):
-        return tuple(_each_without(one, level) for one in value)
+        return tuple(_each_without(item, level) for item in value)
     return without_dispensable(value, level) if isinstance(value, msgspec.Struct) else value
 
 
@@ -80,8 +80,8 @@ def _shortened(value: Any) -> Any:
         return value
     if isinstance(value, msgspec.Struct):
         fields = [getattr(value, name) for name in value.__struct_fields__]
-        for one in reversed(_later(type(value))):
-            if fields[-1] != one.default:
+        for item in reversed(_later(type(value))):
+            if fields[-1] != item.default:
                 break
             fields.pop()
         tag = value.__struct_config__.tag
@@ -125,9 +125,9 @@ def _has_later(kind: type[msgspec.Struct]) -> bool:
 
 def _held(kind: type[msgspec.Struct], known: set[type]) -> set[type]:
     known.add(kind)
-    for one in _structs_in(tuple(get_type_hints(kind).values())):
-        if one not in known:
-            _held(one, known)
+    for nested in _structs_in(tuple(get_type_hints(kind).values())):
+        if nested not in known:
+            _held(nested, known)
     return known
 
 
