@@ -208,9 +208,9 @@ def _report(error: CoorddError, render: Renderer, call: Call | None) -> ExitCode
     code = error.code if isinstance(error, RequestError) else "usage" if isinstance(error, ConfigError) else "error"
     sentence, advice = str(error), ""
     if isinstance(error, DeniedError) and call is not None:
-        from coordd.access.authorizer import ABOUT_NOBODY
+        from coordd.access.authorizer import ANONYMOUS_HINT
 
-        sentence, advice = f"{sentence.removesuffix(ABOUT_NOBODY)} {call.about_token}", call.advice
+        sentence, advice = f"{sentence.removesuffix(ANONYMOUS_HINT)} {call.about_token}", call.advice
     if isinstance(error, NotFoundError) and call is not None and call.left_out:
         sentence, advice = f"{sentence}; {call.left_out}", call.advice
     render.error(sentence, code, status, advice)

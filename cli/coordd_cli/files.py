@@ -50,16 +50,16 @@ def temporary_for(path: Path) -> Iterator[Path]:
             os.unlink(temporary)
 
 
-def replace_with(aside: Path, path: Path) -> None:
+def replace_with(temporary: Path, path: Path) -> None:
     """Replace `path` by the temporary file, which must be complete and synced. Raises: OSError."""
     if is_replaceable(path):
         try:
-            os.replace(aside, path.resolve())
+            os.replace(temporary, path.resolve())
             return
         except OSError as error:
             if error.errno not in _IN_PLACE:
                 raise
-    with aside.open("rb") as source, os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
+    with temporary.open("rb") as source, os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
         shutil.copyfileobj(source, file)
         file.flush()
         if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # truncated last, so that the file is never empty

@@ -86,7 +86,7 @@ def shortened(value: Any) -> str:
     return text if len(text) <= _CELL_CHARACTERS else text[: _CELL_CHARACTERS - 1] + "…"
 
 
-def _wellness(row: Row) -> int:
+def _severity_rank(row: Row) -> int:
     status = row.get("status")
     return _WORST_FIRST.index(status) if status in _WORST_FIRST else len(_WORST_FIRST)
 
@@ -104,7 +104,7 @@ class Renderer:
         if self.json:
             self._print_json(rows)
         else:
-            rows.sort(key=_wellness)
+            rows.sort(key=_severity_rank)
             self._print_table([column.upper() for column in columns], [[row[name] for name in columns] for row in rows])
 
     def one(self, row: Row) -> None:

@@ -71,12 +71,14 @@ class Server:
         return cls(address, key)
 
 
-def _server_fault(text: str) -> str | None:
+def _find_server_error(text: str) -> str | None:
     server = Server.parse(text)
     return SEED_ADDRESS.find_error(server.address) or PUBLIC_KEY.find_error(server.public_key)
 
 
-SERVER = Format("ADDRESS@PUBLICKEY, such as 10.0.0.1:8311@ and the 40 characters of the server's key", _server_fault)
+SERVER = Format(
+    "ADDRESS@PUBLICKEY, such as 10.0.0.1:8311@ and the 40 characters of the server's key", _find_server_error
+)
 
 
 @table

@@ -68,6 +68,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
     "coordd.client.any_client:AnySubscribed": {"end": "close"},
     "coordd.client.blocking:Subscribed": {"end": "close"},
     "coordd.client.calls": {"demand_crossing": "require_forwardable"},
+    "coordd.client.elections:leader_in()": {"found": "result"},
     "coordd.client.jobs": {"put_aside": "dead_letter"},
     "coordd.client.long_poll": {"RepeatedReads": "LongPoll"},
     "coordd.client.long_poll:LongPoll": {"end": "close"},

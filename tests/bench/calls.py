@@ -87,7 +87,7 @@ class Clock:
         self._now = [1_000_000.0]
         self.read: Callable[[], float] = partial(getitem, self._now, 0)
 
-    def go_on(self, seconds: float) -> None:
+    def next_chunk(self, seconds: float) -> None:
         self._now[0] += seconds
 
 
@@ -148,7 +148,7 @@ class Cluster:
         raise AssertionError(f"no answer to {body}")
 
     def pass_time(self) -> None:
-        self._clock.go_on(TICK)
+        self._clock.next_chunk(TICK)
         for server in self.servers:
             server.turn(0.001, time_passed=True)
 

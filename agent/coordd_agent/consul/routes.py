@@ -77,11 +77,11 @@ class Route(NamedTuple):
         return ",".join(["OPTIONS", *(method for method in METHODS if method in self.methods)])
 
     def arguments(self, endpoint: Endpoint) -> dict[str, str]:
-        return dict(zip(_places(endpoint.path), self.values, strict=True))
+        return dict(zip(_placeholders(endpoint.path), self.values, strict=True))
 
 
 @cache
-def _places(template: str) -> tuple[str, ...]:
+def _placeholders(template: str) -> tuple[str, ...]:
     return tuple(_PLACE.findall(template))
 
 

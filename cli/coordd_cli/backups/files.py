@@ -98,7 +98,7 @@ def opened(file: Path) -> Iterator[Backup]:
     """Open a backup. Raises: CoorddError if it is not complete."""
     if is_directory(file):
         raise UsageError(f"{file} is a directory: name a file in it, or a point in time with --at")
-    with _told(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
+    with _wrap_os_errors(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
         first = _archive(stack, file, source)
         groups = [one.name for one in first.meta.groups if one.size]
         yield Backup(first, {name: _archive(stack, file, source, name) for name in groups})
@@ -120,7 +120,7 @@ def _archive(stack: ExitStack, file: Path, source: IO[bytes], group: str = "") -
 def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iterator[Backup]:
     """Open the state at a point in time, rebuilt from a backup in the directory and its logs.
     `cluster` is passed to `of_one_cluster` as `named`. Raises: CoorddError."""
-    with _told(f"the backups in {directory} can't be read"), ExitStack() as stack:
+    with _wrap_os_errors(f"the backups in {directory} can't be read"), ExitStack() as stack:
         every = kept_in(directory)
         own = of_one_cluster(every, cluster, lambda: call.link)
         try:
@@ -162,7 +162,7 @@ def _group_at(stack: ExitStack, moment: Moment, backups: list[Path], group: Grou
 def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> _Saved:
     """Save the state to a temporary file, check it, and give it the name that `name` returns.
     Raises: CoorddError."""
-    with _told(f"{beside} can't be written"), temporary_for(beside) as temporary:
+    with _wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
         with temporary.open("w+b") as out:
             errors = save(link, out, temporary.parent, stale=stale)
             out.flush()
@@ -209,7 +209,7 @@ def _sync(directory: Path) -> None:
 
 
 @contextmanager
-def _told(what: str) -> Iterator[None]:
+def _wrap_os_errors(what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:

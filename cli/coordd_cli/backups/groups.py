@@ -151,7 +151,7 @@ def restore(link: Link, backup: Backup) -> tuple[Index, list[str]]:
     """
     now = places(link) or ShardMap()
     own = asked(link)
-    _require_place(backup.first.meta, now, own)
+    _require_matching_cluster(backup.first.meta, now, own)
     if now.moving:
         raise ConflictError(f"the keys below {now.moving} are being moved to another cluster: try again")
     left = []
@@ -194,7 +194,7 @@ def _chunks(backup: Backup, target: str, now: ShardMap) -> Iterator[bytes]:
         yield from archive.chunks_with(belongs, others=source == target)
 
 
-def _require_place(meta: Meta, now: ShardMap, own: Origin) -> None:
+def _require_matching_cluster(meta: Meta, now: ShardMap, own: Origin) -> None:
     group = next((one.name for one in now.groups.values() if meta.cluster_id and one.cluster_id == meta.cluster_id), "")
     if now.first:
         if meta.cluster_id != own.id and meta.cluster not in ("", own.name):

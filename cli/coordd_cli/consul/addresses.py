@@ -19,7 +19,7 @@ from coordd_cli.consul.go_evaluation import Evaluation
 from coordd_cli.consul.go_template import TemplateError, parse
 
 _ROUTES = Path("/proc/net/route")
-_HERE_ALONE = "loopback|link-local unicast"
+_LOCAL_ONLY = "loopback|link-local unicast"
 
 _Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -85,7 +85,7 @@ def find_address(text: str, known: list[Interface]) -> str:
     address = text.strip()
     if not address:
         private = [one for one in known if one.network.version == 4 and one.network.ip.is_private]
-        address = _attribute("address", _sorted("default", _chosen("flags", _HERE_ALONE, private, wanted=False)))
+        address = _attribute("address", _sorted("default", _chosen("flags", _LOCAL_ONLY, private, wanted=False)))
     elif "{{" in address:
         try:
             address = fill_in(address, known)

@@ -113,13 +113,13 @@ class _Cluster:
 
     def services(self, place: str = "", *_: str) -> list[Record]:
         """Return the names of all services, with `@DATACENTER` those of another one."""
-        datacenter = _place(place)[1]
+        datacenter = _split_datacenter(place)[1]
         answer = self._ask_in(datacenter, q.ListServices())
         services = ({SERVERS: ()} if self._servers(datacenter) else {}) | dict(answer.services if answer else ())
         return [Record(Name=name, Tags=sorted(tags)) for name, tags in sorted(services.items())]
 
     def _pair(self, key: str) -> Any:
-        path, datacenter = _place(key)
+        path, datacenter = _split_datacenter(key)
         return self._ask_in(datacenter, q.KvGet(path))
 
     def _value(self, key: str) -> str | None:
@@ -141,12 +141,12 @@ class _Cluster:
         return self._value(key) or default
 
     def pairs(self, prefix: str) -> Any:
-        path, datacenter = _place(prefix)
+        path, datacenter = _split_datacenter(prefix)
         return self._ask_in(datacenter, q.KvList(path))
 
     def tree(self, prefix: str = "") -> list[Record]:
         """Return all keys with the prefix, except directory placeholders."""
-        path, answer = _place(prefix)[0], self.pairs(prefix)
+        path, answer = _split_datacenter(prefix)[0], self.pairs(prefix)
         return [_pair(one, path) for one in (answer.pairs if answer else ()) if not one.key.endswith("/")]
 
     def ls(self, prefix: str = "") -> list[Record]:
@@ -154,14 +154,14 @@ class _Cluster:
 
     def nodes(self, place: str = "", *_: str) -> list[Record]:
         """Return all nodes, with `@DATACENTER[~NEAR]` those of another datacenter."""
-        datacenter = _place(place.partition("~")[0])[1]
+        datacenter = _split_datacenter(place.partition("~")[0])[1]
         answer = self._ask_in(datacenter, q.ListNodes())
         nodes = sorted(answer.nodes if answer else (), key=lambda node: node.node)
         return [self._node(node, datacenter) for node in nodes]
 
     def node(self, name: str = "") -> Record | None:
         """Return a node with its services. Without a name it is the agent's node."""
-        path, datacenter = _place(name)
+        path, datacenter = _split_datacenter(name)
         answer = self._ask_in(datacenter, q.NodeCatalog(path or self._about_agent("node")))
         if not answer or not answer.entries:
             return None
@@ -181,7 +181,7 @@ class _Cluster:
         )
 
 
-def _place(asked: str) -> tuple[str, str]:
+def _split_datacenter(asked: str) -> tuple[str, str]:
     """Divide `config/app@dc2` into the key and the datacenter, or "" if none is named."""
     suffix = _DATACENTER.search(asked)
     return _DATACENTER.sub("", asked).removeprefix("/"), suffix[1] if suffix else ""

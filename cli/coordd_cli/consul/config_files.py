@@ -73,14 +73,14 @@ class Found(NamedTuple):
     """Warnings about what was not read."""
 
 
-def read_directories(places: Iterable[Path], encoding: str = "") -> Found:
+def read_directories(paths: Iterable[Path], encoding: str = "") -> Found:
     """Read these files and directories, using this encoding for files that are not UTF-8. Raises:
     ConfigError."""
-    found, places = Found({}, [], []), list(places)
-    for place in places:
+    found, paths = Found({}, [], []), list(paths)
+    for place in paths:
         files, inner = _files(place)
         found.left_out.extend(
-            f"{one} is not read, as in Consul: pass it explicitly to include it" for one in inner if one not in places
+            f"{one} is not read, as in Consul: pass it explicitly to include it" for one in inner if one not in paths
         )
         for file in files:
             text = _read(file, encoding)

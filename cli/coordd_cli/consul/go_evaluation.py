@@ -45,10 +45,10 @@ def _at(line: int) -> Iterator[None]:
     except (TemplateError, _Leave):
         raise
     except Exception as error:
-        raise TemplateError(f"line {line}: {_told(error)}") from error
+        raise TemplateError(f"line {line}: {_describe_error(error)}") from error
 
 
-def _told(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, RecursionError):
         return "templates include each other endlessly"
     return f"there is no {error}" if isinstance(error, KeyError) else str(error)

@@ -90,11 +90,11 @@ class Step(NamedTuple):
 
 
 def next_steps(
-    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, places: Iterable[Path]
+    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, paths: Iterable[Path]
 ) -> Iterator[Step]:
     """Yield the commands, in order. `public_key` is that of this host's server, if it has one."""
     change = "systemctl disable --now consul && systemctl enable --now coordd-agent"
-    words = ["coordctl", "import", "consul", *map(str, places), "--server"]
+    words = ["coordctl", "import", "consul", *map(str, paths), "--server"]
     if server is None:
         # Without servers, only a dry run gets here.
         yield Step("here", change if agent.get("servers") else shlex.join([*words, "ADDRESS@PUBLIC KEY"]))

@@ -103,7 +103,7 @@ _NO_MESH = "there is no service mesh"
 _DATACENTERS = "other datacenters are joined by `coordctl datacenter join`"
 _NO_GOSSIP = "nothing to do: there is no gossip"
 _OWN_KEYS = "nothing to do: traffic is always encrypted, and each server and agent has its own key pair"
-_BY_ITSELF = "nothing to do: the cluster determines it automatically"
+_AUTOMATIC = "nothing to do: the cluster determines it automatically"
 
 SETTINGS: tuple[Setting, ...] = (
     # the node
@@ -243,7 +243,7 @@ SETTINGS: tuple[Setting, ...] = (
     # storage
     Setting("raft_snapshot_threshold", "server.raft.compact_after_entries", convert=_within(10, 10_000_000)),
     Setting("raft_trailing_logs", "server.raft.trailing_entries", convert=_within(0, 10_000_000)),
-    Setting("raft_protocol raft_snapshot_interval raft_logstore raft_boltdb protocol", note=_BY_ITSELF),
+    Setting("raft_protocol raft_snapshot_interval raft_logstore raft_boltdb protocol", note=_AUTOMATIC),
     Setting("snapshot_agent", note="`coordctl backup follow DIR`, or the unit coordd-backup.timer"),
     # what has no counterpart
     Setting("watches", note="a unit of its own with `coordctl watch`"),

@@ -20,7 +20,7 @@ from coordd.services.check_kinds import NODE_CHECK
 Document = dict[str, Any]
 """An object of Consul's API."""
 HIDDEN = "<hidden>"
-_PATIENCE_S = 60
+_HTTP_TIMEOUT_S = 60
 _FORBIDDEN, _NO_ACL, _NOT_FOUND = 403, 401, 404
 
 
@@ -61,9 +61,9 @@ class _Consul:
         self._path = split.path.rstrip("/")
         self._headers = {"X-Consul-Token": token} if token else {}
         self._connection = (
-            http.client.HTTPSConnection(split.netloc, timeout=_PATIENCE_S, context=tls.context())
+            http.client.HTTPSConnection(split.netloc, timeout=_HTTP_TIMEOUT_S, context=tls.context())
             if split.scheme == "https"
-            else http.client.HTTPConnection(split.netloc, timeout=_PATIENCE_S)
+            else http.client.HTTPConnection(split.netloc, timeout=_HTTP_TIMEOUT_S)
         )
 
     def close(self) -> None:

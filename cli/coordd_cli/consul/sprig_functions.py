@@ -144,8 +144,8 @@ def _read_json(text: str) -> Any:
     return None
 
 
-def _each(judge: Callable[[Iterable[Any]], bool]) -> Callable[..., bool]:
-    return lambda *values: judge(values)
+def _each(combine: Callable[[Iterable[Any]], bool]) -> Callable[..., bool]:
+    return lambda *values: combine(values)
 
 
 def _chunks(size: int, values: Sequence[Any]) -> list[Sequence[Any]]:

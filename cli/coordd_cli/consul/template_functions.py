@@ -275,9 +275,9 @@ def _is_in(having: Any, one: Any) -> bool:
 
 
 def _contains_each(
-    judge: Callable[[Iterable[bool]], bool], wanted: Iterable[Any], having: Any, *, without: bool = False
+    combine: Callable[[Iterable[bool]], bool], wanted: Iterable[Any], having: Any, *, without: bool = False
 ) -> bool:
-    return judge(_is_in(having, one) != without for one in wanted)
+    return combine(_is_in(having, one) != without for one in wanted)
 
 
 def _loop(first: int | str, *last: int | str) -> range:

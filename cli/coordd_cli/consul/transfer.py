@@ -91,7 +91,7 @@ def _open(old: OldState, resolved: Resolved, manager: Document | None, dry_run: 
     own = resolved.read_token()
     link = Link(_with_token(resolved, ""))
     try:
-        enabled = _patiently(lambda: link.read(ResolveToken(), TokenRules)).enabled
+        enabled = _retry_until_ready(lambda: link.read(ResolveToken(), TokenRules)).enabled
         if old.has_acl and manager is None and not enabled:
             raise ConflictError(
                 "Consul had access control, but no non-expiring management token was found there, and without one everybody may do"
@@ -116,10 +116,10 @@ def _with_token(resolved: Resolved, secret: str) -> Resolved:
 
 def _start(link: Link, manager: Document) -> None:
     command = first_token(manager["AccessorID"], manager["SecretID"], manager["Description"])
-    _patiently(lambda: link.write(command, Done))
+    _retry_until_ready(lambda: link.write(command, Done))
 
 
-def _patiently(ask: Callable[[], T]) -> T:
+def _retry_until_ready(ask: Callable[[], T]) -> T:
     until = time.monotonic() + _BEGINNING_S
     while True:
         try:

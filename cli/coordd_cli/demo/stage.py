@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 _COMMAND_SECONDS = 20.0
 _POLL_SECONDS = 0.1
-FOUNDERS = ("s1", "s2", "s3")
+INITIAL_SERVERS = ("s1", "s2", "s3")
 ROOT = "root"
 """Name of the management token."""
 
@@ -158,7 +158,7 @@ class Stage:
 
     def export_servers(self) -> None:
         """Let all later commands find the cluster by its first three servers."""
-        servers = ",".join(self.servers[name].address for name in FOUNDERS)
+        servers = ",".join(self.servers[name].address for name in INITIAL_SERVERS)
         self.report.command(["export", f"COORD_SERVERS={servers}"])
         self.environment["COORD_SERVERS"] = servers
 

@@ -16,7 +16,7 @@ from coordd.processes.children import wait_for
 from coordd.resolver.dns_query import DnsAnswer
 from coordd.testing.programs import LocalServer
 from coordd_cli.demo.report import Report
-from coordd_cli.demo.stage import FOUNDERS, ROOT, Stage, UnmetError
+from coordd_cli.demo.stage import INITIAL_SERVERS, ROOT, Stage, UnmetError
 
 _CATCH_UP_SECONDS = 10.0
 _DROP_SECONDS = 10.0
@@ -41,7 +41,7 @@ def start_http(stage: Stage) -> None:
 
 
 def start_servers(stage: Stage) -> None:
-    hosts = stage.add_servers(*FOUNDERS)
+    hosts = stage.add_servers(*INITIAL_SERVERS)
     for host in hosts:
         host.configure("demo", {"servers": [one.entry for one in hosts]})
         stage.start_daemon(host)

@@ -39,7 +39,7 @@ from coordd_cli.signals import handled
 RAFT_PORT, CLIENT_PORT, DNS_PORT, HTTP_PORT, ETCD_PORT = 8310, 8311, 8600, 8500, 2379
 NODE = "dev"
 _CONSUL_DOMAIN = "consul"
-_LOOK_SECONDS = 0.2
+_POLL_SECONDS = 0.2
 _PORT_TRIES = 5
 IN_USE = 4
 """Exit code of the server and the agent if a port is taken."""
@@ -75,7 +75,7 @@ class DevOptions:
 
 
 @dataclass(frozen=True)
-class _Place:
+class _DevCluster:
     """The server and the agent, whose files share a directory."""
 
     folder: Path
@@ -94,14 +94,14 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
         try:
             place = _start_both(directory, options, running)
             _announce(render, place, options)
-            _stay(running, verbose)
+            _wait_for_signal(running, verbose)
         except _ShutdownError:
             pass
         finally:
             _end(running)
 
 
-def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram]) -> _Place:
+def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram]) -> _DevCluster:
     """Start both, on other ports up to five times if another program takes one meanwhile."""
     new = not exists(directory / "server.toml")
     tries = 0
@@ -127,7 +127,7 @@ def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram
             running.clear()
 
 
-def _start_at(place: _Place, options: DevOptions, running: list[LocalProgram]) -> None:
+def _start_at(place: _DevCluster, options: DevOptions, running: list[LocalProgram]) -> None:
     """Start both on these ports, and wait until they are ready. Raises: ProcessError."""
     server, agent = place.server, place.agent
     _configure_server(place, options)
@@ -158,7 +158,7 @@ def _check(option: str, text: str, form: Format) -> None:
         raise ConfigError(f"option {option} = {text!r}: must be {form.text} ({problem})")
 
 
-def _place(directory: Path, options: DevOptions) -> _Place:
+def _place(directory: Path, options: DevOptions) -> _DevCluster:
     """Choose ports and key. An existing directory keeps its own, because they are recorded in the
     cluster's membership."""
     key_file, known = directory / "server.key", directory / "server.toml"
@@ -180,7 +180,7 @@ def _place(directory: Path, options: DevOptions) -> _Place:
     node = _node(directory, options.domain)
     # The server gets the node's name: DNS returns server names, and in Consul servers are nodes.
     server = LocalServer(directory, _kept(directory, "name", node), (raft, client), host, shared=True)
-    return _Place(directory, server, LocalAgent(directory, node, (dns, http), host, shared=True), etcd)
+    return _DevCluster(directory, server, LocalAgent(directory, node, (dns, http), host, shared=True), etcd)
 
 
 def _has_protobuf() -> bool:
@@ -211,13 +211,13 @@ def _kept(directory: Path, setting: str, otherwise: str) -> str:
     return str(read_toml(known)[setting]) if exists(known) else otherwise
 
 
-def _configure_server(place: _Place, options: DevOptions) -> None:
+def _configure_server(place: _DevCluster, options: DevOptions) -> None:
     own = {"bootstrap": True, "raft": SINGLE_SERVER_RAFT, "servers": [place.server.entry]}
     # Joined clusters know this one by the name of its datacenter.
     place.server.configure(_kept(place.folder, "cluster_name", options.datacenter), own)
 
 
-def _configure_agent(place: _Place, options: DevOptions) -> None:
+def _configure_agent(place: _DevCluster, options: DevOptions) -> None:
     host, dns = place.agent.host, {"datacenter": options.datacenter, "domain": options.domain}
     token_file, dns_token_file = dev_acl.agent_token_file(place.folder), dev_acl.dns_token_file(place.folder)
     if exists(dns_token_file):
@@ -234,7 +234,7 @@ def _configure_agent(place: _Place, options: DevOptions) -> None:
     place.agent.configure([place.server], own)
 
 
-def _wait_for_node(place: _Place, running: list[LocalProgram]) -> None:
+def _wait_for_node(place: _DevCluster, running: list[LocalProgram]) -> None:
     """Wait until the agent's node is alive, as sessions need. Raises: ProcessError, ConfigError."""
     # Imported only here, while the server and the agent load, so that all three load at the same time.
     from coordd.client import Client, request_types
@@ -259,7 +259,7 @@ def _wait_for_node(place: _Place, running: list[LocalProgram]) -> None:
         wait_for("registering the node", look, READY_SECONDS)
 
 
-def _announce(render: Renderer, place: _Place, options: DevOptions) -> None:
+def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None:
     host, agent, http = place.agent.host, f"ipc://{place.agent.socket}", place.agent.http
     dns, etcd = f"{host}:{place.agent.dns_port}", f"{host}:{place.etcd}" if place.etcd else None
     if render.json:
@@ -285,7 +285,7 @@ def _announce(render: Renderer, place: _Place, options: DevOptions) -> None:
     sys.stdout.flush()
 
 
-def _stay(running: list[LocalProgram], verbose: bool) -> None:
+def _wait_for_signal(running: list[LocalProgram], verbose: bool) -> None:
     """Wait for a signal. Raises: ProcessError if the server or the agent exits unexpectedly."""
     shown = [0] * len(running)
     while True:
@@ -296,7 +296,7 @@ def _stay(running: list[LocalProgram], verbose: bool) -> None:
                     print(f"{program.role}: {line}", file=sys.stderr)
                 shown[number] = len(lines)
             program.check_alive()
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
 
 def _end(running: list[LocalProgram]) -> None:

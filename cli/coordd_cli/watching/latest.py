@@ -58,7 +58,7 @@ class Latest:
         self._lasting = lasting
         self._without_path: set[str] = set()
         """The datacenters that were already reported as unreachable."""
-        self._is_told = not lasting
+        self._is_reported = not lasting
         """Whether ACL filtering has been reported. A one-shot command reports it on exit."""
         self._reached = True
         self._changed = threading.Condition()
@@ -92,13 +92,13 @@ class Latest:
         with self._changed:
             if isinstance(query, RemoteQuery | ServerInstances):
                 if self._lasting and isinstance(view, NoPathError):
-                    self._tell_of_path(query.datacenter)
+                    self._report_no_path(query.datacenter)
                     return
                 self._without_path.discard(query.datacenter)
             if isinstance(view, View):
                 before = self._views.get(query)
                 if before is not None and _has_lost_permissions(before, view):
-                    self._tell_of_permissions(query)
+                    self._report_lost_permissions(query)
                     return
                 self._outdated.discard(query)
                 self._views[query] = view
@@ -108,12 +108,12 @@ class Latest:
             self._news = True
             self._changed.notify()
 
-    def _tell_of_path(self, datacenter: str) -> None:
+    def _report_no_path(self, datacenter: str) -> None:
         if datacenter not in self._without_path:
             self._without_path.add(datacenter)
             self._note(f"there is no path to datacenter {datacenter}; waiting for one")
 
-    def _tell_of_permissions(self, query: AnyQuery) -> None:
+    def _report_lost_permissions(self, query: AnyQuery) -> None:
         if query not in self._outdated:
             self._outdated.add(query)
             self._note(
@@ -136,17 +136,17 @@ class Latest:
                 if left is not None and left <= 0:
                     break
                 self._changed.wait(_POLL_SECONDS if left is None else min(_POLL_SECONDS, left))
-                self._look()
+                self._check_connection()
                 if is_due():
                     break
             self._news = False
             if self._error is not None:
                 raise self._error
-        if self._link.filtered and not self._is_told:
-            self._is_told = True
+        if self._link.filtered and not self._is_reported:
+            self._is_reported = True
             self._note(self._call.left_out)
 
-    def _look(self) -> None:
+    def _check_connection(self) -> None:
         reached = bool(self._client.connected)
         if reached != self._reached:
             self._reached = reached

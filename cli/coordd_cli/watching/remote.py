@@ -23,13 +23,15 @@ class RemoteQuery(NamedTuple):
 AnyQuery: TypeAlias = Query | RemoteQuery | TopologyQuery
 
 
-def subscribe_remote(client: AnyClient, asked: RemoteQuery, callback: Callable[[View | CoorddError], None]) -> LongPoll:
+def subscribe_remote(
+    client: AnyClient, remote: RemoteQuery, callback: Callable[[View | CoorddError], None]
+) -> LongPoll:
     """Subscribe in a remote datacenter. `callback` also receives each NoPathError; the last result
     stays valid."""
-    return LongPoll(partial(_read, client, asked), callback, survives_cuts=True)
+    return LongPoll(partial(_read, client, remote), callback, survives_cuts=True)
 
 
-def _read(client: AnyClient, asked: RemoteQuery, index: Index) -> ReadResult:
+def _read(client: AnyClient, remote: RemoteQuery, index: Index) -> ReadResult:
     wait = _WAIT_SECONDS if index else 0.0
-    read = request_types.read(asked.query, consistency="stale", index=index, wait=wait)
-    return client.ask(request_types.forward_to_datacenter(asked.datacenter, read))
+    read = request_types.read(remote.query, consistency="stale", index=index, wait=wait)
+    return client.ask(request_types.forward_to_datacenter(remote.datacenter, read))

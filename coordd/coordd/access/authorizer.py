@@ -43,7 +43,7 @@ _ANYTHING = "anything"
 _TOKEN = "token"  # noqa: S105  the word for a resource
 _OF_OPERATORS = frozenset(("mesh", "peering"))
 _MANAGED = frozenset((*RESOURCES, *WHOLES, _ANYTHING, _TOKEN))
-ABOUT_NOBODY = ". The anonymous token is used implicitly when a request does not specify a token."
+ANONYMOUS_HINT = ". The anonymous token is used implicitly when a request does not specify a token."
 _FOLDED = frozenset(("service", "node", "session", "agent", "query"))
 _RANGE_LEVELS: dict[Access, tuple[RangeLevel, ...]] = {"read": ("read", "write"), "write": ("write-only", "write")}
 _LOWER = str.maketrans(ascii_uppercase, ascii_lowercase)
@@ -162,7 +162,7 @@ class Authorizer:
             raise DeniedError("permission denied: only a leader may propose this command")
         beneath = " and all beneath" if prefix else ""
         on = f' on "{name}"{beneath}' if resource not in WHOLES and (name or prefix) else ""
-        raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{ABOUT_NOBODY if anonymous else ''}")
+        raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{ANONYMOUS_HINT if anonymous else ''}")
 
     def names(self, resource: str) -> tuple[Collection[str], Collection[str]]:
         """Return the names and the prefixes for which there are rules about this resource. Both are

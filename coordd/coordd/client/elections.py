@@ -27,8 +27,8 @@ def place(name: str) -> KvGet:
     return KvGet(f"{name}/.lock")
 
 
-def leader_in(found: ReadResult) -> Leader | None:
-    pair = next(iter(request_types.expect(found.value, KvPairs).pairs), None)
+def leader_in(result: ReadResult) -> Leader | None:
+    pair = next(iter(request_types.expect(result.value, KvPairs).pairs), None)
     return Leader(pair.value, pair.session) if pair is not None and pair.session else None
 
 

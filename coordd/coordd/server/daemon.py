@@ -47,7 +47,7 @@ from coordd.server.members.identity_check import (
     require_membership,
 )
 from coordd.server.members.server_discovery import ServerDiscovery
-from coordd.server.notices import Notices, tell_changes
+from coordd.server.notices import Notices, log_config_differences
 from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers.links import PeerLinks, own_hosts_in, seeds_in
 from coordd.server.peers.roster import Roster, contacts_in, moved_in, new_keys_in
@@ -128,18 +128,18 @@ class Daemon:
         # Also true if the directory is unreadable. Opening the log reports that.
         if not os.path.exists(settings.data_dir / DATABASE):
             require_listed_key(settings, self._pair.public)
-        self._doors = Listeners(settings, self._pair, log)
-        self._peer_sockets, self._client_socket = self._doors.peers, self._doors.clients
+        self._listeners = Listeners(settings, self._pair, log)
+        self._peer_sockets, self._client_socket = self._listeners.peers, self._listeners.clients
         try:
             self._store = self._reserve.spend_on(self._open_log, self._files.drop_evidence)
         except BaseException:
-            self._doors.close()
+            self._listeners.close()
             raise
         try:
             self._assemble(read_again, parent)
         except BaseException:
             self._store.abandon()
-            self._doors.close()
+            self._listeners.close()
             raise
 
     def _open_log(self) -> LogStore:
@@ -184,19 +184,19 @@ class Daemon:
         self._me = identity.server
         recovered = self._recover()
         machine = self._open_recovered(recovered)
-        tell_changes(log, settings, self._me, self._pair.public, recovered.newest_configuration)
+        log_config_differences(log, settings, self._me, self._pair.public, recovered.newest_configuration)
         self._wakeup = Wakeup()
         self._helper = WorkerThread("helper", self._wakeup.wake)
         self._flusher = WorkerThread("flusher", self._wakeup.wake)
         self._writer = LogWriter(self._store, self._wakeup.wake, clock)
         self._small_writes = SmallWrites(self._writer)
         self._poller = Poller()
-        self._told = DelegatedAcl(parent, clock) if parent is not None else None
+        self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
         self._often_at = 0.0
-        self._told_full = False
+        self._logged_disk_full = False
         """Whether the full disk has already been logged."""
         self._stopping_since: float | None = None
-        deps = self._make_ports(identity)
+        deps = self._make_deps(identity)
         self._links = deps.links
         parts = Parts(deps, machine)
         self._node, self._clients = parts.node, parts.clients
@@ -207,15 +207,15 @@ class Daemon:
             deps,
             wake=self._wakeup.wake,
             start=partial(start_server, own=settings, pair=self._pair),
-            tell_permissions=parts.clients.tell_permissions,
+            send_permissions=parts.clients.send_permissions,
         )
         self._belonging: Belonging | None = None
-        if isinstance(settings, GroupSettings) and self._told is not None:
-            self._belonging = Belonging(parts.node, settings, parts.clients.writes.propose_for, self._told)
-        self._discovery = ServerDiscovery(parts.node, deps, self._doors.context)
+        if isinstance(settings, GroupSettings) and self._delegated_acl is not None:
+            self._belonging = Belonging(parts.node, settings, parts.clients.writes.propose_for, self._delegated_acl)
+        self._discovery = ServerDiscovery(parts.node, deps, self._listeners.context)
         self._handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
-        self._founders = BootstrapDriver(parts, deps, self._doors, self._pair, recovered, self._discovery)
-        self._peers = PeerHandler(parts, deps, self._store, self._handshake, self._founders)
+        self._bootstrap = BootstrapDriver(parts, deps, self._listeners, self._pair, recovered, self._discovery)
+        self._peers = PeerHandler(parts, deps, self._store, self._handshake, self._bootstrap)
         self._notices = Notices(parts.node, deps, parts.operator)
         self._reload = Reload(parts, deps, read_again, self._pair.public, self._manager)
         self._node.start(self._me, identity.boot, recovered, clock())
@@ -238,7 +238,7 @@ class Daemon:
         self._reserve.renew(clock())
         return machine
 
-    def _make_ports(self, identity: Identity) -> Deps:
+    def _make_deps(self, identity: Identity) -> Deps:
         settings, log, resolver = self._settings, self._log, Resolver()
         roster = Roster(self._pair.public, contacts_in(settings), moved_in(settings), new_keys_in(settings))
         return Deps(
@@ -248,7 +248,7 @@ class Daemon:
             writer=self._small_writes,
             links=PeerLinks(
                 self._peer_sockets,
-                self._doors.gate,
+                self._listeners.gate,
                 roster,
                 resolver,
                 self._observed,
@@ -272,8 +272,8 @@ class Daemon:
             open_state=self._open_state,
             start_gateway=partial(start_process, settings.data_dir),
             watch=lambda thing, begins: (self._poller.register if begins else self._poller.unregister)(thing),
-            delegated_acl=self._told,
-            on_event=self._fact,
+            delegated_acl=self._delegated_acl,
+            on_event=self._on_event,
             metrics=self._metrics,
         )
 
@@ -302,8 +302,8 @@ class Daemon:
         poller = self._poller
         for pollable in (self._peer_sockets, self._client_socket, self._wakeup):
             poller.register(pollable)
-        if self._told is not None:
-            poller.register(self._told.pipe)
+        if self._delegated_acl is not None:
+            poller.register(self._delegated_acl.pipe)
         self._log.info(
             "ready",
             server=self._me,
@@ -338,7 +338,7 @@ class Daemon:
         self._gateway.close()
         self._groups.close()
         self._discovery.close()
-        self._founders.close()
+        self._bootstrap.close()
         self._clients.api.saving.close()
         self._care.scrubbing.close()
         self._files.pace.stop()
@@ -358,7 +358,7 @@ class Daemon:
             self._files.close()
             self._snapshots.close()
         finally:
-            self._doors.close()
+            self._listeners.close()
 
     def _sleep(self) -> float:
         behind = self._node.machine.applied < self._node.committed and self._node.behind
@@ -393,11 +393,11 @@ class Daemon:
             self._gateway.take_in(clock())
         if self._groups.servers:
             self._groups.take_in(ready, clock())
-        if self._told is not None and self._told.pipe in ready:
-            self._told.take_in()
+        if self._delegated_acl is not None and self._delegated_acl.pipe in ready:
+            self._delegated_acl.take_in()
             self._clients.awake = True
-            if self._told.pipe.ended:  # the parent has exited, so this process exits too
-                self._poller.unregister(self._told.pipe)
+            if self._delegated_acl.pipe.ended:  # the parent has exited, so this process exits too
+                self._poller.unregister(self._delegated_acl.pipe)
         if ready:
             now = clock()
         if now >= self._node.next_deadline:
@@ -436,13 +436,13 @@ class Daemon:
             self._groups.tick(now)
             if self._belonging is not None:
                 self._belonging.tick(now)
-        if self._told is not None:
-            self._told.tick()
+        if self._delegated_acl is not None:
+            self._delegated_acl.tick()
         self._peers.pass_snapshots(now)
         self._peers.tick(now)
         self._notices.turn(now)
-        if self._doors.health is not None:
-            self._doors.health.turn(self._node, now)
+        if self._listeners.health is not None:
+            self._listeners.health.turn(self._node, now)
         self._care.tick(now)
         self._log_disk_space()
 
@@ -477,20 +477,20 @@ class Daemon:
 
     # --- logs and metrics ---------------------------------------------------------------------------------------------
 
-    def _fact(self, fact: LogEvent) -> None:
-        self._told_full |= fact.name == "disk full"
-        log_event(self._log, fact.name, **fact.values)
+    def _on_event(self, event: LogEvent) -> None:
+        self._logged_disk_full |= event.name == "disk full"
+        log_event(self._log, event.name, **event.values)
 
     def _log_disk_space(self) -> None:
         """Log when the disk becomes full (or is full at startup), and when it has space again."""
         full = self._node.disk_full
-        if full and not self._told_full:
+        if full and not self._logged_disk_full:
             log_event(
                 self._log, "disk full", error=f"no space left for {self._settings.data_dir}: free some on its disk"
             )
-        elif self._told_full and not full:
+        elif self._logged_disk_full and not full:
             self._log.info("disk has space again")
-        self._told_full = full
+        self._logged_disk_full = full
 
     def _metrics(self) -> dict[str, str | int | float | bool]:
         return {

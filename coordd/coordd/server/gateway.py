@@ -58,12 +58,12 @@ class _Traffic:
         self.waits = RequestQuota(MAX_WAITING, f"reads of {name} that wait for a change")
         self.accepted = AcceptedTokens()
 
-    def caller(self, token: str, connection: bytes, *, judged: bool) -> Caller:
+    def caller(self, token: str, connection: bytes, *, acl_enabled: bool) -> Caller:
         """Return the caller whose quota a request counts against. This cluster can't validate a
         remote token, so a token gets its own quota only after the remote datacenter has accepted
         it."""
         over = OF_CONNECTION, connection
-        if not judged:
+        if not acl_enabled:
             return (over,)
         return over, (OF_TOKEN, token) if token and token in self.accepted else (UNAUTHENTICATED, "")
 
@@ -102,7 +102,7 @@ class GatewayProcess:
         self._version = -1
         self._joined: dict[str, tuple[DatacenterRow, gateway.Joined]] = {}
         self._lines: dict[str, gateway.LinkStatus] = {}
-        self._told_at = 0.0
+        self._status_at = 0.0
         self._restarts = Restarts()
         self._numbers = 0
         self._waiting: dict[int, _Waiting] = {}
@@ -140,7 +140,7 @@ class GatewayProcess:
         self._numbers += 1
         remote_query = unwrap_forwarded(body)
         quota = traffic.waits if isinstance(remote_query, Read) and remote_query.waits else traffic.requests
-        caller = traffic.caller(token, waiter.connection, judged=self._node.machine.acl_enabled)
+        caller = traffic.caller(token, waiter.connection, acl_enabled=self._node.machine.acl_enabled)
         size = max(waiter.size, decoded_size(remote_query))  # the gateway keeps it decoded
         release: Callable[[], None] = partial(quota.finish, caller, size) if waiter.connection else lambda: None
         proved = token if isinstance(remote_query, Read | Write) else ""
@@ -181,11 +181,11 @@ class GatewayProcess:
         for pending in self.waiting.remove_all(connection):
             self._forget(pending)
 
-    def _forget(self, one: _Waiting) -> None:
-        del self._waiting[one.number]
-        one.release()
+    def _forget(self, pending: _Waiting) -> None:
+        del self._waiting[pending.number]
+        pending.release()
         if self._pipe is not None:
-            self._pipe.send(gateway.encode_gateway(gateway.Forget(one.number)))
+            self._pipe.send(gateway.encode_gateway(gateway.Forget(pending.number)))
 
     def datacenters(self, *, groups: bool = False) -> tuple[DatacenterInfo, ...]:
         """Return the joined datacenters, nearest first. With `groups`, include Raft groups."""
@@ -281,7 +281,7 @@ class GatewayProcess:
                         self._waiting[number].traffic.refused += 1
                     self._answer(number, failure)
                 case gateway.StatusReport(lines):
-                    self._told(lines, now)
+                    self._handle_status(lines, now)
                 case gateway.GatewayRequest(number, body):
                     self._own(number, body, now)
         if self._pipe.ended:
@@ -309,7 +309,7 @@ class GatewayProcess:
             return
         if self._process is not None and self._process.poll() is not None:
             self._lose(now, "it has ended")
-        elif now - self._told_at > _SILENT_SECONDS:
+        elif now - self._status_at > _SILENT_SECONDS:
             self._lose(now, "it hangs")
         late = [number for number, pending in self._waiting.items() if pending.waiter.deadline <= now]
         for number in late:
@@ -337,7 +337,7 @@ class GatewayProcess:
             self._lose(now, f"it can't be started: {error}")
             return
         self.starts += 1
-        self._told_at = now
+        self._status_at = now
         self._watch(self, True)
         self._configure()
 
@@ -361,8 +361,8 @@ class GatewayProcess:
             joined = tuple(remote for _, remote in self._joined.values())
             self._pipe.send(gateway.encode_gateway(gateway.Configure(joined, self._leads)))
 
-    def _told(self, lines: tuple[gateway.LinkStatus, ...], now: float) -> None:
-        self._told_at = now
+    def _handle_status(self, lines: tuple[gateway.LinkStatus, ...], now: float) -> None:
+        self._status_at = now
         for line in lines:
             unsettled = not line.up and not line.fault  # still connecting, so the link is not lost
             if line.name not in self._joined or unsettled:

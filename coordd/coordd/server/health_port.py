@@ -24,7 +24,7 @@ _CONNECTIONS = 32
 _BACKLOG = 128
 """Connections that the kernel holds while the loop is busy or has not started yet."""
 _MAX_BYTES = 2048
-_PATIENCE_SECONDS = 2.0
+_REQUEST_TIMEOUT_SECONDS = 2.0
 
 
 def find_obstacle(node: Role, now: float) -> str:
@@ -100,7 +100,7 @@ class HealthPort:
         try:
             chunk = caller.connection.recv(_MAX_BYTES)
         except BlockingIOError:
-            return now - caller.since > _PATIENCE_SECONDS
+            return now - caller.since > _REQUEST_TIMEOUT_SECONDS
         except OSError:
             return True
         caller.heard.extend(chunk)

@@ -23,7 +23,7 @@ class Listeners:
         self.secret = cluster_secret(settings)
         if settings.secret_file and (warning := exposure(settings.secret_file)):
             log.warning(warning)
-        self.tells_refused = self.secret is None
+        self.logs_refused_keys = self.secret is None
         """Whether rejected keys are logged. Off while servers with a shared secret bootstrap: they
         learn the membership at different times, and briefly reject each other."""
         self.context = open_context(threads=2)
@@ -31,7 +31,7 @@ class Listeners:
         self._opened: list[PeerSockets | ClientSocket | Gate | HealthPort] = []
         self.health: HealthPort | None = None
         try:
-            self.gate = Gate(self.context, self._tell_refused)
+            self.gate = Gate(self.context, self._log_refused_key)
             self._opened.append(self.gate)
             self.gate.accept(contact.public_key for contact in contacts_in(settings))
             raft_address, client_address = (
@@ -54,10 +54,10 @@ class Listeners:
             self.close()
             raise
 
-    def _tell_refused(self, door: str, key: str) -> None:
+    def _log_refused_key(self, listener: str, key: str) -> None:
         """Log a refused key. The gate calls this on its own thread."""
-        if self.tells_refused:
-            self._log.warning("key refused", door=door, key=key)
+        if self.logs_refused_keys:
+            self._log.warning("key refused", door=listener, key=key)
 
     def close(self) -> None:
         for opened in reversed(self._opened):  # the sockets use the gate, so it is closed after them

@@ -108,7 +108,7 @@ def run(
         daemon = Daemon(fit(settings), log, read_again, manager, parent)
     except CoorddError as error:
         return _refuse(error)
-    _obey_signals(daemon, manager)
+    _install_signal_handlers(daemon, manager)
     created(daemon)
     sys.setswitchinterval(_SWITCH_SECONDS)
     tune_gc()
@@ -149,8 +149,8 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     return options
 
 
-def _check(settings: ServerSettings, doubts: list[str], *, with_files: bool) -> int:
-    for warning in doubts:
+def _check(settings: ServerSettings, warnings: list[str], *, with_files: bool) -> int:
+    for warning in warnings:
         sys.stderr.write(f"note: {warning}\n")
     problems = [*_problems(settings, with_files)]
     for problem in problems:
@@ -216,7 +216,7 @@ def _exit_code(error: CoorddError) -> int:
     return next((code for kind, code in codes.items() if isinstance(error, kind)), 3)
 
 
-def _obey_signals(daemon: "Daemon", manager: ServiceManager) -> None:
+def _install_signal_handlers(daemon: "Daemon", manager: ServiceManager) -> None:
     stopping = False
 
     def obey(number: int, frame: FrameType | None) -> None:

@@ -15,11 +15,11 @@ _ANSWER_SECONDS = 3.0
 _LEADERLESS_SECONDS = 5.0
 """How long this server may lack a leader before it is logged. Most elections take less."""
 _AGAIN_SECONDS = 60.0
-_LOOK_SECONDS = 10.0
+_NAME_CHECK_SECONDS = 10.0
 """Interval between checks of the servers' host names."""
 
 
-def tell_changes(
+def log_config_differences(
     log: Log, settings: ServerSettings, me: ServerId, public_key: str, configuration: Configuration | None
 ) -> None:
     """Log at startup which addresses and keys differ from those in the cluster's configuration."""
@@ -45,31 +45,31 @@ class Notices:
         """Since when this server lacks a configuration or a leader, or None."""
         self._next_step = ""
         """The advice that was logged last."""
-        self._tell_at = 0.0
+        self._warn_at = 0.0
         self._access_on = True
         """Whether access control was on when it was last checked."""
         self._lost_names: list[str] = []
-        self._look_at = 0.0
+        self._check_names_at = 0.0
 
     def turn(self, now: float) -> None:
         if self._has_tokens and self._node.machine.acl_enabled != self._access_on:
-            self._tell_access()
-        if now >= self._look_at:
-            self._look_at = now + _LOOK_SECONDS
-            self._tell_lost_names()
+            self._warn_if_acl_disabled()
+        if now >= self._check_names_at:
+            self._check_names_at = now + _NAME_CHECK_SECONDS
+            self._warn_unresolved_names()
         configuration = self._node.configuration
         if configuration is not None and not misses_leader(self._node.raft.replica, now):
             self._since = None
             return
         if self._since is None:
-            self._since, self._tell_at = now, now + _LEADERLESS_SECONDS
+            self._since, self._warn_at = now, now + _LEADERLESS_SECONDS
         if configuration is None:
-            self._tell_next_step(now - self._since)
-        elif now >= self._tell_at and configuration.member(self._node.raft.replica.me):
-            self._tell_at = now + _AGAIN_SECONDS
-            self._tell_unreached([member.id for member in configuration.members])
+            self._log_next_step(now - self._since)
+        elif now >= self._warn_at and configuration.member(self._node.raft.replica.me):
+            self._warn_at = now + _AGAIN_SECONDS
+            self._warn_unreachable([member.id for member in configuration.members])
 
-    def _tell_access(self) -> None:
+    def _warn_if_acl_disabled(self) -> None:
         """Warn if ACLs are disabled. Waits until the state has caught up, because a new server's
         state is empty."""
         replica = self._node.raft.replica
@@ -82,13 +82,13 @@ class Notices:
                 "`coordctl acl default deny`"
             )
 
-    def _tell_lost_names(self) -> None:
+    def _warn_unresolved_names(self) -> None:
         before, self._lost_names = self._lost_names, self._operator.overview.lost_names()
         for text in self._lost_names:
             if text not in before:
                 self._log.warning(text, advice="give the name an address, or use `coordctl operator raft move-peer`")
 
-    def _tell_next_step(self, waited: float) -> None:
+    def _log_next_step(self, waited: float) -> None:
         """Log the operator's next step whenever it changes."""
         if not self._operator.knows_cluster and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
             return
@@ -96,7 +96,7 @@ class Notices:
             self._next_step = text
             self._log.warning(text)
 
-    def _tell_unreached(self, members: list[ServerId]) -> None:
+    def _warn_unreachable(self, members: list[ServerId]) -> None:
         others = [member for member in members if member != self._node.raft.replica.me]
         unreached = sorted(map(server_name, set(others) - self._links.connected(others)))
         self._log.warning(

@@ -35,14 +35,14 @@ _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot, SnapshotChunk)
 
 class PeerHandler:
     def __init__(
-        self, parts: Parts, deps: Deps, store: LogStore, handshake: Handshake, founders: BootstrapDriver
+        self, parts: Parts, deps: Deps, store: LogStore, handshake: Handshake, bootstrap: BootstrapDriver
     ) -> None:
         self._me = deps.me
         self._node = parts.node
         self._links = deps.links
         self._roster = deps.roster
         self._handshake = handshake
-        self._founders = founders
+        self._bootstrap = bootstrap
         self._snapshots = parts.snapshots
         self._care = parts.care
         self._heartbeats = parts.heartbeats
@@ -50,10 +50,10 @@ class PeerHandler:
         self._store = store
         self._log = deps.log
         parts.node.on_configuration = self.configuration_changed
-        self._strangers: set[str] = set()
+        self._logged_foreign: set[str] = set()
         """Keys that sent messages for another cluster or incarnation, each logged once. Only
         servers with accepted keys get this far."""
-        self._told_removed = False
+        self._logged_removal = False
 
     def take_in(self, clock: Callable[[], float]) -> None:
         """Handle received messages.
@@ -71,10 +71,10 @@ class PeerHandler:
             self._handshake.heard(key, message)
             return
         if isinstance(message, BootstrapEnvelope):
-            self._founders.heard(key, message, now)
+            self._bootstrap.heard(key, message, now)
             return
         if message.receiver != self._me:
-            self._stranger(key, cluster)
+            self._drop_foreign(key, cluster)
             return
         if not self._roster.configured and not self._store.identity.cluster_id:
             if not isinstance(message, _FROM_LEADER):
@@ -83,7 +83,7 @@ class PeerHandler:
                 return
             self._links.cluster_id = self._links.cluster_id or cluster
         if cluster != self._links.cluster_id:
-            self._stranger(key, cluster)
+            self._drop_foreign(key, cluster)
             return
         match message:
             case SnapshotChunk():
@@ -99,11 +99,11 @@ class PeerHandler:
             case _:
                 self._node.receive(message, now)
 
-    def _stranger(self, key: str, cluster: str) -> None:
+    def _drop_foreign(self, key: str, cluster: str) -> None:
         self._observed.dropped += 1
-        if key in self._strangers:
+        if key in self._logged_foreign:
             return
-        self._strangers.add(key)
+        self._logged_foreign.add(key)
         self._log.warning("message of another cluster or life", server=self._roster.name_of(key), cluster=cluster)
 
     def pass_snapshots(self, now: float) -> None:
@@ -118,7 +118,7 @@ class PeerHandler:
 
     def tick(self, now: float) -> None:
         """Run periodic work: bootstrap, handshakes and connections."""
-        self._founders.turn(now)
+        self._bootstrap.turn(now)
         self._handshake.turn(now)
         self._links.turn(now)
         others = [member.id for member in self._node.members if member.id != self._me]
@@ -139,7 +139,7 @@ class PeerHandler:
             self._links.cluster_id = configurations[-1].cluster_id
             self._store.join(self._links.cluster_id)
             removed = was_removed(self._me, [known for at, known in replica.configurations if at <= committed])
-            if removed and not self._told_removed:
+            if removed and not self._logged_removal:
                 self._log.warning("removed", cluster=self._links.cluster_id, advice="stop this server")
-            self._told_removed = removed
+            self._logged_removal = removed
         self._links.follow_roster()

@@ -93,7 +93,9 @@ def add(rows: Rows, command: AddGroup) -> Done:
         raise Refused("busy", f"at most {MAX_GROUPS} groups can be beside a cluster")
     known = rows.configuration
     number = _free_number(known.members if known is not None else (), taken)
-    servers = tuple(_beside(member, number) for member in known.members if member.voter) if known is not None else ()
+    servers = (
+        tuple(_server_in_group(member, number) for member in known.members if member.voter) if known is not None else ()
+    )
     if not servers:
         raise Refused("conflict", "this cluster has no servers yet")
     if high := next(
@@ -120,7 +122,7 @@ def _free_number(members: tuple[Member, ...], taken: set[int]) -> int:
     raise Refused("conflict", "the ports of servers on one host are too close to each other for another group")
 
 
-def _beside(member: Member, number: int) -> ServerElsewhere:
+def _server_in_group(member: Member, number: int) -> ServerElsewhere:
     return ServerElsewhere(address_of(member.client_address, number), member.public_key)
 
 

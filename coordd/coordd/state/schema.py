@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, NamedTuple, get_args, get_type_hints
 
 from coordd.messages.levels import FIRST
 from coordd.state.access import schema as access
-from coordd.state.datacenters.schema import AsideRow, CopyDoubtRow, CopyRow
+from coordd.state.datacenters.schema import ConflictRow, CopyDoubtRow, CopyRow
 from coordd.state.file.tables import Table
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvDelayRow, KvRow
 
@@ -460,7 +460,7 @@ class Tables:
     check_times: Annotated[Table[CheckTimeRow], Facts(key=2, since=7, archived="state", refers=("node, id", "checks"))]
     copies: Annotated[Table[CopyRow], Facts(since=7)]
     copy_doubts: Annotated[Table[CopyDoubtRow], Facts(key=2, since=7)]
-    kept_aside: Annotated[Table[AsideRow], Facts(key=2, since=7)]
+    kept_aside: Annotated[Table[ConflictRow], Facts(key=2, since=7)]
     timeline: Annotated[Table[TimelineRow], Facts(key=2, since=7)]
     clock: Annotated[Table[ClockRow], Facts(since=7)]
     groups: Annotated[Table[GroupRow], Facts(since=8)]

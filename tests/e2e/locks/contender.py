@@ -116,7 +116,7 @@ class Turn:
         ]
         self._note()
 
-    def _go_on(self, lock: AsyncLock) -> None:
+    def _resume(self, lock: AsyncLock) -> None:
         """Until when it may rely on the lock now."""
         now = clock()
         if left := lock.left:
@@ -140,7 +140,7 @@ class Turn:
         if self._chance.random() < 0.01:
             for _ in range(self._chance.randrange(20)):
                 await asyncio.sleep(TTL / 10)
-                self._go_on(lock)
+                self._resume(lock)
         await self._write()
 
     async def _write(self, *, given_back: bool = False) -> None:

@@ -218,7 +218,7 @@ class Shelf:
     def adopt(self, snapshot: SnapshotMeta) -> str:
         return self.arrived
 
-    def set_aside(self, state_file: str) -> None:
+    def save_conflict(self, state_file: str) -> None:
         self.files.quarantine(state_file)
 
     def open(self, state_file: str, then: Callable[[Machine], None], full: Callable[[DiskFullError], None]) -> None:

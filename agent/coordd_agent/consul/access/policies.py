@@ -293,9 +293,7 @@ ENDPOINTS = (
         ACL_READ,
         takes=AclTemplateVariables,
     ),
-    Endpoint(
-        "GET", "/v1/acl/roles", _roles, "All roles", parameters=(Parameter("policy", "Filter by policy ID"),)
-    ),
+    Endpoint("GET", "/v1/acl/roles", _roles, "All roles", parameters=(Parameter("policy", "Filter by policy ID"),)),
     Endpoint("PUT", "/v1/acl/role", _create_role, "Create a role", ACL_WRITE, takes=AclRole),
     Endpoint("GET", "/v1/acl/role/{id}", _role_by_id, "One role"),
     Endpoint("PUT", "/v1/acl/role/{id}", _change_role, "Change a role", ACL_WRITE, takes=AclRole),

@@ -12,7 +12,7 @@ from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd_agent.consul.endpoint import Request
 
 HIDDEN = "<hidden>"
-NOBODY = TokenInfo(ANONYMOUS, "Anonymous Token", (), False, 1, 1)
+DEFAULT_ANONYMOUS_TOKEN = TokenInfo(ANONYMOUS, "Anonymous Token", (), False, 1, 1)
 """The anonymous token in its default state."""
 
 
@@ -48,6 +48,6 @@ async def vault_of(request: Request) -> Vault:
     """Return the vault for the caller. The servers can't decide this, as they know no secrets."""
     if not (await request.cluster.authorizer()).allows("acl", "", "write"):
         return Vault(b"", "", "", shows=False)
-    own = next(iter((await request.cluster.find(OwnToken(), Tokens)).tokens), NOBODY)
+    own = next(iter((await request.cluster.find(OwnToken(), Tokens)).tokens), DEFAULT_ANONYMOUS_TOKEN)
     key = unseal_key(own.details.key, request.token) if own.details.key else b""
     return Vault(key, own.accessor, request.token, shows=True)

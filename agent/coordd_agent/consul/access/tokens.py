@@ -19,7 +19,7 @@ from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access.expanded import expanded, may_write_acl
 from coordd_agent.consul.access.schemas import AclLink, AclToken, GivenToken
-from coordd_agent.consul.access.secrets import HIDDEN, NOBODY, vault_of
+from coordd_agent.consul.access.secrets import DEFAULT_ANONYMOUS_TOKEN, HIDDEN, vault_of
 from coordd_agent.consul.access.shared import (
     ACL_WRITE,
     NOT_FOUND,
@@ -67,7 +67,7 @@ def token_document(one: TokenInfo, secret: str) -> AclToken:
             expiration_time=time_text(details.expires) if details.expires else "",
             create_time=time_text(details.created),
             # The anonymous token always exists, but is stored only once it is modified.
-            create_index=NOBODY.create_index if one.accessor == ANONYMOUS else one.create_index,
+            create_index=DEFAULT_ANONYMOUS_TOKEN.create_index if one.accessor == ANONYMOUS else one.create_index,
             modify_index=one.modify_index,
         )
     )
@@ -106,7 +106,7 @@ def _with_anonymous(found: Tokens) -> tuple[TokenInfo, ...]:
     """Add the anonymous token, which always exists. It is only stored once it has been modified."""
     if any(token.accessor == ANONYMOUS for token in found.tokens):
         return found.tokens
-    return (NOBODY, *found.tokens)
+    return (DEFAULT_ANONYMOUS_TOKEN, *found.tokens)
 
 
 async def _token(request: Request) -> Read[AclToken]:
@@ -161,7 +161,7 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
         return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about)
 
     def show(found: Tokens) -> Json:
-        own = found.tokens[0] if found.tokens else NOBODY
+        own = found.tokens[0] if found.tokens else DEFAULT_ANONYMOUS_TOKEN
         return token_document(own, ANONYMOUS if own.accessor == ANONYMOUS else request.token)
 
     return Read(OwnToken(), show)
@@ -230,7 +230,7 @@ async def _change(request: Request) -> Answer[AclToken]:
     old = await _found(request, accessor)
     if old is None and accessor != ANONYMOUS:
         raise HttpError(404, f'Cannot find token "{accessor}"')
-    old = old or NOBODY
+    old = old or DEFAULT_ANONYMOUS_TOKEN
     vault = await vault_of(request)
     secret = vault.secret_of(old)
     if payload.secret_id not in ("", HIDDEN, secret):

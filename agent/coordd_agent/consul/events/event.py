@@ -113,7 +113,11 @@ def _matches(pattern: str, names: Iterable[str]) -> bool:
         return False
 
 
-_FILTERS = (("node", "nodes whose name matches"), ("service", "nodes with a matching service"), ("tag", "a matching service tag"))
+_FILTERS = (
+    ("node", "nodes whose name matches"),
+    ("service", "nodes with a matching service"),
+    ("tag", "a matching service tag"),
+)
 
 ENDPOINTS = (
     Endpoint(

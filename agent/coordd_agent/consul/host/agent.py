@@ -266,11 +266,11 @@ def _set_token(request: Request) -> Answer:
 
 WRITE = Access("agent", "agent", "write")
 OPERATOR_READ, OPERATOR_WRITE = Access("agent", "operator"), Access("agent", "operator", "write")
-ANYBODY = Access("anybody", why="it is the same for every agent")
+NO_PERMISSION_NEEDED = Access("anybody", why="it is the same for every agent")
 
 ENDPOINTS = (
     Endpoint("GET", "/v1/agent/self", _self, "Name, version and settings of this agent", READ),
-    Endpoint("GET", "/v1/agent/version", _version, "Version of the API", ANYBODY),
+    Endpoint("GET", "/v1/agent/version", _version, "Version of the API", NO_PERMISSION_NEEDED),
     Endpoint("GET", "/v1/agent/host", _host, "Memory, CPUs and disks of this host", OPERATOR_READ),
     Endpoint(
         "GET",

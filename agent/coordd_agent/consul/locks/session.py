@@ -199,7 +199,9 @@ async def _renew(request: Request) -> Answer[list[Session]]:
 
 ENDPOINTS = (
     Endpoint("PUT", "/v1/session/create", _create, "Create a session", takes=_Create),
-    Endpoint("PUT", "/v1/session/destroy/{id}", _destroy, "Destroy a session: its locks are released or its keys deleted"),
+    Endpoint(
+        "PUT", "/v1/session/destroy/{id}", _destroy, "Destroy a session: its locks are released or its keys deleted"
+    ),
     Endpoint("PUT", "/v1/session/renew/{id}", _renew, "Renew a session's TTL", general=True),
     Endpoint("GET", "/v1/session/info/{id}", _info, "One session"),
     Endpoint("GET", "/v1/session/node/{node}", _of_node, "The sessions of a node"),

@@ -338,9 +338,7 @@ ENDPOINTS = (
         parameters=(_CAS,),
         takes=_Settings,
     ),
-    Endpoint(
-        "GET", "/v1/operator/autopilot/health", _show_health, "Server health; 429 if any is unhealthy", _READ
-    ),
+    Endpoint("GET", "/v1/operator/autopilot/health", _show_health, "Server health; 429 if any is unhealthy", _READ),
     Endpoint("GET", "/v1/operator/autopilot/state", _show_state, "Server health and roles", _READ),
     Endpoint("GET", "/v1/operator/usage", _usage, "How many nodes, services and instances there are"),
     Endpoint("GET", "/v1/operator/keyring", _keyring, "There is none", Access("agent", "keyring")),

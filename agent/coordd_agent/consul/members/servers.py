@@ -34,12 +34,12 @@ _LEADER_S = 3.0
 async def _servers(request: Request) -> Answer:
     try:
         async with asyncio.timeout(_LEADER_S):
-            return await _told_by_leader(request)
+            return await _status_from_leader(request)
     except (NoLeaderError, TimedOutError, TimeoutError):
         return await _without_leader(request)
 
 
-async def _told_by_leader(request: Request) -> Answer:
+async def _status_from_leader(request: Request) -> Answer:
     """Return the servers as the leader sees them, with their progress. Raises: NoLeaderError."""
     servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
     leader = next((server for server in servers if server.leader), None)

@@ -301,5 +301,11 @@ ENDPOINTS = (
         Access("cluster", "service", named="gateway"),
     ),
     Endpoint("GET", "/v1/catalog/node/{node}", _node, "A node and the services on it", parameters=(FILTER,)),
-    Endpoint("GET", "/v1/catalog/node-services/{node}", _node_services, "A node with its services as a list", parameters=(FILTER,)),
+    Endpoint(
+        "GET",
+        "/v1/catalog/node-services/{node}",
+        _node_services,
+        "A node with its services as a list",
+        parameters=(FILTER,),
+    ),
 )

@@ -54,7 +54,7 @@ class BootstrapDriver:
         self,
         parts: Parts,
         deps: Deps,
-        doors: Listeners,
+        listeners: Listeners,
         pair: KeyPair,
         recovered: Recovered,
         discovery: ServerDiscovery,
@@ -67,7 +67,7 @@ class BootstrapDriver:
         self._links = links
         self._roster = deps.roster
         self._operator = operator
-        self._doors = doors
+        self._listeners = listeners
         self._log = deps.log
         self._now = 0.0
         self._resend_at = 0.0
@@ -82,10 +82,10 @@ class BootstrapDriver:
         self._participant.wanted = me.name in settings.expected_names
         operator.awaited = lambda: self._participant.missing
         self._join_port: JoinPort | None = None
-        if doors.meeting is not None:
+        if listeners.meeting is not None:
             self._join_port = JoinPort(
                 deps,
-                doors,
+                listeners,
                 pair,
                 self._participant,
                 operator,
@@ -157,7 +157,7 @@ class BootstrapDriver:
         """Initialize the log with the agreed configuration, and report the outcome to the
         operator."""
         if self._node.configuration is not None:
-            self._doors.tells_refused = True
+            self._listeners.logs_refused_keys = True
             if self._operator.bootstrap_asked:
                 self._operator.bootstrapped()
         elif self._participant.configuration is not None:

@@ -62,7 +62,7 @@ class JoinPort:
     def __init__(
         self,
         deps: Deps,
-        doors: Listeners,
+        listeners: Listeners,
         pair: KeyPair,
         talk: BootstrapParticipant,
         operator: Operator,
@@ -78,16 +78,16 @@ class JoinPort:
           "".
         - `told` handles a server list received from another server.
         """
-        assert doors.meeting is not None
-        assert doors.secret is not None
-        self._socket = doors.meeting
-        self._secret = doors.secret
+        assert listeners.meeting is not None
+        assert listeners.secret is not None
+        self._socket = listeners.meeting
+        self._secret = listeners.secret
         self._pair = pair
         self._proof = self._secret.prove(pair.public)
         seeds = map(split_seed, deps.settings.seeds)
         self._seeds = [(other, address) for other, address in seeds if other != deps.settings.name]
         self._resolver = deps.resolver
-        self._context = doors.context
+        self._context = listeners.context
         self._participant = talk
         self._operator = operator
         self._here = here

@@ -29,22 +29,22 @@ class Belonging:
         node: Node,
         settings: GroupSettings,
         propose: Callable[[Command, Waiter, float], None],
-        told: DelegatedAcl,
+        delegated_acl: DelegatedAcl,
     ) -> None:
         root = settings.first_cluster
         servers = tuple(ServerElsewhere(server.address, server.public_key) for server in root.servers)
         self._command = BelongTo(root.name, root.cluster_id, servers, settings.cluster_name, root.token)
         self._node = node
         self._propose = propose
-        self._look_at = self._hand_over_at = 0.0
-        self._told = told
+        self._check_at = self._hand_over_at = 0.0
+        self._delegated_acl = delegated_acl
 
     def tick(self, now: float) -> None:
         """Check once a second, if this server is leader."""
-        if now < self._look_at or not self._node.ready:
+        if now < self._check_at or not self._node.ready:
             return
-        self._look_at = now + _PAUSE_SECONDS
-        if self._told.is_silent and now >= self._hand_over_at:
+        self._check_at = now + _PAUSE_SECONDS
+        if self._delegated_acl.is_silent and now >= self._hand_over_at:
             self._hand_over_at = now + _HAND_OVER_SECONDS
             self._node.transfer(None, now)
             return

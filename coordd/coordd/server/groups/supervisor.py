@@ -214,12 +214,12 @@ class Groups:
         *,
         wake: Callable[[], None],
         start: Start,
-        tell_permissions: Callable[[Request, Callable[[ReplyBody], None], float], None],
+        send_permissions: Callable[[Request, Callable[[ReplyBody], None], float], None],
     ) -> None:
         """Create the supervisor. No process is started yet.
 
         - `wake` makes the loop call `turn`.
-        - `tell_permissions` resolves a token for a group's server.
+        - `send_permissions` resolves a token for a group's server.
         """
         self._node = node
         self._directory = directory = deps.settings.data_dir / DIRECTORY
@@ -227,7 +227,7 @@ class Groups:
         self._log = deps.log
         self._start = start
         self._watch = deps.watch
-        self._tell_permissions = tell_permissions
+        self._send_permissions = send_permissions
         self._helper = WorkerThread("groups", wake)
         self.servers: dict[str, _Server] = {}
         """By directory name. Empty in a cluster without groups."""
@@ -250,7 +250,7 @@ class Groups:
                 continue
             for frame in pipe.receive():
                 request = decode_request(frame)
-                self._tell_permissions(request, partial(_reply, pipe, request.id), now)
+                self._send_permissions(request, partial(_reply, pipe, request.id), now)
             if pipe.ended:
                 self._watch(pipe, False)
 
@@ -264,7 +264,7 @@ class Groups:
         for directory, server in self.servers.items():
             if server.child is not None and server.child.pipe.unsent:
                 server.child.pipe.flush()
-            self._look_after(directory, server, now)
+            self._supervise(directory, server, now)
 
     def stop(self, now: float) -> None:
         """Ask all children to exit, because this server is shutting down."""
@@ -325,7 +325,7 @@ class Groups:
     def _not_deleted(self, error: Exception) -> None:
         self._log.warning("the folder of a removed group can't be deleted", reason=str(error))
 
-    def _look_after(self, directory: str, server: _Server, now: float) -> None:
+    def _supervise(self, directory: str, server: _Server, now: float) -> None:
         if server.starting:
             return
         if server.child is None:

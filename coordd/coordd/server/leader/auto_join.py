@@ -133,7 +133,7 @@ _MAX_GREETINGS = 16
 """Maximum number of tracked servers, by name."""
 _FORGET_SECONDS = 10.0
 """After this long without a greeting, a server has either joined or gone."""
-_TELL_AGAIN_SECONDS = 600.0
+_LOG_INTERVAL_SECONDS = 600.0
 
 
 class Admissions:
@@ -184,14 +184,14 @@ class Admissions:
         for name in [name for name, (_, at) in self._greeted.items() if now - at > _FORGET_SECONDS]:
             del self._greeted[name]
             self._reasons.pop(name, None)
-        self._logged = {text: at for text, at in self._logged.items() if now - at < _TELL_AGAIN_SECONDS}
+        self._logged = {text: at for text, at in self._logged.items() if now - at < _LOG_INTERVAL_SECONDS}
         for here in new.values():
             if self._node.leading:
-                self._judge(here, now)
+                self._decide(here, now)
             else:
                 self._refuse(here.member.name, self._lost_majority(now), now)
 
-    def _judge(self, here: JoinRequest, now: float) -> None:
+    def _decide(self, here: JoinRequest, now: float) -> None:
         name, members, configuration = here.member.name, self._node.members, self._node.configuration
         servers = self._health.servers(now)
         if not servers or configuration is None:

@@ -90,9 +90,9 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
     return advice
 
 
-def _is_stable(one: Server, settings: Autopilot) -> bool:
+def _is_stable(server: Server, settings: Autopilot) -> bool:
     """Return whether a server is healthy, and has been for the required time, which may be 0."""
-    return one.stable > 0 and one.stable * 1000 >= settings.stabilization_ms
+    return server.stable > 0 and server.stable * 1000 >= settings.stabilization_ms
 
 
 def _withdraw(servers: Sequence[Server]) -> Iterator[Advice]:

@@ -251,9 +251,9 @@ class CriticalServiceTimers:
     def __init__(self) -> None:
         self._since: dict[CriticalService, float] = {}
 
-    def sync(self, found: Iterable[CriticalService], now: float) -> None:
+    def sync(self, critical: Iterable[CriticalService], now: float) -> None:
         """Sync with the services that are currently critical."""
-        self._since = {service: self._since.get(service, now) for service in found}
+        self._since = {service: self._since.get(service, now) for service in critical}
 
     def is_due(self, now: float) -> bool:
         """Return whether a service was critical for too long. Call `sync` before `due` then, since
@@ -288,12 +288,12 @@ class RestoreLeftovers:
         self._found: Leftovers | None = None
         self._since = 0.0
 
-    def due(self, found: Leftovers | None, now: float) -> ClearRestore | None:
+    def due(self, leftovers: Leftovers | None, now: float) -> ClearRestore | None:
         """Return the command that removes a batch of the leftovers, if one is due."""
-        if found is None:
+        if leftovers is None:
             return None
-        if found != self._found:
-            self._found, self._since = found, now
-        if found.restore and now - self._since < ABANDONED_SECONDS:
+        if leftovers != self._found:
+            self._found, self._since = leftovers, now
+        if leftovers.restore and now - self._since < ABANDONED_SECONDS:
             return None
-        return ClearRestore(found.restore)
+        return ClearRestore(leftovers.restore)

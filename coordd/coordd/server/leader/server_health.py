@@ -117,7 +117,7 @@ class HealthWatch:
 
     def advice(self, now: float) -> list[Advice]:
         """Return autopilot's advice, or nothing while this server does not lead."""
-        if not self._judges:
+        if not self._can_assess:
             return []
         servers = self.servers(now)
         if not servers:
@@ -126,12 +126,12 @@ class HealthWatch:
 
     def servers(self, now: float) -> list[Server]:
         """Return the leader's view of each member, or nothing while it can't assess them."""
-        if not self._judges or now - self._awake_since < REPLACED_SECONDS:
+        if not self._can_assess or now - self._awake_since < REPLACED_SECONDS:
             return []  # This server was suspended, so it could not hear the others.
         return [self._facts(member, now) for member in self._node.members]
 
     @property
-    def _judges(self) -> bool:
+    def _can_assess(self) -> bool:
         return self._node.ready and self._term == self._node.raft.replica.term
 
     def _facts(self, member: Member, now: float) -> Server:

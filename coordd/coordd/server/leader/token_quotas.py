@@ -38,8 +38,8 @@ class Shares(Generic[T]):
         self._quota.acquire(((_OF_TOKEN, accessor),), len(new))
         self._owners |= dict.fromkeys(new, accessor)
 
-    def left(self, one: T) -> None:
-        if (accessor := self._owners.pop(one, None)) is not None:
+    def left(self, id_: T) -> None:
+        if (accessor := self._owners.pop(id_, None)) is not None:
             self._quota.release(((_OF_TOKEN, accessor),))
 
     def sync(self, present: Iterable[T]) -> None:

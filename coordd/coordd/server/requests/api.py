@@ -144,21 +144,21 @@ class Api:
         except InvalidError as error:
             self._answers.answer(self._with_audit(waiter, request, source), error_body(error))
             return
-        if self._authority.told is not None and type(request.body) in _AUTHORIZED:
-            self._await_permissions(self._authority.told, request, waiter, size, source)
+        if self._authority.delegated_acl is not None and type(request.body) in _AUTHORIZED:
+            self._await_permissions(self._authority.delegated_acl, request, waiter, size, source)
         else:
             self._begin(request, waiter, size, source, now)
 
     def _await_permissions(
-        self, told: DelegatedAcl, request: wire.Request, waiter: Waiter, size: int, source: str
+        self, delegated: DelegatedAcl, request: wire.Request, waiter: Waiter, size: int, source: str
     ) -> None:
         """In a Raft group, handle a request once its token's permissions are known."""
 
         def known() -> None:
-            self._begin(request, waiter, size, source, told.clock())
+            self._begin(request, waiter, size, source, delegated.clock())
 
         try:
-            if told.knows(request.token, waiter.connection, known, waiter.size):
+            if delegated.knows(request.token, waiter.connection, known, waiter.size):
                 known()
         except BusyError as error:
             self._answers.answer(waiter, error_body(error))
@@ -173,7 +173,7 @@ class Api:
         if body is not None:
             self._answers.answer(waiter, body)
 
-    def tell_permissions(self, request: wire.Request, then: Callable[[wire.ReplyBody], None], now: float) -> None:
+    def send_permissions(self, request: wire.Request, then: Callable[[wire.ReplyBody], None], now: float) -> None:
         """Resolve a token for a Raft group's server on this host, and call `then` with the
         reply."""
         waiter = Waiter(b"", request.id, now + request.budget_ms / 1000, then=then, token=request.token)
@@ -244,7 +244,7 @@ class Api:
         if body.consistency == "default":
             self._must_lead()
         self._authority.require_state()  # the token is checked when the read is evaluated
-        if self._authority.told is not None:  # Authorize now, so that `_answer` can retry a denial.
+        if self._authority.delegated_acl is not None:  # Authorize now, so that `_answer` can retry a denial.
             self._authority.require(request.token, body.query)
         return self._reads.ask(waiter, request.token, body, now)
 
@@ -411,7 +411,7 @@ class Api:
 
     def _save(self, request: wire.Request, body: SaveRequest, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         if body.save:
-            return self.saving.go_on(body, now)
+            return self.saving.next_chunk(body, now)
         if body.stale:
             return self.saving.begin(now, whole=body.whole, stale=True)
         self._must_lead()

@@ -48,9 +48,9 @@ _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
 class Authority:
     """Resolves tokens in the node's current state or, in a Raft group, through the root cluster."""
 
-    def __init__(self, node: Node, told: DelegatedAcl | None, wall: Callable[[], float]) -> None:
+    def __init__(self, node: Node, delegated_acl: DelegatedAcl | None, wall: Callable[[], float]) -> None:
         self._node = node
-        self.told = told
+        self.delegated_acl = delegated_acl
         self._wall = wall
         self._checked_until = 0
         """The date at the last call of `has_newly_expired`."""
@@ -69,8 +69,8 @@ class Authority:
     def find(self, token: str) -> tuple[str, Authorizer] | None:
         """Return a token's accessor and authorizer, or None if it is unknown or expired. Raises:
         NoLeaderError in a Raft group that has not resolved the token."""
-        if self.told is not None:
-            return self.told.of(token)
+        if self.delegated_acl is not None:
+            return self.delegated_acl.of(token)
         machine = self._node.machine
         identity = machine.authorizer(token)
         return (
@@ -106,7 +106,7 @@ class Authority:
         """Authorize a request, and return the token's accessor and authorizer. Raises: DeniedError;
         in a Raft group also BusyError, and MovedError if the request belongs to the root
         cluster."""
-        if self.told is not None:
+        if self.delegated_acl is not None:
             if not self._node.machine.has_datacenters:
                 raise BusyError("this group is bootstrapping: try again")
             if type(item) in _ROOT_CLUSTER_ONLY:

@@ -60,7 +60,7 @@ class Saving:
         self._saves[name] = save
         return self._chunk(name, save)
 
-    def go_on(self, request: SaveRequest, now: float) -> StateChunk:
+    def next_chunk(self, request: SaveRequest, now: float) -> StateChunk:
         """Return the next chunk, or repeat the last one. Raises: NotFoundError, DamagedError,
         StorageError."""
         save = self._saves.get(request.save)

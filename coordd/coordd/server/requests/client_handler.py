@@ -137,8 +137,8 @@ class ClientHandler:
     def use(self, limits: LimitSettings) -> None:
         """Apply changed limits. Requests that already wait are kept."""
         self.proposals.limit = limits.pending_writes
-        self.watches.places.maximum, self.watches.idle = limits.watches, limits.watch_idle_ms / 1000
-        self.reads.places.maximum, self.reads.longest_wait = limits.pending_reads, limits.watch_wait_ms / 1000
+        self.watches.quota.maximum, self.watches.idle = limits.watches, limits.watch_idle_ms / 1000
+        self.reads.quota.maximum, self.reads.longest_wait = limits.pending_reads, limits.watch_wait_ms / 1000
 
     @property
     def full(self) -> bool:
@@ -167,8 +167,8 @@ class ClientHandler:
             if now < end:
                 self.reads.turn(clock)
 
-    def tell_permissions(self, request: Request, then: Callable[[ReplyBody], None], now: float) -> None:
-        self.api.tell_permissions(request, then, now)
+    def send_permissions(self, request: Request, then: Callable[[ReplyBody], None], now: float) -> None:
+        self.api.send_permissions(request, then, now)
         self.awake = True
 
     def reads_ready(self, ready: list[ReadReady]) -> None:

@@ -32,11 +32,11 @@ _FOR_NOW = frozenset(error.code for error in (BusyError, NoLeaderError, NotLeade
 _CUT = frozenset(error.code for error in (NoPathError, OutcomeUnknownError))
 
 
-def ask_source(command: FollowKeys, ask: Ask, told: Callable[[RequestError | None], None]) -> None:
+def ask_source(command: FollowKeys, ask: Ask, done: Callable[[RequestError | None], None]) -> None:
     """Request the mirror's first chunk, and call back with the error that prevents mirroring, or
     None. Raises: RequestError."""
     question = Read(ReadCopy(command.prefix, CopiedTo()))
-    ask(command.source, question, lambda reply: told(_fault(command.source, reply)))
+    ask(command.source, question, lambda reply: done(_fault(command.source, reply)))
 
 
 def _fault(source: str, reply: Reply) -> RequestError | None:

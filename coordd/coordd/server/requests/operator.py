@@ -61,7 +61,7 @@ class _Adding:
     waiter: Waiter
     contact: Contact
     request: wire.AddServerRequest
-    by_itself: bool = False
+    automatic: bool = False
     """Whether the leader admits the server automatically, without an operator."""
 
 
@@ -183,10 +183,10 @@ class Operator:
         if not self._node.ready:
             raise BusyError("the leader has just been elected and is catching up: try again")
 
-    def _admit(self, request: wire.AddServerRequest, told: Callable[[wire.ReplyBody], None], now: float) -> None:
-        self._add(request, Waiter(b"", 0, now + _ADMISSION_SECONDS, then=told), by_itself=True)
+    def _admit(self, request: wire.AddServerRequest, then: Callable[[wire.ReplyBody], None], now: float) -> None:
+        self._add(request, Waiter(b"", 0, now + _ADMISSION_SECONDS, then=then), automatic=True)
 
-    def _add(self, request: wire.AddServerRequest, waiter: Waiter, *, by_itself: bool = False) -> None:
+    def _add(self, request: wire.AddServerRequest, waiter: Waiter, *, automatic: bool = False) -> None:
         self.must_lead()
         require_newcomer(request)
         self._require_usable(request.raft_address, request.client_address)
@@ -204,7 +204,7 @@ class Operator:
             raise BusyError(f"server {request.name} is being added already: wait for that to finish")
         self._roster.expect(contact)
         self._links.follow_roster()
-        self._adding.append(_Adding(waiter, contact, request, by_itself))
+        self._adding.append(_Adding(waiter, contact, request, automatic))
 
     def _require_usable(self, *addresses: str) -> None:
         """Raise ConflictError if some server is too old for host names in these addresses."""
@@ -348,7 +348,7 @@ class Operator:
         """Continue requests that wait, and make changes that are due."""
         self._health.turn(now)
         self.overview.turn(now)
-        self._change_by_itself(now)
+        self._change_automatically(now)
         self.admissions.turn(now)
         if self._roster.vouched:
             self._asked_at = min(self._asked_at, now)
@@ -387,7 +387,7 @@ class Operator:
             self._founders.remove(waiter)
         self._log.turn(now)
 
-    def _change_by_itself(self, now: float) -> None:
+    def _change_automatically(self, now: float) -> None:
         """Make the next automatic membership change. A rejected change is retried in the next
         iteration."""
         members = self._node.members if self._node.ready else ()
@@ -463,7 +463,7 @@ class Operator:
             voter=False,
             promote=not (request.learner or request.standby),
             standby=True if request.standby else msgspec.UNSET,
-            admitted=True if adding.by_itself else msgspec.UNSET,
+            admitted=True if adding.automatic else msgspec.UNSET,
         )
         replaces = self._find(request.replaces) if request.replaces else None
         answer = self._node.change(ChangeRequested(AddServer(member, replaces), request.force), now)

@@ -31,7 +31,7 @@ from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.server.requests.watches import BlockedRead, Subscription, Watches
-from coordd.server.rpc.delegated_acl import nothing_told
+from coordd.server.rpc.delegated_acl import unresolved_token_error
 from coordd.server.rpc.quotas import RequestQuota, caller_of
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.time_slices import begin_slice, until
@@ -73,7 +73,7 @@ class Reads:
         self.authority = Authority(node, deps.delegated_acl, deps.wall)
         self._answers = deps.answers
         self._watches = watches
-        self.places = RequestQuota(deps.settings.limits.pending_reads, "waiting reads")
+        self.quota = RequestQuota(deps.settings.limits.pending_reads, "waiting reads")
         """Quota for all requests that wait here for a leader, a read index or the state."""
         self.longest_wait = deps.settings.limits.watch_wait_ms / 1000
         self._next: list[_Waiting] = []
@@ -117,16 +117,16 @@ class Reads:
     def once_sure(self, waiter: Waiter, token: str, then: Callable[[float], ReplyBody | None]) -> None:
         """Reply with `then(now)` once the token's permissions are known from a state that has all
         writes acknowledged before this call. Raises: BusyError."""
-        delegated, waiting = self.authority.told, _Waiting(waiter, then)
+        delegated, waiting = self.authority.delegated_acl, _Waiting(waiter, then)
         if delegated is None:
             self._by_index(waiting)
             return
 
         def known() -> None:
             if delegated.is_sure:
-                self._go_on(waiting, delegated.clock())
+                self._resume(waiting, delegated.clock())
             else:
-                self._answers.answer(waiter, error_body(nothing_told()))
+                self._answers.answer(waiter, error_body(unresolved_token_error()))
 
         delegated.ask(token, waiter.connection, known, waiter.size)
 
@@ -158,7 +158,7 @@ class Reads:
     def is_sure(self) -> bool:
         """Return whether a denial is final, because the permissions reflect all acknowledged
         writes."""
-        delegated = self.authority.told
+        delegated = self.authority.delegated_acl
         return self.is_current() if delegated is None else delegated.is_sure
 
     def subscribe(self, waiter: Waiter, token: str, body: Subscribe, now: float) -> None:
@@ -198,8 +198,8 @@ class Reads:
         over, now = begin_slice(clock), clock()
         while self._for_a_leader and (self._is_decided or self._for_a_leader[0][0] <= now) and not over():
             _, waiting = self._for_a_leader.popleft()
-            self.places.finish(waiting.caller, waiting.waiter.size)
-            self._go_on(waiting, clock())
+            self.quota.finish(waiting.caller, waiting.waiter.size)
+            self._resume(waiting, clock())
         if self._next:
             batch, self._next = self._next, []
             self._number += 1
@@ -210,7 +210,7 @@ class Reads:
             for confirmed in ready:
                 self._confirmed(confirmed, now)
         for pending in until(over, self._take_applied()):
-            self._go_on(pending, clock())
+            self._resume(pending, clock())
         # Watches have a time slice of their own, so that clients with many reads can't delay them.
         self.show(clock)
         return self.unfinished
@@ -237,60 +237,60 @@ class Reads:
             (index, deque(timely)) for index, batch in self._applying if (timely := self._keep_timely(batch, now))
         ]
 
-    def _keep_timely(self, asked: Iterable[_Waiting], now: float) -> list[_Waiting]:
-        for pending in asked:
+    def _keep_timely(self, batch: Iterable[_Waiting], now: float) -> list[_Waiting]:
+        for pending in batch:
             if pending.waiter.deadline <= now:
                 self._refuse(pending, TimedOutError("the deadline passed before the read was confirmed"))
-        return [pending for pending in asked if pending.waiter.deadline > now]
+        return [pending for pending in batch if pending.waiter.deadline > now]
 
     # --- the ways to an answer ----------------------------------------------------------------------------------------
 
-    def _go(self, asked: _OpenRead, now: float) -> ReplyBody | None:
-        match asked.read.consistency:
+    def _go(self, pending: _OpenRead, now: float) -> ReplyBody | None:
+        match pending.read.consistency:
             case "stale":
                 self._node.observed.reads_stale += 1
-                return self._stale(asked, now)
+                return self._stale(pending, now)
             case "default" if self._node.ready and self._node.raft.lease_valid(now):
                 self._node.observed.reads_lease += 1
-                return self._under_lease(asked, now)
+                return self._under_lease(pending, now)
             case _:
                 self._node.observed.reads_index += 1
-                self._by_index(self._wait(asked))
+                self._by_index(self._wait(pending))
                 return None
 
-    def _under_lease(self, asked: _OpenRead, now: float) -> ReplyBody | None:
+    def _under_lease(self, pending: _OpenRead, now: float) -> ReplyBody | None:
         """Answer under the lease, once all committed entries are applied here. The lease guarantees
         that there is no other leader. But a follower may have applied, and shown to clients, an
         entry that the leader has committed but not yet applied."""
         commit = self._node.raft.replica.log.commit
         if self._node.machine.applied >= commit:
-            return self._evaluate(asked, now, under_lease=True)
-        waiting = self._admit(self._wait(asked, under_lease=True))
+            return self._evaluate(pending, now, under_lease=True)
+        waiting = self._admit(self._wait(pending, under_lease=True))
         self._applying.append((commit, deque([waiting])))
         return None
 
-    def _wait(self, asked: _OpenRead, *, under_lease: bool = False) -> _Waiting:
-        return _Waiting(asked.waiter, partial(self._evaluate, asked, under_lease=under_lease))
+    def _wait(self, pending: _OpenRead, *, under_lease: bool = False) -> _Waiting:
+        return _Waiting(pending.waiter, partial(self._evaluate, pending, under_lease=under_lease))
 
-    def _by_index(self, asked: _Waiting) -> None:
-        self._next.append(self._admit(asked))
+    def _by_index(self, waiting: _Waiting) -> None:
+        self._next.append(self._admit(waiting))
 
-    def _admit(self, asked: _Waiting) -> _Waiting:
+    def _admit(self, waiting: _Waiting) -> _Waiting:
         """Acquire a quota slot for the request, and return the request. Raises: BusyError."""
-        waiter = asked.waiter
+        waiter = waiting.waiter
         standing = self.authority.standing(waiter.token)
         caller = caller_of(waiter, waiter.token, standing)
-        self.places.admit(caller, waiter.size, trusted=standing == "management")
-        return _Waiting(waiter, asked.then, caller)
+        self.quota.admit(caller, waiter.size, trusted=standing == "management")
+        return _Waiting(waiter, waiting.then, caller)
 
-    def _stale(self, asked: _OpenRead, now: float) -> ReplyBody | None:
+    def _stale(self, pending: _OpenRead, now: float) -> ReplyBody | None:
         age = self._node.age(now)
-        bound = asked.read.max_stale_ms
+        bound = pending.read.max_stale_ms
         if bound and (age is None or age * 1000 > bound):
             raise NoLeaderError(
                 f"this server's state may be older than {bound} ms: try another server, or drop the staleness limit"
             )
-        return self._evaluate(asked, now, age=age)
+        return self._evaluate(pending, now, age=age)
 
     def _confirmed(self, ready: ReadReady, now: float) -> None:
         confirmed = self._confirming.pop(ready.read, [])
@@ -308,48 +308,48 @@ class Reads:
         for index, batch in self._applying:
             while index <= applied and batch:
                 pending = batch.popleft()
-                self.places.finish(pending.caller, pending.waiter.size)
+                self.quota.finish(pending.caller, pending.waiter.size)
                 yield pending
 
-    def _go_on(self, one: _Waiting, now: float) -> None:
+    def _resume(self, waiting: _Waiting, now: float) -> None:
         try:
-            body = one.then(now)
+            body = waiting.then(now)
         except Exception as error:
             body = error_body(self._node.to_request_error(error))
         if body is not None:
-            self._answers.answer(one.waiter, body)
+            self._answers.answer(waiting.waiter, body)
 
-    def _refuse(self, one: _Waiting, error: RequestError) -> None:
-        self.places.finish(one.caller, one.waiter.size)
-        self._answers.answer(one.waiter, error_body(error))
+    def _refuse(self, waiting: _Waiting, error: RequestError) -> None:
+        self.quota.finish(waiting.caller, waiting.waiter.size)
+        self._answers.answer(waiting.waiter, error_body(error))
 
     def _evaluate(
-        self, asked: _OpenRead, now: float, *, under_lease: bool = False, age: float | None = 0.0
+        self, pending: _OpenRead, now: float, *, under_lease: bool = False, age: float | None = 0.0
     ) -> ReplyBody | None:
         """Reply from the current state, or block the read until its data changes."""
-        read = asked.read
+        read = pending.read
         answer: QueryAnswer | str
         result: QueryAnswer | None = None
         try:
             machine = self._node.machine
-            if read.index and asked.until > now and not _is_of_another_cluster(read, machine.applied):
-                _, authorizer = self.authority.require(asked.token, read.query)
+            if read.index and pending.until > now and not _is_of_another_cluster(read, machine.applied):
+                _, authorizer = self.authority.require(pending.token, read.query)
                 # Blocking on the topics' index would reveal changes that the token may not see.
                 hides = is_restricted(read.query, authorizer) or _leaves_out(read.query)
                 if hides or max(1, machine.topic_index(machine.topics(read.query))) > read.index:
-                    result = self._answer(asked.token, read.query)
+                    result = self._answer(pending.token, read.query)
                 if result is None or result.index <= read.index:
                     self._require_news(read)
-                    standing = self.authority.standing(asked.token)
-                    self._watches.block(asked.waiter, asked.token, read, asked.until, standing)
+                    standing = self.authority.standing(pending.token)
+                    self._watches.block(pending.waiter, pending.token, read, pending.until, standing)
                     return None
-            answer = result or self._answer(asked.token, read.query)
+            answer = result or self._answer(pending.token, read.query)
         except DeniedError as error:
             # Keep only the text. The exception refers to this frame, so the two would keep the
             # request in memory until the garbage collector runs.
             answer = error.text
         if under_lease and not self._node.lease_still_valid():
-            self._by_index(self._wait(asked))
+            self._by_index(self._wait(pending))
             return None
         if isinstance(answer, str):
             raise DeniedError(answer)
@@ -389,8 +389,8 @@ class Reads:
             if shown is not None and shown == (machine.index_of(query, authorizer), False):
                 return None
             answer = machine.query(query, authorizer, accessor, self.authority.date())
-            if self.authority.told is not None and isinstance(query, ResolveToken):
-                answer = answer._replace(value=self.authority.told.rules(token))
+            if self.authority.delegated_acl is not None and isinstance(query, ResolveToken):
+                answer = answer._replace(value=self.authority.delegated_acl.rules(token))
             if answer.filtered or _leaves_out(query):
                 index = self._restricted.index(accessor, query, answer.value, machine.applied)
                 answer = answer._replace(index=index)
@@ -400,14 +400,14 @@ class Reads:
     # --- watches ------------------------------------------------------------------------------------------------------
 
     def _woken(self, watch: BlockedRead | Subscription, now: float) -> None:
-        if self.authority.told is not None and not self.authority.told.knows(watch.token):
+        if self.authority.delegated_acl is not None and not self.authority.delegated_acl.knows(watch.token):
             self._unjudged.append(watch)
             return
         if isinstance(watch, Subscription):
             self._view(watch, now)
             return
         self._watches.end(watch)
-        self._go_on(_Waiting(watch.waiter, partial(self._look_again, watch)), now)
+        self._resume(_Waiting(watch.waiter, partial(self._look_again, watch)), now)
 
     def _look_again(self, watch: BlockedRead, now: float) -> ReplyBody | None:
         if watch.read.consistency == "default" and not self._node.ready:

@@ -88,7 +88,7 @@ class Watches:
     """All blocking reads and subscriptions of one server."""
 
     def __init__(self, limit: int, idle: float, topics_of: Callable[[Query], tuple[Topic, ...]]) -> None:
-        self.places = RequestQuota(limit, "blocking reads and subscriptions")
+        self.quota = RequestQuota(limit, "blocking reads and subscriptions")
         self.idle = idle
         self._topics_of = topics_of
         self._by_topic: dict[Topic, dict[Watch, None]] = {}
@@ -105,7 +105,7 @@ class Watches:
         """Watches that must be evaluated, in the order in which they were woken."""
 
     def __len__(self) -> int:
-        return len(self.places)
+        return len(self.quota)
 
     # --- coming and going ---------------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class Watches:
             self._remove(subscription)
 
     def _add(self, watch: Watch) -> None:
-        self.places.admit(_caller(watch), watch.waiter.size, trusted=watch.standing == "management")
+        self.quota.admit(_caller(watch), watch.waiter.size, trusted=watch.standing == "management")
         for topic in watch.topics:
             self._by_topic.setdefault(topic, {})[watch] = None
             if topic[0] == KV_PREFIX:
@@ -224,7 +224,7 @@ class Watches:
                 self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
 
     def _remove(self, watch: Watch) -> None:
-        self.places.finish(_caller(watch), watch.waiter.size)
+        self.quota.finish(_caller(watch), watch.waiter.size)
         self.due.pop(watch, None)
         self._later.pop(watch, None)
         for topic in watch.topics:
@@ -242,7 +242,7 @@ class Watches:
     def changed(self, topics: Iterable[Topic]) -> None:
         """Wake the watches of changed topics, or all watches if the ACLs or the shard map
         changed."""
-        if not self.places.taken:
+        if not self.quota.taken:
             return
         for topic in topics:
             if topic[0] in ("acl", "groups"):
@@ -299,8 +299,8 @@ class Watches:
                 yield self.due.popitem(last=False)[0]
 
 
-def _is_seldom(asked: Read | Subscribe) -> bool:
-    return isinstance(asked.query, ListTimeline)
+def _is_seldom(request: Read | Subscribe) -> bool:
+    return isinstance(request.query, ListTimeline)
 
 
 def _caller(watch: Watch) -> Caller:

@@ -200,11 +200,13 @@ class Writes:
             raise NotLeaderError("this server does not lead")
         return self._take_special(token, body, command, waiter, now, confirmed=True)
 
-    def _follow(self, body: wire.Write, command: bytes, waiter: Waiter, now: float, fault: RequestError | None) -> None:
+    def _follow(
+        self, body: wire.Write, command: bytes, waiter: Waiter, now: float, failure: RequestError | None
+    ) -> None:
         """Propose `FollowKeys`, unless the remote datacenter can't be mirrored."""
         try:
-            if fault is not None:
-                raise fault
+            if failure is not None:
+                raise failure
             self._add(body, command, waiter, now)
         except RequestError as error:
             self._answers.answer(waiter, error_body(error))

@@ -30,7 +30,7 @@ from coordd.transport.pipe import Pipe
 
 KEPT_SECONDS = 5.0
 _RENEWED_AFTER_SECONDS = KEPT_SECONDS / 2
-_IN_VAIN_SECONDS = 0.5
+_FAILED_LOOKUP_SECONDS = 0.5
 """How long an invalid token or a timed-out lookup is cached."""
 _ANSWER_SECONDS = 5.0
 """How long requests wait for an answer."""
@@ -48,7 +48,7 @@ Then = Callable[[], None]
 """Called when a token is resolved, or the lookup has timed out."""
 
 
-class _Told(NamedTuple):
+class _Resolution(NamedTuple):
     at: float
     is_known: bool
     """False if the lookup timed out."""
@@ -79,8 +79,8 @@ class DelegatedAcl:
         """Whether a denial is final. True only while resuming requests that waited for a
         linearizable lookup."""
         self.clock = clock
-        self._valid: OrderedDict[str, _Told] = OrderedDict()
-        self._others: OrderedDict[str, _Told] = OrderedDict()
+        self._valid: OrderedDict[str, _Resolution] = OrderedDict()
+        self._others: OrderedDict[str, _Resolution] = OrderedDict()
         """Cached results for invalid tokens, kept apart so that they can't evict valid ones."""
         self._next: dict[bytes, dict[_Question, _OpenQuestion]] = {}
         """Unsent lookups, by connection. Only these are shared between requests, because a lookup
@@ -102,7 +102,7 @@ class DelegatedAcl:
         cached = self._valid.get(token) or self._others.get(token)
         # The request may have waited for something else since its token was resolved.
         if cached is None or not cached.is_known or self.clock() - cached.at > KEPT_SECONDS + _ANSWER_SECONDS:
-            raise nothing_told()
+            raise unresolved_token_error()
         return (cached.rules.accessor, cached.authorizer) if cached.rules is not None else None
 
     def rules(self, token: str) -> TokenRules:
@@ -120,7 +120,7 @@ class DelegatedAcl:
                 self.ask(token, surely=False)
             return True
         other = self._others.get(token)
-        if other is not None and now - other.at <= _IN_VAIN_SECONDS:
+        if other is not None and now - other.at <= _FAILED_LOOKUP_SECONDS:
             return True
         self.ask(token, connection, then, size, surely=False)
         return False
@@ -177,9 +177,9 @@ class DelegatedAcl:
                 return
             self._under_way[self._number] = question, questions.pop(question)
 
-    def _answered(self, question: _Question, asked: _OpenQuestion, body: ReplyBody | None) -> None:
+    def _answered(self, question: _Question, lookup: _OpenQuestion, body: ReplyBody | None) -> None:
         """Handle a reply (None for a timeout), and resume the waiting requests."""
-        token, resolved = question.token, _told(body, self.clock())
+        token, resolved = question.token, _resolution(body, self.clock())
         if resolved.is_known:
             self._heard_at = resolved.at
             self._valid.pop(token, None)
@@ -188,18 +188,18 @@ class DelegatedAcl:
         if len(cache) > _MAX_TOKENS:
             cache.popitem(last=False)
         self.is_sure = resolved.is_known and (question.surely or resolved.rules is None)
-        for caller, size, then in asked.waiting:
+        for caller, size, then in lookup.waiting:
             self._quota.release(caller, size)
             then()
         self.is_sure = False
 
 
-def nothing_told() -> NoLeaderError:
+def unresolved_token_error() -> NoLeaderError:
     return NoLeaderError("the root cluster's server on this host did not resolve the token: try another server")
 
 
-def _told(body: ReplyBody | None, now: float) -> _Told:
+def _resolution(body: ReplyBody | None, now: float) -> _Resolution:
     if isinstance(body, ReadResult) and isinstance(rules := body.value, TokenRules):
         with suppress(CoorddError):  # rules that can't be read
-            return _Told(now, True, rules, authorizer_of(rules))
-    return _Told(now, isinstance(body, Error) and body.code == DeniedError.code)
+            return _Resolution(now, True, rules, authorizer_of(rules))
+    return _Resolution(now, isinstance(body, Error) and body.code == DeniedError.code)

@@ -44,17 +44,17 @@ class Waits(Generic[T]):
         for of_client in self._of.values():
             yield from of_client.values()
 
-    def holds(self, waiter: Waiter, one: T) -> bool:
-        return self._of.get(waiter.connection, {}).get(waiter.request) is one
+    def holds(self, waiter: Waiter, entry: T) -> bool:
+        return self._of.get(waiter.connection, {}).get(waiter.request) is entry
 
     @property
     def connections(self) -> Collection[bytes]:
         return self._of.keys()
 
-    def add(self, waiter: Waiter, one: T) -> T | None:
+    def add(self, waiter: Waiter, entry: T) -> T | None:
         """Add an entry, and return the one that it replaces."""
         of_client = self._of.setdefault(waiter.connection, {})
-        earlier, of_client[waiter.request] = of_client.get(waiter.request), one
+        earlier, of_client[waiter.request] = of_client.get(waiter.request), entry
         return earlier
 
     def remove(self, connection: bytes, request: int) -> T | None:

@@ -34,7 +34,7 @@ from coordd.transport.security import check_key
 
 def require_readable(command: Command | None) -> None:
     """Raise InvalidError if a string in the command can't be parsed."""
-    if validate := _JUDGES.get(type(command)):
+    if validate := _VALIDATORS.get(type(command)):
         validate(command)
 
 
@@ -119,7 +119,7 @@ def _require_object(what: str, text: str) -> None:
 
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 _TABLES = {"node": NODE, "service": SERVICE}
-_JUDGES: Mapping[type, Callable[[Any], None]] = {
+_VALIDATORS: Mapping[type, Callable[[Any], None]] = {
     PutPreparedQuery: _query,
     FireEvent: _event,
     AclEnrol: lambda command: require_lower_case(command.accessor),

@@ -28,7 +28,7 @@ from coordd.state import groups
 from coordd.state.access.permissions import Moving, Permission, Permissions
 from coordd.state.datacenters import datacenters, mirror_rules
 from coordd.state.datacenters.mirror_rules import Held
-from coordd.state.datacenters.schema import AsideRow, CopyDoubtRow, CopyRow
+from coordd.state.datacenters.schema import ConflictRow, CopyDoubtRow, CopyRow
 from coordd.state.file.tables import READ_AT_ONCE
 from coordd.state.keys import kv, mvcc, mvcc_reads
 from coordd.state.keys.mvcc import position
@@ -92,7 +92,7 @@ class _LocalKeys:
         old = self._rows.kv.get(key)
         if self._rows.feature_level >= 11 and old is not None and old.value != value and self.get(key) is None:
             # A key that expires with a session or lease is never mirrored, so only this side has its value.
-            self.set_aside(key, Held(old.value, kv.unsigned(old.flags), old.modify_index))
+            self.save_conflict(key, Held(old.value, kv.unsigned(old.flags), old.modify_index))
         kv.write(self._rows, KvPut(key, value, flags), old, "", 0)
 
     def remove(self, key: str) -> None:
@@ -105,10 +105,10 @@ class _LocalKeys:
         keys = self._rows.kv.column("key", tail, (*bounds, maximum + len(self._ending)))
         return [str(key) for key in keys if key not in self._ending][:maximum]
 
-    def set_aside(self, key: str, held: Held | None) -> None:
+    def save_conflict(self, key: str, held: Held | None) -> None:
         at = held.modify_index if held is not None else self.deleted_at(key)
         value, flags = (held.value, held.flags) if held is not None else (b"", 0)
-        self._rows.kept_aside.put(AsideRow(key, at, int(held is None), kv.signed(flags), value))
+        self._rows.kept_aside.put(ConflictRow(key, at, int(held is None), kv.signed(flags), value))
 
     def doubts(self, maximum: int) -> list[str]:
         tail = "WHERE prefix = ? ORDER BY key LIMIT ?"
@@ -446,7 +446,7 @@ def conflicts(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: 
     where, bounds, _ = keys_within(rows, query.prefix, prefix_end(query.prefix))
     tail = f"WHERE {where} AND key > ? ORDER BY key, modify_index LIMIT ?"
     candidates = rows.kept_aside.select(tail, (*bounds, query.after, _MAX_LISTED_CONFLICTS + 1))
-    bytes_left, page = _PAGE_BYTES, list[AsideRow]()
+    bytes_left, page = _PAGE_BYTES, list[ConflictRow]()
     for row in candidates[:_MAX_LISTED_CONFLICTS]:
         bytes_left -= len(row.value) + PAIR_BYTES
         if bytes_left < 0 and page and page[-1].key != row.key:

@@ -70,7 +70,7 @@ class FollowingSide(Protocol):
     def between(self, first: str, end: str | None, maximum: int) -> list[str]:
         """Return the first keys of a range, in order. The range is unbounded if `end` is None."""
 
-    def set_aside(self, key: str, held: Held | None) -> None:
+    def save_conflict(self, key: str, held: Held | None) -> None:
         """Save an unmirrored local write as a conflict."""
 
     def doubts(self, maximum: int) -> list[str]:
@@ -237,7 +237,7 @@ def _replace(copy: CopyRow, change: CopiedKey, here: FollowingSide) -> None:
     if (held.value if held is not None else None) != change.value:
         written = held.modify_index if held is not None else here.deleted_at(change.key) if copy.seen else 0
         if copy.is_only_here(written):
-            here.set_aside(change.key, held)
+            here.save_conflict(change.key, held)
     if change.value is not None:
         here.put(change.key, change.value, change.flags)
     elif held is not None:

@@ -6,7 +6,7 @@ lock ends, leave such keys untouched.
 
 from coordd.messages.key_bytes import byte_range
 from coordd.messages.keyspace import prefix_end
-from coordd.state.datacenters.schema import AsideRow
+from coordd.state.datacenters.schema import ConflictRow
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Refused
 from coordd.state.rows import Rows
@@ -21,7 +21,7 @@ def save_conflict(rows: Rows, row: KvRow) -> None:
     gets a new modify index, which would make it look mirrored."""
     copy = rows.copies.need(next(prefix for prefix in rows.copied if row.key.startswith(prefix)))
     if copy.is_only_here(row.modify_index):
-        rows.kept_aside.put(AsideRow(row.key, row.modify_index, 0, row.flags, row.value))
+        rows.kept_aside.put(ConflictRow(row.key, row.modify_index, 0, row.flags, row.value))
         rows.touch("copies")
 
 

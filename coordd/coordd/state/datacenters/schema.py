@@ -48,7 +48,7 @@ class CopyDoubtRow(NamedTuple):
     key: str
 
 
-class AsideRow(NamedTuple):
+class ConflictRow(NamedTuple):
     """A conflict: an unmirrored local write that the primary's version replaced."""
 
     key: str

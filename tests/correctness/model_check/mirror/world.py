@@ -127,7 +127,7 @@ class Tables:
     def between(self, first: str, end: str | None, maximum: int) -> list[str]:
         return sorted(key for key in self.held if key >= first and (end is None or key < end))[:maximum]
 
-    def set_aside(self, key: str, held: Held | None) -> None:
+    def save_conflict(self, key: str, held: Held | None) -> None:
         self.aside.add((key, int(held.value) if held is not None else None))
 
     def doubts(self, maximum: int) -> list[str]:

@@ -119,7 +119,7 @@ class World:
         }
         self._alike = tuple(self._names.index(name) for name in scope.alike)
         # Each of these is computed once for the same arguments.
-        self._move, self._take, self._judge, self._pay, self._paid, self._rank, self._image = map(
+        self._move, self._take, self._decide, self._pay, self._paid, self._rank, self._image = map(
             cache,
             (
                 self._find_move,
@@ -411,10 +411,10 @@ class World:
             if "read" in move.label:
                 history = history.asked(self._views[move.server].id, move.label[-1])
             past = self._keep(history.answered(dict(move.answers)))
-        past = self._judge(past, move.server)
+        past = self._decide(past, move.server)
         if past != new[-2]:
             for server in new[: self.size]:
-                past = self._judge(past, server)
+                past = self._decide(past, server)
             new[-2] = past
             if len(self._sources[past].committed) > len(before.committed) and "forget" not in self._budgets:
                 check_durable(self._views[move.server], map(self._views.__getitem__, new[: self.size]))

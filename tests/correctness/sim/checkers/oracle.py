@@ -233,13 +233,13 @@ class Oracle:
     def promised(self, session: str, until: float) -> None:
         """A client was told that its session lives until then."""
         self._promised[session] = max(until, self._promised.get(session, 0.0))
-        self._judge(session)
+        self._decide(session)
 
     def _expired(self, session: str) -> None:
         self._expired_at[session] = self._committed_at[self.index]
-        self._judge(session)
+        self._decide(session)
 
-    def _judge(self, session: str) -> None:
+    def _decide(self, session: str) -> None:
         ended, until = self._expired_at.get(session), self._promised.get(session, 0.0)
         if ended is not None and ended < until:
             raise Violation(14, "a session was ended before its time", session=session, ended=ended, promised=until)

@@ -186,7 +186,7 @@ class Stage:
             ports,
             wake=lambda: None,
             start=self._start,
-            tell_permissions=self.desk.side.tell_permissions,
+            send_permissions=self.desk.side.send_permissions,
         )
 
     def _start(self, directory: Path, plan: Plan) -> Child:

@@ -515,7 +515,7 @@ def test_invalid_token_is_denied_once_that_is_certain(lagging: Desk, kind: type,
     number = lagging.put_in(Read(query, "consistent") if kind is Read else Subscribe(1, query, credit), token="guess")
     catch_up(lagging, put("mine/a"))
     assert [code(answer) for answer in lagging.told.to(number)] == ["denied"]
-    assert (len(lagging.side.watches), len(lagging.side.reads.places)) == (0, 0)
+    assert (len(lagging.side.watches), len(lagging.side.reads.quota)) == (0, 0)
 
 
 def test_a_default_read_under_a_new_token_is_sent_on_to_the_leader(lagging: Desk) -> None:
@@ -532,7 +532,7 @@ def test_uncertain_token_is_redirected_if_the_state_stays_stale(lagging: Desk, a
         lagging.world.depose(term)
         lagging.pass_time(0.1)
     assert [code(answer) for answer in lagging.told.to(number)] == ["timed-out"]
-    assert (len(lagging.side.watches), len(lagging.side.reads.places)) == (0, 0)
+    assert (len(lagging.side.watches), len(lagging.side.reads.quota)) == (0, 0)
 
 
 def test_doubtful_subscriptions_share_the_limit_of_reads(make_desk: MakeDesk) -> None:

@@ -369,7 +369,7 @@ def test_an_unconfirmed_read_times_out(desk: Desk) -> None:
     desk.world.now += 0.11
     desk.side.reads.expire(desk.now)
     assert [code(body) for body in desk.told.to(number)] == ["timed-out"]
-    assert len(desk.side.reads.places) == 0
+    assert len(desk.side.reads.quota) == 0
 
 
 def test_lost_leadership_ends_a_read_that_waits(desk: Desk) -> None:
@@ -411,7 +411,7 @@ def test_too_many_waiting_reads_are_busy_until_capacity_returns(make_desk: MakeD
     desk.world.answering = True
     desk.run()
     assert all(isinstance(desk.told.to(number)[0], ReadResult) for number in numbers[:16])
-    assert len(desk.side.reads.places) == 0
+    assert len(desk.side.reads.quota) == 0
 
 
 def test_the_last_answer_keeps_no_state_that_was_replaced(desk: Desk) -> None:

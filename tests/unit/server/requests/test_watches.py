@@ -305,7 +305,7 @@ def test_one_connection_takes_its_share_and_several_take_all() -> None:
 
 def test_a_share_follows_the_limit_when_that_changes() -> None:
     w = watches(limit=4)
-    w.places.maximum = 8
+    w.quota.maximum = 8
     block(w, 1, KvGet("a"))
     block(w, 2, KvGet("a"))
     with pytest.raises(BusyError, match="over this connection"):
@@ -350,7 +350,7 @@ def test_finished_watches_leave_no_state() -> None:
             w.end(watch)
     w.tick(30.1)
     assert len(w) == 0
-    assert not any([w._by_topic, w._prefix_lengths, w._blocked._of, w._clients, w.places._used_by, w.due])
+    assert not any([w._by_topic, w._prefix_lengths, w._blocked._of, w._clients, w.quota._used_by, w.due])
 
 
 def test_blocked_read_is_found_without_scanning_all_others(w: Watches, monkeypatch: pytest.MonkeyPatch) -> None:

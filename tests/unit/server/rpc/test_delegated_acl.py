@@ -33,7 +33,7 @@ class Host:
         first = JoinDatacenter("main", "c2", (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "metrics", "s" * 64)
         assert isinstance(group.answer(write(first)), Written)
         self.pipe, theirs = map(Pipe, socket.socketpair())
-        self.told = group.side.reads.authority.told = DelegatedAcl(theirs, group.clock)
+        self.told = group.side.reads.authority.delegated_acl = DelegatedAcl(theirs, group.clock)
         self.answers = True
         """Whether the first cluster's server does."""
         self.asked: list[str] = []
@@ -44,7 +44,7 @@ class Host:
             for frame in self.pipe.receive() if self.answers else ():
                 request = decode_request(frame)
                 self.asked.append(request.token)
-                self.parent.side.tell_permissions(request, partial(self._say, request.id), self.parent.now)
+                self.parent.side.send_permissions(request, partial(self._say, request.id), self.parent.now)
             self.parent.run()
             self.told.take_in()
             self.group.run()
