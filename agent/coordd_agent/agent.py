@@ -97,9 +97,8 @@ class Agent:
         self._http_sockets = _http_sockets(settings.http)
         tls = settings.http.tls if settings.http is not None else TlsSettings()
         self._certificates = Certificates(tls) if tls.address else None
-        self._https_sockets = (
-            [bind_http(address) for address in (tls.address, *tls.more_addresses)] if tls.address else []
-        )
+        https_addresses = (tls.address, *tls.more_addresses) if tls.address else ()
+        self._https_sockets = [bind_http(address) for address in https_addresses]
         self._etcd_socket = etcd.listen(settings.etcd)
         self._etcd_certificates = (
             Certificates(tls, ("h2", "http/1.1"), defer_client_check=True) if settings.etcd.tls else None
@@ -110,9 +109,8 @@ class Agent:
         name = settings.node or self._persistence.node_name(socket.gethostname())
         self._configured_servers = first_servers(settings)
         remembered, self._fallback_servers = self._persistence.learned_servers(self._configured_servers)
-        self._host = Host(
-            replace(settings, node=name), self._persistence.node_id(), (*self._configured_servers, *remembered)
-        )
+        known_servers = (*self._configured_servers, *remembered)
+        self._host = Host(replace(settings, node=name), self._persistence.node_id(), known_servers)
         node = self._host.node
         run = self._run = self._persistence.new_run()
         self._client = self._make_client(remembered)
@@ -130,15 +128,7 @@ class Agent:
         self._anti_entropy.on_stall_change = self._overlay.stall_changed
         self._authorizers = Authorizers(self._client)
         self._open_cache()
-        self._heartbeats = Heartbeats(
-            AgentBeat(node.name, node.node_id, run.id),
-            self._client,
-            on_accepted=self._contact,
-            on_unknown=self._anti_entropy.node_unknown,
-            on_denied=self._permissions.ask_again,
-            on_conflict=self._anti_entropy.node_lost,
-            on_resumed=self._anti_entropy.changed,
-        )
+        self._heartbeats = self._make_heartbeats(AgentBeat(node.name, node.node_id, run.id))
         self._here = here = local_location(node.name, settings, settings.dns.zone_key)
         self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state)
         self._settings_file = SettingsFile(settings, read or (lambda: settings), here.node, self._resolver)
@@ -164,6 +154,17 @@ class Agent:
         client.also_ask(remembered)
         self._has_saved_servers = bool(remembered or self._fallback_servers)
         return client
+
+    def _make_heartbeats(self, beat: AgentBeat) -> Heartbeats:
+        return Heartbeats(
+            beat,
+            self._client,
+            on_accepted=self._contact,
+            on_unknown=self._anti_entropy.node_unknown,
+            on_denied=self._permissions.ask_again,
+            on_conflict=self._anti_entropy.node_lost,
+            on_resumed=self._anti_entropy.changed,
+        )
 
     def _open_cache(self) -> None:
         self._subscriptions = Subscriptions(self._client, self._spawn, self._authorizers)

@@ -243,7 +243,7 @@ def restart_server(stage: Stage) -> None:
 
 
 def stop_http(stage: Stage) -> None:
-    stage.notes["http"].end()
+    stage.notes["http"].stop()
     seconds = until_dropped(stage, "web.service.coord", _CRITICAL_SECONDS)
     api = stage.ask_dns("h2", "api.service.coord", "A")
     stage.show(f"h2's DNS dropped web after {seconds:.2f} s")

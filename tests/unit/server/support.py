@@ -172,7 +172,7 @@ class Wire:
     def follow_roster(self) -> None:
         self.followed += 1
 
-    def place_of(self, member: Member, now: float) -> str:
+    def address_of(self, member: Member, now: float) -> str:
         return ""
 
 
@@ -218,7 +218,7 @@ class Shelf:
     def adopt(self, snapshot: SnapshotMeta) -> str:
         return self.arrived
 
-    def save_conflict(self, state_file: str) -> None:
+    def quarantine(self, state_file: str) -> None:
         self.files.quarantine(state_file)
 
     def open(self, state_file: str, then: Callable[[Machine], None], full: Callable[[DiskFullError], None]) -> None:
@@ -428,7 +428,7 @@ class Mailbox:
         self.relief: list[bytes] = []
         """Connections that have room again."""
 
-    def take(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         for _ in self.frames[:max_messages]:
             yield self.frames.pop(0)
 
@@ -439,7 +439,7 @@ class Mailbox:
     def sender(self) -> str:
         return "10.9.9.9"
 
-    def reaches(self, connection: bytes) -> bool:
+    def is_connected(self, connection: bytes) -> bool:
         return connection not in self.lost
 
 

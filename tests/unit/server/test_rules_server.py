@@ -69,7 +69,7 @@ def test_rule_101_what_follows_a_slow_write_in_a_turn_happens_after_it(monkeypat
     monkeypatch.setattr(daemon, "clock", lambda: time_now[0])
     daemon.Daemon._turn(loop, set())
     loop._apply.assert_called_once_with(105.0)
-    loop._often.assert_called_once_with(105.0)
+    loop._tick.assert_called_once_with(105.0)
 
 
 def test_leader_that_lost_its_state_reports_its_metrics(tmp_path: Path) -> None:

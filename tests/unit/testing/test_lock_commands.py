@@ -296,7 +296,7 @@ def test_semaphore_shared_with_consul_excludes_etcd_clients(client: Client, leas
         assert client.kv_put("pool/5", "", acquire=lease).ok
         with client.lock("pool", limit=3, wait=0, ttl=TTL):
             first.check()
-    with pytest.raises(ConflictError, match="for one"):
+    with pytest.raises(ConflictError, match="exclusive lock"):
         client.lock("pool", limit=3, ttl=TTL).acquire()
     assert client.kv_keys("pool/") == ("pool/5",)
 

@@ -122,13 +122,13 @@ class _Log:
 class _NoSocket:
     """Requests come in as calls."""
 
-    def take(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         yield from ()
 
     def sender(self) -> str:
         return ""
 
-    def reaches(self, connection: bytes) -> bool:
+    def is_connected(self, connection: bytes) -> bool:
         return True
 
     def decongested(self) -> list[bytes]:
@@ -684,7 +684,7 @@ class Server:
     def follow_roster(self) -> None:
         pass
 
-    def place_of(self, member: Member, now: float) -> str:
+    def address_of(self, member: Member, now: float) -> str:
         return ""
 
     def answer(self, waiter: Waiter, body: ReplyBody) -> bool:

@@ -454,7 +454,7 @@ async def test_require_leader_fails_without_a_leader(client: Client) -> None:
     async def answers() -> bool:
         return leads
 
-    client.cluster.health = cast(Any, SimpleNamespace(answers=answers, lost=lost.wait))
+    client.cluster.health = cast(Any, SimpleNamespace(has_leader=answers, wait_for_leader_loss=lost.wait))
     watching, other = client.begin("count", hasleader="true"), client.begin("count")
     called = client.call("echo", wire.PutRequest(), hasleader="true")
     await client.wait(lambda: client.status(called))

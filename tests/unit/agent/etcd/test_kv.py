@@ -23,7 +23,7 @@ READ, LATER = 5, 9
 class _Busy:
     """An agent that has told somebody of a later change before the answer to this read arrives."""
 
-    async def look(self, operation: Operation, consistency: str) -> KvOutcome:
+    async def read_kv(self, operation: Operation, consistency: str) -> KvOutcome:
         return KvOutcome(0, READ, Range((KvPair("a", b"1", 0, 1, 1, 0, 1),), 1))
 
     async def header(self, revision: Index | None = None) -> wire.Message:

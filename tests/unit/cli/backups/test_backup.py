@@ -347,7 +347,7 @@ def test_a_past_that_the_servers_refuse_prevents_no_restore() -> None:
     from coordd_cli.backups.groups import _bring_past  # here, since it loads typer
 
     link, archive = Mock(), Mock()
-    archive.past.return_value = [BringPast(1), BringPast(2)]
+    archive.timeline_commands.return_value = [BringPast(1), BringPast(2)]
     link.write.side_effect = InvalidError("a row of the timeline can't be read")
     _bring_past(link, archive)
     link.write.assert_called_once_with(BringPast(1), Done)

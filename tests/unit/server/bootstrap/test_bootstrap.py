@@ -105,7 +105,7 @@ def test_a_member_introduces_itself_at_the_host_where_others_reach_it(
     parts, ports, meeting = Mock(), Mock(me=sid("s1"), settings=settings(tmp_path)), Mock()
     parts.node.members = [Member(sid("s1"), "10.9.0.1:8310", "10.9.0.1:8311", key("s1"), True)] * is_member
     ports.hello.raft_address = advertised
-    ports.links.place_of = lambda member, now: member.raft_address
+    ports.links.address_of = lambda member, now: member.raft_address
     monkeypatch.setattr(driver, "advertise_address", lambda address: "10.0.2.15:8410")
     monkeypatch.setattr(driver, "JoinPort", meeting)
     driver.BootstrapDriver(parts, ports, Mock(), Mock(public=key("s1")), recovered(), Mock())

@@ -174,7 +174,7 @@ def test_what_an_operator_must_do_is_said() -> None:
     "fault",
     [
         Edit("coordd.server.bootstrap.protocol:conclude", "all(name in answers for name in others)", "answers"),
-        Edit("coordd.server.bootstrap.protocol:answer", "if ballot < record.promised:", "if False:"),
+        Edit("coordd.server.bootstrap.protocol:handle_prepare", "if ballot < record.promised:", "if False:"),
     ],
 )
 def test_runs_find_planted_bugs(fault: Edit) -> None:

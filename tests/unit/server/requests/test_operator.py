@@ -349,7 +349,7 @@ def test_where_a_name_is_gone_clients_get_the_address_at_which_the_server_is_hea
         return expect(Servers, desk.answer(ServersRequest())).servers[1].client_address
 
     assert told() == "s2:2", "nobody has heard it yet"
-    desk.world.wire.place_of = lambda member, now: member.raft_address
+    desk.world.wire.address_of = lambda member, now: member.raft_address
     assert told() == "10.0.0.2:2"
     health = expect(ClusterHealth, desk.answer(HealthRequest()))
     assert "s2: the name s2 can't be resolved; clients are told 10.0.0.2:2" in health.advice
@@ -358,7 +358,7 @@ def test_where_a_name_is_gone_clients_get_the_address_at_which_the_server_is_hea
 def test_leader_records_the_new_address_of_a_moved_server(desk: Desk) -> None:
     for server in desk.world.peers:
         desk.levels.heard(key(server_name(server)), hello(server))
-    desk.world.wire.place_of = lambda member, now: "10.9.9.3:8310" if member.name == "s3" else member.raft_address
+    desk.world.wire.address_of = lambda member, now: "10.9.9.3:8310" if member.name == "s3" else member.raft_address
     until(desk, lambda: addresses(desk, "s3") == ("10.9.9.3:8310", "10.9.9.3:8311"))
     assert addresses(desk, "s2") == ("10.0.0.2:8310", "10.0.0.2:8311")
 

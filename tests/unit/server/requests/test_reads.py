@@ -271,13 +271,13 @@ def test_rule_60_a_lease_that_ended_before_a_request_came_confirms_no_session(
 ) -> None:
     """A successor may lead by then, and would not know of the promise."""
     desk.write(CreateSession("s", "", ttl_ms=20_000, node_checks=()))
-    take = desk.mailbox.take
+    take = desk.mailbox.iter_messages
 
     def late(*limits: int) -> Iterator[tuple[bytes, bytes]]:
         desk.world.now += 0.25  # the process stood still before it looked
         return take(*limits)
 
-    monkeypatch.setattr(desk.mailbox, "take", late)
+    monkeypatch.setattr(desk.mailbox, "iter_messages", late)
     number = desk.put_in(RenewSession("s"))
     desk.side.take_in(desk.clock)
     assert desk.told.to(number) == []

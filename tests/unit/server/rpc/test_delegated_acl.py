@@ -143,7 +143,7 @@ def test_a_deleted_token_ends_within_seconds_whatever_others_do(host: Host) -> N
 
 
 def test_unauthenticated_clients_take_no_capacity_from_others(host: Host) -> None:
-    host.told._places.maximum = 64 * 1024
+    host.told._quota.maximum = 64 * 1024
     host.answers = False
     strange = [host.begin(PUT, f"invented {number}", b"stranger") for number in range(100)]
     assert [code for number in strange for code in host.codes(number)] == ["busy"] * 96
