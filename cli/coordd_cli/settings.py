@@ -9,7 +9,7 @@ Each setting is taken from the first of these places that names it:
 5. an environment variable of Consul, such as CONSUL_HTTP_ADDR
 6. the default
 
-Each place is checked by itself, so that an error can name the place. A file that does not exist is
+Each source is checked separately, so that an error can name it. A file that does not exist is
 no error, but one that can't be read is. An empty environment variable counts as unset. Apart from
 reading the two files, `resolve` is pure.
 """

@@ -6,7 +6,7 @@
         views.wait()
         act_on(views.get(ServiceHealth("web")))
 
-A new result replaces the one before, also while the command is busy. So a slow command misses
+A new result replaces the one before, even while the command is busy. So a slow command misses
 results in between, but never the last one.
 
 There is one exception. If the token loses a right, the next result lacks what it may no longer

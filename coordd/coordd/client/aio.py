@@ -234,7 +234,7 @@ class AsyncClient(AsyncRequests):
         """Yield the query's result, and again after each change. Close the generator
         (`contextlib.aclosing`) to end the subscription.
 
-        After a lost connection it goes on with the whole result.
+        After a lost connection it resumes with the whole result.
 
         Raises: RequestError if the server ends the subscription, TransportError if the client was
         closed.
@@ -280,7 +280,7 @@ class AsyncClient(AsyncRequests):
         self._loop = loop
         self._context = open_context()
         # If the client is never closed, the garbage collector may destroy the context before its sockets.
-        # That would wait for the sockets for ever, so a thread does it.
+        # That would wait for the sockets forever, so a thread does it.
         ending = threading.Thread(target=self._context.term, name="coordd-forgotten", daemon=True)
         self._if_forgotten = weakref.finalize(self, ending.start)
         self._if_forgotten.atexit = False

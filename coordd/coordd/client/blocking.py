@@ -241,7 +241,7 @@ class Client(AnyClient):
     def _given_up(self, call: Call, future: "Future[Any]") -> None:
         def cancel(now: float) -> None:
             if self._core.cancel(call):  # otherwise `_end` completes the future, which is allowed only once
-                future.set_running_or_notify_cancel()  # or `concurrent.futures.wait` would wait for ever
+                future.set_running_or_notify_cancel()  # or `concurrent.futures.wait` would wait forever
 
         with suppress(TransportError):  # the client is closed, and `_end` completes every open future
             self._hand_over(cancel)

@@ -285,7 +285,7 @@ class ClientCore:
         """Report that the application has processed one view, so that the server may send more."""
         if credit := self._subscriptions.credit_due(subscription):
             # The credit has the subscription's request id. If the frame can't be sent, `not_sent` finds the subscription by
-            # this id and begins it again. Without credit the server would wait for ever.
+            # this id and begins it again. Without credit the server would wait forever.
             self._say(subscription, Credit(subscription.number, credit), now, subscription.request)
 
     def unsubscribe(self, subscription: Subscription, now: float) -> None:

@@ -1,7 +1,7 @@
 """Leader elections. No I/O.
 
-An election is a lock: whoever holds it leads. The key NAME/.lock shows the leader's session, and
-its value is what the leader has proclaimed, such as its address. Everybody who may read the key can
+An election is a lock: its holder leads. The key NAME/.lock shows the leader's session, and
+its value is what the leader has proclaimed, such as its address. Any client that may read the key can
 see who leads. `consul lock NAME` takes the same lock, and so takes part as a candidate.
 """
 

@@ -10,7 +10,7 @@ the key's flags hold the number of failures. Earlier versions ignore the time an
 once.
 
 A worker that has a job holds the job's lock, which shows as the key JOB/.lock. All other keys below
-`mail/` belong to somebody else, such as those of another queue `mail/high`.
+`mail/` belong to other users, such as those of another queue `mail/high`.
 """
 
 import re

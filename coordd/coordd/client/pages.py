@@ -10,7 +10,7 @@ moment. If a write comes between two pages, the pages have different indexes. Th
 again, and after a second failure in one piece. There are two exceptions, in which the result may
 mix two moments:
 
-- lists of more than 8 pages: one that always changes would be read for ever
+- lists of more than 8 pages: one that always changes would be read forever
 - lists of which the token sees only a part: the indexes don't tell about the hidden part
 
 Keys that live in several clusters can't be shown at one moment, either. Those of each cluster are.

@@ -144,7 +144,7 @@ class Renewals:
         return request_types.renew_sessions(list(sessions), timeout=max(longest, 0.01))
 
     def forget_asked(self) -> None:
-        """Discard the requests that are under way, because nobody waits for their answers any more."""
+        """Discard the requests that are under way, because no caller waits for their replies."""
         self._asked.clear()
 
     def answered(self, holds: list[Hold], sent_at: float, answer: Renewed | BaseException) -> None:

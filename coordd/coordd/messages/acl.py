@@ -51,7 +51,7 @@ class Grants(RecordShape, frozen=True):
 
 
 class AclConfigure(CommandOfLevel2, frozen=True, tag="ac"):
-    """Enable ACLs, or change the default policy. While ACLs are disabled, anybody may enable
+    """Enable ACLs, or change the default policy. While ACLs are disabled, any client may enable
     them."""
 
     default: Literal["deny", "allow"] = "deny"

@@ -41,6 +41,6 @@ class GetAutopilot(Wire, frozen=True, tag="qj"):
 class AutopilotInfo(Wire, frozen=True, tag="rj"):
     settings: Autopilot
     create_index: Index = 0
-    """0 if nobody has changed the settings yet."""
+    """0 if the settings were never changed."""
     modify_index: Index = 0
     admit: bool = False

@@ -15,7 +15,7 @@ MAX_FRAME_BYTES = 8 * 1024 * 1024
 MAX_LARGE_VALUE_BYTES = 1536 * 1024
 """Largest value that may be written with etcd's semantics: the size of etcd's largest request."""
 MAX_COMMAND_BYTES = MAX_LARGE_VALUE_BYTES + 32 * 1024
-"""Leaves room for the key and the encoding, also when a restore writes the row. Servers below
+"""Leaves room for the key and the encoding, even when a restore writes the row. Servers below
 feature level 11 disconnect a client whose request exceeds 1600 KiB."""
 MAX_VALUE_BYTES = 512 * 1024
 """Largest value of a key, as in Consul."""

@@ -216,7 +216,7 @@ class SetHistory(CommandOfLevel5, frozen=True, tag="kh"):
     keep_bytes: _Count = 64 << 20
     """Maximum total size of events. Above it the oldest are deleted, regardless of `keep_ms`."""
     first_use: bool = False
-    """Change the settings only if nobody has done so yet. In any case `ok` tells whether the
+    """Change the settings only if they were never changed. In any case `ok` reports whether the
     history is on. Any write access is enough for this."""
 
 

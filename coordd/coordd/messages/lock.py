@@ -8,7 +8,7 @@ A session may ask for several locks in one `AcquireLocks`. It gets them together
     A releases "disk"                           B gets both
 
 A request waits with one place in the order of the log. Its turn comes when it is first in the queue
-of each of its locks. So requests that hold nothing while they wait never block each other for good.
+of each of its locks. So requests that hold nothing while they wait never block each other permanently.
 `state/locks/locks.py` describes how locks are granted.
 """
 
@@ -119,7 +119,7 @@ class ReleaseLocks(CommandOfLevel5, frozen=True, tag="ln"):
 
 
 class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):
-    """Take a lock from its holder, for an operator. The result is Done(ok=False) if nobody holds
+    """Take a lock from its holder, for an operator. The result is Done(ok=False) if no session holds
     it, or not with this token.
 
     From then on no write with its token is accepted. Others get the lock when the holder must know

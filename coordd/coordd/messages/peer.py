@@ -128,7 +128,7 @@ class HeartbeatResponse(Message, frozen=True, tag="hr"):
     boot: int
     round: int
     promise: float = 0.0
-    """For how many seconds after this answer the follower votes for nobody else, even after a
+    """For how many seconds after this answer the follower votes for no other server, even after a
     restart. Leases depend on this (rule 59)."""
     priority: int = 0
     """The follower's setting, or -1 while its disk is full."""

@@ -4,7 +4,7 @@ A *template* answers to every name that begins with its own, and its texts may r
 (`query_templates.py`). For example, a template `geo-` can answer to `geo-web` and `geo-db`.
 
 To run a query takes two requests: `FindPreparedQuery` returns the query, and `ServiceHealth` the
-instances from which it chooses (`query_selection.py`). Anybody who knows the name of a query may run
+instances from which it chooses (`query_selection.py`). Any caller who knows the name of a query may run
 it, but only those with the right to read it see its rules. Others get an outline, and the servers
 choose the instances for them.
 """
@@ -78,7 +78,7 @@ class DeletePreparedQuery(CommandOfLevel2, frozen=True, tag="pd"):
 
 class ListPreparedQueries(Wire, frozen=True, tag="qb"):
     """Return stored queries by name and id, or only the one with this id. Result: PreparedQueries.
-    A query without a name is shown to anybody who gives its id."""
+    A query without a name is shown to any caller who gives its id."""
 
     id: str = ""
 

@@ -177,7 +177,7 @@ class LockInfo(Row, frozen=True):
     token: Index
     waiters: tuple[LockWaiter, ...]
     delayed_until: int
-    """Nobody gets the lock before this time, in replicated nanoseconds; 0 for no delay."""
+    """The lock is not granted before this time, in replicated nanoseconds; 0 for no delay."""
     places: int = 0
     """The semaphore limit."""
     holders: tuple[LockHolder, ...] = ()

@@ -82,7 +82,7 @@ def hosts_of(service: ServiceDefinition) -> tuple[str, ...]:
 
 
 def is_unspecified(address: str) -> bool:
-    """Return whether this is 0.0.0.0 or ::, to which nobody can connect. The catalog accepts them
+    """Return whether this is 0.0.0.0 or ::, to which no client can connect. The catalog accepts them
     from older agents, but agents and APIs refuse them in new registrations."""
     try:
         return ip_address(address.removeprefix("[").removesuffix("]")).is_unspecified

@@ -78,7 +78,7 @@ class Leadership:
     """When each heartbeat after the last confirmed one was sent."""
     confirmed_round: int = 0
     confirmed_at: float = float("-inf")
-    """When the confirmed heartbeat was sent. Nobody else led at that time."""
+    """When the confirmed heartbeat was sent. No other server led at that time."""
     reads: list[PendingRead] = field(default_factory=list)
     """In order of arrival, so their heartbeat rounds never decrease."""
     lease_until: float = 0.0

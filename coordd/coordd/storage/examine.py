@@ -101,7 +101,7 @@ def _examine_database(directory: Path, mark: Mark, tail_bytes: int) -> tuple[Mar
 
 
 def _check_header(database: Path) -> int:
-    """Return the page size. Raises: DamagedError if the file is no SQLite database in WAL mode."""
+    """Return the page size. Raises: DamagedError if the file is not a SQLite database in WAL mode."""
     with storing(database), database.open("rb") as file:
         header = file.read(_HEADER_BYTES)
     page_size = int.from_bytes(header[16:18], "big")

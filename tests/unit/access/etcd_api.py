@@ -12,7 +12,7 @@ from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import DENIED, NO_USER, NOT_FOUND, UNAUTHENTICATED, UNIMPLEMENTED, EtcdError
 from tests.unit.agent.etcd.served import Etcd
 
-NOTE = """Here management has made the user `ann`, the lease 7 and the leader of `other/e`. A user has the rights of his roles.
+NOTE = """A management token has created the user `ann`, lease 7 and the leader of `other/e`. Users have their roles' permissions.
 
 - **What one call may cost all others.** A request has 2 MiB and a response 2 GiB at most. A connection with many unanswered
   calls is read more slowly. Open calls and unsent responses share 256 MiB, of which one token gets three quarters.

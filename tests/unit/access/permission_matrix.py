@@ -535,7 +535,7 @@ Asked are the node `n1` (the agent's own is `here`), the service `web` and the k
 | none | no token is shown, and the anonymous one has no rights |
 
 `coordctl acl token create` makes such tokens. Its options `--management`, `--policy`, `--role`, `--service-identity web`
-and `--node-identity n1` may be combined; with `--expires-after 8h` a token ends by itself.
+and `--node-identity n1` may be combined; with `--expires-after 8h` a token expires.
 
 `python -m tests.unit.access.permission_matrix` makes this page by asking everything with each token, and every test run checks it.
 """

@@ -26,7 +26,7 @@ class _Round(msgspec.Struct, frozen=True):
     round: int = 1
     arrived: tuple[str, ...] = ()
     parties: int = 0
-    """0 if nobody has arrived, or if an earlier version has written the value."""
+    """0 if no party has arrived, or if an earlier version has written the value."""
 
 
 class AsyncBarrier:

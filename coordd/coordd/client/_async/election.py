@@ -23,7 +23,7 @@ class AsyncElection(AsyncLock):
     block.
 
     An election is a lock, so everything about the holder of an `AsyncLock` also applies to the
-    leader. `lost` and `on_lost` report the loss before anybody else can lead, and each leader has a
+    leader. `lost` and `on_lost` report the loss before another client can lead, and each leader has a
     higher `token` than the one before.
     """
 
@@ -45,7 +45,7 @@ class AsyncElection(AsyncLock):
         self._watcher = start(partial(self._keep_proclaimed, self._held()), "coordd-election")
 
     async def _keep_proclaimed(self, hold: Hold) -> None:
-        """Proclaim the value again whenever somebody deletes the key by which observers find this
+        """Proclaim the value again whenever a client deletes the key by which observers find this
         leader. The lock itself stays held then."""
         while hold.tokens and not hold.guard.lost:
             try:

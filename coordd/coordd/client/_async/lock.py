@@ -56,7 +56,7 @@ class _LockClient(Protocol):
 class AsyncLock(LockState):
     """A lock, taken at the beginning of a `with` block and released at its end.
 
-    If the lock is lost, `lost` is set and `on_lost` is called before anybody else can take it.
+    If the lock is lost, `lost` is set and `on_lost` is called before another client can take it.
     asyncio calls `on_lost` from the event loop, threads call it on a thread of its own. Long work
     should call `check` between its steps, and pass `token` as a fence to whatever it writes to.
 

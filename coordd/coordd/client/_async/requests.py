@@ -325,7 +325,7 @@ class AsyncRequests(ABC):
 
     async def observe(self, election: str) -> AsyncGenerator[Leader | None]:
         """Yield the leader of an election, and again after each change of the leader or of what it
-        proclaims. None: nobody leads."""
+        proclaims. None: there is no leader."""
         last: tuple[Leader | None, ...] = ()
         async for result in results(self.ask, elections.place(election)):
             leader = elections.leader_in(result)

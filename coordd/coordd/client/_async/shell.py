@@ -26,7 +26,7 @@ def start(work: Callable[[], Coroutine[Any, Any, None]], name: str) -> Worker:
 
 
 def has_ended(worker: Worker) -> bool:
-    """Return whether the work has ended, or can't go on because its event loop is closed."""
+    """Return whether the work has ended, or can't continue because its event loop is closed."""
     return worker.done() or worker.get_loop().is_closed()
 
 

@@ -59,12 +59,12 @@ class _Agents:
 
     def give_back(self, dev: Dev, test: str) -> None:
         if test in USED_UP or not dev.is_running:
-            dev.end()
+            dev.close()
             del self._running[bool(dev.token)]
 
     def close(self) -> None:
         for dev in self._running.values():
-            dev.end()
+            dev.close()
 
 
 @pytest.fixture(autouse=True)
