@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import statistics
 import tempfile
+import time
 from pathlib import Path
 
 from coordd.client import Client
@@ -16,7 +17,7 @@ from tests.bench.growth import cpu_seconds
 from tests.bench.load import Load
 from tests.bench.writes import tokens
 from tests.e2e.cluster import ServerCluster, ServerProcess
-from tests.e2e.processes.test_connections import HALF_DONE, IDLE, half_done, idle, slowest
+from tests.e2e.processes.test_connections import HALF_DONE, IDLE, WRITES, half_done, idle
 
 STRETCH_S = 0.5
 
@@ -84,12 +85,21 @@ def _spent(cluster: ServerCluster) -> float:
     return sum(cpu_seconds(server.process.pid) for server in cluster.servers if server.process is not None)
 
 
+def _write_p99(client: Client) -> float:
+    seconds = []
+    for number in range(WRITES):
+        started = time.monotonic()
+        client.kv_put(f"k{number % 10}", b"v")
+        seconds.append(time.monotonic() - started)
+    return statistics.quantiles(seconds, n=100)[98]
+
+
 def _connections(leader: ServerProcess, client: Client, rounds: int) -> None:
     ratios = []
     for _ in range(rounds):
-        quiet = slowest(client)
+        quiet = _write_p99(client)
         with idle(leader), half_done([leader.raft_address, leader.client_address]):
-            busy = slowest(client)
+            busy = _write_p99(client)
         ratios.append(busy / quiet)
         print(f"p99 {1000 * quiet:.1f} ms, {1000 * busy:.1f} ms with {IDLE} idle and {HALF_DONE} half-done connections")
     print(f"median ratio {statistics.median(ratios):.2f}", flush=True)
