@@ -68,7 +68,8 @@ class Bound(NamedTuple):
 
 
 def check_config(text: str) -> dict[str, Any]:
-    """Return the configuration, with the names in this module's spelling. Raises: InvalidError."""
+    """Parse and validate an auth method's JSON configuration, and return it with canonical field names.
+    Raises: InvalidError."""
     config: dict[str, Any] = {}
     for key, value in json.loads(text).items():
         name = _NAMES.get(key.lower(), "")

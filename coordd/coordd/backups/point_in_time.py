@@ -113,7 +113,7 @@ class ClockSteps:
         return time - next((ahead for first, last, ahead in self._wrong if first <= index <= last), 0)
 
     def across(self, time: int) -> ClockJump | None:
-        """Return the jump in which this time lies, or None."""
+        """Return the clock jump whose interval contains `time`, or None."""
         return next((step for _, step in self._steps if step.begin <= time < step.end), None)
 
 

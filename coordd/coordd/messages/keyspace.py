@@ -336,7 +336,7 @@ class KvEvents(Wire, frozen=True, tag="rke"):
     again at the same addresses. Empty from older servers."""
 
     def is_of_another(self, known: str) -> bool:
-        """Return whether the reply is from a cluster other than `known`, which is "" if unknown."""
+        """Return whether the reply's cluster id differs from `known`; False if either id is empty."""
         return bool(known and self.cluster) and known != self.cluster
 
 

@@ -264,7 +264,7 @@ def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[st
 
 
 def servers_of(group: GroupInfo, first: Iterable[ServerInfo]) -> tuple[ServerInfo, ...]:
-    """Return a group's servers, with the keys and names of the co-located root servers."""
+    """Return a group's servers, each named after the root server with the same public key."""
     names = {server.public_key: server_name(server.id) for server in first}
     return tuple(
         ServerInfo(

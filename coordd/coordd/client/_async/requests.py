@@ -318,8 +318,8 @@ class AsyncRequests(ABC):
         return election
 
     async def leader(self, election: str) -> Leader | None:
-        """Return the leader of an election, or None. This needs the permission to read the key
-        NAME/.lock, but none to become a candidate."""
+        """Return the election's leader, or None. This requires only read permission on the key
+        NAME/.lock."""
         place = elections.place(election)
         return elections.leader_in(await self.ask(request_types.read(place)))
 

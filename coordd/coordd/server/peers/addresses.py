@@ -98,7 +98,7 @@ class PeerAddresses:
         return {key: way.current for key, way in self._peers.items()}
 
     def seen(self, key: str, host: str) -> None:
-        """Note the host from which a message under this key came."""
+        """Record the source host of a message from the peer with this public key."""
         if host:
             self._seen_at[key] = host
 

@@ -26,8 +26,8 @@ _BEFORE_CLUSTER = (Hello, BootstrapEnvelope)
 
 
 def seeds_in(settings: ServerSettings) -> list[tuple[str, str]]:
-    """Return the name and host of each other server in `join`. A name that matches no server may be
-    a DNS name for several."""
+    """Return (name, host) for each `join` entry that has a port and is not under this server's name.
+    One host may resolve to several servers."""
     seeds = [split_seed(seed) for seed in settings.seeds]
     return [(name, address.rpartition(":")[0]) for name, address in seeds if name != settings.name and ":" in address]
 

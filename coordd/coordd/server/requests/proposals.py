@@ -64,8 +64,8 @@ class Proposals:
         return len(self._waiting) + len(self.batch)
 
     def add(self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = ()) -> None:
-        """Add a client's entry to the next batch. If there are commands `before` it, add the first
-        of those instead; the entry is proposed after the last one is applied. Raises: BusyError."""
+        """Queue a client's entry for proposal. The commands in `before` are proposed first, one at a
+        time; if one fails, the client gets its error. Raises: BusyError."""
         if len(self._waiting) + len(self.batch) >= self.limit:
             raise BusyError("too many writes are waiting to commit: try again")
         if before:

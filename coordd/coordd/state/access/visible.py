@@ -71,7 +71,8 @@ def instances(authorizer: Authorizer, node: str = "", service: str = "") -> Sql:
 
 
 def checks(authorizer: Authorizer, node: str = "", service: str = "") -> Sql:
-    """Return the condition that a check is readable, and optionally of one node or one service."""
+    """Return an SQL condition that selects the checks that the token may read, filtered by `node` and
+    `service` if given."""
     of_instances = instances(authorizer, node, service)
     owners, values = f"SELECT node || char(0) || id FROM {of_instances.text}", of_instances.values  # noqa: S608
     if not service:
