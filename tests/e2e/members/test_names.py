@@ -62,7 +62,7 @@ def test_a_server_waits_for_a_name_that_means_its_host_and_says_so(tmp_path: Pat
         cluster.configure()
         cluster.start(preload=hosts.preload)
         late = cluster.servers[2]
-        await_log(late, "can't listen yet", f"means 192.0.2.3:{late.ports[0]}, which is not this host")
+        await_log(late, "can't listen yet", f"resolves to 192.0.2.3:{late.ports[0]}, which is not this host")
         hosts.say(s1="127.0.0.1", s2="127.0.0.1", s3="127.0.0.1")
         await_log(late, "event=ready")
         assert late.log.count("can't listen yet") == 1

@@ -31,6 +31,8 @@ def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
             for placeholder, value in replaced.items():
                 lines = lines.replace(placeholder, value)
             for name in names:
+                if "acl bootstrap" in lines:
+                    await_feature_level(found[name])
                 printed = found[name].shell(lines)
                 if "keygen cluster" in lines:
                     replaced["SECRET OF THE CLUSTER"] = secret_in(printed)
@@ -38,6 +40,12 @@ def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
                 if "acl join-token" in lines:
                     replaced["SECRET OF THE JOIN TOKEN"] = secret_in(printed)
         yield found
+
+
+def await_feature_level(host: Host) -> None:
+    """A new cluster is at level 1 until its leader has heard from every server, which is sooner than a person types."""
+    risen = re.compile(r"^feature_level +(?!1$)\d+$", re.MULTILINE)
+    wait_for(lambda: risen.search(host.shell("coordctl info || true")), "the feature level to rise")
 
 
 def secret_in(printed: str) -> str:

@@ -115,7 +115,7 @@ class MovingWorld:
 
     # --- what may happen ---
 
-    def _dirty(self, state: Together, me: int) -> Iterator[Together]:
+    def _late(self, state: Together, me: int) -> Iterator[Together]:
         """What the other side has said long ago arrives only now."""
         past = sorted(state.pasts[1 - me], key=str)
         yield from self._copied(state, me, past)

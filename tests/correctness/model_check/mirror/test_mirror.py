@@ -82,7 +82,7 @@ FAULTS = {
     ),
     "a claim to an earlier time counts": (
         "and there again",
-        Edit("coordd.state.groups:has_taken", " and told.epoch >= home.epoch", ""),
+        Edit("coordd.state.groups:has_taken", " and claim.epoch >= home.epoch", ""),
         "lets go too early",
     ),
 }

@@ -335,7 +335,7 @@ def test_random_layouts_give_the_times_that_go_gives() -> None:
         ('{{ file "none" }}', "line 1: "),
         ("{{ $x }}", "no variable"),
         ('{{ range service "web" }}{{ .Adress }}{{ end }}', "no field Adress; there are Node,"),
-        ("{{ range loop 11 }}{{ range loop 11 }}{{ end }}{{ end }}", "turns"),
+        ("{{ range loop 11 }}{{ range loop 11 }}{{ end }}{{ end }}", "iterations"),
         ('{{ template "none" }}', "no template none"),
         ("{{ 1 | divide 0 }}", "line 1: division by zero"),
         ('{{ key "none" }}', "no key 'none'"),
