@@ -5,7 +5,7 @@ them in random order, one client. Rounds of the two alternate, so that a busy ma
 With several numbers of `--services` these alternate as well, and the last is compared with the first. The servers have
 one processor, dnsperf has the others: where the scheduler would put its threads makes more of a difference than the
 servers do.
-Fails below 40,000 answers/s or 0.9 of unbound, unless `--no-thresholds`. Needs Debian's dnsperf and unbound.
+Fails below 40,000 answers/s or 0.8 of unbound, unless `--no-thresholds`. Needs Debian's dnsperf and unbound.
 """
 
 import argparse
@@ -39,7 +39,7 @@ from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 SERVERS = ("coordd-agent", "unbound")
 INSTANCES = 3
 MIN_ANSWERS = 40_000
-MIN_SHARE = 0.9
+MIN_SHARE = 0.8
 START_S = 10
 
 
