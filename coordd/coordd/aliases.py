@@ -145,7 +145,12 @@ function (`module:function()`). The entries of `_async` also apply to the genera
 
 
 def install() -> None:
-    """Add the import hook."""
+    """Add the import hook, replacing that of an earlier import of this module.
+
+    Tools such as coverage.py import a package, drop it from `sys.modules` and import it again. Two
+    hooks would delegate to each other forever.
+    """
+    sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
     sys.meta_path.insert(0, _Finder())
 
 

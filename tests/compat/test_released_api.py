@@ -108,6 +108,17 @@ assert 1 <= Pause(least=2, most=8).spread() <= 2
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=120)
 
 
+def test_package_can_be_imported_again_after_it_was_unloaded() -> None:
+    program = """
+import sys, coordd.backoff
+for name in [name for name in sys.modules if name.split(".")[0] == "coordd"]:
+    del sys.modules[name]
+from coordd.pause import Pause
+assert Pause(least=2, most=8)
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=120)
+
+
 def test_unknown_module_below_a_former_package_is_not_found() -> None:
     with pytest.raises(ModuleNotFoundError, match=r"\.nothing"):
         importlib.import_module("coordd.client.with_tasks.nothing")

@@ -1,5 +1,4 @@
-"""Limited quota, in random orders: nobody has more than his share, no place is lost, and whoever has few is not kept out by those
-who have many."""
+"""Quotas under random operations: no caller exceeds its share, no slot leaks, and light users are not starved."""
 
 from collections import Counter
 from contextlib import suppress
@@ -65,7 +64,7 @@ def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller,
 
 
 def filled(quota: Quota, caller: Caller) -> int:
-    """How many quota this caller gets when he takes all that he can."""
+    """Acquire as many slots as the caller may, and return their number."""
     before = len(quota)
     with suppress(OverShareError):
         while True:

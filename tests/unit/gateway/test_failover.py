@@ -37,13 +37,13 @@ class Remote(There):
         super().__init__()
         self.world = world
 
-    async def ask(self, body: Body, token: str, budget: float) -> ReadResult:
+    async def forward(self, body: Body, token: str, budget: float) -> ReadResult:
         query = expect(Read, body).query
         self.asked.append((query, token))
         return ReadResult(1, self.world.value(query))
 
     async def subscribe(self, query: Query, *, token: str) -> AsyncIterator[View]:  # type: ignore[override]
-        yield View(1, 1, 0, (await self.ask(Read(query), token, 1)).value)
+        yield View(1, 1, 0, (await self.forward(Read(query), token, 1)).value)
         await asyncio.Event().wait()
 
 
