@@ -17,7 +17,8 @@ def test_a_server_says_when_it_is_ready(tmp_path: Path) -> None:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=30) as answer:
                 return int(answer.status)
         except urllib.error.HTTPError as error:
-            return error.code
+            with error:
+                return error.code
         except OSError:
             return 0
 
