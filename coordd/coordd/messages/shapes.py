@@ -40,6 +40,10 @@ class CommandOfLevel11(CommandShape, frozen=True):
     introduced = 11
 
 
+class CommandOfLevel12(CommandShape, frozen=True):
+    introduced = 12
+
+
 class RecordShape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
     """Base of structs inside commands."""
 
