@@ -24,6 +24,7 @@ from coordd.messages.keyspace import KvOutcome
 from coordd.messages.lock import LostLock
 from coordd.messages.metrics_history import Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
+from coordd.messages.stream import Checkpoint, Delta
 from coordd.types import Index, ServerId, Term
 
 PROTOCOL_VERSION = 1
@@ -69,6 +70,11 @@ class Subscribe(Wire, frozen=True, tag="s"):
     subscription: int
     query: Query
     credit: int = 8
+    deltas: bool = False
+    """Send `Delta`s instead of views, if the query has them (`stream.py`). Older servers ignore this."""
+    resume: Checkpoint | None = None
+    """With `deltas`: skip the snapshot if the changes after this state are known, and the token
+    may see the whole result."""
 
 
 class Credit(Wire, frozen=True, tag="c"):
@@ -451,6 +457,7 @@ ReplyBody: TypeAlias = (
     Written
     | ReadResult
     | View
+    | Delta
     | Error
     | Ok
     | Renewed

@@ -81,6 +81,8 @@ from coordd.state.locks import locks, sessions
 from coordd.state.rows import Rows
 from coordd.state.schema import MetaRow
 from coordd.state.services import prepared_queries
+from coordd.state.stream.changelog import Changelog
+from coordd.state.stream.feeds import Feeds
 from coordd.state.topics import KV, Topic
 from coordd.types import Configuration, Index, Term
 
@@ -129,6 +131,8 @@ class Machine(LeaderQueries):
         self._commands = Commands(self._rows, self.clients)
         self._authorizers = Authorizers(self._rows)
         self._read_ahead = ReadAhead(self._rows)
+        self._is_loaded = False
+        self.feeds = Feeds(self._rows)
         self.applied: Index = 0
         self.applied_term: Term = 0
         self.state_time = 0
@@ -203,6 +207,9 @@ class Machine(LeaderQueries):
         rows.changes, rows.on_progress = set(), self.on_progress
         applied = self._attempt(first, entries, held)
         self.changes = rows.changes
+        if rows.touches:
+            rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
+            rows.touches.clear()
         if rows.prefix_indexes.known:
             for topic in self.changes:
                 if topic[0] == KV:
@@ -262,6 +269,8 @@ class Machine(LeaderQueries):
         kind = entry[0] if entry else None
         self.applied = self._rows.index = index
         self._rows.happened = 0
+        if term != self.applied_term:
+            self._rows.changelog.record_term(index, term)
         self.applied_term = term
         if kind == COMMAND:
             try:
@@ -341,6 +350,7 @@ class Machine(LeaderQueries):
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
             self._load()
+            self._rows.touches.clear()
             if held:
                 self._rows.changes = set()
                 self._take(self.applied + 1, held)
@@ -477,6 +487,8 @@ class Machine(LeaderQueries):
         rows.topic_floor, rows.acl_enabled, rows.feature_level = meta.topic_floor, meta.acl_enabled, meta.feature_level
         rows.now, rows.index = meta.state_time, meta.applied
         rows.next_due = locks.first_due(rows)
+        if not self._is_loaded:  # a rollback reapplies what it has undone, so the changelog stays valid
+            self._is_loaded, rows.changelog = True, Changelog(meta.applied, meta.applied_term)
 
     def _meta(self) -> MetaRow:
         rows, position = self._rows, (self.applied, self.applied_term, self.state_time)

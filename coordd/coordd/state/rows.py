@@ -19,6 +19,7 @@ from coordd.state.file.indexes import INDEX_NAMES, INDEXES
 from coordd.state.file.tables import SqlValue, Table
 from coordd.state.limits import MAX_TIME, Limits
 from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, Tables, TopicRow
+from coordd.state.stream.changelog import Changelog, Touch
 from coordd.state.topics import KV, KV_PREFIX, PrefixIndexes, Topic, prefix_range
 from coordd.types import Configuration, Index, Term
 
@@ -69,6 +70,9 @@ class Rows(Tables):
         self.acl_enabled: Index = 0
         self.feature_level = FIRST
         self.changes: set[Topic] = set()
+        self.touches: list[Touch] = []
+        """The entries that the current batch has touched. `changelog` gets them if it succeeds."""
+        self.changelog = Changelog()
         self.prefix_indexes = PrefixIndexes()
         self.unsettled: set[str] = set()
         """Locks that this command may have made available. They are granted at its end."""
@@ -191,6 +195,10 @@ class Rows(Tables):
         topic: Topic = (kind, name) if name else (kind,)
         self.changes.add(topic)
         self.topics.put(TopicRow(kind, name, self.index))
+
+    def touch_entry(self, topic: Topic, key: str) -> None:
+        """Record for the change stream that one entry of a topic changes."""
+        self.touches.append(Touch(self.index, topic, key))
 
     def topic_index(self, topic: Topic) -> int:
         """Return the index of the last change to what the topic names, or 0. It may be too high if

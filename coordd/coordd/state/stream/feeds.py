@@ -1,0 +1,47 @@
+"""The kinds of entries that the change stream carries, and the server's access to them."""
+
+from zlib import crc32
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import request_error
+from coordd.messages.query import ListNodes, Query, ServiceHealth
+from coordd.state import groups
+from coordd.state.limits import Refused
+from coordd.state.rows import Rows
+from coordd.state.stream.catalog import InstanceFeed, NodeFeed
+from coordd.state.stream.changelog import Position
+from coordd.state.stream.feed import Changes, Feed, Page
+from coordd.types import Index
+
+_FEEDS: dict[type, Feed] = {ServiceHealth: InstanceFeed(), ListNodes: NodeFeed()}
+
+
+def has_feed(query: Query) -> bool:
+    """Return whether the query has deltas. Subscribers of other queries get whole views."""
+    return type(query) in _FEEDS and _FEEDS[type(query)].accepts(query)
+
+
+class Feeds:
+    """Calls the feed of a query on one state. `Feed` describes the methods."""
+
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+
+    def version(self, query: Query) -> Index:
+        """Raises: MovedError if the query's keys belong to another cluster."""
+        try:
+            groups.require_here(self._rows, query)
+            return _FEEDS[type(query)].version(self._rows, query)
+        except Refused as refusal:
+            raise request_error(refusal.code, refusal.text) from refusal
+
+    def page(self, query: Query, authorizer: Authorizer, cursor: str) -> Page:
+        return _FEEDS[type(query)].page(self._rows, query, authorizer, cursor)
+
+    def changes(self, query: Query, authorizer: Authorizer, position: Position) -> Changes | None:
+        return _FEEDS[type(query)].changes(self._rows, query, authorizer, position)
+
+    def history(self, index: Index) -> int | None:
+        """Return `Checkpoint.history` for an index, or None if it is too old or not yet applied."""
+        term = self._rows.changelog.term_at(index) if index <= self._rows.index else None
+        return None if term is None else crc32(f"{self._rows.cluster_id()}/{term}".encode())
