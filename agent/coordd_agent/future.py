@@ -1,13 +1,14 @@
 """A lightweight future that several callers can share.
 
 Unlike an asyncio future, it runs callbacks synchronously instead of in the next loop iteration, and
-no caller can cancel it for the others.
+no caller can cancel it for the others. Awaiting it resumes an `EagerTask` synchronously too.
 """
 
 import asyncio
-from collections.abc import Callable
-from typing import Generic, TypeVar, cast
+from collections.abc import Callable, Generator
+from typing import Any, Generic, TypeVar, cast
 
+from coordd_agent import eager_task
 from coordd_agent.internal_errors import to_client_error
 
 T = TypeVar("T")
@@ -20,6 +21,13 @@ class Future(Generic[T]):
         self.here = False
         self._result: T | None = None
         self._waiting: list[Callable[[T], None]] = []
+
+    def __await__(self) -> Generator[Any, None, T]:
+        if not self.here:
+            if eager_task.running is None:
+                return (yield from self.future())
+            yield self
+        return self._result  # type: ignore[return-value]
 
     def then(self, callback: Callable[[T], None]) -> None:
         if self.here:

@@ -76,7 +76,7 @@ LEADER_CACHE_TTL_S = 5.0
 """How long the leader's identity is cached."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
 """Memory for incomplete or waiting requests, and for unsent replies, over all connections."""
-_EVENT_LOOP_ITERATIONS = 4
+_EVENT_LOOP_ITERATIONS = 5
 """Loop iterations that an event needs from its arrival to the client's connection. Write responses
 are delayed equally, to preserve the order of the servers and of etcd: events first."""
 
@@ -142,6 +142,9 @@ class Backend:
         self._refreshed_at = float("-inf")
         self._refresh_task: asyncio.Task[None] | None = None
         self.accepted = AcceptedTokens()
+        self._empty_response = wire.PutResponse()
+        self._header = self._empty_response.header
+        """The header of every response, but for its revision."""
 
     def hold(self, token: str, host: str) -> Held:
         """Return the memory account for a request. An already authenticated token has its own share
@@ -151,10 +154,21 @@ class Backend:
     def observe_revision(self, revision: Index) -> None:
         self.revision = max(self.revision, revision)
 
+    def encoded_header(self, revision: Index) -> bytes:
+        """Return the encoded `header` field, which is field 1 of every response. Appending the
+        encoding of the other fields gives the response. Call `refresh` first unless `is_fresh`."""
+        self._header.revision = revision
+        return self._empty_response.SerializeToString()  # type: ignore[no-any-return]
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether `refresh` has nothing to do."""
+        return time.monotonic() - self._refreshed_at <= LEADER_CACHE_TTL_S and self.id != ""
+
     async def refresh(self, *, now: bool = False) -> None:
         """Refresh the leader and the latest revision. `now` bypasses the 5 s cache. Raises:
         CoorddError if neither is known."""
-        if now or time.monotonic() - self._refreshed_at > LEADER_CACHE_TTL_S:
+        if now or not self.is_fresh:
             if self._refresh_task is None or self._refresh_task.done():
                 self._refresh_task = asyncio.get_running_loop().create_task(self._fetch_status())
             if now or not self.id:
@@ -173,6 +187,8 @@ class Backend:
             leader = next((server for server in server_list.servers if server.leader), None)
             if leader is not None:
                 self.leader = numeric_id(leader.id)
+            self._header.cluster_id, self._header.member_id = numeric_id(self.id), self.leader
+            self._header.raft_term = self.state.term
             history = request_types.read(GetHistory())
             reply = await self.requests.ask(history.body, self.own_token(), REQUEST_S)
             self.observe_revision(request_types.expect(history.result(reply).value, HistoryInfo).revision)
@@ -184,6 +200,8 @@ class Backend:
 
 class Caller:
     """The client of one request. Methods raise CoorddError if the cluster refuses the request."""
+
+    __slots__ = ("_address", "_deadline", "_held", "_method", "cluster", "host", "token")
 
     def __init__(
         self, cluster: Backend, token: str, budget_s: float = REQUEST_S, address: str = "", method: str = ""
@@ -197,22 +215,41 @@ class Caller:
         self._method = method
         self.token = token or cluster.default_token()
         self._deadline = time.monotonic() + budget_s
-        self.held = cluster.hold(self.token, self.host)
-        """Memory charged for large responses. It is released after the response is sent."""
-        self._is_admitted = False
+        self._held: Held | None = None
 
-    async def require_admission(self) -> None:
-        """Count the request against the rate limit, once. Raises: EtcdError if there are too many."""
-        if self._is_admitted:
-            return
-        if not self.cluster.prepared.is_set():
+    @property
+    def held(self) -> Held:
+        """The memory charged for a large response, until `release_memory`."""
+        if self._held is None:
+            self._held = self.cluster.hold(self.token, self.host)
+        return self._held
+
+    def release_memory(self) -> None:
+        if self._held is not None:
+            self._held.release(self._held.count)
+
+    def try_admit(self) -> bool:
+        """Count the request against the rate limit, and return whether it may run. If not,
+        `wait_for_admission` decides."""
+        return self.cluster.prepared.is_set() and self.cluster.rates.allow(self.token, self.host)
+
+    async def wait_for_admission(self) -> None:
+        """Decide about a request that `try_admit` has not admitted. Raises: EtcdError if there are
+        too many."""
+        cluster = self.cluster
+        if not cluster.prepared.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(time_left(self._deadline)):
-                    await self.cluster.prepared.wait()
-        rates, authorizers = self.cluster.rates, self.cluster.authorizers
-        if not rates.allow(self.token, self.host) and not await authorizers.proves_management(self.token):
+                    await cluster.prepared.wait()
+            if cluster.rates.allow(self.token, self.host):
+                return
+        if not await cluster.authorizers.proves_management(self.token):
             raise TOO_MANY_REQUESTS()
-        self._is_admitted = True
+
+    async def require_admission(self) -> None:
+        """Count the request against the rate limit. Raises: EtcdError if there are too many."""
+        if not self.try_admit():
+            await self.wait_for_admission()
 
     def status(self, error: Exception) -> EtcdError:
         """Convert an error to the status that the client receives."""
@@ -314,6 +351,12 @@ class Caller:
             revision=cluster.revision if revision is None else revision,
             raft_term=cluster.state.term,
         )
+
+    async def encoded_header(self, revision: Index) -> bytes:
+        """Return the encoding of a response that has only a header."""
+        if not self.cluster.is_fresh:
+            await self.cluster.refresh()
+        return self.cluster.encoded_header(revision)
 
     async def authorizer(self) -> Authorizer:
         """Return the token's authorizer. Raises: DeniedError if the token does not exist."""

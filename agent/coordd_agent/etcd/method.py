@@ -5,9 +5,11 @@ and the JSON gateway call it.
 
     METHODS = (Method("etcdserverpb.KV/Put", "kv/put", "PutRequest", _put),)
 
-The function gets the caller and the request, and returns the response, or the first `Chunk` of a
-large one. A streaming method gets an iterator of requests, and yields responses. Both raise
-`EtcdError`, or pass on `CoorddError` from the cluster.
+The function gets the caller and the request, and returns the response, its encoded bytes, or the
+first `Chunk` of a large one. A streaming method gets an iterator of requests, and yields responses
+or their bytes. Both raise `EtcdError`, or pass on `CoorddError` from the cluster.
+
+A unary method runs as an `EagerTask`, so it is cheapest if it awaits nothing but agent `Future`s.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -15,10 +17,10 @@ from typing import Any, NamedTuple
 
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.chunks import Chunk
-from coordd_agent.etcd.connection.wire import Message
+from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError, record_limit
 
-Unary = Callable[[Caller, Message], Awaitable[Message | Chunk]]
+Unary = Callable[[Caller, Message], Awaitable[Message | bytes | Chunk]]
 Streaming = Callable[[Caller, AsyncIterator[Message]], AsyncIterator[Message]]
 
 
@@ -40,17 +42,34 @@ class Method(NamedTuple):
     errors_are_unknown: bool = False
     """Whether all errors have the code 2 (`UNKNOWN`), as they do in etcd for some methods."""
 
-    async def answer(self, caller: Caller, request: Message) -> Message | Chunk:
-        """Call a unary method and write it to the audit log. Raises: EtcdError."""
+    async def answer(
+        self, caller: Caller, request: Message, parse: Callable[[str, bytes], Message] | None = None
+    ) -> Message:
+        """Admit a unary call, run it and write it to the audit log. With `parse`, the request is
+        still encoded: parsing may take long, so it follows the rate limit. Raises: EtcdError, and
+        the errors of `parse`."""
+        if not caller.try_admit():
+            try:
+                await caller.wait_for_admission()
+            except Exception as error:
+                raise await self.failure(caller, error) from error
+        if parse is not None:
+            request = parse(self.request, request)
         try:
-            await caller.require_admission()
-            response: Message | Chunk = await self.run(caller, request)
+            response = await self.run(caller, request)
         except Exception as error:
             raise await self.failure(caller, error, request) from error
         finally:
-            caller.held.release(caller.held.count)
-        await caller.audit(request)
+            caller.release_memory()
+        if caller.cluster.audit is not None:
+            await caller.audit(request)
         return response
+
+    def decoded(self, response: Message | bytes) -> Message:
+        """Return a response of the handler as a message."""
+        if not isinstance(response, bytes):
+            return response
+        return message_class(self.request.replace("Request", "Response")).FromString(response)
 
     async def failure(self, caller: Caller, error: Exception, request: Message | None = None) -> EtcdError:
         """Write a failed request to the audit log, and return the error for the caller."""

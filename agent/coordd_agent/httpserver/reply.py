@@ -80,6 +80,4 @@ PendingReply: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply]
 
 async def await_reply(answer: PendingReply) -> Reply:
     """Wait for a handler's reply."""
-    if isinstance(answer, Future):
-        return await answer.future()
     return answer if isinstance(answer, Reply) else await answer

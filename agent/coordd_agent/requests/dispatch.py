@@ -135,7 +135,7 @@ class Requests:
         if isinstance(body, Read):
             shared = self._reads.join(body, token, budget_s)
             shared.then(lambda reply: self._finish(held, token, reply))  # a read continues if its caller is cancelled
-            return _unwrap(await shared.future())
+            return _unwrap(await shared)
         try:
             if isinstance(body, LocalBody):
                 if self._local is None:
@@ -176,8 +176,8 @@ class Requests:
     async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
         """Like `ask` for a write. The write continues if the caller is cancelled."""
         held, budget_s = await self._admit(body, token, budget_s)
-        answer: asyncio.Future[ReplyBody | CoorddError] = asyncio.get_running_loop().create_future()
-        self._post(held, body, token, budget_s, lambda reply: None if answer.done() else answer.set_result(reply))
+        answer: Future[ReplyBody | CoorddError] = Future()
+        self._post(held, body, token, budget_s, answer.set_result)
         return _unwrap(await answer)
 
     async def wait_at_server(self, body: Read, token: str, budget_s: float) -> ReplyBody:
@@ -267,7 +267,7 @@ class Requests:
                     async with asyncio.timeout_at(until):
                         view = await self._subscriptions.wait_past(body.query, token, past, known)
                 read = self._reads.join(body, token, deadline - loop.time(), woken=True)
-                result = _unwrap(await read.future())
+                result = _unwrap(await read)
                 if result.index > body.index or loop.time() >= until:
                     return result
                 if view is not None and view.index < known:

@@ -10,7 +10,7 @@ import msgspec
 from coordd.quotas import Held
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
-from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, admit, too_large
+from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, too_large
 from coordd_agent.etcd.connection.json_form import Json, JsonFormError, read_all, read_one, to_json, to_json_async
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, http_status
@@ -66,14 +66,10 @@ class JsonGateway:
 
     async def _unary(self, method: Method, caller: Caller, incoming: Incoming) -> Reply:
         try:
-            await admit(caller, method)
-            request = read_one(method.request, incoming.body)
-            if (size := request.ByteSize()) > MAX_MESSAGE_BYTES:
-                raise too_large(size)
-            response = await method.answer(caller, request)
+            response = await method.answer(caller, incoming.body, _parse)
             if isinstance(response, Chunk):
                 return Reply(200, _chunked(response, caller.held), dict(_JSON))
-            return _json_reply(await to_json_async(response))
+            return _json_reply(await to_json_async(method.decoded(response)))
         except JsonFormError as error:
             return _error_reply(EtcdError(INVALID, str(error)))
         except Exception as error:
@@ -89,6 +85,14 @@ class JsonGateway:
         except Exception as error:
             return _error_reply(await method.failure(caller, error))
         return Reply(200, _lines(method, caller, first, responses), dict(_JSON))
+
+
+def _parse(kind: str, body: bytes) -> Message:
+    """Parse the request of a unary call. Raises: JsonFormError, EtcdError."""
+    request = read_one(kind, body)
+    if (size := request.ByteSize()) > MAX_MESSAGE_BYTES:
+        raise too_large(size)
+    return request
 
 
 async def _chunked(first: Chunk, held: Held) -> AsyncGenerator[bytes]:
@@ -126,9 +130,9 @@ async def _lines(
     async with aclosing(responses):
         try:
             if first is not None:
-                yield _line({"result": to_json(first)})
+                yield _line({"result": to_json(method.decoded(first))})
                 async for response in responses:
-                    yield _line({"result": to_json(response)})
+                    yield _line({"result": to_json(method.decoded(response))})
         except Exception as error:
             yield _line({"error": _stream_error(await method.failure(caller, error))})
 

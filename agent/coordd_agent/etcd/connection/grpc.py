@@ -1,16 +1,21 @@
-"""gRPC over HTTP/2, where each stream is one call."""
+"""gRPC over HTTP/2, where each stream is one call.
+
+A unary call runs as an `EagerTask`. One that needs nothing from the servers is answered while its last
+frame is handled, and any other as soon as the servers' reply is.
+"""
 
 import asyncio
-import re
+import struct
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing
 from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
 from coordd.errors import BusyError
+from coordd_agent.eager_task import EagerTask
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, encode
 from coordd_agent.etcd.connection.stream import REQUEST_TIMEOUT_S, Receiver, Stream, head, header
@@ -19,7 +24,6 @@ from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, NO_LEADER, UNAVAILABLE, UNIMPLEMENTED, EtcdError, status_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.httpserver.protocol import Handler
-from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.limits import record_refusal
 
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
@@ -35,6 +39,8 @@ _SLICE_BYTES = 256 * 1024
 
 _RESPONSE_HEADERS = head(200) + header(b"content-type", b"application/grpc")
 _OK = header(b"grpc-status", b"0")
+_PREFIX = struct.Struct(">BI")
+"""Precedes each message: whether it is compressed, and its size."""
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
@@ -44,13 +50,14 @@ class Calls:
     def __init__(self, cluster: Backend, methods: Mapping[str, Method], answers: Handler) -> None:
         """`answers` handles all non-gRPC requests."""
         self.cluster = cluster
-        self.methods = methods
+        self.by_path = {f"/{name}": method for name, method in methods.items()}
         self.answers = answers
 
     def begin(self, stream: Stream) -> Receiver:
         """Return the receiver of a stream's data. Requests with an `Origin` go to the gateway,
         which checks the origin."""
-        if stream.headers.get("content-type", "").startswith("application/grpc") and "origin" not in stream.headers:
+        headers = stream.headers
+        if headers.get("content-type", "").startswith("application/grpc") and "origin" not in headers:
             return GrpcCall(stream, self)
         return Exchange(stream, self.answers, self.cluster.memory)
 
@@ -58,71 +65,89 @@ class Calls:
 class GrpcCall:
     """One gRPC call. Implements `stream.Receiver`."""
 
+    __slots__ = (
+        "_buffer",
+        "_cluster",
+        "_data_ready",
+        "_ended",
+        "_headers_sent",
+        "_held",
+        "_leader_loss_task",
+        "_messages",
+        "_method",
+        "_stream",
+        "_task",
+        "_token",
+    )
+
     def __init__(self, stream: Stream, calls: Calls) -> None:
+        headers, connection = stream.headers, stream.connection
         self._stream = stream
         self._buffer = bytearray()
         """Received bytes that do not form a complete message yet."""
         self._messages: deque[bytes] = deque()
         self._ended = False
         self._data_ready: asyncio.Event | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._cluster = calls.cluster
+        self._task: EagerTask | asyncio.Task[None] | None = None
+        self._cluster = cluster = calls.cluster
         self._headers_sent = False
         """Whether the reply's headers were sent."""
-        self._method = calls.methods.get(stream.headers.get(":path", "")[1:])
-        self._token = (
-            stream.headers.get("token")
-            or stream.headers.get("authorization", "")
-            or (calls.cluster.token_of(stream.user) if stream.user else "")
+        self._method = method = calls.by_path.get(headers[":path"])
+        self._token = token = (
+            headers.get("token")
+            or headers.get("authorization", "")
+            or (cluster.token_of(connection.user) if connection.user else "")
         )
-        self._needs_leader = stream.headers.get("hasleader") == "true"
-        """Whether the call fails without a leader, so that the client fails over to another
-        endpoint."""
         self._leader_loss_task: asyncio.Task[None] | None = None
-        host = other_host(stream.address)
-        self._held = stream.held = calls.cluster.hold(self._token, host)
-        if self._method is None:
-            self._end(EtcdError(UNIMPLEMENTED, f"unknown method {stream.headers.get(':path', '')[:100]}"))
-        elif self._method.is_stream:
-            self._start(self._run_stream(self._method))
+        self._held = stream.held = cluster.hold(token, connection.host)
+        if method is None:
+            self._end(EtcdError(UNIMPLEMENTED, f"unknown method {headers[':path'][:100]}"))
+        elif method.is_stream:
+            self._task = connection.loop.create_task(self._run_stream(method))
         else:
             stream.due = time.monotonic() + REQUEST_TIMEOUT_S
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def received(self, data: bytes, ended: bool) -> None:
-        if self._method is None or self._ended:
+        method = self._method
+        if method is None or self._ended:
             return
         self._ended = ended
         try:
             self._held.acquire(len(data))
-            self._buffer += data
-            self._split()
+            self._split(data)
         except (EtcdError, BusyError) as error:
             self.gone()
             self._end(status_of(error))
             return
+        if not ended and len(self._messages) < MAX_WAITING:
+            self._stream.replenish_window()
         if self._data_ready is not None:
             self._data_ready.set()
-        elif ended and not self._method.is_stream and self._task is None:
-            if not self._method.waits:
-                self._stream.add_backlog(self._held.count)
-            self._start(self._run(self._method))
+        elif ended and not method.is_stream:
+            task = self._task = EagerTask(self._run(method), self._stream.connection.loop)
+            task.resume()
+            if not task.done() and not method.waits:
+                self._stream.connection.add_backlog(self._stream, self._held.count)
 
-    def _split(self) -> None:
+    def _split(self, data: bytes) -> None:
         """Extract the complete messages from the received data. Raises: EtcdError."""
-        while len(self._buffer) >= 5:
-            size = int.from_bytes(self._buffer[1:5], "big")
-            if self._buffer[0]:
+        buffer = self._buffer
+        if not buffer and len(data) >= 5 and _PREFIX.unpack_from(data) == (0, len(data) - 5):
+            self._messages.append(data[5:])  # a frame is smaller than the largest message
+            return
+        buffer += data
+        while len(buffer) >= 5:
+            is_compressed, size = _PREFIX.unpack_from(buffer)
+            if is_compressed:
                 raise EtcdError(UNIMPLEMENTED, "coordd: compressed messages are not taken")
             if size > MAX_MESSAGE_BYTES:
                 raise too_large(size)
-            if len(self._buffer) < 5 + size:
+            if len(buffer) < 5 + size:
                 break
-            self._messages.append(bytes(self._buffer[5 : 5 + size]))
-            del self._buffer[: 5 + size]
-        if len(self._messages) < MAX_WAITING:
-            self._stream.replenish_window()
+            self._messages.append(bytes(buffer[5 : 5 + size]))
+            del buffer[: 5 + size]
 
     async def _requests(self, kind: str) -> AsyncIterator[Message]:
         """Yield the requests of a streaming call as they arrive. Raises: EtcdError."""
@@ -142,54 +167,43 @@ class GrpcCall:
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def _start(self, work: Coroutine[None, None, None]) -> None:
-        loop = asyncio.get_running_loop()
-        self._task = loop.create_task(self._run_if_leader(work) if self._needs_leader else work)
-        if self._needs_leader:
-            self._task.add_done_callback(lambda _: work.close())  # in case `_run_if_leader` never awaits it
-        if self._needs_leader and self._method is not None and (self._method.is_stream or self._method.waits):
-            self._leader_loss_task = loop.create_task(self._cluster.health.wait_for_leader_loss())
+    async def _require_leader(self, method: Method) -> None:
+        """Fail the call if there is no leader, so that the client fails over to another endpoint. A
+        long call also fails once the leader is lost. Raises: EtcdError."""
+        health = self._cluster.health
+        if method.is_stream or method.waits:
+            self._leader_loss_task = self._stream.connection.loop.create_task(health.wait_for_leader_loss())
             self._leader_loss_task.add_done_callback(self._on_leader_lost)
+        if not await health.has_leader():
+            raise NO_LEADER()
 
     def _on_leader_lost(self, lost: "asyncio.Task[None]") -> None:
         if not lost.cancelled() and (task := self._task) is not None:
             self._end(NO_LEADER())
             task.cancel()
 
-    async def _run_if_leader(self, work: Coroutine[None, None, None]) -> None:
-        """Run the work if there is a leader; otherwise fail the call."""
-        if await self._cluster.health.has_leader():
-            await work
-        else:
-            self._end(NO_LEADER())
-
     def _caller(self, method: Method) -> Caller:
-        return Caller(self._cluster, self._token, self._timeout_s(method), self._stream.address, method.name)
-
-    def _timeout_s(self, method: Method) -> float:
-        """Return the call's timeout: the smaller of the client's and the method's."""
-        if (timeout_header := self._stream.headers.get("grpc-timeout")) is None:
-            return method.seconds
-        parsed = re.fullmatch(r"(\d{1,8})([HMSmun])", timeout_header)
-        return min(method.seconds, int(parsed[1]) * _UNITS[parsed[2]]) if parsed else method.seconds
+        stream = self._stream
+        timeout_s = _timeout_s(stream.headers.get("grpc-timeout"), method.seconds)
+        return Caller(self._cluster, self._token, timeout_s, stream.connection.address, method.name)
 
     async def _run(self, method: Method) -> None:
+        stream = self._stream
         try:
+            if stream.headers.get("hasleader") == "true":
+                await self._require_leader(method)
             if not self._messages:
                 raise EtcdError(INTERNAL, "the request has no message")
-            if method.request == "RangeRequest":
-                await self._stream.acquire_range_slot()
-            caller = self._caller(method)
-            await admit(caller, method)
-            request = _decoded(method.request, self._messages.popleft())
-            response = await method.answer(caller, request)
-            if isinstance(response, Chunk):
+            if method.request == "RangeRequest" and (slot := stream.connection.acquire_range_slot(stream)):
+                await slot
+            response = await method.answer(self._caller(method), self._messages.popleft(), _decoded)
+            if type(response) is Chunk:
                 async with aclosing(encode(response, self._held, self._cluster.memory)) as pieces:
                     async for piece in pieces:
                         await self._send_slices(piece)
-            elif len(reply := _framed(response.SerializeToString())) <= MAX_MESSAGE_BYTES:
+            elif len(reply := _framed(response)) <= MAX_MESSAGE_BYTES:
                 self._task, self._ended = None, True
-                self._stream.reply(_RESPONSE_HEADERS, reply, _OK)
+                stream.reply(_RESPONSE_HEADERS, reply, _OK)
                 return
             else:
                 del response
@@ -199,6 +213,12 @@ class GrpcCall:
             self._end(status_of(error))
 
     async def _run_stream(self, method: Method) -> None:
+        try:
+            if self._stream.headers.get("hasleader") == "true":
+                await self._require_leader(method)
+        except EtcdError as error:
+            self._end(error)
+            return
         caller = self._caller(method)
         try:
             await caller.require_admission()
@@ -206,7 +226,7 @@ class GrpcCall:
             async with aclosing(method.run(caller, self._requests(method.request))) as responses:
                 async for response in responses:
                     try:
-                        await self._send_message(_framed(response.SerializeToString()))
+                        await self._send_message(_framed(response))
                     except BusyError as error:  # clients resume a stream after UNAVAILABLE only
                         self._end(EtcdError(UNAVAILABLE, status_of(error).text))
                         return
@@ -252,17 +272,21 @@ class GrpcCall:
         self._buffer.clear()
         self._messages.clear()
         self._held.release(self._held.count)
-        for task in (self._task, self._leader_loss_task):
-            if task is not None:
-                task.cancel()
+        if self._task is not None:
+            self._task.cancel()
+        if self._leader_loss_task is not None:
+            self._leader_loss_task.cancel()
 
 
-async def admit(caller: Caller, method: Method) -> None:
-    """Check the rate limit before a request is parsed, which may take long. Raises: EtcdError."""
-    try:
-        await caller.require_admission()
-    except Exception as error:
-        raise await method.failure(caller, error) from error
+def _timeout_s(header_value: str | None, maximum: float) -> float:
+    """Return the timeout that a `grpc-timeout` header sets, or `maximum` if that is shorter or the
+    header is invalid."""
+    if header_value is None:
+        return maximum
+    digits, unit = header_value[:-1], _UNITS.get(header_value[-1:])
+    if unit is None or len(digits) > 8 or not (digits.isascii() and digits.isdigit()):
+        return maximum
+    return min(maximum, int(digits) * unit)
 
 
 def too_large(size: int) -> EtcdError:
@@ -271,9 +295,10 @@ def too_large(size: int) -> EtcdError:
     return EtcdError(EXHAUSTED, f"grpc: received message larger than max ({size} vs. {MAX_MESSAGE_BYTES})")
 
 
-def _framed(message: bytes) -> bytes:
-    """Add gRPC's length prefix to an uncompressed message."""
-    return b"\0" + len(message).to_bytes(4, "big") + message
+def _framed(message: Message | bytes) -> bytes:
+    """Return a message in encoded form, with gRPC's prefix."""
+    encoded: bytes = message if isinstance(message, bytes) else message.SerializeToString()
+    return _PREFIX.pack(0, len(encoded)) + encoded
 
 
 def _decoded(kind: str, data: bytes) -> Message:

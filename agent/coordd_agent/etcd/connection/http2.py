@@ -1,7 +1,7 @@
 """The subset of HTTP/2 that a gRPC server needs: frames, streams and flow control on one
 connection.
 
-The package `hpack` decodes headers. The package `h2` could do the rest, but a call would take six
+`headers.py` decodes headers. The package `h2` could do all this, but a call would take six
 times as much CPU time, as it does with `grpcio` (agent/DESIGN.md has the benchmarks).
 
 The agent limits the size of headers and frames, and the data on each stream (`stream.py`). It does
@@ -20,19 +20,20 @@ While memory is scarce, only a few large requests at a time receive window updat
 import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping
-from itertools import chain
+from collections import OrderedDict
+from collections.abc import Callable
 from typing import cast
 
 import hpack
 
 from coordd.errors import BusyError
-from coordd_agent.etcd.connection.headers import Headers
+from coordd_agent.etcd.connection.headers import HeaderBlock, Headers
 from coordd_agent.etcd.connection.stream import (
     CANCEL,
     END_HEADERS,
     END_STREAM,
     FLOW_CONTROL,
+    FRAME_HEADER,
     HIGH_WATER_BYTES,
     MAX_WINDOW,
     REQUEST_TIMEOUT_S,
@@ -42,6 +43,8 @@ from coordd_agent.etcd.connection.stream import (
     Stream,
     frame,
 )
+from coordd_agent.future import Future
+from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.tls import common_name
 from coordd_agent.limits import record_refusal
@@ -49,6 +52,8 @@ from coordd_agent.limits import record_refusal
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 STREAM_BYTES = 4 * 1024
 """Memory charged for each stream, in addition to its headers and data."""
+_FIELD_BYTES = 96
+"""Memory for the objects of a header field, beyond the size that HPACK counts."""
 MAX_BACKLOG, MAX_BACKLOG_IF_SCARCE = 1024, 16
 """Unanswered calls at which a connection stops reading, normally and while memory is scarce."""
 _BACKLOG_BYTES = 16 * 1024
@@ -87,7 +92,8 @@ class Http2(asyncio.Protocol):
         on_begin: Callable[["Http2"], None] = lambda connection: None,
         on_end: Callable[["Http2"], None] = lambda connection: None,
     ) -> None:
-        self.address = self.user = ""
+        self.loop = asyncio.get_running_loop()
+        self.address = self.host = self.user = ""
         self.deadline = math.inf
         """Monotonic time at which the server must call `expire`."""
         self.crowded: Reply | None = None
@@ -116,8 +122,8 @@ class Http2(asyncio.Protocol):
         """The weight of each unanswered call, by stream."""
         self._backlog_weight = 0
         self._max_backlog = MAX_BACKLOG
-        self._range_slots = asyncio.Semaphore(MAX_RANGES)
         self._ranges: set[int] = set()
+        self._queued_ranges: OrderedDict[int, Future[None]] = OrderedDict()
         self._uploads: set[int] = set()
         self._queued_uploads: dict[int, Stream] = {}
         self._budget = FRAMES_PER_ITERATION
@@ -135,6 +141,8 @@ class Http2(asyncio.Protocol):
         """Frames that are written together at the end of this loop iteration. One system call per
         frame would be a fifth of a call's cost."""
         self._out_bytes = 0
+        self._is_reading = False
+        """Whether `data_received` is running. It writes all frames when it ends."""
 
     # --- asyncio ------------------------------------------------------------------------------------------------------
 
@@ -142,6 +150,7 @@ class Http2(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
         self.address = str(peer[0]) if peer else ""
+        self.host = other_host(self.address)
         self.user = common_name(transport)
         self._reset_idle_deadline()
         self.write(frame(_SETTINGS, 0, 0, _MAX_HEAD.to_bytes(2, "big") + MAX_HEAD_BYTES.to_bytes(4, "big")))
@@ -161,6 +170,7 @@ class Http2(asyncio.Protocol):
         if self._closed:
             return
         self._received_at = time.monotonic()
+        self._is_reading = True
         try:
             self._read(self._buffer + data if self._buffer else data)
             if self._window_grew:
@@ -169,6 +179,8 @@ class Http2(asyncio.Protocol):
             if error.code == _ENHANCE_YOUR_CALM:
                 record_refusal("header_bytes", f"headers exceed {MAX_HEAD_BYTES} bytes")
             self.close(error.code)
+        finally:
+            self._is_reading = False
         self._write_out()
 
     def pause_writing(self) -> None:
@@ -201,7 +213,7 @@ class Http2(asyncio.Protocol):
     def _resume_soon(self) -> None:
         if self._is_paused and not self._will_resume and not self._is_congested:
             self._will_resume = True
-            asyncio.get_running_loop().call_soon(self._resume)
+            self.loop.call_soon(self._resume)
 
     def _resume(self) -> None:
         """Handle the buffered frames, and resume reading unless backpressure still applies."""
@@ -214,6 +226,8 @@ class Http2(asyncio.Protocol):
         self._transport.resume_reading()
 
     def add_backlog(self, stream: Stream, size: int) -> None:
+        if stream.id not in self._streams:
+            return
         weight = self._backlog[stream.id] = 1 + size // _BACKLOG_BYTES
         self._backlog_weight += weight
         self._max_backlog = MAX_BACKLOG_IF_SCARCE if stream.is_memory_scarce else MAX_BACKLOG
@@ -225,9 +239,18 @@ class Http2(asyncio.Protocol):
         else:
             self._blocked.pop(stream.id, None)
 
-    async def acquire_range_slot(self, stream: Stream) -> None:
-        await self._range_slots.acquire()
-        self._ranges.add(stream.id)
+    def acquire_range_slot(self, stream: Stream) -> Future[None] | None:
+        if len(self._ranges) < MAX_RANGES:
+            self._ranges.add(stream.id)
+            return None
+        slot = self._queued_ranges[stream.id] = Future()
+        return slot
+
+    def _pass_range_slot(self) -> None:
+        """Give a free slot to the longest-waiting range."""
+        stream_id, slot = self._queued_ranges.popitem(last=False)
+        self._ranges.add(stream_id)
+        self.loop.call_soon(slot.set_result, None)
 
     def may_upload(self, stream: Stream) -> bool:
         if len(self._uploads) < MAX_UPLOADS:
@@ -250,7 +273,7 @@ class Http2(asyncio.Protocol):
     # --- frames -------------------------------------------------------------------------------------------------------
 
     def _read(self, data: bytes) -> None:
-        """Handle all complete frames, and keep the rest. Raises: ConnectionFaultError."""
+        """Handle all complete frames, and keep the rest. Raises: Http2ConnectionError."""
         position = 0
         if not self._prefaced:
             if len(data) < len(PREFACE):
@@ -259,19 +282,19 @@ class Http2(asyncio.Protocol):
             if not data.startswith(PREFACE):
                 raise Http2ConnectionError(_PROTOCOL_ERROR)
             self._prefaced, position = True, len(PREFACE)
-        while len(data) - position >= 9:
+        length = len(data)
+        while length - position >= 9:
             if self._budget <= 0 or self._is_congested:
                 self._pause()
                 self._resume_soon()
                 break
-            size = int.from_bytes(data[position : position + 3], "big")
-            if size > MAX_FRAME:
+            size_and_kind, flags, stream_id = FRAME_HEADER.unpack_from(data, position)
+            if (size := size_and_kind >> 8) > MAX_FRAME:
                 raise Http2ConnectionError(_FRAME_SIZE)
             end = position + 9 + size
-            if len(data) < end:
+            if length < end:
                 break
-            stream_id = int.from_bytes(data[position + 5 : position + 9], "big") & MAX_WINDOW
-            self._frame(data[position + 3], data[position + 4], stream_id, data[position + 9 : end])
+            self._frame(size_and_kind & 0xFF, flags, stream_id & MAX_WINDOW, data[position + 9 : end])
             self._budget -= 1
             position = end
         self._buffer = data[position:]
@@ -284,7 +307,8 @@ class Http2(asyncio.Protocol):
         if kind == _DATA:
             self._data(flags, stream_id, content)
         elif kind == _HEADERS:
-            content = _without_padding(flags, content)
+            if flags & _PADDED:
+                content = _without_padding(content)
             if flags & _PRIORITY and len(content) < 5:
                 raise Http2ConnectionError(_FRAME_SIZE)
             self._header_block(stream_id, flags, content[5:] if flags & _PRIORITY else content)
@@ -322,16 +346,17 @@ class Http2(asyncio.Protocol):
             headers = self._headers.read(block)
         except hpack.OversizedHeaderListError as error:
             raise Http2ConnectionError(_ENHANCE_YOUR_CALM) from error
-        except (hpack.HPACKError, UnicodeDecodeError) as error:
+        except hpack.HPACKError as error:
             raise Http2ConnectionError(_COMPRESSION) from error
         if stream_id > self._last_stream_id:
             self._open(stream_id, headers, ended=bool(flags & END_STREAM))
-        elif not flags & END_STREAM or ":method" in headers:
+        elif not flags & END_STREAM or ":method" in headers.fields:
             raise Http2ConnectionError(_PROTOCOL_ERROR)
         elif (stream := self._streams.get(stream_id)) is not None:  # trailers, which no method uses
             self._deliver(stream, b"", ended=True)
 
-    def _open(self, stream_id: int, headers: Mapping[str, str], *, ended: bool) -> None:
+    def _open(self, stream_id: int, block: HeaderBlock, *, ended: bool) -> None:
+        headers, size = block
         self._last_stream_id = stream_id
         if ":method" not in headers or ":path" not in headers:
             self.write(frame(_RESET, 0, stream_id, _PROTOCOL_ERROR.to_bytes(4, "big")))
@@ -345,7 +370,7 @@ class Http2(asyncio.Protocol):
             return
         try:
             if stream.held is not None:
-                stream.held.acquire(STREAM_BYTES + _size_of(headers))
+                stream.held.acquire(STREAM_BYTES + size + _FIELD_BYTES * len(headers))
         except BusyError:
             self._reset(stream, _ENHANCE_YOUR_CALM)
             return
@@ -359,7 +384,7 @@ class Http2(asyncio.Protocol):
         if self._received >= CONNECTION_WINDOW // 2:
             self.write(frame(_WINDOW, 0, 0, self._received.to_bytes(4, "big")))
             self._received = 0
-        data = _without_padding(flags, content)
+        data = _without_padding(content) if flags & _PADDED else content
         if (stream := self._streams.get(stream_id)) is not None:
             stream.consume_window(len(content))
             self._deliver(stream, data, ended=bool(flags & END_STREAM))
@@ -388,7 +413,7 @@ class Http2(asyncio.Protocol):
         self._window_grew = True
 
     def _flush_all(self) -> None:
-        """Flush all streams after a shared window has grown. Raises: ConnectionFaultError."""
+        """Flush all streams after a shared window has grown. Raises: Http2ConnectionError."""
         if self._initial_window_grew:
             for stream in self._streams.values():
                 stream.require_window()
@@ -431,21 +456,27 @@ class Http2(asyncio.Protocol):
 
     def _remove_stream(self, stream: Stream) -> None:
         del self._streams[stream.id]
-        self._blocked.pop(stream.id, None)
-        self._backlog_weight -= self._backlog.pop(stream.id, 0)
+        if self._blocked:
+            self._blocked.pop(stream.id, None)
+        if self._backlog:
+            self._backlog_weight -= self._backlog.pop(stream.id, 0)
         if stream.id in self._ranges:
             self._ranges.remove(stream.id)
-            self._range_slots.release()
+            if self._queued_ranges:
+                self._pass_range_slot()
+        elif self._queued_ranges:
+            self._queued_ranges.pop(stream.id, None)
         if self._uploads:
             self._end_upload(stream)
-        self._resume_soon()
+        if self._is_paused:
+            self._resume_soon()
         self._reset_idle_deadline()
 
     # --- for streams --------------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        if not self._out:
-            asyncio.get_running_loop().call_soon(self._write_out)
+        if not self._out and not self._is_reading:
+            self.loop.call_soon(self._write_out)
         self._out.append(data)
         self._out_bytes += len(data)
         if self._out_bytes > HIGH_WATER_BYTES:  # so that a client that does not read is noticed at once
@@ -459,7 +490,7 @@ class Http2(asyncio.Protocol):
     def complete(self, stream: Stream, data: bytes) -> None:
         """Send a stream's final frames and remove it. If no other stream is open, there is nothing
         to batch them with."""
-        if len(self._streams) == 1 and not self._out and self._transport is not None:
+        if len(self._streams) == 1 and not self._out and not self._is_reading and self._transport is not None:
             self._transport.write(data)
         else:
             self.write(data)
@@ -523,15 +554,10 @@ class Http2(asyncio.Protocol):
             self._transport.abort()
 
 
-def _size_of(headers: Mapping[str, str]) -> int:
-    """Estimate the memory of decoded headers, where each name and value is an object."""
-    return sum(map(len, chain.from_iterable(headers.items()))) + 128 * len(headers)
-
-
 def _validate_control(kind: int, flags: int, stream_id: int, size: int) -> None:
     """Check the stream and size of a frame without data or headers, as RFC 9113 section 6 requires.
     Frames for a client's stream that was never opened are allowed, because gRPC's C core resets such
-    a stream if a call is cancelled at once. Raises: ConnectionFaultError."""
+    a stream if a call is cancelled at once. Raises: Http2ConnectionError."""
     if (
         kind == _PUSH
         or (kind in (_SETTINGS, _PING, _GOAWAY) and stream_id)
@@ -547,9 +573,7 @@ def _validate_control(kind: int, flags: int, stream_id: int, size: int) -> None:
         raise Http2ConnectionError(_FRAME_SIZE)
 
 
-def _without_padding(flags: int, content: bytes) -> bytes:
-    if not flags & _PADDED:
-        return content
+def _without_padding(content: bytes) -> bytes:
     if not content or content[0] >= len(content):
         raise Http2ConnectionError(_PROTOCOL_ERROR)
     return content[1 : len(content) - content[0]]

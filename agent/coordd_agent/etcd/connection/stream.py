@@ -6,11 +6,13 @@ buffered in the `Stream` and charged to the client's memory quota.
 
 import asyncio
 import math
+import struct
 import time
 from collections.abc import Mapping
 from typing import Protocol
 
 from coordd.quotas import Held
+from coordd_agent.future import Future
 
 STREAM_WINDOW = 65_535
 """The flow-control window of a stream for incoming data."""
@@ -19,6 +21,8 @@ HIGH_WATER_BYTES = 64 * 1024
 DATA, HEADERS, RESET, WINDOW = 0, 1, 3, 8
 END_STREAM, END_HEADERS = 0x1, 0x4
 INTERNAL, FLOW_CONTROL, CANCEL = 2, 3, 8
+FRAME_HEADER = struct.Struct(">IBI")
+"""The size and, in the lowest byte, the type of a frame; its flags; its stream."""
 REQUEST_TIMEOUT_S = 60.0
 """Timeout for receiving a unary request."""
 HIGH_LOAD = 1 / 4
@@ -49,7 +53,10 @@ class Receiver(Protocol):
 class Connection(Protocol):
     """The interface that a stream needs from its connection. Implemented by `http2.Http2`."""
 
+    loop: asyncio.AbstractEventLoop
     address: str
+    host: str
+    """The client's address, or "" if the client runs on this host."""
     user: str
     """The common name in the client's certificate, or ""."""
     window: int
@@ -73,9 +80,15 @@ class Connection(Protocol):
         `replenish_window` later."""
         ...
 
-    def add_backlog(self, stream: "Stream", size: int) -> None: ...
+    def add_backlog(self, stream: "Stream", size: int) -> None:
+        """Count a complete request that will end without further input from the client. The
+        connection stops reading while it has too many of these."""
+        ...
 
-    async def acquire_range_slot(self, stream: "Stream") -> None: ...
+    def acquire_range_slot(self, stream: "Stream") -> Future[None] | None:
+        """Take one of the connection's slots for unsent range responses, until the stream ends.
+        Return a future to wait for if none is free."""
+        ...
 
     def set_blocked(self, stream: "Stream", *, blocked: bool) -> None:
         """Record whether the stream has data that waits for flow control."""
@@ -86,7 +99,6 @@ class Stream:
     """One request and its reply."""
 
     __slots__ = (
-        "_connection",
         "_counted",
         "_end",
         "_stuck",
@@ -94,6 +106,7 @@ class Stream:
         "_unsent",
         "_widened",
         "_writable",
+        "connection",
         "due",
         "ended",
         "headers",
@@ -114,7 +127,7 @@ class Stream:
         """When the client stopped reading the buffered data."""
         self._taken = 0
         """Bytes received since the last WINDOW_UPDATE."""
-        self._connection = connection
+        self.connection = connection
         self._widened = 0
         """The remaining send window, relative to `stream_window`."""
         self.held: Held | None = None
@@ -127,26 +140,8 @@ class Stream:
         self._writable: asyncio.Event | None = None
 
     @property
-    def address(self) -> str:
-        return self._connection.address
-
-    @property
-    def user(self) -> str:
-        return self._connection.user
-
-    @property
     def is_memory_scarce(self) -> bool:
         return self.held is not None and self.held.load > HIGH_LOAD
-
-    def add_backlog(self, size: int) -> None:
-        """Count a complete request that will end without further input from the client. The
-        connection stops reading while it has too many of these."""
-        self._connection.add_backlog(self, size)
-
-    async def acquire_range_slot(self) -> None:
-        """Wait until the connection has few unsent range responses. The slot is held until the
-        stream ends."""
-        await self._connection.acquire_range_slot(self)
 
     def consume_window(self, size: int) -> None:
         """Charge received data to the window. Raises: Http2ConnectionError if it exceeds the
@@ -159,8 +154,8 @@ class Stream:
         """Replenish the client's window."""
         if self._taken < STREAM_WINDOW // 2 or self.ended:
             return
-        if self.due == math.inf or self._connection.may_upload(self):
-            self._connection.write(frame(WINDOW, 0, self.id, self._taken.to_bytes(4, "big")))
+        if self.due == math.inf or self.connection.may_upload(self):
+            self.connection.write(frame(WINDOW, 0, self.id, self._taken.to_bytes(4, "big")))
             self._taken = 0
 
     def send(self, data: bytes, head: bytes = b"") -> None:
@@ -170,23 +165,30 @@ class Stream:
             self.held.acquire(len(data))
             self._counted += len(data)
         if head:
-            self._connection.write(frame(HEADERS, END_HEADERS, self.id, head))
+            self.connection.write(frame(HEADERS, END_HEADERS, self.id, head))
         self._unsent += data
         self.flush()
 
     def reply(self, head: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole reply: headers, data and trailers. Raises: BusyError; then nothing is sent."""
-        size = len(data)
-        if self._can_send_now(size) and size <= self._connection.max_frame:
-            frames = frame(HEADERS, END_HEADERS, self.id, head) + frame(DATA, 0, self.id, data)
-            self._connection.window -= size
-            self._connection.complete(self, frames + frame(HEADERS, END_HEADERS | END_STREAM, self.id, trailers))
+        size, connection, pack = len(data), self.connection, FRAME_HEADER.pack
+        if size <= connection.max_frame and self._can_send_now(size):
+            connection.window -= size
+            frames = (
+                pack(len(head) << 8 | HEADERS, END_HEADERS, self.id),
+                head,
+                pack(size << 8 | DATA, 0, self.id),
+                data,
+                pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, self.id),
+                trailers,
+            )
+            connection.complete(self, b"".join(frames))
         else:
             self.send(data, head)
             self.end(trailers)
 
     def _can_send_now(self, size: int) -> bool:
-        connection = self._connection
+        connection = self.connection
         allowed = min(connection.stream_window + self._widened, connection.window, HIGH_WATER_BYTES)
         return not self._unsent and not connection.is_slow and size <= allowed
 
@@ -205,12 +207,12 @@ class Stream:
         one."""
         self._unsent.clear()
         self.ended = True  # prevents a second RST_STREAM
-        self._connection.write(frame(RESET, 0, self.id, INTERNAL.to_bytes(4, "big")))
-        self._connection.finish(self)
+        self.connection.write(frame(RESET, 0, self.id, INTERNAL.to_bytes(4, "big")))
+        self.connection.finish(self)
 
     async def drain(self) -> None:
         """Wait until at most 64 KiB remain buffered."""
-        while self._connection.is_slow or len(self._unsent) > HIGH_WATER_BYTES:
+        while self.connection.is_slow or len(self._unsent) > HIGH_WATER_BYTES:
             self._writable = self._writable or asyncio.Event()
             await self._writable.wait()
 
@@ -220,7 +222,7 @@ class Stream:
 
     def require_window(self) -> None:
         """Validate the send window. Raises: Http2ConnectionError if it exceeds HTTP/2's maximum."""
-        if self._connection.stream_window + self._widened > MAX_WINDOW:
+        if self.connection.stream_window + self._widened > MAX_WINDOW:
             raise Http2ConnectionError(FLOW_CONTROL)
 
     def has_timed_out(self, now: float, timeout_s: float) -> bool:
@@ -229,7 +231,7 @@ class Stream:
 
     def flush(self) -> None:
         """Send as much as the windows allow."""
-        connection, unsent = self._connection, self._unsent
+        connection, unsent = self.connection, self._unsent
         initial_size = len(unsent)
         while unsent and not connection.is_slow:
             allowed = min(connection.stream_window + self._widened, connection.window, connection.max_frame)
@@ -255,7 +257,7 @@ class Stream:
         self.wake()
 
     def wake(self) -> None:
-        if self._writable is not None and not self._connection.is_slow and len(self._unsent) <= HIGH_WATER_BYTES:
+        if self._writable is not None and not self.connection.is_slow and len(self._unsent) <= HIGH_WATER_BYTES:
             self._writable.set()
             self._writable = None
 
@@ -270,7 +272,7 @@ class Stream:
 
 
 def frame(kind: int, flags: int, stream: int, content: bytes) -> bytes:
-    return b"%b%c%c%b%b" % (len(content).to_bytes(3, "big"), kind, flags, stream.to_bytes(4, "big"), content)
+    return FRAME_HEADER.pack(len(content) << 8 | kind, flags, stream) + content
 
 
 def head(status: int) -> bytes:

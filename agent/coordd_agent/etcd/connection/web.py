@@ -11,7 +11,6 @@ from coordd.quotas import Held, Quota
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.etcd.connection.stream import REQUEST_TIMEOUT_S, Stream, head, header
 from coordd_agent.httpserver.protocol import Handler
-from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Reply, await_reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.internal_errors import to_client_error
@@ -25,12 +24,14 @@ class Exchange:
         path, _, query = request_headers.get(":path", "").encode("latin-1", "replace").partition(b"?")
         headers = {name: text for name, text in request_headers.items() if not name.startswith(":")}
         headers["host"] = request_headers.get(":authority") or headers.get("host", "")
-        self._incoming = Incoming(request_headers.get(":method", ""), path, query, headers, address=stream.address)
+        self._incoming = Incoming(
+            request_headers.get(":method", ""), path, query, headers, address=stream.connection.address
+        )
         self._stream = stream
         self._answers = answers
         self._limit = answers.body_limit(self._incoming)
         self._body = bytearray()
-        self._held = stream.held = Held(memory, memory_caller("", other_host(stream.address), ()))
+        self._held = stream.held = Held(memory, memory_caller("", stream.connection.host, ()))
         self._task: asyncio.Task[None] | None = None
         self._is_dispatched = False
         """Whether the request was passed on or refused. Further data is ignored."""

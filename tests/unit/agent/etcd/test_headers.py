@@ -20,7 +20,7 @@ def test_a_block_is_read_as_if_nothing_were_remembered() -> None:
             fields.append(("grpc-timeout", f"{rng.randrange(10_000)}m"))
         block = encoder.encode(fields)
         repeated += block in ours._cache
-        assert ours.read(block) == dict(plain.decode(block)) == dict(fields)
+        assert ours.read(block).fields == dict(plain.decode(block)) == dict(fields)
         assert len(ours._cache) <= MAX_CACHED_BLOCKS
     assert repeated > 1_000
 
@@ -31,6 +31,6 @@ def test_a_token_is_not_taken_for_an_earlier_one_in_the_same_place() -> None:
     for round_ in range(200):
         tokens = [f"{round_}{letter}" * 600 for letter in "abc"]
         for _ in range(2):
-            assert ours.read(encoder.encode([("authorization", tokens[0])])) == {"authorization": tokens[0]}
+            assert ours.read(encoder.encode([("authorization", tokens[0])])).fields == {"authorization": tokens[0]}
         ours.read(encoder.encode([("authorization", token) for token in tokens[1:]]))
-        assert ours.read(encoder.encode([("authorization", tokens[2])])) == {"authorization": tokens[2]}
+        assert ours.read(encoder.encode([("authorization", tokens[2])])).fields == {"authorization": tokens[2]}

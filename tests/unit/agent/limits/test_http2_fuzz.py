@@ -243,12 +243,12 @@ def test_cached_header_blocks_decode_as_without_the_cache(seed: int) -> None:
         block = mutate(random, block) if random.random() < 0.05 else block
         try:
             expected = dict(plain.decode(block))
-        except hpack.HPACKError as error:
-            with pytest.raises(type(error)):
+        except hpack.HPACKError:
+            with pytest.raises(hpack.HPACKError):
                 cached.read(block)
             cached, plain, encoder = Headers(MAX_HEAD_BYTES), hpack.Decoder(MAX_HEAD_BYTES), hpack.Encoder()
         else:
-            assert cached.read(block) == expected
+            assert cached.read(block).fields == expected
 
 
 FLOODS = {
