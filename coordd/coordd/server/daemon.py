@@ -54,7 +54,7 @@ from coordd.server.peers.roster import Roster, contacts_in, moved_in, new_keys_i
 from coordd.server.reload import Reload
 from coordd.server.requests.client_handler import ClientAnswers
 from coordd.server.rpc.delegated_acl import DelegatedAcl
-from coordd.server.runtime.metrics import ServerMetrics, log_event
+from coordd.server.runtime.metrics import ServerMetrics, TurnTimer, log_event
 from coordd.server.runtime.small_writes import SmallWrites
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import MIB, ServerSettings, core_settings
@@ -315,12 +315,14 @@ class Daemon:
         self._node.on_progress = self._manager.alive  # a killed server would apply the same entry again
         self._manager.ready()
         polling_clients = True
+        timer = TurnTimer(self._observed, time.thread_time)
         while self._stopping_since is None or not self._finished(self._stopping_since):
             # Under backpressure, queued requests must not wake the loop.
             if polling_clients is self._clients.full:
                 polling_clients = not polling_clients
                 (poller.register if polling_clients else poller.unregister)(self._client_socket)
             self._turn(poller.poll(self._sleep()))
+            timer.turn_ended(clock())
 
     def reload(self) -> None:
         """Make the loop reload the configuration file. Safe to call from a signal handler."""

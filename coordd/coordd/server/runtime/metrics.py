@@ -1,5 +1,6 @@
 """Counters and measurements of one server, for `coordctl info` and for its log."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,6 +10,7 @@ from coordd.raft.output import LogEvent
 SLOW_WRITE_SECONDS = 0.25
 """Threshold for a slow disk write. Fast disks take a few milliseconds."""
 _SLOW_IN_A_ROW = 3
+_WINDOW_SECONDS = 1.0
 
 
 @dataclass(slots=True)
@@ -39,6 +41,10 @@ class ServerMetrics:
     """Requests that failed with an unexpected exception. The log reports each kind once."""
     tick_late_ms_max: float = 0.0
     """The longest delay of the loop past a timer's deadline."""
+    turn_cpu_max_ms: float = 0.0
+    """CPU time of the longest loop iteration."""
+    turn_cpu_recent_ms: float = 0.0
+    """The same for the last one to two seconds."""
     fsync_seconds: float = 0.0
     """Duration of the last group commit."""
 
@@ -71,6 +77,27 @@ class ServerMetrics:
             self.elections_won += 1
         elif event.name == "acknowledged entries are missing":
             self.entries_forgotten = int(str(event.values["missing"]))
+
+
+class TurnTimer:
+    """Measures the CPU time of loop iterations. `cpu_clock` returns the seconds used so far."""
+
+    def __init__(self, metrics: ServerMetrics, cpu_clock: Callable[[], float]) -> None:
+        self._metrics = metrics
+        self._cpu_clock = cpu_clock
+        self._used = cpu_clock()
+        self._longest = self._window_ends = 0.0
+
+    def turn_ended(self, now: float) -> None:
+        if now >= self._window_ends:
+            self._metrics.turn_cpu_recent_ms, self._longest = self._longest, 0.0
+            self._window_ends = now + _WINDOW_SECONDS
+        before, self._used = self._used, self._cpu_clock()
+        milliseconds = 1000 * (self._used - before)
+        if milliseconds > self._longest:
+            self._longest, metrics = milliseconds, self._metrics
+            metrics.turn_cpu_recent_ms = max(metrics.turn_cpu_recent_ms, milliseconds)
+            metrics.turn_cpu_max_ms = max(metrics.turn_cpu_max_ms, milliseconds)
 
 
 _LEVELS = {
