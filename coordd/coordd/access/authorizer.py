@@ -21,6 +21,7 @@ propose, and is never allowed.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from copy import copy
 from string import ascii_lowercase, ascii_uppercase
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -90,6 +91,12 @@ class Authorizer:
             resource: sorted({len(prefix) for prefix in levels}, reverse=True)
             for resource, levels in self._prefix.items()
         }
+
+    def with_accessor(self, accessor: str) -> "Authorizer":
+        """Return an authorizer for another token, which shares these rules."""
+        other = copy(self)
+        other.accessor = accessor
+        return other
 
     def allows(self, resource: str, name: str, access: Access) -> bool:
         """Return whether the token may read or write the thing with this name. `name` is ignored

@@ -119,6 +119,8 @@ def parse_rules(text: str, form: Form = PRESENT_FORM) -> Rules:
 
 def with_acl_read(text: str) -> str:
     """Convert rules from feature level 1, where `operator` included lists of tokens and policies."""
+    if "operator" not in text and "\\" not in text:  # spares parsing; an escape could spell the word
+        return text
     rules = parse_rules(text)
     if rules.whole.get("operator") not in ("read", "write") or "acl" in rules.whole:
         return text

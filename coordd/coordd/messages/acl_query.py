@@ -11,6 +11,8 @@ class ListRoles(Wire, frozen=True, tag="qar"):
     """Return all roles by id, or only the one with this id. Permission: acl:read."""
 
     id: str = ""
+    matching: tuple[str, ...] = ()
+    """See `ListPolicies`."""
 
 
 class OwnToken(Wire, frozen=True, tag="qao"):
@@ -33,6 +35,8 @@ class ListBindingRules(Wire, frozen=True, tag="qab"):
     """Return all binding rules by id, or only one. Permission: acl:read."""
 
     id: str = ""
+    method: str = ""
+    """Only the rules of this auth method. An older server ignores this."""
 
 
 class Login(Wire, frozen=True, tag="li"):

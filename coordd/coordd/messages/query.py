@@ -147,13 +147,20 @@ class ListLocks(Wire, frozen=True, tag="qy"):
 
 
 class ListPolicies(Wire, frozen=True, tag="qp"):
+    """Return all policies by name, or only the one with this name. Permission: acl:read."""
+
     name: str = ""
+    matching: tuple[str, ...] = ()
+    """Only policies with one of these ids, or of these names in any case. An older server ignores
+    this, so the caller must filter the result too."""
 
 
 class ListTokens(Wire, frozen=True, tag="qt"):
     """Return tokens by accessor, without their secrets. Permission: acl:read."""
 
     accessor: str = ""
+    matching: tuple[str, ...] = ()
+    """Only tokens with one of these accessors, in any case. See `ListPolicies`."""
 
 
 class ResolveToken(Wire, frozen=True, tag="qr"):
@@ -161,6 +168,8 @@ class ResolveToken(Wire, frozen=True, tag="qr"):
 
     with_names: bool = False
     """Include the names of the policies."""
+    with_changes: bool = False
+    """Include the tokens whose permissions have changed recently. An older server ignores this."""
 
 
 class ReadTransaction(Wire, frozen=True, tag="qx"):

@@ -292,6 +292,15 @@ class Registered(Wire, frozen=True, tag="rg"):
     services: tuple[RegisteredService, ...]
 
 
+class TokenChanges(Row, frozen=True):
+    """The tokens that were deleted, or whose permissions changed, after `since` and up to `until`."""
+
+    since: Index
+    until: Index
+    changed: tuple[tuple[Index, int], ...] = ()
+    """The index of each change, and the fingerprint of the token (`access/token_changes.py`)."""
+
+
 class TokenRules(Wire, frozen=True, tag="rr"):
     """The permissions of a token, from which `access.authorizer.Authorizer` is built."""
 
@@ -308,6 +317,8 @@ class TokenRules(Wire, frozen=True, tag="rr"):
     """Names of the policies of the leading `rules`, if `ResolveToken.with_names` is set."""
     salt: str = ""
     """Salt for the passwords of etcd's users; "" for the id of the cluster."""
+    changes: TokenChanges | None = None
+    """Set if `ResolveToken.with_changes` is."""
 
 
 class StepError(Row, frozen=True):

@@ -36,6 +36,7 @@ from typing import NamedTuple, Self
 import msgspec
 
 from coordd.access.authorizer import Authorizer
+from coordd.access.token_changes import RecentChanges
 from coordd.errors import DamagedError, DiskFullError, InternalError, InvariantError, StorageError, invariant
 from coordd.messages.archive import FinishRestore
 from coordd.messages.command import Command, Failure, Transaction, command_decoder
@@ -55,6 +56,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, Query, QueryResult, ServiceHealth
 from coordd.services.query_selection import select_instances
 from coordd.state import queries
+from coordd.state.access import invalidation, lookups
 from coordd.state.access.acl import accessor_is_free
 from coordd.state.access.authorizers import Authorizers
 from coordd.state.commands import Commands, Result
@@ -175,6 +177,7 @@ class Machine(LeaderQueries):
             machine._rows.create_missing()
             machine._load()
             _require_whole(path, machine)
+            lookups.create(machine._rows)
         return machine
 
     @classmethod
@@ -189,6 +192,7 @@ class Machine(LeaderQueries):
             with closed_on_error(path, connection):
                 machine = cls(connection, limits or Limits())
                 if _check(path, machine) and connection is not reader:
+                    lookups.create(machine._rows)
                     return machine
             connection.close()
         return None
@@ -214,8 +218,9 @@ class Machine(LeaderQueries):
             for topic in self.changes:
                 if topic[0] == KV:
                     rows.prefix_indexes.changed(topic[1], rows.topic_index(topic))
-        if ("acl",) in self.changes or ("groups",) in self.changes:
-            self._authorizers.forget()
+        if ("acl",) in self.changes:
+            self._authorizers.invalidate(self.changes)
+            invalidation.record(rows)
         return applied
 
     def read_ahead(self, first: Index, entries: Sequence[tuple[Term, bytes]]) -> Iterator[tuple[Term, bytes]]:
@@ -354,6 +359,7 @@ class Machine(LeaderQueries):
             if held:
                 self._rows.changes = set()
                 self._take(self.applied + 1, held)
+                self._rows.token_changes = RecentChanges(self.applied)
         except (DiskFullError, *GARBLED) as error:
             failure = error if isinstance(error, DiskFullError) else storage_error(error, done="read")
             # Applied entries were lost, so the caller must not wait for space and continue.
@@ -487,6 +493,7 @@ class Machine(LeaderQueries):
         rows.topic_floor, rows.acl_enabled, rows.feature_level = meta.topic_floor, meta.acl_enabled, meta.feature_level
         rows.now, rows.index = meta.state_time, meta.applied
         rows.next_due = locks.first_due(rows)
+        rows.token_changes = RecentChanges(meta.applied)
         if not self._is_loaded:  # a rollback reapplies what it has undone, so the changelog stays valid
             self._is_loaded, rows.changelog = True, Changelog(meta.applied, meta.applied_term)
 

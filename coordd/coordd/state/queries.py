@@ -40,7 +40,7 @@ from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, LockRow, ServiceRow, SessionRow
 from coordd.state.services import health, prepared_queries
 from coordd.state.services.case_folding import known_ids_in_step
-from coordd.state.topics import KV, KV_PREFIX, Topic, fold, topic_to_watch
+from coordd.state.topics import KV, KV_PREFIX, PERMISSIONS, Topic, fold, topic_to_watch
 
 _FEW = 8
 """Up to this many instances, checks are looked up individually."""
@@ -497,7 +497,7 @@ _KINDS: dict[type, _Kind] = {
     GetLockGraph: _Kind(lock_graph.graph, _on("locks"), lambda query: (_locks_below(query),)),
     q.ListPolicies: _Kind(acl_queries.policies, _on("acl"), whole, ACL_READ),
     q.ListTokens: _Kind(acl_queries.tokens, _on("acl"), whole, ACL_READ),
-    q.ResolveToken: _Kind(acl_queries.resolve_token, _on("acl"), whole),
+    q.ResolveToken: _Kind(acl_queries.resolve_token, _on(*PERMISSIONS), whole),
     ListRoles: _Kind(acl_queries.roles, _on("acl"), whole, ACL_READ),
     ExplainTokens: _Kind(acl_queries.explain_tokens, _on("acl"), whole, ACL_READ),
     OwnToken: _Kind(acl_queries.own_token, _on("acl"), whole),

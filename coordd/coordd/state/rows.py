@@ -12,15 +12,16 @@ from typing import Any
 
 import msgspec
 
+from coordd.access.token_changes import RecentChanges
 from coordd.messages.levels import FIRST
 from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES
 from coordd.state.file.tables import SqlValue, Table
 from coordd.state.limits import MAX_TIME, Limits
-from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, Tables, TopicRow
+from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, ClockRow, Tables, TopicRow
 from coordd.state.stream.changelog import Changelog, Touch
-from coordd.state.topics import KV, KV_PREFIX, PrefixIndexes, Topic, prefix_range
+from coordd.state.topics import ACL_KINDS, KV, KV_PREFIX, PrefixIndexes, Topic, prefix_range
 from coordd.types import Configuration, Index, Term
 
 _encoder = msgspec.json.Encoder(order="deterministic")
@@ -74,6 +75,11 @@ class Rows(Tables):
         """The entries that the current batch has touched. `changelog` gets them if it succeeds."""
         self.changelog = Changelog()
         self.prefix_indexes = PrefixIndexes()
+        self.token_changes = RecentChanges(0)
+        self.has_acl_lookups = False
+        """Whether this connection has the indexes of `access/lookups.py`."""
+        self.cached_clock: tuple[int, Sequence[ClockRow]] = 0, ()
+        """The digest and the rows of the table `clock`, as last read."""
         self.unsettled: set[str] = set()
         """Locks that this command may have made available. They are granted at its end."""
         self.released = 0
@@ -215,6 +221,8 @@ class Rows(Tables):
             return max(live, gone, self.topic_floor)
         if topic[0] == KV and (pair := self.kv.get(topic[1])) is not None:
             return max(pair.modify_index, self.restored_at)
+        if topic[0] in ACL_KINDS:
+            topic = ("acl",)
         row = self.topics.get(topic[0], topic[1] if len(topic) > 1 else "")
         return row.modify_index if row is not None else self.topic_floor
 

@@ -12,13 +12,21 @@ change to what it names.
     ("locks",)    ("lock", name)         any lock; one lock
     ("session-locks", id)                what a session holds and waits for
     ("locked-keys",)                     which keys are held by which session of Consul's API
-    ("acl",)                             tokens and policies
+    ("acl",)                             any token, policy, role, auth method or binding rule
     ("prepared-queries",)                any prepared query
     ("events",)   ("event", name)        any event; those of one name
     ("settings",)                        settings of the cluster
     ("timeline",)                        what has happened
     ("datacenters",)                     joined datacenters
     ("groups",)                          groups, and where keys live
+
+These topics only wake watchers and invalidate caches. They have no row, and share the index of
+("acl",):
+
+    ("token", hash)                      whether the token with this secret exists, and its permissions
+    ("accessor", id)                     the same by accessor, without the creation of the token
+    ("permissions",)                     the same for any token
+    ("all-tokens",)                      every token, in place of a topic for each
 
 Names of nodes and services are lower-case in topics. The index of a topic never goes back, even if
 the thing is deleted and created again.
@@ -31,8 +39,10 @@ which is allowed.
 """
 
 from collections import Counter, OrderedDict
+from hashlib import sha256
 from typing import TypeAlias
 
+from coordd.access.builtin import ANONYMOUS
 from coordd.messages.key_bytes import common_prefix, longest_prefix
 from coordd.messages.keyspace import prefix_end
 
@@ -40,7 +50,17 @@ Topic: TypeAlias = tuple[str, ...]
 
 KV = "kv"
 KV_PREFIX = "kv/"
+TOKEN = "token"  # noqa: S105  the kind of a topic
+ACCESSOR = "accessor"
+PERMISSIONS: Topic = ("permissions",)
+ALL_TOKENS: Topic = ("all-tokens",)
+ACL_KINDS = frozenset((TOKEN, ACCESSOR, PERMISSIONS[0], ALL_TOKENS[0]))
 _MAX_PREFIXES = 1024
+
+
+def token_topic(secret: str) -> Topic:
+    """Return the topic of the token with this secret. The anonymous token has the hash ""."""
+    return TOKEN, sha256(secret.encode()).hexdigest() if secret not in ("", ANONYMOUS) else ""
 
 
 def fold(name: str) -> str:

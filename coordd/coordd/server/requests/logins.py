@@ -31,11 +31,12 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
     method = _method(machine, login.method)
     who = identity_of(method, login.bearer.decode("ascii", "replace"))
     _require_new(machine, login)
-    rules = machine.query(ListBindingRules(), ALLOW_ALL).value
-    own = [item for item in rules.rules if item.method == method.name] if isinstance(rules, BindingRules) else []
+    rules = machine.query(ListBindingRules(method=method.name), ALLOW_ALL).value
+    own = list(rules.rules) if isinstance(rules, BindingRules) else []
     bindings = bound(own, who, login.datacenter)
-    policies = machine.query(ListPolicies(), ALLOW_ALL).value
-    roles = machine.query(ListRoles(), ALLOW_ALL).value
+    names = bindings.grants.policies
+    policies = machine.query(ListPolicies(matching=names), ALLOW_ALL).value if names else None
+    roles = machine.query(ListRoles(matching=tuple(bindings.roles)), ALLOW_ALL).value if bindings.roles else None
     known = {item.name for item in policies.policies} if isinstance(policies, Policies) else set()
     ids = {item.name: item.id for item in roles.roles} if isinstance(roles, Roles) else {}
     bound_roles = tuple(ids[name] for name in bindings.roles if name in ids)

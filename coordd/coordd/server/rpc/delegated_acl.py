@@ -20,7 +20,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from coordd.access.authorizer import DENY_ALL, Authorizer, authorizer_of
+from coordd.access.authorizer import Authorizer
+from coordd.access.cache import AuthorizerCache
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import PROTOCOL_VERSION, Error, Read, ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request
@@ -37,7 +38,7 @@ _ANSWER_SECONDS = 5.0
 _OLDEST_STATE_MS = 3_600_000
 """How long a partitioned server keeps resolving tokens. Until it has heard from a leader it
 resolves none: its state may predate the enabling of ACLs."""
-_MAX_TOKENS = 1_024
+_MAX_FAILED_LOOKUPS = 1_024
 _AT_ONCE = 64
 _MAX_WAITING_BYTES, _MIN_BYTES = 32 * 1024 * 1024, 1_024
 _OF_CONNECTION = Share(1 / 16, "over this connection")
@@ -48,13 +49,10 @@ Then = Callable[[], None]
 """Called when a token is resolved, or the lookup has timed out."""
 
 
-class _Resolution(NamedTuple):
+class _FailedLookup(NamedTuple):
     at: float
     is_known: bool
-    """False if the lookup timed out."""
-    rules: TokenRules | None = None
-    """None if there is no such token."""
-    authorizer: Authorizer = DENY_ALL
+    """True if there is no such token, False if the lookup timed out."""
 
 
 class _Question(NamedTuple):
@@ -79,8 +77,8 @@ class DelegatedAcl:
         """Whether a denial is final. True only while resuming requests that waited for a
         linearizable lookup."""
         self.clock = clock
-        self._valid: OrderedDict[str, _Resolution] = OrderedDict()
-        self._others: OrderedDict[str, _Resolution] = OrderedDict()
+        self._valid = AuthorizerCache()
+        self._others: OrderedDict[str, _FailedLookup] = OrderedDict()
         """Cached results for invalid tokens, kept apart so that they can't evict valid ones."""
         self._next: dict[bytes, dict[_Question, _OpenQuestion]] = {}
         """Unsent lookups, by connection. Only these are shared between requests, because a lookup
@@ -99,24 +97,27 @@ class DelegatedAcl:
     def of(self, token: str) -> tuple[str, Authorizer] | None:
         """Return a token's accessor and authorizer, or None if there is no such token. Raises:
         NoLeaderError if the token is not resolved."""
-        cached = self._valid.get(token) or self._others.get(token)
+        valid, failed = self._valid.get(token), self._others.get(token)
         # The request may have waited for something else since its token was resolved.
-        if cached is None or not cached.is_known or self.clock() - cached.at > KEPT_SECONDS + _ANSWER_SECONDS:
-            raise unresolved_token_error()
-        return (cached.rules.accessor, cached.authorizer) if cached.rules is not None else None
+        oldest = self.clock() - KEPT_SECONDS - _ANSWER_SECONDS
+        if valid is not None and valid.resolved_at >= oldest:
+            return valid.rules.accessor, valid.authorizer
+        if valid is None and failed is not None and failed.is_known and failed.at >= oldest:
+            return None
+        raise unresolved_token_error()
 
     def rules(self, token: str) -> TokenRules:
         """Return the cached rules of a valid token."""
-        rules = self._valid[token].rules
-        assert rules is not None
-        return rules
+        valid = self._valid.get(token)
+        assert valid is not None
+        return valid.rules
 
     def knows(self, token: str, connection: bytes = b"", then: Then | None = None, size: int = 0) -> bool:
         """Return whether a request of this `size` can proceed. If not, `then` is called later.
         Raises: BusyError."""
         now, valid = self.clock(), self._valid.get(token)
-        if valid is not None and now - valid.at <= KEPT_SECONDS:
-            if now - valid.at > _RENEWED_AFTER_SECONDS:
+        if valid is not None and now - valid.resolved_at <= KEPT_SECONDS:
+            if now - valid.resolved_at > _RENEWED_AFTER_SECONDS:
                 self.ask(token, surely=False)
             return True
         other = self._others.get(token)
@@ -131,7 +132,7 @@ class DelegatedAcl:
         """Look up a token's permissions, then call `then`. Raises: BusyError."""
         caller: Caller = ((_OF_CONNECTION, connection),)
         if then is not None:
-            caller += () if token and token in self._valid else ((_OF_UNKNOWN, ""),)
+            caller += () if token and self._valid.get(token) else ((_OF_UNKNOWN, ""),)
             size = min(max(size, _MIN_BYTES), int(_OF_CONNECTION.part * _MAX_WAITING_BYTES))
             self._quota.acquire(caller, size)
         questions = self._next.setdefault(connection, {})
@@ -179,27 +180,32 @@ class DelegatedAcl:
 
     def _answered(self, question: _Question, lookup: _OpenQuestion, body: ReplyBody | None) -> None:
         """Handle a reply (None for a timeout), and resume the waiting requests."""
-        token, resolved = question.token, _resolution(body, self.clock())
-        if resolved.is_known:
-            self._heard_at = resolved.at
-            self._valid.pop(token, None)
-        cache = self._valid if resolved.rules is not None else self._others
-        cache[token] = resolved
-        if len(cache) > _MAX_TOKENS:
-            cache.popitem(last=False)
-        self.is_sure = resolved.is_known and (question.surely or resolved.rules is None)
+        token, now = question.token, self.clock()
+        is_valid = self._store_valid(token, body, now)
+        is_missing = isinstance(body, Error) and body.code == DeniedError.code
+        if is_valid or is_missing:
+            self._heard_at = now
+        if is_missing:
+            self._valid.remove(token)
+        if not is_valid:
+            self._others[token] = _FailedLookup(now, is_missing)
+            if len(self._others) > _MAX_FAILED_LOOKUPS:
+                self._others.popitem(last=False)
+        self.is_sure = is_missing or (is_valid and question.surely)
         for caller, size, then in lookup.waiting:
             self._quota.release(caller, size)
             then()
         self.is_sure = False
 
+    def _store_valid(self, token: str, body: ReplyBody | None, now: float) -> bool:
+        """Cache the rules in a reply, and return whether there are any."""
+        if isinstance(body, ReadResult) and isinstance(body.value, TokenRules):
+            with suppress(CoorddError):  # rules that can't be read
+                self._valid.put(token, body.value, now)
+                self._others.pop(token, None)
+                return True
+        return False
+
 
 def unresolved_token_error() -> NoLeaderError:
     return NoLeaderError("the root cluster's server on this host did not resolve the token: try another server")
-
-
-def _resolution(body: ReplyBody | None, now: float) -> _Resolution:
-    if isinstance(body, ReadResult) and isinstance(rules := body.value, TokenRules):
-        with suppress(CoorddError):  # rules that can't be read
-            return _Resolution(now, True, rules, authorizer_of(rules))
-    return _Resolution(now, isinstance(body, Error) and body.code == DeniedError.code)

@@ -6,8 +6,6 @@ the permissions of the token with the accessor "anonymous". Tokens refer to poli
 """
 
 from collections.abc import Iterable, Set
-from typing import Any
-from uuid import UUID, uuid5
 
 from coordd.access.authorizer import Default
 from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, TEMPLATES, builtin
@@ -15,6 +13,7 @@ from coordd.access.rules import FIRST_FORM, PRESENT_FORM, SECOND_FORM, parse_rul
 from coordd.errors import InvalidError
 from coordd.messages import acl
 from coordd.messages.command import AclBootstrap, AclDeletePolicy, AclDeleteToken, AclPutPolicy, AclPutToken, Done
+from coordd.state.access import invalidation, lookups
 from coordd.state.access.schema import (
     AclSettingsRow,
     PasswordSaltRow,
@@ -30,8 +29,6 @@ from coordd.state.rows import Rows, from_json, to_json
 HASH_BYTES = 32
 _SETTINGS = "acl"
 _ETCD_USERS = "etcd"
-_POLICY_IDS = UUID("7f1c8c0e-5a0e-4f0e-9d0a-0c6f5a4b1d11")
-"""Namespace for the ids of policies from feature level 1, which are computed from their names."""
 _MAX_SEALED_LENGTH = 1_024
 _MAX_DATACENTERS = 64
 
@@ -66,6 +63,7 @@ def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
     elif rows.acl_enabled:  # an operator bootstraps again, from a server's host
         rows.acl_settings.put(AclSettingsRow(_SETTINGS, "deny", rows.index))
     rows.acl_enabled = rows.acl_enabled or rows.index
+    invalidation.all_tokens(rows)
     rows.touch("acl")
     return Done(rows.index)
 
@@ -92,6 +90,7 @@ def require_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
 def configure(rows: Rows, command: acl.AclConfigure) -> Done:
     rows.acl_settings.put(AclSettingsRow(_SETTINGS, command.default, started(rows)))
     rows.acl_enabled = 0 if command.disabled else rows.acl_enabled or rows.index
+    invalidation.all_tokens(rows)
     rows.touch("acl")
     return Done(rows.index)
 
@@ -114,7 +113,16 @@ def keep_password_salt(table: Table[PasswordSaltRow], cluster: str) -> None:
 
 def policy_id(rows: Rows, name: str) -> str:
     details = rows.policy_details.get(name)
-    return details.id if details is not None else str(uuid5(_POLICY_IDS, name))
+    return details.id if details is not None else lookups.derived_policy_id(name)
+
+
+def policies_with_id(rows: Rows, wanted: str) -> list[PolicyRow]:
+    """Return the policies with this id, by name. There are two if a policy from feature level 1 was
+    renamed, and its former name was used again."""
+    names = set(map(str, rows.policy_details.column("name", "WHERE id = ?", (wanted,))))
+    if rows.policies.count > rows.policy_details.count:
+        names.update(lookups.owners(rows, lookups.POLICIES_BY_DERIVED_ID, wanted))
+    return [rows.policies.need(name) for name in sorted(names) if policy_id(rows, name) == wanted]
 
 
 def put_policy(rows: Rows, command: AclPutPolicy) -> Done:
@@ -144,9 +152,7 @@ def set_policy(rows: Rows, command: acl.AclSetPolicy) -> Done:
     _check_rules(rows, command.rules)
     if builtin(command.name) is not None or builtin(command.id) is not None:
         raise Refused("invalid", f"policy {command.name!a} is built in")
-    before = next(
-        (row for row in rows.policies.select("ORDER BY name") if policy_id(rows, row.name) == command.id), None
-    )
+    before = next(iter(policies_with_id(rows, command.id)), None)
     if command.cas not in (None, before.modify_index if before is not None else 0):
         return Done(rows.index, ok=False)
     same_name = rows.policies.get(command.name)
@@ -166,22 +172,20 @@ def delete_policy(rows: Rows, command: AclDeletePolicy) -> Done:
     """Delete a policy by name. Raises: Refused if a token or role uses it."""
     if rows.policies.get(command.name) is None:
         return Done(rows.index)
-    for token in rows.tokens.select("ORDER BY accessor"):
-        if command.name in from_json(token.policies):
-            raise Refused("conflict", f"token {token.accessor} uses policy {command.name!a}; change that token first")
-    for role in rows.roles.select("ORDER BY id"):
-        if command.name in from_json(role.policies):
-            raise Refused("conflict", f"role {role.name} uses policy {command.name!a}; change that role first")
+    if tokens := lookups.owners(rows, lookups.TOKENS_BY_POLICY, command.name, 1):
+        raise Refused("conflict", f"token {tokens[0]} uses policy {command.name!a}; change that token first")
+    if roles := lookups.owners(rows, lookups.ROLES_BY_POLICY, command.name, 1):
+        role = rows.roles.need(roles[0])
+        raise Refused("conflict", f"role {role.name} uses policy {command.name!a}; change that role first")
     _drop_policy(rows, command.name)
     return Done(rows.index)
 
 
 def remove_policy(rows: Rows, command: acl.AclRemovePolicy) -> Done:
     """Delete a policy by id, and remove it from the tokens and roles that use it."""
-    for row in rows.policies.select("ORDER BY name"):
-        if policy_id(rows, row.name) == command.id:
-            _relink(rows, row.name, "")
-            _drop_policy(rows, row.name)
+    for row in policies_with_id(rows, command.id):
+        _relink(rows, row.name, "")
+        _drop_policy(rows, row.name)
     return Done(rows.index)
 
 
@@ -197,6 +201,7 @@ def _check_rules(rows: Rows, rules: str) -> None:
 def _write_policy(rows: Rows, old: PolicyRow | None, name: str, description: str, rules: str) -> None:
     created = old.create_index if old is not None else rows.index
     rows.policies.put(PolicyRow(name, description, rules, created, rows.index))
+    invalidation.policy(rows, name)
     rows.touch("acl")
 
 
@@ -208,12 +213,15 @@ def _drop_policy(rows: Rows, name: str) -> None:
 
 def _relink(rows: Rows, name: str, new: str) -> None:
     """Rename a policy in all tokens and roles, or remove it from them if `new` is ""."""
-    tables: tuple[Table[Any], ...] = (rows.tokens, rows.roles)
-    for table in tables:
-        for row in table.select("ORDER BY 1"):
-            if name in (links := from_json(row.policies)):
-                renamed = [new if link == name else link for link in links]
-                table.put(row._replace(policies=links_column(rows, filter(None, renamed))))
+
+    def relinked(links: str) -> str:
+        return links_column(rows, filter(None, (new if link == name else link for link in from_json(links))))
+
+    invalidation.policy(rows, name)
+    for token in rows.tokens.need_each(lookups.owners(rows, lookups.TOKENS_BY_POLICY, name)):
+        rows.tokens.put(token._replace(policies=relinked(token.policies)))
+    for role in rows.roles.need_each(lookups.owners(rows, lookups.ROLES_BY_POLICY, name)):
+        rows.roles.put(role._replace(policies=relinked(role.policies)))
 
 
 def links_column(rows: Rows, links: Iterable[str]) -> str:
@@ -283,7 +291,7 @@ def delete_token(rows: Rows, command: AclDeleteToken) -> Done:
     if old is None:
         return Done(rows.index)
     require_other_management_token(rows, {command.accessor})
-    _drop_token(rows, command.accessor)
+    drop_token(rows, command.accessor)
     return Done(rows.index)
 
 
@@ -295,7 +303,7 @@ def expire_tokens(rows: Rows, command: acl.AclExpireTokens) -> Done:
     for accessor, create_index in command.tokens:
         token = rows.tokens.get(accessor)
         if token is not None and token.create_index == create_index:
-            _drop_token(rows, accessor)
+            drop_token(rows, accessor)
     return Done(rows.index)
 
 
@@ -327,8 +335,7 @@ def check_offer(rows: Rows, accessor: str, rules: str) -> None:
     these rules.
     """
     check_name("accessor", accessor, strict=True)
-    ids = (policy_id(rows, str(name)) for name in rows.policies.column("name", "ORDER BY name"))
-    if not accessor_is_free(rows, accessor) or accessor in ids:
+    if not accessor_is_free(rows, accessor) or policies_with_id(rows, accessor):
         raise Refused("conflict", f"accessor {accessor[:64]!a} is in use: draw another one")
     _check_rules(rows, rules or "{}")
 
@@ -364,11 +371,14 @@ def _write_token(rows: Rows, command: AclPutToken) -> None:
         _check_secret(rows, command.accessor, command.secret_hash)
     if not command.management:
         require_other_management_token(rows, {command.accessor})
-    rows.tokens.put(_token(rows, command))
+    new = _token(rows, command)
+    rows.tokens.put(new)
+    invalidation.token(rows, old, new)
     rows.touch("acl")
 
 
-def _drop_token(rows: Rows, accessor: str) -> None:
+def drop_token(rows: Rows, accessor: str) -> None:
+    invalidation.token(rows, rows.tokens.get(accessor), None)
     rows.tokens.delete(accessor)
     rows.token_details.delete(accessor)
     rows.touch("acl")
@@ -398,6 +408,6 @@ def _check_secret(rows: Rows, accessor: str, secret_hash: bytes) -> None:
 
 def require_other_management_token(rows: Rows, tokens: Set[str]) -> None:
     """Raises: Refused if `tokens` includes all remaining management tokens."""
-    managing = set(map(str, rows.tokens.column("accessor", "WHERE management = 1")))
+    managing = set(map(str, rows.tokens.column("accessor", "WHERE management = 1 LIMIT ?", (len(tokens) + 1,))))
     if rows.acl_enabled and managing and managing <= tokens:
         raise Refused("conflict", "this is the last management token; create another one first")

@@ -1,22 +1,24 @@
 """Resolves a token to its permissions: its policies, its roles' policies, and its identities."""
 
-from collections.abc import Iterable
-from hashlib import sha256
+from collections.abc import Iterable, Set
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer, Default
 from coordd.access.builtin import ANONYMOUS, GLOBAL_MANAGEMENT, GROUP, builtin, identity_rules
-from coordd.access.rules import parse_rules, with_acl_read
+from coordd.access.cache import AuthorizerCache
+from coordd.access.rules import with_acl_read
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import Source
-from coordd.state.access.acl import default_policy
+from coordd.messages.results import TokenRules
+from coordd.state.access.acl import default_policy, password_salt
 from coordd.state.access.schema import RoleRow, TokenDetailsRow, TokenRow
 from coordd.state.groups import is_secret
 from coordd.state.rows import Rows, from_json
+from coordd.state.topics import ALL_TOKENS, PERMISSIONS, TOKEN, Topic, token_topic
 
-_CACHED_TOKENS = 1_024
 GROUP_AUTHORIZER = Authorizer(accessor=GROUP)
 """Authorizer for the servers of a Raft group. It is granted only `permissions.Moving`
 permissions."""
@@ -92,28 +94,24 @@ def has_expired(rows: Rows, accessor: str, date: int) -> bool:
     return details is not None and 0 < details.expires <= date
 
 
+def rules_of(rows: Rows, accessor: str, *, with_names: bool = False) -> TokenRules:
+    """Return the rules of a token; "" stands for the anonymous token."""
+    management, rules, default, names = permissions_of(rows, rows.tokens.get(accessor or ANONYMOUS))
+    enabled = rows.acl_enabled > 0
+    return TokenRules(accessor, enabled, management, rules, default, names if with_names else (), password_salt(rows))
+
+
 class Authorizers:
-    """A bounded cache of authorizers by secret. Clear it whenever a policy or token changes."""
+    """A cache of authorizers by secret. Call `invalidate` after each applied batch."""
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
-        self._known: dict[str, tuple[str, Authorizer]] = {}
+        self._cache = AuthorizerCache()
 
     def of(self, secret: str) -> tuple[str, Authorizer] | None:
         """Return the accessor and the authorizer of the token with this secret, or None. "" stands
         for the anonymous token, and has the accessor ""."""
-        if not self._rows.acl_enabled:
-            return "", ALLOW_ALL
-        hashed = sha256(secret.encode()).hexdigest() if secret not in ("", ANONYMOUS) else ""
-        return self._known.get(hashed) or self._of_hash(hashed)
-
-    def _of_hash(self, hashed: str) -> tuple[str, Authorizer] | None:
-        known = self._known.get(hashed) or self._make(hashed)
-        if known is not None and hashed not in self._known:
-            if len(self._known) >= _CACHED_TOKENS:
-                del self._known[next(iter(self._known))]
-            self._known[hashed] = known
-        return known
+        return self._of_hash(token_topic(secret)[1]) if self._rows.acl_enabled else ("", ALLOW_ALL)
 
     def of_accessor(self, accessor: str, date: int = 0) -> Authorizer:
         """Return the authorizer of the token that a prepared query runs with. It denies everything
@@ -122,21 +120,25 @@ class Authorizers:
         known = self._of_hash(token.secret_sha256) if token is not None else None
         return known[1] if known is not None else DENY_ALL
 
-    def forget(self) -> None:
-        self._known.clear()
+    def invalidate(self, changes: Set[Topic]) -> None:
+        """Drop the authorizers of the tokens that these changes affect."""
+        if ALL_TOKENS in changes:
+            self.forget()
+        elif PERMISSIONS in changes:
+            for topic in changes:
+                if topic[0] == TOKEN:
+                    self._cache.remove(topic[1])
 
-    def _make(self, hashed: str) -> tuple[str, Authorizer] | None:
-        if hashed:
-            tokens = self._rows.tokens.select("WHERE secret_sha256 <> '' AND secret_sha256 = ?", (hashed,))
-            if not tokens:
-                return (GROUP, GROUP_AUTHORIZER) if self._rows.groups.count and is_secret(self._rows, hashed) else None
-            token: TokenRow | None = tokens[0]
-        else:
-            token = self._rows.tokens.get(ANONYMOUS)
-        permissions = permissions_of(self._rows, token)
-        rules = [parse_rules(text) for text in permissions.rules]
-        accessor = token.accessor if token is not None and hashed else ""
-        authorizer = Authorizer(
-            rules, management=permissions.management, default=permissions.default, accessor=accessor or ANONYMOUS
-        )
-        return accessor, authorizer
+    def forget(self) -> None:
+        self._cache.clear()
+
+    def _of_hash(self, hashed: str) -> tuple[str, Authorizer] | None:
+        if (known := self._cache.get(hashed)) is None:
+            rows, accessor = self._rows, ""
+            if hashed:
+                tokens = rows.tokens.select("WHERE secret_sha256 <> '' AND secret_sha256 = ?", (hashed,))
+                if not tokens:
+                    return (GROUP, GROUP_AUTHORIZER) if rows.groups.count and is_secret(rows, hashed) else None
+                accessor = tokens[0].accessor
+            known = self._cache.put(hashed, replace(rules_of(rows, accessor), enabled=True))
+        return known.rules.accessor, known.authorizer

@@ -9,8 +9,7 @@ from coordd.access.builtin import AGENT, JOIN, JOIN_ONCE
 from coordd.access.host_proofs import FIELD, mark_of
 from coordd.messages.acl import AclEnrol, AclSetToken, Grants, NodeIdentity
 from coordd.messages.command import AclDeleteToken, Done
-from coordd.state.access import acl
-from coordd.state.access.authorizers import grants_of
+from coordd.state.access import acl, lookups
 from coordd.state.access.schema import TokenDetailsRow
 from coordd.state.limits import Refused, check_name
 from coordd.state.rows import Rows
@@ -97,12 +96,8 @@ def _delete_tokens(rows: Rows, node: str) -> None:
 def _details_for(rows: Rows, node: str, method: str) -> list[TokenDetailsRow]:
     """Return the tokens that have an identity for this node and were created by `method` (""
     matches any)."""
-    # There may be many tokens, so only those are read whose identities contain the name.
-    tail, name = "WHERE ? IN ('', method) AND instr(lower(nodes), ?) > 0 ORDER BY accessor", f'"{fold(node)}"'
-    candidates = rows.token_details.select(tail, (method, name))
-    return [
-        row for row in candidates if any(fold(identity.node) == fold(node) for identity in grants_of("[]", row).nodes)
-    ]
+    holders = map(rows.token_details.need, lookups.owners(rows, lookups.TOKENS_BY_NODE, fold(node)))
+    return [row for row in holders if method in ("", row.method)]
 
 
 def _require_free(rows: Rows, node: str) -> None:

@@ -1,5 +1,7 @@
 """Handlers for ACL queries."""
 
+from collections.abc import Iterable
+
 import msgspec
 
 from coordd.access.authorizer import Authorizer
@@ -7,20 +9,40 @@ from coordd.access.builtin import ANONYMOUS, builtin
 from coordd.messages import acl_query
 from coordd.messages import query as q
 from coordd.messages.acl import Grants
-from coordd.state.access.acl import default_policy, password_salt, policy_id
-from coordd.state.access.authorizers import grants_of, is_management, permissions_of, sources_of
+from coordd.state.access.acl import default_policy, policies_with_id, policy_id
+from coordd.state.access.authorizers import grants_of, is_management, rules_of, sources_of
 from coordd.state.access.schema import PolicyRow, RoleRow, TokenRow
 from coordd.state.events.wall_clock import WallClock
+from coordd.state.file.tables import Row, Table
 from coordd.state.rows import Rows, from_json
+
+_MAX_MATCHING = 1_024
+"""A query with a longer `matching` returns all rows, as from an older server."""
+
+
+def _selected(table: Table[Row], key: str, wanted: str, order: str) -> list[Row]:
+    """Return the row with this key, or all rows if `wanted` is ""."""
+    return table.select(f"WHERE {key} = ?", (wanted,)) if wanted else table.select(f"ORDER BY {order}")
+
+
+def _in_any_case(table: Table[Row], column: str, values: Iterable[str]) -> set[Row]:
+    return {row for value in values for row in table.select(f"WHERE {column} = ? COLLATE NOCASE", (value,))}
 
 
 def policies(rows: Rows, query: q.ListPolicies, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    matches = rows.policies.select("WHERE ? IN ('', name) ORDER BY name", (query.name,))
+    if not query.name and 0 < len(query.matching) <= _MAX_MATCHING:
+        by_id = (row for wanted in query.matching for row in policies_with_id(rows, wanted))
+        matches = sorted(_in_any_case(rows.policies, "name", query.matching).union(by_id))
+    else:
+        matches = _selected(rows.policies, "name", query.name, "name")
     return q.Policies(tuple(_policy(rows, row) for row in matches))
 
 
 def tokens(rows: Rows, query: q.ListTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    matches = rows.tokens.select("WHERE ? IN ('', accessor) ORDER BY accessor", (query.accessor,))
+    if not query.accessor and 0 < len(query.matching) <= _MAX_MATCHING:
+        matches = sorted(_in_any_case(rows.tokens, "accessor", query.matching))
+    else:
+        matches = _selected(rows.tokens, "accessor", query.accessor, "accessor")
     may_open, clock = authorizer.allows("acl", "", "write"), WallClock(rows)
     return q.Tokens(tuple(_token(rows, row, may_open, clock) for row in matches))
 
@@ -33,16 +55,12 @@ def own_token(rows: Rows, query: acl_query.OwnToken, authorizer: Authorizer, acc
 
 def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, accessor: str) -> q.TokenRules:
     """Return the permissions of the caller's token. The caller adds the secret."""
-    permissions = permissions_of(rows, rows.tokens.get(accessor or ANONYMOUS))
-    enabled = rows.acl_enabled > 0
-    names = permissions.policies if query.with_names else ()
-    return q.TokenRules(
-        accessor, enabled, permissions.management, permissions.rules, permissions.default, names, password_salt(rows)
-    )
+    rules = rules_of(rows, accessor, with_names=query.with_names)
+    return msgspec.structs.replace(rules, changes=rows.token_changes.until(rows.index)) if query.with_changes else rules
 
 
 def explain_tokens(rows: Rows, query: acl_query.ExplainTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    matches = rows.tokens.select("WHERE ? IN ('', accessor) ORDER BY accessor", (query.accessor,))
+    matches = _selected(rows.tokens, "accessor", query.accessor, "accessor")
     explained = []
     for row in matches:
         sources = sources_of(rows, row)
@@ -52,7 +70,13 @@ def explain_tokens(rows: Rows, query: acl_query.ExplainTokens, authorizer: Autho
 
 
 def roles(rows: Rows, query: acl_query.ListRoles, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    matches = rows.roles.select("WHERE ? IN ('', id) ORDER BY create_index, id", (query.id,))
+    if not query.id and 0 < len(query.matching) <= _MAX_MATCHING:
+        selected = _in_any_case(rows.roles, "name", query.matching).union(
+            filter(None, map(rows.roles.get, query.matching))
+        )
+        matches = sorted(selected, key=lambda row: (row.create_index, row.id))
+    else:
+        matches = _selected(rows.roles, "id", query.id, "create_index, id")
     return acl_query.Roles(tuple(_role(rows, row) for row in matches))
 
 
@@ -68,14 +92,17 @@ def _policy_ids(rows: Rows, grants: Grants) -> tuple[str, ...]:
 
 
 def auth_methods(rows: Rows, query: acl_query.ListAuthMethods, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    matches = rows.auth_methods.select("WHERE ? IN ('', name) ORDER BY name", (query.name,))
+    matches = _selected(rows.auth_methods, "name", query.name, "name")
     return acl_query.AuthMethods(tuple(acl_query.AuthMethodInfo(*row) for row in matches))
 
 
 def binding_rules(
     rows: Rows, query: acl_query.ListBindingRules, authorizer: Authorizer, accessor: str
 ) -> q.QueryResult:
-    matches = rows.binding_rules.select("WHERE ? IN ('', id) ORDER BY id", (query.id,))
+    if query.method and not query.id:
+        matches = rows.binding_rules.select("WHERE method = ? ORDER BY id", (query.method,))
+    else:
+        matches = _selected(rows.binding_rules, "id", query.id, "id")
     return acl_query.BindingRules(tuple(acl_query.BindingRuleInfo(*row) for row in matches))  # type: ignore[arg-type]  # see AclSetBindingRule
 
 

@@ -7,7 +7,14 @@ import msgspec
 from coordd.messages import acl
 from coordd.messages.command import Done
 from coordd.messages.entry import UNREADABLE
-from coordd.state.access.acl import check_grants, identity_columns, links_column, require_other_management_token
+from coordd.state.access import invalidation, lookups
+from coordd.state.access.acl import (
+    check_grants,
+    drop_token,
+    identity_columns,
+    links_column,
+    require_other_management_token,
+)
 from coordd.state.access.schema import AuthMethodRow, BindingRuleRow, RoleRow
 from coordd.state.file.tables import Table
 from coordd.state.limits import Refused, check_name, check_text
@@ -21,13 +28,14 @@ def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
     check_name("role name", command.name, strict=True, length=256)
     check_text("description", command.description, 1024)
     check_grants(rows, command.grants)
-    same = rows.roles.select("WHERE name = ?", (command.name,))
+    same = rows.roles.select("WHERE name = ? COLLATE NOCASE AND name = ? ORDER BY id", (command.name, command.name))
     if same and same[0].id != command.id:
         raise Refused("conflict", f"a role with the name {command.name!a} exists already")
     old = rows.roles.get(command.id)
     created = old.create_index if old is not None else rows.index
     named = command.id, command.name, command.description, links_column(rows, command.grants.policies)
     rows.roles.put(RoleRow(*named, *identity_columns(command.grants), created, rows.index))
+    invalidation.role(rows, command.id)
     rows.touch("acl")
     return Done(rows.index)
 
@@ -35,10 +43,10 @@ def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
 def remove_role(rows: Rows, command: acl.AclRemoveRole) -> Done:
     if not rows.roles.delete(command.id):
         return Done(rows.index)
-    for token in rows.token_details.select("ORDER BY accessor"):
-        roles = from_json(token.roles)
-        if command.id in roles:
-            rows.token_details.put(token._replace(roles=to_json([role for role in roles if role != command.id])))
+    invalidation.role(rows, command.id)
+    for token in rows.token_details.need_each(lookups.owners(rows, lookups.TOKENS_BY_ROLE, command.id)):
+        roles = [role for role in from_json(token.roles) if role != command.id]
+        rows.token_details.put(token._replace(roles=to_json(roles)))
     rows.touch("acl")
     return Done(rows.index)
 
@@ -70,8 +78,7 @@ def remove_method(rows: Rows, command: acl.AclRemoveMethod) -> Done:
     for rule in rows.binding_rules.select("WHERE method = ? ORDER BY id", (command.name,)):
         rows.binding_rules.delete(rule.id)
     for accessor in sorted(tokens):
-        rows.token_details.delete(accessor)
-        rows.tokens.delete(accessor)
+        drop_token(rows, accessor)
     rows.touch("acl")
     return Done(rows.index)
 

@@ -33,6 +33,7 @@ from typing import Any, NamedTuple
 from coordd.messages.archive import BeginRestore, ClearRestore, FinishRestore, RestoreRows
 from coordd.messages.command import Done, ExpireSessions
 from coordd.messages.entry import UNREADABLE
+from coordd.state.access import invalidation
 from coordd.state.access.acl import keep_password_salt
 from coordd.state.backups import export
 from coordd.state.datacenters import datacenters, mirror
@@ -231,7 +232,8 @@ def _check_references(rows: Rows) -> None:
 
 
 def _wake_all(rows: Rows) -> None:
-    """Mark every topic as changed: "acl" wakes all watchers, the others the leader's timers."""
+    """Mark every topic as changed: `ALL_TOKENS` wakes all watchers, the others the leader's timers."""
+    invalidation.all_tokens(rows)
     rows.topics.clear()
     rows.topic_floor = rows.index
     for kind in ("acl", "nodes", "services", "checks", "sessions"):

@@ -16,6 +16,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from heapq import nsmallest
 from itertools import pairwise
+from operator import attrgetter
 
 from coordd.state.rows import Rows
 from coordd.state.schema import ClockRow
@@ -24,6 +25,7 @@ from coordd.types import Term
 _MAX_ROWS, _DROPPED_AT_ONCE = 1_024, 64
 _DATES = 9
 """The first feature level at which dates are compared with wall-clock time."""
+_since = attrgetter("since")
 
 
 def note(rows: Rows, term: Term, ahead: int) -> None:
@@ -47,14 +49,20 @@ class WallClock:
     """Converts replicated times. Create one per response."""
 
     def __init__(self, rows: Rows | Sequence[ClockRow]) -> None:
-        offsets = rows.clock.select("ORDER BY since") if isinstance(rows, Rows) else rows
-        self._since = [offset.since for offset in offsets]
-        self._ahead = [offset.ahead for offset in offsets]
+        self._offsets = _offsets(rows) if isinstance(rows, Rows) else rows
 
     def __call__(self, time: int) -> int:
         """Return the nanoseconds of the Unix epoch at this replicated time. 0 stays 0."""
-        position = bisect_right(self._since, time) if time else 0
-        return time + self._ahead[position - 1] if position else time
+        position = bisect_right(self._offsets, time, key=_since) if time else 0
+        return time + self._offsets[position - 1].ahead if position else time
+
+
+def _offsets(rows: Rows) -> Sequence[ClockRow]:
+    """Return the clock table. It is cached by its digest, which also follows rollbacks."""
+    rows.clock.flush()
+    if rows.cached_clock[0] != rows.clock.digest:
+        rows.cached_clock = rows.clock.digest, rows.clock.select("ORDER BY since")
+    return rows.cached_clock[1]
 
 
 def date(rows: Rows) -> int:

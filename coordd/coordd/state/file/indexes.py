@@ -6,6 +6,7 @@ from functools import cache
 
 from coordd.messages.key_bytes import BYTES
 from coordd.messages.keyspace import LEASE
+from coordd.messages.prepared_query import PreparedQuery
 from coordd.state.schema import ACCESS_CONTROL, ARCHIVED
 
 OWNER = "node || char(0) || service_id"
@@ -17,6 +18,11 @@ HAS_BYTES = f"key GLOB '*[{chr(BYTES)}-{chr(BYTES + 255)}]*'"
 """Condition for a binary (non-UTF-8) etcd key."""
 LOCKED_KEY = f"session <> '' AND session NOT GLOB '{LEASE}*' AND key NOT GLOB '*/.lock'"
 """Condition for a key that is listed as locked (`kv.is_locked`)."""
+LENT_TOKEN = (
+    "CASE WHEN json_valid(definition)"
+    f" THEN json_extract(definition, '$[{PreparedQuery.__struct_fields__.index('token')}]') END"
+)
+"""The accessor of the token that a prepared query runs with."""
 
 
 @cache
@@ -78,6 +84,15 @@ _INDEXES = (
     "CREATE INDEX IF NOT EXISTS waiters_by_session ON lock_waiters (session, name)",
     "CREATE INDEX IF NOT EXISTS tokens_by_expiry ON token_details (expires) WHERE expires > 0",
     "CREATE INDEX IF NOT EXISTS waiters_by_deadline ON lock_waiters (deadline)",
+    f"CREATE INDEX IF NOT EXISTS prepared_queries_by_token ON prepared_queries ({LENT_TOKEN})",
+    "CREATE INDEX IF NOT EXISTS policies_by_name ON policies (name COLLATE NOCASE)",
+    "CREATE INDEX IF NOT EXISTS policies_by_id ON policy_details (id)",
+    "CREATE INDEX IF NOT EXISTS roles_by_name ON roles (name COLLATE NOCASE)",
+    "CREATE INDEX IF NOT EXISTS tokens_by_accessor ON tokens (accessor COLLATE NOCASE)",
+    "CREATE INDEX IF NOT EXISTS management_tokens ON tokens (accessor) WHERE management = 1",
+    "CREATE INDEX IF NOT EXISTS tokens_by_method ON token_details (method)",
+    "CREATE INDEX IF NOT EXISTS binding_rules_by_method ON binding_rules (method)",
+    "CREATE INDEX IF NOT EXISTS sessions_by_owner ON session_owners (accessor)",
     "CREATE UNIQUE INDEX IF NOT EXISTS tokens_by_secret ON tokens (secret_sha256) WHERE secret_sha256 <> ''",
 )
 

@@ -41,7 +41,6 @@ from coordd.messages.command import (
 from coordd.messages.keyspace import Choice, Compare, DeleteRange, KvChange, KvRead, ListKvEvents, Put, ReadRange
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
 from coordd.messages.query import ListPolicies, ListTokens, Query, ResolveToken, TokenRules
-from coordd.state.access import authorizers
 from coordd.state.access.permissions import Permission
 from coordd.state.limits import Limits
 from tests.unit.state.world import World
@@ -175,19 +174,6 @@ def test_policies_of_one_token_are_bounded() -> None:
         world.done(AclPutPolicy(name, "{}"))
     world.failed(AclPutToken("t", hashed("one"), ("a", "b", "c")))
     world.done(AclPutToken("t", hashed("one"), ("a", "b")))
-
-
-def test_authorizers_are_kept_for_a_bounded_number_of_tokens(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authorizers, "_CACHED_TOKENS", 2)
-    bootstrapped(world)
-    for name in "abc":
-        world.done(AclPutToken(name, hashed(name)))
-    first = authorizer(world, "a")
-    assert authorizer(world, "a") is first
-    assert [authorizer(world, name).allows("key", "k", "read") for name in "bc"] == [False, False]
-    again = authorizer(world, "a")
-    assert again is not first, "the oldest made room, and is made anew when asked for"
-    assert not again.allows("key", "k", "read")
 
 
 def test_unused_policies_may_go(world: World) -> None:

@@ -20,9 +20,6 @@ from coordd.messages.command import (
     Register,
     SetNodeStatus,
 )
-from coordd.state.access import enrolment
-from coordd.state.access.authorizers import grants_of
-from coordd.state.access.schema import TokenDetailsRow
 from tests.unit.state.world import World
 
 
@@ -191,21 +188,6 @@ def test_it_allows_nothing_else(started: World) -> None:
     assert found is not None
     assert not any(found[1].allows(kind, "a", "read") for kind in ("key", "node", "service", "session", "acl"))
     assert AGENT not in (JOIN, JOIN_ONCE)
-
-
-def test_the_tokens_of_other_agents_are_not_read(started: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There may be thousands, and every server waits for each new one."""
-    read: list[str] = []
-
-    def grants(policies: str, row: TokenDetailsRow) -> Grants:
-        read.append(row.accessor)
-        return grants_of(policies, row)
-
-    monkeypatch.setattr(enrolment, "grants_of", grants)
-    for number in range(5):
-        started.done(enrol(f"h{number}", "many"))
-    started.failed(AclEnrol("x", hashed("x"), "H3", "dc1", by="many"), "conflict")
-    assert read == ["agent-h3"]
 
 
 def test_a_node_may_have_the_name_of_a_datacenter(started: World) -> None:

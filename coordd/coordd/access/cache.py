@@ -1,0 +1,105 @@
+"""A cache of authorizers that is bounded in bytes, so that it grows with the number of tokens in use.
+
+Tokens with the same rules share one set of merged rules, and each policy is parsed once for all
+tokens.
+"""
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+
+from coordd.access.authorizer import Authorizer, Default
+from coordd.access.builtin import ANONYMOUS
+from coordd.access.rules import Rules, parse_rules
+from coordd.messages.results import TokenRules
+
+MAX_BYTES = 128 << 20
+"""Enough for about 20,000 agents with a token each."""
+_PARSED_DIVISOR = 16
+"""This fraction of the limit is for parsed policies."""
+_TOKEN_BYTES, _RULE_SET_BYTES, _RULE_BYTES = 768, 2_560, 160
+"""Approximate memory of an entry, of rules without content, and of one rule without its name."""
+
+_RuleSetKey: TypeAlias = tuple[tuple[str, ...], bool, bool, Default]
+
+
+class CachedToken(NamedTuple):
+    rules: TokenRules
+    authorizer: Authorizer
+    resolved_at: float
+
+
+@dataclass(slots=True)
+class _RuleSet:
+    texts: tuple[str, ...]
+    authorizer: Authorizer
+    users: int = 0
+
+
+class AuthorizerCache:
+    """Maps a token's secret, or a hash of it, to its permissions. The oldest entries are evicted."""
+
+    def __init__(self, max_bytes: int = MAX_BYTES) -> None:
+        self._max_parsed_bytes = max_bytes // _PARSED_DIVISOR
+        self._max_bytes = max_bytes - self._max_parsed_bytes
+        self._bytes = self._parsed_bytes = 0
+        self._tokens: OrderedDict[str, CachedToken] = OrderedDict()
+        self._rule_sets: dict[_RuleSetKey, _RuleSet] = {}
+        self._parsed: OrderedDict[str, Rules] = OrderedDict()
+
+    def get(self, key: str) -> CachedToken | None:
+        return self._tokens.get(key)
+
+    def put(self, key: str, rules: TokenRules, now: float = 0.0) -> CachedToken:
+        """Add or replace a token. Raises: InvalidError if its rules can't be parsed."""
+        shared = self._rule_sets.get(_key_of(rules))
+        if shared is None:
+            parsed = [self._parse(text) for text in rules.rules]
+            authorizer = Authorizer(parsed, rules.management, rules.enabled, rules.default)
+            shared = self._rule_sets[_key_of(rules)] = _RuleSet(rules.rules, authorizer)
+            self._bytes += _size(*rules.rules)
+        shared.users += 1
+        self.remove(key)
+        self._bytes += _TOKEN_BYTES + len(key)
+        while self._tokens and self._bytes > self._max_bytes:
+            self.remove(next(iter(self._tokens)))
+        authorizer = shared.authorizer.with_accessor(rules.accessor or ANONYMOUS)
+        entry = self._tokens[key] = CachedToken(replace(rules, rules=shared.texts), authorizer, now)
+        return entry
+
+    def remove(self, key: str) -> None:
+        if (entry := self._tokens.pop(key, None)) is None:
+            return
+        self._bytes -= _TOKEN_BYTES + len(key)
+        shared = self._rule_sets[_key_of(entry.rules)]
+        shared.users -= 1
+        if not shared.users:
+            del self._rule_sets[_key_of(entry.rules)]
+            self._bytes -= _size(*shared.texts)
+
+    def clear(self) -> None:
+        """Remove all tokens. Parsed policies stay, because they are cached by their text."""
+        self._tokens.clear()
+        self._rule_sets.clear()
+        self._bytes = 0
+
+    def _parse(self, text: str) -> Rules:
+        if (parsed := self._parsed.get(text)) is not None:
+            self._parsed.move_to_end(text)
+            return parsed
+        parsed = self._parsed[text] = parse_rules(text)
+        self._parsed_bytes += _size(text)
+        while self._parsed_bytes > self._max_parsed_bytes:
+            self._parsed_bytes -= _size(self._parsed.popitem(last=False)[0])
+        return parsed
+
+
+def _key_of(rules: TokenRules) -> _RuleSetKey:
+    return rules.rules, rules.management, rules.enabled, rules.default
+
+
+def _size(*texts: str) -> int:
+    """Estimate the memory of these rules, as text and parsed. Each rule has a colon."""
+    return _RULE_SET_BYTES + sum(2 * text.__sizeof__() + _RULE_BYTES * text.count(":") for text in texts)
