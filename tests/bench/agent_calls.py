@@ -14,7 +14,7 @@ import gc
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
-from itertools import count
+from itertools import count, cycle
 from typing import Any, cast
 from unittest.mock import patch
 
@@ -63,7 +63,7 @@ from coordd_agent.httpserver.protocol import Connection
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.dispatch import Requests
 from tests.bench.calls import Cost
-from tests.bench.grpc_calls import BEGINNING, headers_of, request
+from tests.bench.grpc_calls import BEGINNING, headers_with_timeouts, request
 from tests.unit.agent.consul.served import Served
 
 SERVER, KEY = "127.0.0.1:1", generate().public
@@ -169,10 +169,10 @@ def _http(method: str, body: bytes = b"") -> Callable[["Agent"], _Client]:
 
 def _etcd(method: str, message: Callable[[bytes], Message]) -> Callable[["Agent"], _Client]:
     def requests() -> Iterator[bytes]:
-        headers = headers_of("127.0.0.1:2379", f"/etcdserverpb.KV/{method}")
+        headers = cycle(headers_with_timeouts("127.0.0.1:2379", f"/etcdserverpb.KV/{method}"))
         for number in count(1):
             content = message(b"bench/%05d" % number).SerializeToString()
-            yield (BEGINNING if number == 1 else b"") + request(2 * number - 1, headers, content)
+            yield (BEGINNING if number == 1 else b"") + request(2 * number - 1, next(headers), content)
 
     return lambda agent: _Client(Http2(agent.calls.begin, 60.0), requests(), b"grpc-status\x010")
 
@@ -221,7 +221,7 @@ async def _ask(clients: list[_Client], rounds: int) -> None:
                 all_answered.set_result(None)  # noqa: B023
 
         for client in clients:
-            client.ask(answered)
+            asyncio.get_running_loop().call_soon(client.ask, answered)  # outside a task, like a transport
         await all_answered
 
 

@@ -5,7 +5,6 @@ Messages of its gRPC API are written by hand, since only three fields of them ar
 
 import contextlib
 import random
-import shutil
 import subprocess
 import tempfile
 import threading
@@ -47,13 +46,17 @@ class EtcdServer:
     def start(self) -> None:
         self._process = subprocess.Popen(self._command, stderr=self._log, stdout=self._log)
 
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
     def kill(self) -> None:
         self._process.kill()
         self._process.wait()
 
 
 @contextlib.contextmanager
-def etcd_servers() -> Iterator[list[EtcdServer]]:
+def etcd_servers(program: Path | str = "etcd") -> Iterator[list[EtcdServer]]:
     """The leader first."""
     ports = free_ports(6)
     members = [(f"e{n}", f"http://127.0.0.1:{ports[n]}", f"127.0.0.1:{ports[n + 3]}") for n in range(3)]
@@ -71,7 +74,7 @@ def etcd_servers() -> Iterator[list[EtcdServer]]:
                 "advertise-client-urls": f"http://{client}",
             }
             log = stack.enter_context((Path(directory) / f"{name}.log").open("wb"))
-            command = [shutil.which("etcd") or "etcd", *(f"--{key}={value}" for key, value in options.items())]
+            command = [str(program), *(f"--{key}={value}" for key, value in options.items())]
             servers.append(EtcdServer(client, command, log))
             stack.callback(servers[-1].kill)
         yield leader_first(servers)

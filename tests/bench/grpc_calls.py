@@ -1,14 +1,19 @@
 """Clients of a gRPC server that send one small call after the other, each over a connection of its own.
 
 The usual library for Python needs more time for a call than the server, and shares the machine with it. So only what such a
-client needs of HTTP/2 is spoken: one stream at a time, headers without compression, and windows that never close.
+client needs of HTTP/2 is spoken: one stream at a time, headers that are encoded in advance, and windows that never close.
 """
 
+import random
 import selectors
 import socket
 import struct
 import time
 from collections.abc import Callable, Iterator
+from functools import cache
+from itertools import cycle
+
+import hpack
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GO_AWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
@@ -37,6 +42,19 @@ def headers_of(address: str, method: str) -> bytes:
     return headers + b"\x00" + _text("te") + _text("trailers")
 
 
+@cache
+def headers_with_timeouts(address: str, method: str) -> tuple[bytes, ...]:
+    """Return header blocks to be sent in a cycle, as Go clients with a deadline send them: each adds a new `grpc-timeout`
+    to HPACK's dynamic table. The first one empties the table."""
+    encoder, rng = hpack.Encoder(), random.Random(1)
+    encoder.header_table_size = 0
+    encoder.header_table_size = 4096
+    fields = [(":method", "POST"), (":scheme", "http"), (":path", method), (":authority", address)]
+    fields += [("content-type", "application/grpc"), ("user-agent", "grpc-go/1.59.0"), ("te", "trailers")]
+    timeouts = (f"{10_000_000 - rng.randrange(1, 5000)}u" for _ in range(1000))
+    return tuple(encoder.encode([*fields, ("grpc-timeout", timeout)]) for timeout in timeouts)
+
+
 def request(stream: int, headers: bytes, message: bytes, *, ended: bool = True) -> bytes:
     """The frames of a call with one message."""
     body = b"\0" + struct.pack(">I", len(message)) + message
@@ -47,11 +65,11 @@ def request(stream: int, headers: bytes, message: bytes, *, ended: bool = True) 
 class _Caller:
     """One client."""
 
-    def __init__(self, address: str, method: str) -> None:
+    def __init__(self, address: str, method: str, *, timeouts: bool = False) -> None:
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._headers = headers_of(address, method)
+        self._headers = cycle(headers_with_timeouts(address, method) if timeouts else [headers_of(address, method)])
         self._stream = -1
         self._unread = b""
         self._answer = b""
@@ -61,7 +79,7 @@ class _Caller:
     def send(self, message: bytes, *, ended: bool = True) -> None:
         self._stream += 2
         self.sent_at = time.perf_counter()
-        self.socket.sendall(request(self._stream, self._headers, message, ended=ended))
+        self.socket.sendall(request(self._stream, next(self._headers), message, ended=ended))
 
     def receive(self) -> bytes | None:
         """The answer, when its end has come. Raises: RuntimeError, if there is none."""
@@ -135,9 +153,9 @@ def call_in_turns(
 ) -> tuple[int, list[float]]:
     """Answers after the warm-up, and the latency of each in seconds. It ends with the time, or after so many calls."""
     latencies: list[float] = []
+    callers = [_Caller(address, method, timeouts=True) for _ in range(clients)]
     began = time.perf_counter() + warm_up
     end = began + seconds
-    callers = [_Caller(address, method) for _ in range(clients)]
     with selectors.DefaultSelector() as selector:
         for caller in callers:
             selector.register(caller.socket, selectors.EVENT_READ, caller)

@@ -26,7 +26,7 @@ from coordd.messages.keyspace import (
     ReadRange,
 )
 from coordd.messages.query import KvGet
-from coordd.transport.clients import Connection, Poller, open_context
+from coordd.transport.clients import Connection, Poller, close_context, open_context
 from coordd.transport.security import generate
 
 VALUE_BYTES = 256
@@ -200,6 +200,11 @@ class Load:
                     else:
                         waiting.discard(thing)
         return count / (time.perf_counter() - began)
+
+    def close(self) -> None:
+        for writer in self._writers:
+            writer.connection.close()
+        close_context(self._context)
 
     def _turn(self, writer: Writer, began: float, latencies: list[float]) -> None:
         """One request is under way, so there is one answer; the next may come before this one's successor is awaited."""

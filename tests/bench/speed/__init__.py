@@ -1,0 +1,1 @@
+"""Compares coordd's throughput with etcd's and Consul's: `python -m tests.bench.speed`."""

@@ -1,0 +1,154 @@
+"""The loads. Each client has its own connection, and sends one request after the other.
+
+Every function returns requests per second. Values have 256 bytes, and keys are chosen at random among 10,000.
+"""
+
+import asyncio
+import random
+import re
+import subprocess
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+
+import grpc
+
+from coordd.client import AsyncClient
+from coordd.messages.command import CreateSession, KvPut, Step
+from coordd.messages.lock import AcquiredLocks, AcquireLocks, ReleaseLocks, WantedLock
+from coordd_agent.etcd.connection import wire
+from tests.bench.etcd import PUT, RANGE
+from tests.bench.grpc_calls import call, call_in_turns, follow
+from tests.bench.load import KEYS, VALUE_BYTES, key_name
+from tests.e2e.cluster import ServerCluster
+
+_TXN, _WATCH = "/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"
+_KEYS_PER_TXN = 50
+"""A transaction must fit into one HTTP/2 frame."""
+_FOLLOWED_EVENTS = 2_000
+_WRK_SCRIPT = f"""
+local value = string.rep("v", {VALUE_BYTES} - 12)
+request = function()
+  return wrk.format("PUT", "/v1/kv/bench/" .. math.random({KEYS}), nil, value .. math.random(100000000000, 999999999999))
+end
+"""
+
+Cycle = Callable[[], Awaitable[None]]
+
+
+def _key(number: int) -> bytes:
+    return b"bench/%05d" % number
+
+
+def fill_etcd(address: str, count: int = KEYS) -> int:
+    """Write the first `count` keys through etcd's API, and return the first revision."""
+    revisions = []
+    for first in range(0, count, _KEYS_PER_TXN):
+        puts = [wire.PutRequest(key=_key(n), value=bytes(VALUE_BYTES)) for n in range(first, first + _KEYS_PER_TXN)]
+        request = wire.TxnRequest(success=[wire.RequestOp(request_put=put) for put in puts])
+        revisions.append(wire.TxnResponse.FromString(call(address, _TXN, request.SerializeToString())).header.revision)
+    return revisions[0]
+
+
+def fill_native(cluster: ServerCluster, token: str) -> None:
+    with cluster.client(timeout=30, token=token) as client:
+        for first in range(0, KEYS, 250):
+            client.transact(tuple(Step(change=KvPut(key_name(first + n), bytes(VALUE_BYTES))) for n in range(250)))
+
+
+def etcd_puts(address: str, seconds: float, *, clients: int) -> float:
+    def put() -> bytes:
+        request = wire.PutRequest(key=_key(random.randrange(KEYS)), value=random.randbytes(VALUE_BYTES))
+        return bytes(request.SerializeToString())
+
+    return call_in_turns(address, PUT, put, clients, seconds=seconds)[0] / seconds
+
+
+def etcd_ranges(address: str, seconds: float, *, keys: int, serializable: bool = False) -> float:
+    def range_() -> bytes:
+        first = random.randrange(KEYS - keys)
+        end = _key(first + keys) if keys > 1 else b""
+        return bytes(wire.RangeRequest(key=_key(first), range_end=end, serializable=serializable).SerializeToString())
+
+    if len(wire.RangeResponse.FromString(call(address, RANGE, range_())).kvs) != keys:
+        raise RuntimeError(f"a range did not return {keys} keys")
+    return call_in_turns(address, RANGE, range_, 64, seconds=seconds)[0] / seconds
+
+
+def etcd_events(address: str, _seconds: float) -> float:
+    """Return the events per second that 64 watches receive of the same past changes."""
+    watch = wire.WatchCreateRequest(key=b"bench/", range_end=b"bench0")
+    watch.start_revision = fill_etcd(address, _FOLLOWED_EVENTS)
+    request = wire.WatchRequest(create_request=watch).SerializeToString()
+
+    def count(response: bytes) -> int:
+        return len(wire.WatchResponse.FromString(response).events)
+
+    return 64 * _FOLLOWED_EVENTS / follow(address, _WATCH, request, 64, count, _FOLLOWED_EVENTS)
+
+
+def consul_puts(url: str, seconds: float, *, connections: int) -> float:
+    with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
+        script.write(_WRK_SCRIPT)
+        script.flush()
+        command = ["wrk", "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "-s", script.name, url]
+        output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    rate = re.search(r"Requests/sec: +([\d.]+)", output)
+    if "Non-2xx" in output or rate is None:
+        raise RuntimeError(output)
+    return float(rate[1])
+
+
+async def _repeat(cycles: list[Cycle], seconds: float) -> float:
+    began, count = time.perf_counter(), 0
+
+    async def repeat(cycle: Cycle) -> None:
+        nonlocal count
+        while time.perf_counter() - began < seconds:
+            await cycle()
+            count += 1
+
+    await asyncio.gather(*map(repeat, cycles))
+    return count / (time.perf_counter() - began)
+
+
+async def native_locks(cluster: ServerCluster, token: str, seconds: float) -> float:
+    """Acquire and release 64 locks, each in its own session, through one client of the library."""
+    servers = [(server.client_address, server.keys.public) for server in cluster.servers]
+    async with AsyncClient(servers, token=token, timeout=60) as client:
+
+        async def prepare() -> Cycle:
+            name = random.randbytes(8).hex()
+            await client.write(CreateSession(name, "", ttl_ms=60_000, node_checks=()))
+
+            async def cycle() -> None:
+                held = await client.write(AcquireLocks(name, (WantedLock(name),)))
+                assert isinstance(held, AcquiredLocks)
+                assert held.tokens
+                await client.write(ReleaseLocks(name, (name,)))
+
+            return cycle
+
+        return await _repeat(await asyncio.gather(*(prepare() for _ in range(64))), seconds)
+
+
+async def etcd_locks(address: str, seconds: float) -> float:
+    """Acquire and release 64 locks, each with its own lease, through etcd's lock service and grpcio."""
+    channels = [grpc.aio.insecure_channel(address, options=[("grpc.use_local_subchannel_pool", 1)]) for _ in range(64)]
+
+    async def prepare(channel: grpc.aio.Channel) -> Cycle:
+        grant = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
+        lease = wire.LeaseGrantResponse.FromString(await grant(wire.LeaseGrantRequest(TTL=60).SerializeToString())).ID
+        lock, unlock = (channel.unary_unary(f"/v3lockpb.Lock/{name}") for name in ("Lock", "Unlock"))
+        request = wire.LockRequest(name=b"lock-%d" % lease, lease=lease).SerializeToString()
+
+        async def cycle() -> None:
+            key = wire.LockResponse.FromString(await lock(request)).key
+            await unlock(wire.UnlockRequest(key=key).SerializeToString())
+
+        return cycle
+
+    try:
+        return await _repeat(await asyncio.gather(*map(prepare, channels)), seconds)
+    finally:
+        await asyncio.gather(*(channel.close() for channel in channels))

@@ -1,0 +1,89 @@
+"""Runs a load on coordd and on its peer in alternating rounds, and accounts for their CPU time."""
+
+import statistics
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+WARM_UP_S, IDLE_S = 0.5, 1.0
+
+Roles = Mapping[str, Sequence[int]]
+"""Process ids by role: agent, leader or follower."""
+
+
+class Target(NamedTuple):
+    """One side of a comparison."""
+
+    run: Callable[[float], float]
+    """Applies the load for about this many seconds, and returns the requests per second."""
+    roles: Callable[[], Roles]
+
+
+class Case(NamedTuple):
+    name: str
+    ours: Target
+    peer: Target
+
+
+class Sample(NamedTuple):
+    rate: float
+    cpu_us: dict[str, float]
+    """CPU time per request of one process of each role, without its idle usage."""
+
+
+class Result(NamedTuple):
+    name: str
+    ours: Sample
+    peer: Sample
+    ratios: list[float]
+    """Our rate over the peer's, for each round."""
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process's threads, with the scheduler's resolution."""
+    total = 0
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(OSError):  # the thread has exited
+            total += int((thread / "schedstat").read_text().split()[0])
+    return total / 1e9
+
+
+def _usage(roles: Roles, action: Callable[[], float | None]) -> tuple[float, dict[str, float]]:
+    """Return the action's result, and the share of a core that one process of each role used."""
+
+    def read() -> dict[str, float]:
+        return {role: statistics.mean(map(cpu_seconds, pids)) for role, pids in roles.items() if pids}
+
+    before, began = read(), time.perf_counter()
+    result = action()
+    elapsed = time.perf_counter() - began
+    return result or 0.0, {role: (seconds - before[role]) / elapsed for role, seconds in read().items()}
+
+
+def _sample(target: Target, idle: Mapping[str, float], seconds: float) -> Sample:
+    rate, usage = _usage(target.roles(), lambda: target.run(seconds))
+    return Sample(rate, {role: max(0.0, share - idle[role]) / rate * 1e6 for role, share in usage.items()})
+
+
+def idle_usage(target: Target) -> dict[str, float]:
+    return _usage(target.roles(), lambda: time.sleep(IDLE_S))[1]
+
+
+def compare(case: Case, idle: Sequence[Mapping[str, float]], rounds: int, seconds: float) -> Result:
+    """`idle` has the idle usage of both sides."""
+    targets = case.ours, case.peer
+    samples: tuple[list[Sample], list[Sample]] = [], []
+    for target in targets:
+        target.run(min(WARM_UP_S, seconds))
+    for number in range(rounds):
+        for side in (1, 0) if number % 2 else (0, 1):
+            samples[side].append(_sample(targets[side], idle[side], seconds))
+    ratios = [ours.rate / peer.rate for ours, peer in zip(*samples, strict=True)]
+    return Result(case.name, _median(samples[0]), _median(samples[1]), ratios)
+
+
+def _median(samples: list[Sample]) -> Sample:
+    cpu_us = {role: statistics.median(sample.cpu_us[role] for sample in samples) for role in samples[0].cpu_us}
+    return Sample(statistics.median(sample.rate for sample in samples), cpu_us)

@@ -1,0 +1,98 @@
+"""The comparisons, grouped by the deployments that they need. Each suite yields its cases while those run."""
+
+import asyncio
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+
+from coordd.messages.client import Consistency
+from tests.bench import api_server
+from tests.bench.load import Load
+from tests.bench.speed import deployments, loads
+from tests.bench.speed.deployments import Deployment
+from tests.bench.speed.measure import Case, Target
+from tests.bench.writes import tokens
+from tests.compat.clients.packages import LeftOutError
+
+CONSUL_PORT = 20100
+"""The first of the five ports that Consul takes."""
+
+
+def _target(deployment: Deployment, load: Callable[[str, float], float]) -> Target:
+    return Target(partial(load, deployment.address), deployment.roles)
+
+
+def etcd_api() -> Iterator[Case]:
+    with deployments.coordd_agent(3, etcd_api=True) as ours, deployments.etcd() as peer:
+        for deployment in (ours, peer):
+            loads.fill_etcd(deployment.address)
+        for name, load in {
+            "etcd range of one key, 64 clients": partial(loads.etcd_ranges, keys=1),
+            "etcd range of 100 keys, 64 clients": partial(loads.etcd_ranges, keys=100),
+            "etcd put, 64 clients": partial(loads.etcd_puts, clients=64),
+            "etcd put, 1 client": partial(loads.etcd_puts, clients=1),
+            "etcd watch events, 64 clients": loads.etcd_events,
+        }.items():
+            yield Case(name, _target(ours, load), _target(peer, load))
+
+
+def consul_api() -> Iterator[Case]:
+    """Compare with one server on each side."""
+    if shutil.which("wrk") is None:
+        raise LeftOutError("wrk is not installed")
+    with deployments.coordd_agent(1, etcd_api=False) as ours, deployments.consul_server(CONSUL_PORT) as peer:
+        for name, connections in (("64 connections", 64), ("1 connection", 1)):
+            load = partial(loads.consul_puts, connections=connections)
+            yield Case(f"Consul PUT, {name}", _target(ours, load), _target(peer, load))
+
+
+def native() -> Iterator[Case]:
+    """Compare coordd's own protocol, encrypted and with access control, with etcd's gRPC without either."""
+    with deployments.coordd_servers() as cluster, deployments.etcd() as peer:
+        management, token = tokens(cluster)
+        loads.fill_native(cluster, management)
+        loads.fill_etcd(peer.address)
+        roles = partial(deployments.server_roles, cluster, management)
+
+        def connect(clients: int, reads: Consistency | None = None) -> closing[Load]:
+            leader = cluster.leader(management)
+            return closing(Load(leader.client_address, leader.keys.public, token, clients, seed=1, reads=reads))
+
+        for clients in (1, 64, 256):
+            with connect(clients) as load:
+                theirs = _target(peer, partial(loads.etcd_puts, clients=clients))
+                yield Case(f"native write, {clients} client{'s' * (clients > 1)}", Target(load.stretch, roles), theirs)
+        for consistency in ("default", "stale"):
+            with connect(64, consistency) as load:
+                theirs = _target(peer, partial(loads.etcd_ranges, keys=1, serializable=consistency == "stale"))
+                yield Case(f"native {consistency} read, 64 clients", Target(load.stretch, roles), theirs)
+        yield Case(
+            "native lock and unlock, 64 clients",
+            Target(lambda seconds: asyncio.run(loads.native_locks(cluster, management, seconds)), roles),
+            _target(peer, lambda address, seconds: asyncio.run(loads.etcd_locks(address, seconds))),
+        )
+
+
+def kubernetes() -> Iterator[Case]:
+    """Compare two real API servers, one on each store. The CPU times are those of the stores."""
+    with ExitStack() as stack:
+        sides = []
+        for start in (partial(deployments.coordd_agent, 3, etcd_api=True), deployments.etcd):
+            store = stack.enter_context(start())
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            port = stack.enter_context(api_server.api_server([f"--etcd-servers=http://{store.address}"], directory))
+            sides.append((api_server.Workload(port), store.roles))
+        for name, clients, request in api_server.LOADS:
+            ours, peer = (Target(partial(workload.run, request, clients), roles) for workload, roles in sides)
+            yield Case(f"Kubernetes {name}", ours, peer)
+
+
+SUITES: dict[str, Callable[[], Iterator[Case]]] = {
+    "etcd": etcd_api,
+    "consul": consul_api,
+    "native": native,
+    "kubernetes": kubernetes,
+}
