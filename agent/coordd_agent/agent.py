@@ -18,12 +18,13 @@ from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InUseError
 from coordd.messages.client import AgentBeat, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import AgentRun
-from coordd.messages.query import Checks, ListChecks, QueryResult, ResolveToken, TokenRules
+from coordd.messages.query import Checks, ListChecks, QueryResult
 from coordd.processes.audit_file import open_audit
 from coordd.types import Index, server_name
 from coordd_agent import etcd
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.enrolment import Enrolment
+from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.access.tokens import OwnToken, Tokens
 from coordd_agent.catalog.anti_entropy import AntiEntropy
@@ -73,7 +74,6 @@ log = logging.getLogger(__name__)
 _LIST_SERVERS_S = 30.0
 _FALLBACK_DELAY_S = 10.0
 _SWEEP_S = 30.0
-LAG_S = 0.5
 _FIRST_HEARTBEAT_S = 2.0
 """How long the first heartbeat may wait for the catalog to be up to date."""
 _FIRST_ROUND_S = 5.0
@@ -271,7 +271,7 @@ class Agent:
             self._critical.run(),
             self._try_fallback_servers(),
             self._list_servers(),
-            self._follow_acl(),
+            Invalidator(self._client, self._authorizers, self._permissions, self._permissions_changed).run(),
             self._sweep(),
             self._join(),
         ):
@@ -487,24 +487,9 @@ class Agent:
         if isinstance(reply, Servers):
             self._servers = reply.servers
 
-    async def _follow_acl(self) -> None:
-        """Discard cached permissions when a token, role or policy changes. This subscription needs
-        no permission."""
-        backoff = Backoff(0.5, _LIST_SERVERS_S)
-        while True:
-            with contextlib.suppress(CoorddError):
-                async with contextlib.aclosing(self._client.subscribe(ResolveToken(), token="")) as changes:
-                    async for view in changes:
-                        if isinstance(view.value, TokenRules):
-                            self._authorizers.enabled = view.value.enabled
-                            self._last_known.changed()
-                        backoff.reset()
-                        self._authorizers.forget()
-                        # The next server to be queried may not have applied the change yet.
-                        asyncio.get_running_loop().call_later(LAG_S, self._authorizers.forget)
-                        self._permissions.look_soon()
-                        await self._publish_servers()
-            await asyncio.sleep(backoff.next_with_jitter())
+    async def _permissions_changed(self) -> None:
+        self._last_known.changed()
+        await self._publish_servers()
 
     async def _publish_servers(self) -> None:
         """Publish the servers that the DNS token may see as instances of `consul` in DNS."""

@@ -14,10 +14,11 @@ import contextlib
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import NamedTuple
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
+from coordd.access.token_changes import fingerprint
 from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import Consistency, Read, ReadResult
@@ -36,8 +37,8 @@ CHANGED_WAIT_S = 1.0
 """The same after a token, role or policy has changed."""
 MAX_LOOKUPS = 1024
 """Concurrent lookups of tokens that are not known to be valid."""
-_MAX_TOKENS = 1024
-_MAX_RULES_BYTES = 16 * 1024 * 1024
+_ENTRY_BYTES = 4096
+_MAX_VALID_BYTES, _MAX_UNVERIFIED_BYTES = 64 << 20, 4 << 20
 _MAX_TOKEN_LENGTH = 4096
 """Servers refuse longer tokens, so the agent does not send them."""
 _LOOKUP_TIMEOUT_S = 5.0
@@ -56,7 +57,8 @@ class _CacheEntry(NamedTuple):
 
     @property
     def size(self) -> int:
-        return sum(map(len, self.rules.rules)) if self.rules is not None else 0
+        """The approximate memory of the entry, with its parsed rules."""
+        return _ENTRY_BYTES + (4 * sum(map(len, self.rules.rules)) if self.rules is not None else 0)
 
 
 class _Lookup(NamedTuple):
@@ -65,25 +67,40 @@ class _Lookup(NamedTuple):
 
 
 class _TokenCache:
-    """An LRU cache, bounded by the number of tokens and the size of their rules."""
+    """An LRU cache, bounded in bytes."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int) -> None:
         self.entries: OrderedDict[_Key, _CacheEntry] = OrderedDict()
+        self._by_fingerprint: dict[int, set[_Key]] = {}
+        self._max_bytes = max_bytes
         self._bytes = 0
 
     def put(self, key: _Key, known: _CacheEntry) -> None:
         self.remove(key)
-        while self.entries and (len(self.entries) >= _MAX_TOKENS or self._bytes + known.size > _MAX_RULES_BYTES):
+        while self.entries and self._bytes + known.size > self._max_bytes:
             self.remove(next(iter(self.entries)))
         self.entries[key] = known
         self._bytes += known.size
+        if known.rules is not None:
+            self._by_fingerprint.setdefault(fingerprint(known.rules.accessor), set()).add(key)
 
     def remove(self, key: _Key) -> None:
-        if (known := self.entries.pop(key, None)) is not None:
-            self._bytes -= known.size
+        if (known := self.entries.pop(key, None)) is None:
+            return
+        self._bytes -= known.size
+        if known.rules is not None:
+            token = fingerprint(known.rules.accessor)
+            self._by_fingerprint[token].remove(key)
+            if not self._by_fingerprint[token]:
+                del self._by_fingerprint[token]
 
-    def invalidate(self) -> None:
-        self.entries = OrderedDict((key, known._replace(at=-math.inf)) for key, known in self.entries.items())
+    def invalidate(self, tokens: Set[int] | None = None) -> bool:
+        """Mark the tokens with these fingerprints as stale, or all. Return whether any is cached."""
+        named = (key for token in tokens or () for key in self._by_fingerprint.get(token, ()))
+        keys = list(self.entries if tokens is None else named)
+        for key in keys:
+            self.entries[key] = self.entries[key]._replace(at=-math.inf)
+        return bool(keys)
 
 
 class Authorizers:
@@ -93,10 +110,12 @@ class Authorizers:
         """Whether access control is on. None if no server has answered yet."""
         self.accepted = AcceptedTokens()
         """Tokens that a server has accepted. Each has its own share of the agent's quotas."""
+        self.on_unknown: Callable[[], None] = lambda: None
+        """Called when a secret is cached as unknown."""
         self._cluster = cluster
         self._remote = remote
-        self._valid = _TokenCache()
-        self._unverified = _TokenCache()
+        self._valid = _TokenCache(_MAX_VALID_BYTES)
+        self._unverified = _TokenCache(_MAX_UNVERIFIED_BYTES)
         """Tokens that don't exist, or that were looked up while access control was off."""
         self._lookups: dict[_Key, _Lookup] = {}
         """The running lookups that began after the last change."""
@@ -168,14 +187,24 @@ class Authorizers:
             return ALLOW_ALL if self.enabled is False else None
         return known.authorizer
 
-    def forget(self) -> None:
-        """Mark the cached permissions as stale after a token, role or policy has changed. They
-        remain the fallback while no server is reachable."""
-        self._changes += 1
+    def forget(self, tokens: Set[int] | None = None) -> bool:
+        """Mark the permissions of the tokens with these fingerprints as stale, or those of all
+        tokens. They remain the fallback while no server is reachable. Return whether any of the
+        tokens is cached as valid."""
         self._changed_at = time.monotonic()
-        self._lookups.clear()
-        self._valid.invalidate()
+        self._detach_lookups()
+        self._unverified.invalidate(tokens)
+        return self._valid.invalidate(tokens)
+
+    def forget_unknown(self) -> None:
+        """Look unknown secrets up again, because a token may have been created."""
+        self._detach_lookups()
         self._unverified.invalidate()
+
+    def _detach_lookups(self) -> None:
+        """Keep new requests from sharing a running lookup, whose answer may predate a change."""
+        self._changes += 1
+        self._lookups.clear()
 
     def _cached(self, token: str) -> _CacheEntry | None:
         key = token_key(token)
@@ -289,3 +318,5 @@ class Authorizers:
             self._valid.remove(key)
             self._unverified.put(key, known)
             self.accepted.discard(token)
+            if known.authorizer is None:
+                self.on_unknown()

@@ -3,10 +3,11 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from pathlib import Path
 from typing import Literal, TypeAlias
 
+from coordd.access.token_changes import fingerprint
 from coordd.access.token_file import read_secret
 from coordd.backoff import Backoff
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError
@@ -46,6 +47,10 @@ class OwnToken:
         """The policy that applies if no rule of a token matches."""
         self.refused = asyncio.Event()
         """Set while the cluster says that the token is not valid."""
+        self.on_unknown: Callable[[], None] = lambda: None
+        """Called when the cluster does not know the token."""
+        self._fingerprint: int | None = None
+        """None while the token is being resolved, or is not valid."""
         self._cluster = cluster
         self._on_answer = on_answer
         self._ask = asyncio.Event()
@@ -69,6 +74,9 @@ class OwnToken:
         """Revalidate the token soon, because tokens, roles or policies have changed."""
         self._ask.set()
 
+    def may_be_among(self, fingerprints: Set[int]) -> bool:
+        return self._fingerprint is None or self._fingerprint in fingerprints
+
     async def run(self) -> None:
         backoff = Backoff(RETRY_S, MAX_RETRY_S)
         while True:
@@ -90,6 +98,7 @@ class OwnToken:
 
     async def _validate(self) -> bool:
         """Resolve the token once, and return whether the cluster responded."""
+        self._fingerprint = None
         try:
             rules = (await self._cluster.read(ResolveToken())).value
         except (DeniedError, NotFoundError) as error:
@@ -97,6 +106,7 @@ class OwnToken:
                 log.warning("the agent's token is not valid: %s; answers continue from the cache", error)
             self.state = "denied"
             self.refused.set()
+            self.on_unknown()
             return True
         except CoorddError:
             return False
@@ -106,6 +116,7 @@ class OwnToken:
 
     def _take(self, rules: TokenRules) -> None:
         self.refused.clear()
+        self._fingerprint = fingerprint(rules.accessor)
         was = (self.acl_enabled, self.state)
         self.acl_enabled = rules.enabled
         self.default_policy = rules.default if rules.enabled else "allow"

@@ -71,7 +71,7 @@ def identities(policies: Sequence[str], services: Sequence[str], nodes: Sequence
 
 def role_ids(call: Call, names: Sequence[str]) -> tuple[str, ...]:
     """Return the ids of these roles. Raises: NotFoundError."""
-    known = {one.name: one.id for one in call.link.read(ListRoles(), Roles).roles} if names else {}
+    known = {one.name: one.id for one in call.link.read(ListRoles(matching=tuple(names)), Roles).roles} if names else {}
     for name in names:
         if name not in known:
             raise NotFoundError(f"there is no role {name!r}; the HTTP API makes one: PUT /v1/acl/role")

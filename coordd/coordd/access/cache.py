@@ -53,7 +53,12 @@ class AuthorizerCache:
         return self._tokens.get(key)
 
     def put(self, key: str, rules: TokenRules, now: float = 0.0) -> CachedToken:
-        """Add or replace a token. Raises: InvalidError if its rules can't be parsed."""
+        """Add or replace a token. Raises: InvalidError if its rules can't be parsed. The authorizer stays
+        the same object if the rules are unchanged."""
+        if (old := self._tokens.get(key)) is not None and old.rules == rules:
+            self._tokens.move_to_end(key)
+            entry = self._tokens[key] = old._replace(resolved_at=now)
+            return entry
         shared = self._rule_sets.get(_key_of(rules))
         if shared is None:
             parsed = [self._parse(text) for text in rules.rules]

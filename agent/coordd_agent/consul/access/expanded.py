@@ -98,10 +98,10 @@ async def _permissions_of(
 ) -> tuple[list[RoleInfo], list[Grants], list[PolicyInfo]]:
     """Return the roles with these ids, the given grants with those of the roles, and their
     policies."""
-    own = [role for role in await stored_roles(request) if role.id in roles]
+    own = [role for role in await stored_roles(request, *roles) if role.id in roles]
     granted = [grants, *(one.grants for one in own)]
-    stored = {policy.name: policy for policy in await stored_policies(request)}
     names = dict.fromkeys(name for grant_set in granted for name in grant_set.policies)
+    stored = {policy.name: policy for policy in await stored_policies(request, *names)}
     policies = (stored.get(name) or built_in(name) for name in names)
     return own, granted, [one for one in policies if one is not None]
 

@@ -182,7 +182,10 @@ def _rule(one: BindingRuleInfo) -> dict[str, Json]:
 
 def _rules(request: Request) -> Read:
     method = request.first("authmethod")
-    return Read(ListBindingRules(), lambda found: [_rule(rule) for rule in found.rules if method in ("", rule.method)])
+    return Read(
+        ListBindingRules(method=method),
+        lambda found: [_rule(rule) for rule in found.rules if method in ("", rule.method)],
+    )
 
 
 async def _known_rule(request: Request, rule: str) -> BindingRuleInfo | None:

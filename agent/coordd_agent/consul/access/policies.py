@@ -58,14 +58,17 @@ def _policy_by_id(request: Request) -> Read[AclPolicy]:
             built_in(policy) or next((policy_info for policy_info in found.policies if policy_info.id == policy), None)
         )
 
-    return Read(ListPolicies(), show)
+    return Read(ListPolicies(matching=(policy,)), show)
 
 
 def _policy_by_name(request: Request) -> Read[AclPolicy]:
     # Consul's Go client escapes the name twice.
     if not (name := request.arguments["name"].replace("%2F", "/").replace("%2f", "/")):
         raise HttpError(400, "Bad request: Missing policy Name")
-    return Read(ListPolicies(), lambda found: _one_policy(built_in(name.lower()) or named(found.policies, name)))
+    return Read(
+        ListPolicies(matching=(name.lower(),)),
+        lambda found: _one_policy(built_in(name.lower()) or named(found.policies, name)),
+    )
 
 
 def _one_policy(one: PolicyInfo | None) -> Json:
@@ -85,7 +88,7 @@ async def _create_policy(request: Request) -> Answer[AclPolicy]:
     if payload.id:
         raise HttpError(400, "Bad request: Cannot specify the ID when creating a new policy")
     _check_name("Policy", payload.name)
-    known = await _known_policies(request)
+    known = await _known_policies(request, payload.name)
     if named(known.values(), payload.name) is not None or builtin(payload.name.lower()) is not None:
         raise HttpError(400, f'Invalid Policy: A Policy with Name "{payload.name}" already exists')
     return await _set_policy(request, str(uuid.uuid4()), payload)
@@ -99,7 +102,7 @@ async def _change_policy(request: Request) -> Answer[AclPolicy]:
     policy = _id_to_change(request, "Policy", payload)
     if (fixed := built_in(policy)) is not None:
         return _unchanged(fixed, payload)
-    known = await _known_policies(request)
+    known = await _known_policies(request, policy, payload.name)
     if policy not in known:
         raise HttpError(404, f"cannot find policy {policy}")
     if _is_taken(known.values(), payload.name, policy) or builtin(payload.name.lower()) is not None:
@@ -144,8 +147,8 @@ def _is_taken(known: Iterable[PolicyInfo | RoleInfo], name: str, own: str) -> bo
     return other is not None
 
 
-async def _known_policies(request: Request) -> dict[str, PolicyInfo]:
-    return {policy.id: policy for policy in await stored_policies(request)}
+async def _known_policies(request: Request, *matching: str) -> dict[str, PolicyInfo]:
+    return {policy.id: policy for policy in await stored_policies(request, *matching)}
 
 
 async def _set_policy(request: Request, policy: str, given: AclPolicy) -> Answer:
@@ -156,7 +159,7 @@ async def _set_policy(request: Request, policy: str, given: AclPolicy) -> Answer
     here = not given.datacenters or request.agent.datacenter in given.datacenters
     command = AclSetPolicy(policy, given.name, rules, given.rules, given.description, tuple(given.datacenters), here)
     await request.cluster.write(command)
-    return Answer(policy_document((await _known_policies(request))[policy]))
+    return Answer(policy_document((await _known_policies(request, policy))[policy]))
 
 
 async def _delete_policy(request: Request) -> Answer[bool]:
@@ -229,7 +232,7 @@ def _role_by_id(request: Request) -> Read[AclRole]:
 def _role_by_name(request: Request) -> Read[AclRole]:
     if not (name := request.arguments["name"]):
         raise HttpError(400, "Bad request: Missing role Name")
-    return Read(ListRoles(), lambda found: _one_role(named(found.roles, name)))
+    return Read(ListRoles(matching=(name.lower(),)), lambda found: _one_role(named(found.roles, name)))
 
 
 def _one_role(one: RoleInfo | None) -> Json:
@@ -241,7 +244,7 @@ async def _create_role(request: Request) -> Answer[AclRole]:
     if payload.id:
         raise HttpError(400, "Bad request: Role ID in URL and payload do not match")
     _check_name("Role", payload.name)
-    known = await _known_roles(request)
+    known = await _known_roles(request, payload.name)
     if named(known.values(), payload.name) is not None:
         raise HttpError(400, f'Invalid Role: A Role with Name "{payload.name}" already exists')
     return await _set_role(request, str(uuid.uuid4()), payload)
@@ -252,7 +255,7 @@ async def _change_role(request: Request) -> Answer[AclRole]:
         return await _create_role(request)
     payload = body(request, AclRole, "Role")
     role = _id_to_change(request, "Role", payload)
-    known = await _known_roles(request)
+    known = await _known_roles(request, role, payload.name)
     if role not in known:
         raise HttpError(404, f"cannot find role {role}")
     if _is_taken(known.values(), payload.name, role):
@@ -260,14 +263,14 @@ async def _change_role(request: Request) -> Answer[AclRole]:
     return await _set_role(request, role, payload)
 
 
-async def _known_roles(request: Request) -> dict[str, RoleInfo]:
-    return {role.id: role for role in await stored_roles(request)}
+async def _known_roles(request: Request, *matching: str) -> dict[str, RoleInfo]:
+    return {role.id: role for role in await stored_roles(request, *matching)}
 
 
 async def _set_role(request: Request, role: str, given: AclRole) -> Answer:
     grants = grants_from(request, given, "role", await policy_names(request, given.policies))
     await request.cluster.write(AclSetRole(role, given.name, given.description, grants))
-    return Answer(role_document((await _known_roles(request))[role]))
+    return Answer(role_document((await _known_roles(request, role))[role]))
 
 
 async def _delete_role(request: Request) -> Answer[bool]:

@@ -136,19 +136,26 @@ def _fits(name: str) -> bool:
     return len(name) <= _LONGEST_IDENTITY and _IDENTITY.fullmatch(name) is not None
 
 
-async def stored_policies(request: Request) -> tuple[PolicyInfo, ...]:
-    """Return all policies but the built-in ones."""
-    return (await request.cluster.find(ListPolicies(), Policies)).policies
+async def stored_policies(request: Request, *matching: str) -> tuple[PolicyInfo, ...]:
+    """Return the policies with these ids or names, in any case, without the built-in ones. An older
+    server returns all policies."""
+    return (
+        (await request.cluster.find(ListPolicies(matching=_lowered(matching)), Policies)).policies if matching else ()
+    )
 
 
-async def stored_roles(request: Request) -> tuple[RoleInfo, ...]:
-    return (await request.cluster.find(ListRoles(), Roles)).roles
+async def stored_roles(request: Request, *matching: str) -> tuple[RoleInfo, ...]:
+    """Return the roles with these ids or names, in any case. An older server returns all roles."""
+    return (await request.cluster.find(ListRoles(matching=_lowered(matching)), Roles)).roles if matching else ()
+
+
+def _lowered(matching: Iterable[str]) -> tuple[str, ...]:
+    """Add the lower-case forms: servers compare ids exactly, and fold only the ASCII letters of names."""
+    return tuple(dict.fromkeys(form for text in matching for form in (text, text.lower())))
 
 
 async def policy_names(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
-    if not links:
-        return ()
-    known = await stored_policies(request)
+    known = await stored_policies(request, *(link.id or link.name for link in links))
     by_id = {one.id: one.name for one in known}
     names = []
     for link in links:

@@ -143,7 +143,7 @@ async def _spelled(request: Request, accessor: str) -> str | None:
     try:
         if await _found(request, accessor) is not None:
             return accessor
-        tokens = (await request.cluster.find(ListTokens(), Tokens)).tokens
+        tokens = (await request.cluster.find(ListTokens(matching=(accessor,)), Tokens)).tokens
     except DeniedError:
         return None
     return next((token.accessor for token in tokens if token.accessor.lower() == accessor.lower()), None)
@@ -328,9 +328,7 @@ async def _permissions(request: Request, given: GivenToken) -> tuple[Grants, tup
 
 
 async def _role_ids(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
-    if not links:
-        return ()
-    known = await stored_roles(request)
+    known = await stored_roles(request, *(link.id or link.name for link in links))
     ids = {one.id for one in known}
     wanted = []
     for link in links:

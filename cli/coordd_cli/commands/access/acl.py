@@ -267,7 +267,7 @@ def delete_token(
     ],
 ) -> None:
     """Delete a token. Exit code 3 if it does not exist, so that a typo can't look like a revocation."""
-    if not any(info.accessor == accessor for info in call.link.read(ListTokens(), Tokens).tokens):
+    if not any(info.accessor == accessor for info in call.link.read(ListTokens(accessor), Tokens).tokens):
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
     done = call.link.write(AclDeleteToken(accessor), Done)
     call.render.done(f"token {accessor} is deleted", accessor=accessor, index=done.index)
@@ -323,7 +323,7 @@ def write_policy(
         rows = [loss._asdict() for loss in losses(explained, name, native)]
         call.render.rows(rows, ["accessor", "description", "change", "right"])
         return
-    known = {info.name: info.id for info in call.link.read(ListPolicies(), Policies).policies}
+    known = {info.name: info.id for info in call.link.read(ListPolicies(name), Policies).policies}
     command = AclSetPolicy(known.get(name) or str(uuid.uuid4()), name, native, text, description)
     done = call.link.write(command, Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
