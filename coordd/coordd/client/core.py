@@ -38,7 +38,7 @@ from coordd.client.calls import Call, Policy, policy_of, require_forwardable
 from coordd.client.exchange import Exchange, Send
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
-from coordd.client.subscriptions import CREDIT, Subscription, Subscriptions
+from coordd.client.subscriptions import Subscription, Subscriptions
 from coordd.errors import (
     BusyError,
     DeniedError,
@@ -58,7 +58,6 @@ from coordd.messages.client import (
     ReplyBody,
     Servers,
     ServersRequest,
-    Subscribe,
     Unsubscribe,
     View,
     Write,
@@ -68,6 +67,7 @@ from coordd.messages.codec import decode_reply
 from coordd.messages.command import Done, Failure, RegisterClient, encode
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.query import Query
+from coordd.messages.stream import Delta
 from coordd.types import Index
 
 MAX_CALLS = 16_384
@@ -627,8 +627,7 @@ class ClientCore:
     def _place_at(self, server: str, subscription: Subscription, now: float) -> None:
         self._subscriptions.place(subscription, server)
         self._schedule_probe(now + self._probe_idle)
-        credit = CREDIT - subscription.unread  # may be 0: reading the views that are there returns credit
-        self._say(subscription, Subscribe(subscription.number, subscription.query, credit), now, subscription.request)
+        self._say(subscription, subscription.subscribe(), now, subscription.request)
 
     def _leave(self, server: str, now: float) -> None:
         for subscription in self._subscriptions.at(server):
@@ -636,11 +635,11 @@ class ClientCore:
 
     def _viewed(self, subscription: Subscription, body: ReplyBody, now: float) -> None:
         match body:
-            case View():
+            case View() | Delta():
                 if not self._subscriptions.follows(subscription, body):
                     self._place(subscription, now)
-                elif self._subscriptions.is_news(subscription, body, now):
-                    self._views.append((subscription, body))
+                elif (view := self._subscriptions.to_deliver(subscription, body, now)) is not None:
+                    self._views.append((subscription, view))
                 else:
                     self.taken(subscription, now)
             case Error(code=code, text=text) if code in _RETRY_CODES:

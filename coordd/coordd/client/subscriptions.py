@@ -10,6 +10,10 @@ another after each change. Each view names the index of the previous one:
 After a gap or a lost connection the client resubscribes under a new request id, and ignores views
 with the old id.
 
+**Deltas.** For lists of the catalog the client asks for deltas instead (`messages/stream.py`), and
+assembles the same views from them. It resubscribes with the checkpoint of its last view, so that
+the next server can skip the snapshot.
+
 **Monotonic reads.** The next server may lag, so its views are suppressed until they catch up with
 what the application has seen. The exception is a server that has proved to be up to date: a lower
 index then means that the cluster was bootstrapped again, with a new history.
@@ -19,10 +23,13 @@ has processed some.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import cast
 
-from coordd.messages.client import View
+from coordd.client.deltas import Assembler
+from coordd.messages.client import Subscribe, View
 from coordd.messages.query import Query
+from coordd.messages.stream import Checkpoint, Delta, has_deltas
 from coordd.types import Index
 
 CREDIT = 8
@@ -57,6 +64,21 @@ class Subscription:
     refusals: int = 0
     retry_at: float = 0.0
     ended: bool = False
+    deltas: bool = True
+    """Whether to ask for deltas where the query has them. Set it before the subscription starts."""
+    raw: bool = False
+    """Whether to ask for deltas of any query, and deliver each `Delta` in place of a `View`."""
+    sequence: int = 0
+    """Number of the last delta from this server."""
+    checkpoint: Checkpoint | None = None
+    assembler: Assembler = field(default_factory=Assembler)
+    filtered: bool = False
+
+    def subscribe(self) -> Subscribe:
+        """Return the request that starts the subscription at a server."""
+        credit = CREDIT - self.unread  # may be 0: reading the views that are there returns credit
+        deltas = self.raw or (self.deltas and has_deltas(self.query))
+        return Subscribe(self.number, self.query, credit, deltas, self.checkpoint)
 
 
 class Subscriptions:
@@ -102,7 +124,8 @@ class Subscriptions:
         self._by_request.pop(subscription.request, None)
         self.unplaced.pop(subscription.number, None)
         subscription.server, subscription.request = server, self._next_request()
-        subscription.index = subscription.taken = 0
+        subscription.index = subscription.taken = subscription.sequence = 0
+        subscription.assembler.discard_pending()
         self._by_request[subscription.request] = subscription
         return subscription.request
 
@@ -120,13 +143,34 @@ class Subscriptions:
     def placed(self) -> list[Subscription]:
         return [each for each in self._by_number.values() if each.server]
 
-    def follows(self, subscription: Subscription, view: View) -> bool:
-        """Return whether no view is missing before this one, which then counts as unread."""
-        if view.subscription != subscription.number or view.previous != subscription.index:
+    def follows(self, subscription: Subscription, reply: View | Delta) -> bool:
+        """Return whether nothing is missing before this view or delta, which then counts as unread."""
+        if reply.subscription != subscription.number:
             return False
-        subscription.index, subscription.refusals = view.index, 0
+        if isinstance(reply, Delta):
+            if reply.sequence != subscription.sequence + 1:
+                return False
+            subscription.sequence = reply.sequence
+            if not reply.more:
+                subscription.checkpoint = None if reply.filtered else Checkpoint(reply.index, reply.history)
+            elif subscription.raw and reply.snapshot:  # the application discards its entries now
+                subscription.checkpoint = None
+        else:
+            if reply.previous != subscription.index:
+                return False
+            if subscription.assembler.value is not None:  # this server has no deltas
+                subscription.assembler = Assembler()
+            subscription.index, subscription.checkpoint = reply.index, None
+        subscription.refusals = 0
         subscription.unread += 1
         return True
+
+    def to_deliver(self, subscription: Subscription, reply: View | Delta, now: float) -> View | None:
+        """Return what the application gets for a reply that `follows`, if anything."""
+        if isinstance(reply, Delta) and subscription.raw:
+            return cast(View, reply)
+        view = _assemble(subscription, reply) if isinstance(reply, Delta) else reply
+        return view if view is not None and self.is_news(subscription, view, now) else None
 
     def is_news(self, subscription: Subscription, view: View, now: float) -> bool:
         """Return whether to show a view: the application may have seen a newer state."""
@@ -143,3 +187,16 @@ class Subscriptions:
             return 0
         credit, subscription.taken = subscription.taken, 0
         return credit
+
+
+def _assemble(subscription: Subscription, delta: Delta) -> View | None:
+    """Apply a delta, and return the view that it completes. A filtered snapshot that repeats the
+    last view yields none: the permissions have changed, but not for this result."""
+    before = subscription.assembler.value
+    value = subscription.assembler.add(delta)
+    is_repeated = value is before and delta.filtered and subscription.filtered
+    if value is None or (is_repeated and subscription.index and not subscription.lags):
+        return None
+    view = View(subscription.number, delta.index, subscription.index, value, delta.filtered, delta.changed)
+    subscription.index, subscription.filtered = delta.index, delta.filtered
+    return view

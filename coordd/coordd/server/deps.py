@@ -2,7 +2,7 @@
 tests."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from coordd.messages.peer import Hello
@@ -12,6 +12,7 @@ from coordd.raft.output import LogEvent
 from coordd.resolver.hosts import Resolver
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Roster
+from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Answers
 from coordd.server.runtime.child_process import Process
@@ -58,6 +59,8 @@ class Deps:
     """Starts the gateway to other datacenters. Raises: OSError, TransportError."""
     watch: Callable[[Any, bool], None]
     """Called with a pollable object to register it with the loop, and again before it is closed."""
+    answer_cache: AnswerCache = field(default_factory=AnswerCache)
+    """Shared with `answers`, which sends the cached encodings."""
     delegated_acl: DelegatedAcl | None = None
     """In a Raft group, the token permissions obtained from the root cluster."""
     on_event: Callable[[LogEvent], None] = lambda fact: None

@@ -23,6 +23,7 @@ from coordd.messages.usage import GetUsage
 from coordd.server.requests.watches import Watches
 from coordd.server.rpc.replies import Waiter
 from coordd.state.machine import Machine
+from coordd.state.topics import TOKEN, token_topic
 from tests.unit.state.every_write import (
     NODE_ID,
     OBJECT_ID,
@@ -150,7 +151,9 @@ def read(machine: Machine, query: q.Query) -> tuple[int, object]:
 
 
 def woken(watches: Watches, machine: Machine, now: float) -> set[q.Query]:
-    watches.changed(machine.changes)
+    # The queries run as the token OBJECT_ID, whose secret is unknown: the anonymous token stands in for it.
+    own = [token_topic("")] if (TOKEN, (b"s" * 32).hex()) in machine.changes else []
+    watches.changed([*machine.changes, *own])
     watches.tick(now)
     return {watch.request.query for watch in watches.take_due(len(QUERIES))}
 

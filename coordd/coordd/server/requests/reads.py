@@ -30,6 +30,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
+from coordd.server.requests.stream import Stream
 from coordd.server.requests.watches import BlockedRead, Subscription, Watches
 from coordd.server.rpc.delegated_acl import unresolved_token_error
 from coordd.server.rpc.quotas import RequestQuota, caller_of
@@ -90,8 +91,8 @@ class Reads:
         soon."""
         self._number = 0
         self._restricted = RestrictedIndexes()
-        self._latest: tuple[object, QueryAnswer | None] = None, None
-        """The cache key (state, index, query and permissions) and the last result."""
+        self._cache = deps.answer_cache
+        self._stream = Stream(node, deps, watches, self.authority, self._restricted)
 
     def ask(self, waiter: Waiter, token: str, read: Read, now: float) -> ReplyBody | None:
         """Return the answer to a read, or None if it follows later. Raises: RequestError."""
@@ -177,8 +178,8 @@ class Reads:
         self._ready += ready
 
     def forget(self) -> None:
-        """Drop the cached result, which would keep a replaced state in memory."""
-        self._latest = None, None
+        """Drop the cached results."""
+        self._cache.clear()
 
     @property
     def unfinished(self) -> bool:
@@ -218,7 +219,7 @@ class Reads:
     def show(self, clock: Callable[[], float]) -> None:
         """Evaluate the watches that are due, until a time slice is used up."""
         if self._watches.due:
-            for watch in until(begin_slice(clock), self._watches.take_due(_MAX_A_SLICE)):
+            for watch in until(begin_slice(clock), self._watches.take_due(_MAX_A_SLICE, clock)):
                 self._woken(watch, clock())
 
     def expire(self, now: float) -> None:
@@ -228,7 +229,10 @@ class Reads:
             self.forget()
             self._watches.wake_all()
         unjudged, self._unjudged = self._unjudged, []
-        self._watches.due |= {watch: None for watch in unjudged if self._watches.holds(watch)}
+        for watch in filter(self._watches.holds, unjudged):
+            self._watches.make_due(watch)
+        self._cache.expire(now)
+        self._stream.tick(now)
         for number, batch in list(self._confirming.items()):
             self._confirming[number] = self._keep_timely(batch, now)
             if not self._confirming[number]:
@@ -377,15 +381,14 @@ class Reads:
 
     def _answer_unless(self, shown: tuple[Index, bool] | None, token: str, query: Query) -> QueryAnswer | None:
         """Return the result of a query, or None if its index shows no change since `shown`. The
-        token is checked each time, since it may have been deleted while the read was blocked. The
-        last result is cached, and shared between tokens that may see all of it. Raises:
+        token is checked each time, since it may have been deleted while the read was blocked.
+        Results are cached, and shared between tokens that may see all of it. Raises:
         DeniedError."""
         accessor, authorizer = self.authority.require(token, query)
         machine = self._node.machine
         whose = None if is_common(query, authorizer) else (authorizer, accessor)
-        cache_key = machine, machine.applied, query, whose
-        known, answer = self._latest
-        if answer is None or known != cache_key:
+        answer = self._cache.answer(machine, query, whose)
+        if answer is None:
             if shown is not None and shown == (machine.index_of(query, authorizer), False):
                 return None
             answer = machine.query(query, authorizer, accessor, self.authority.date())
@@ -394,7 +397,7 @@ class Reads:
             if answer.filtered or _leaves_out(query):
                 index = self._restricted.index(accessor, query, answer.value, machine.applied)
                 answer = answer._replace(index=index)
-            self._latest = cache_key, answer
+            self._cache.keep(query, whose, answer, machine.applied)
         return answer
 
     # --- watches ------------------------------------------------------------------------------------------------------
@@ -419,6 +422,9 @@ class Reads:
         if not watch.dirty or watch.credit <= 0 or watch.doubted or not self._watches.may_have_room(connection):
             return
         try:
+            if watch.stream is not None:
+                self._stream.send(watch, watch.stream)
+                return
             answer = self._answer_unless(watch.shown if watch.sent else None, watch.token, watch.request.query)
         except DeniedError:
             self._doubt(watch, now)

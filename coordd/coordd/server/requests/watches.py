@@ -1,30 +1,36 @@
 """Blocking reads and subscriptions that wait for their data to change.
 
 A query depends on *topics*, such as one key or one service. A change to a topic wakes its watches,
-and their queries are evaluated again. An ACL change or a replaced state wakes all watches. Watches
-of the timeline, which changes constantly, wake at most once a second.
+and their queries are evaluated again. Each watch also has the topic of its token, so an ACL change
+wakes only the watches of the tokens that it affects. A replaced state wakes all. Watches of the
+timeline, which changes constantly, wake at most once a second.
 
 - A blocking read gets one reply.
 - A subscription receives *views*: each is the complete current result, with the index of the
   previous view. Flow control is credit-based, and changes are coalesced while there is no credit.
   So a slow client costs one flag, not a queue.
+- A subscription that asks for *deltas* receives only changed entries, if its query has a feed
+  (`stream.py`).
 
 All clients share a quota of watches and bytes (`quotas.py`). An agent may need thousands, for all
 programs on its host. A subscription expires after `idle` seconds without a keepalive, and a client
 can cancel a blocking read. Both are dropped when their connection is lost.
 """
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
+from coordd.access.authorizer import Authorizer
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
 from coordd.quotas import Caller
 from coordd.server.rpc.quotas import RequestQuota, Standing, caller_of
 from coordd.server.rpc.replies import Waiter, Waits
-from coordd.state.topics import KV, KV_PREFIX, Topic
+from coordd.server.runtime.fair_queue import FairQueue, Owner
+from coordd.state.stream.changelog import Position
+from coordd.state.stream.feeds import has_feed
+from coordd.state.topics import ALL_TOKENS, KV, KV_PREFIX, TOKEN, Topic, token_topic
 from coordd.types import Index
 
 _MAX_CREDIT = 64
@@ -49,6 +55,31 @@ class BlockedRead:
     """Whether the query reads the timeline."""
 
 
+@dataclass(slots=True)
+class StreamState:
+    """What a subscriber of deltas has been sent."""
+
+    query: bytes = b""
+    """The encoded query, or b"" before the first attempt to send."""
+    whose: Authorizer | None = None
+    """The permissions that filter the entries, or None if the token may see all."""
+    cursor: str | None = ""
+    """The next page of the snapshot: "" for the first one, None after the last."""
+    position: Position = field(default=Position(0))
+    restarted_at: Index = 0
+    """The snapshot must not use pages from before this index."""
+    page_bytes: int = 0
+    sequence: int = 0
+    index: Index = 0
+    changed: Index = 0
+    more: bool = True
+    """This and the three fields before: as in the last `Delta`."""
+
+    def restart(self, whose: Authorizer | None, applied: Index) -> None:
+        """Start over with a snapshot."""
+        self.whose, self.cursor, self.restarted_at = whose, "", applied
+
+
 @dataclass(slots=True, eq=False)
 class Subscription:
     """A query whose result is sent to the client after each change."""
@@ -70,6 +101,8 @@ class Subscription:
     doubted: bool = False
     """Whether the subscription is denied by a state that may be stale. It gets no views
     meanwhile."""
+    stream: StreamState | None = None
+    """Set if the subscription gets deltas instead of views."""
 
 
 Watch = BlockedRead | Subscription
@@ -101,20 +134,24 @@ class Watches:
         self._later: dict[Watch, None] = {}
         """Woken watches of the timeline. They are due at `_later_at`."""
         self._later_at = 0.0
-        self.due: OrderedDict[Watch, None] = OrderedDict()
-        """Watches that must be evaluated, in the order in which they were woken."""
+        self.due: FairQueue[Watch] = FairQueue()
+        """Watches that must be evaluated."""
+        self.throttled: FairQueue[Subscription] = FairQueue()
+        """Subscriptions whose snapshots wait for the rate limit."""
 
     def __len__(self) -> int:
         return len(self.quota)
 
     # --- coming and going ---------------------------------------------------------------------------------------------
 
-    def block(self, waiter: Waiter, token: str, read: Read, until: float, standing: Standing) -> None:
+    def block(self, waiter: Waiter, token: str, read: Read, until: float, standing: Standing) -> BlockedRead:
         """Add a blocking read. Raises: BusyError."""
-        blocked = BlockedRead(waiter, token, read, self._topics_of(read.query), until, standing, _is_seldom(read))
+        topics = (*self._topics_of(read.query), token_topic(token))
+        blocked = BlockedRead(waiter, token, read, topics, until, standing, _is_seldom(read))
         self._add(blocked)
         if (earlier := self._blocked.add(waiter, blocked)) is not None:
             self._remove(earlier)
+        return blocked
 
     def subscribe(self, waiter: Waiter, token: str, request: Subscribe, now: float, standing: Standing) -> Subscription:
         """Add a subscription. It replaces an earlier one with the same number. Raises: BusyError."""
@@ -126,11 +163,13 @@ class Watches:
         if old is not None:
             self._remove(old)
         credit = max(0, min(request.credit, _MAX_CREDIT))
-        topics = self._topics_of(request.query)
+        topics = (*self._topics_of(request.query), token_topic(token))
         subscription = Subscription(waiter, token, request, topics, standing, _is_seldom(request), credit)
+        if request.deltas and has_feed(request.query):
+            subscription.stream = StreamState()
         self._add(subscription)
         client.subscriptions[request.subscription] = subscription
-        self.due[subscription] = None
+        self.make_due(subscription)
         return subscription
 
     def holds(self, watch: Watch) -> bool:
@@ -156,7 +195,7 @@ class Watches:
             self.show_again(connection)
         subscription.credit = min(subscription.credit + max(0, credit), _MAX_CREDIT)
         if subscription.dirty:
-            self.due[subscription] = None
+            self.make_due(subscription)
 
     def heard(self, connection: bytes, now: float) -> bool:
         """Record a keepalive, and resend views that did not fit the send buffer. Returns False if
@@ -176,7 +215,7 @@ class Watches:
         client.full = False
         for subscription in client.subscriptions.values():
             if subscription.dirty and subscription.credit > 0:
-                self.due[subscription] = None
+                self.make_due(subscription)
 
     def found_no_room(self, connection: bytes) -> None:
         if client := self._clients.get(connection):
@@ -225,7 +264,9 @@ class Watches:
 
     def _remove(self, watch: Watch) -> None:
         self.quota.finish(_caller(watch), watch.waiter.size)
-        self.due.pop(watch, None)
+        self.due.discard(watch)
+        if isinstance(watch, Subscription):
+            self.throttled.discard(watch)
         self._later.pop(watch, None)
         for topic in watch.topics:
             watches = self._by_topic[topic]
@@ -240,20 +281,20 @@ class Watches:
     # --- waking -------------------------------------------------------------------------------------------------------
 
     def changed(self, topics: Iterable[Topic]) -> None:
-        """Wake the watches of changed topics, or all watches if the ACLs or the shard map
+        """Wake the watches of changed topics, or all watches if all tokens or the shard map
         changed."""
         if not self.quota.taken:
             return
         for topic in topics:
-            if topic[0] in ("acl", "groups"):
+            if topic in (ALL_TOKENS, ("groups",)):
                 self.wake_all()
                 return
             for watched in self._watched(topic):
                 for watch in self._by_topic.get(watched, ()):
-                    if watch.seldom:
+                    if watch.seldom and topic[0] != TOKEN:
                         self._later[watch] = None
                     else:
-                        self._wake(watch)
+                        self.wake(watch)
 
     def _watched(self, topic: Topic) -> Iterator[Topic]:
         yield topic
@@ -265,42 +306,51 @@ class Watches:
     def wake_all(self) -> None:
         for watches in list(self._by_topic.values()):
             for watch in watches:
-                self._wake(watch)
+                self.wake(watch)
 
     def wake_blocked(self) -> None:
         """Wake all blocking reads after leadership is lost, so that they are redirected."""
         for blocked in self._blocked:
-            self.due[blocked] = None
+            self.make_due(blocked)
 
-    def _wake(self, watch: Watch) -> None:
+    def make_due(self, watch: Watch) -> None:
+        self.due.push(watch, _owner(watch))
+
+    def throttle(self, subscription: Subscription) -> None:
+        self.throttled.push(subscription, _owner(subscription))
+
+    def wake(self, watch: Watch) -> None:
+        """Make a watch due, unless it is a subscription without credit."""
         if isinstance(watch, Subscription):
             watch.dirty = True
             if watch.credit <= 0:
                 return
-        self.due[watch] = None
+        self.make_due(watch)
 
     def tick(self, now: float) -> None:
         """Wake blocking reads that have timed out, and expire the subscriptions of idle clients."""
         for blocked in self._blocked:
             if blocked.until <= now:
-                self.due[blocked] = None
+                self.make_due(blocked)
         if self._later and self._later_at <= now:
             later, self._later = self._later, {}
             self._later_at = now + _SELDOM_SECONDS
             for watch in later:
-                self._wake(watch)
+                self.wake(watch)
         for connection in [c for c, client in self._clients.items() if now - client.heard > self.idle]:
             self.forget(connection)
 
-    def take_due(self, limit: int) -> Iterator[Watch]:
+    def take_due(self, limit: int, clock: Callable[[], float] = float) -> Iterator[Watch]:
         """Yield the next watches to evaluate. Those that the caller doesn't take stay due."""
-        for _ in range(min(limit, len(self.due))):
-            if self.due:
-                yield self.due.popitem(last=False)[0]
+        return self.due.serve(clock, limit)
 
 
 def _is_seldom(request: Read | Subscribe) -> bool:
     return isinstance(request.query, ListTimeline)
+
+
+def _owner(watch: Watch) -> Owner:
+    return "" if watch.standing == "stranger" else watch.token, watch.waiter.connection
 
 
 def _caller(watch: Watch) -> Caller:

@@ -37,6 +37,7 @@ from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns, to_json
 from coordd.state.schema import CoordinateRow, NodeRow, ServiceDetailsRow, ServiceRow
 from coordd.state.services import extension_fields, health, ownership
+from coordd.state.services.check_rows import touch_instance
 from coordd.state.topics import fold
 
 T = TypeVar("T", Register, Deregister)
@@ -198,12 +199,17 @@ def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) ->
     rows.nodes.put(row)
     if old is None:
         timeline.note(rows, "node", row.node, "joined", node=row.node)
-    rows.touch("nodes")
+    _touch_nodes(rows, row.node)
     for service in _services(rows, command.node):
         health.touch_service(rows, service)
     if rows.feature_level >= 11 and old is not None and old.address != row.address:
         rows.touch("checks")  # instances without an address of their own have moved, see `_put_service`
     return True
+
+
+def _touch_nodes(rows: Rows, node: str) -> None:
+    rows.touch("nodes")
+    rows.touch_entry(("nodes",), node)
 
 
 def _put_service(rows: Rows, node: str, service: ServiceDefinition, details_changed: bool) -> bool:
@@ -220,7 +226,7 @@ def _put_service(rows: Rows, node: str, service: ServiceDefinition, details_chan
     if rows.feature_level >= 11:
         rows.touch("instances")
     if old is not None and fold(old.name) != fold(row.name):
-        rows.touch("service", fold(old.name))
+        health.touch_service(rows, old)
     if old is None or (old.name, old.tags) != (row.name, row.tags):
         rows.touch("services")
         _touch_checks_of(rows, row)  # lists of checks show the name and tags of the service
@@ -256,7 +262,7 @@ def _put_details(rows: Rows, node: str, details: ServiceDetails) -> bool:
     else:
         rows.service_details.put(row)
     if old is not None and old.mesh_for:
-        rows.touch("mesh", fold(old.mesh_for))
+        touch_instance(rows, rows.services.need(node, details.id), "mesh", old.mesh_for)
     if (row.kind, row.mesh_for) != ((old.kind, old.mesh_for) if old is not None else ("", "")):
         rows.touch("services")  # service counts distinguish proxies from other services
     return True
@@ -321,7 +327,7 @@ def _remove_node(rows: Rows, node: str) -> None:
     rows.node_runs.delete(node)
     if rows.coordinates.delete(node):
         rows.touch("coordinates")
-    rows.touch("nodes")
+    _touch_nodes(rows, node)
     rows.touch("node", fold(node))
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from coordd.messages.stream import SEPARATOR
 from coordd.state.events import timeline
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, CheckTimeRow, ServiceRow
@@ -44,7 +45,13 @@ def touch_services(rows: Rows, node: str, checks: Iterable[CheckRow]) -> None:
 
 def touch_service(rows: Rows, service: ServiceRow) -> None:
     """Wake the watchers of a service, after something that decides its health has changed."""
-    rows.touch("service", fold(service.name))
+    touch_instance(rows, service, "service", service.name)
     details = rows.service_details.get(service.node, service.id) if rows.service_details.count else None
     if details is not None and details.mesh_for:
-        rows.touch("mesh", fold(details.mesh_for))
+        touch_instance(rows, service, "mesh", details.mesh_for)
+
+
+def touch_instance(rows: Rows, service: ServiceRow, kind: str, name: str) -> None:
+    """Record that an instance changes or leaves under the topic of a service or its mesh."""
+    rows.touch(kind, fold(name))
+    rows.touch_entry((kind, fold(name)), SEPARATOR.join((service.node, service.id, service.name)))

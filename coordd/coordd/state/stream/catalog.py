@@ -67,12 +67,13 @@ class _CatalogFeed(ABC, Generic[Q, E]):
     def changes(self, rows: Rows, query: Q, authorizer: Authorizer, position: Position) -> Changes | None:
         floor = self._floor(rows, query)
         complete = position.index - 1 if position.key else position.index
-        if complete < min(floor, self.version(rows, query)):
+        touches = rows.changelog.after(self._topic(query), position)
+        if touches is None or complete < min(floor, self.version(rows, query)):
             return None
         entries: dict[str, E | None] = {}
         changed = size = 0
         more = False
-        for touch in rows.changelog.after(self._topic(query), position):
+        for touch in touches:
             if key := self._visible_key(query, authorizer, touch.key):
                 if more := len(entries) == MAX_ENTRIES or size >= MAX_BYTES:
                     break

@@ -15,6 +15,8 @@ from coordd.types import Index, Term
 
 MAX_ENTRIES, MAX_BYTES = 32_768, 4 << 20
 """Limits for the number of touches, and for the length of their keys."""
+MAX_BACKLOG = 4_096
+"""A reader that is further behind gets a snapshot, which costs no more."""
 MAX_FLOORS = 16_384
 MAX_TERMS = 1_024
 
@@ -76,13 +78,15 @@ class Changelog:
         """Return the index after which all touches of a topic are known."""
         return self._floors.get(topic, self._floor)
 
-    def after(self, topic: Topic, position: Position) -> list[Position]:
-        """Return the touches of a topic after a position, in order. They are complete only if the
-        position is not before the floor."""
-        touches = []
+    def after(self, topic: Topic, position: Position) -> list[Position] | None:
+        """Return the touches of a topic after a position in order, or None if there are too many.
+        They are complete only if the position is not before the floor."""
+        touches: list[Position] = []
         for key, index in reversed(self._by_topic.get(topic, {}).items()):
             if index < position.index or (index == position.index and not position.key):
                 break
+            if len(touches) == MAX_BACKLOG:
+                return None
             if (index, key) > position:
                 touches.append(Position(index, key))
         return sorted(touches)

@@ -9,7 +9,7 @@ from coordd.messages.timeline import ListTimeline
 from coordd.server.requests.watches import BlockedRead, Standing, Subscription, Watches
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.queries import topics
-from coordd.state.topics import Topic
+from coordd.state.topics import ALL_TOKENS, Topic, token_topic
 from tests.unit.server.builders import expect
 
 
@@ -116,15 +116,23 @@ def test_the_timeline_changes_all_the_time_and_wakes_once_a_second(w: Watches, q
         w.changed([topic])
         w.tick(step / 10)
         woken.append(due(w))
-    assert [one for one in woken if one] == [[1, 2, 3]] * 3
-    w.changed([("acl",)])
-    assert due(w) == [1, 2, 3]
+    assert [sorted(one) for one in woken if one] == [[1, 2, 3]] * 3
+    w.changed([ALL_TOKENS])
+    assert sorted(due(w)) == [1, 2, 3]
 
 
-def test_an_acl_change_wakes_everyone(w: Watches) -> None:
+def test_a_change_of_one_token_wakes_only_its_watches(w: Watches) -> None:
+    block(w, 1, KvGet("a"), token="changed")
+    block(w, 2, ListTimeline(), token="changed")
+    block(w, 3, KvGet("a"), token="other")
+    w.changed([("acl",), token_topic("changed"), token_topic("new")])
+    assert due(w) == [1, 2]
+
+
+def test_a_change_of_all_tokens_wakes_everyone(w: Watches) -> None:
     block(w, 1, KvGet("a"))
     block(w, 2, ListNodes())
-    w.changed([("acl",)])
+    w.changed([ALL_TOKENS])
     assert sorted(due(w)) == [1, 2]
 
 
@@ -344,7 +352,7 @@ def test_finished_watches_leave_no_state() -> None:
     for number in range(50):
         subscribe(w, number, KvList(f"p{number}"), connection=b"%d" % (number % 5))
         block(w, 100 + number, KvGet(f"k{number}"), standing="known", token="t")
-    w.changed([("acl",)])
+    w.changed([ALL_TOKENS])
     for watch in w.take_due(1000):
         if isinstance(watch, BlockedRead):
             w.end(watch)

@@ -1,0 +1,119 @@
+"""Recent results with their encodings, so that each is built and encoded once for each change,
+however many clients wait for it and whatever is requested in between."""
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages.codec import encode_value
+from coordd.messages.query import KvList, ListChecks, ListNodes, NodeCatalog, Query, QueryResult, ServiceHealth
+from coordd.state.machine import Machine, QueryAnswer
+from coordd.types import Index
+
+MAX_BYTES = 16 << 20
+"""Limit for the encoded results. As objects they take up to six times as much."""
+IDLE_SECONDS = 2.0
+_MAX_QUERY_BYTES = 1024
+_OVERHEAD_BYTES = 512
+_BY_TOPIC = frozenset((ServiceHealth, ListNodes, NodeCatalog, ListChecks))
+
+encode_query = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(slots=True)
+class Cached:
+    item: Any
+    """An answer, page or batch of changes. Its `value` is the result."""
+    version: Index
+    applied: Index
+    """The applied index at which the item was built."""
+    encoded: msgspec.Raw
+    size: int
+    built_at: float
+    used_at: float
+
+
+class AnswerCache:
+    """An LRU cache. A key is a tuple of the encoded query and everything else that the result
+    depends on, apart from the state. Call `clear` when the state is replaced."""
+
+    def __init__(self) -> None:
+        self._entries: OrderedDict[Hashable, Cached] = OrderedDict()
+        self._by_value: dict[int, Cached] = {}
+        self.bytes = 0
+        self.now = 0.0
+        """The time of the last call of `expire`."""
+
+    def answer(self, machine: Machine, query: Query, whose: Hashable) -> QueryAnswer | None:
+        """Return the current answer to a query, if it is cached. `whose` identifies the permissions,
+        and is None for all tokens that may see everything."""
+        cached = self.get((encode_query(query), whose))
+        if cached is None:
+            return None
+        answer: QueryAnswer = cached.item
+        if cached.applied == machine.applied:
+            return answer
+        if whose is None and _follows_topics(query) and machine.index_of(query, ALLOW_ALL) == answer.index:
+            return answer
+        return None
+
+    def keep(self, query: Query, whose: Hashable, answer: QueryAnswer, applied: Index) -> None:
+        """Add the answer that a query had at the index `applied`."""
+        self.put((encode_query(query), whose), answer, answer.index, applied)
+
+    def get(self, key: Hashable) -> Cached | None:
+        if (cached := self._entries.get(key)) is not None:
+            self._entries.move_to_end(key)
+            cached.used_at = self.now
+        return cached
+
+    def put(self, key: tuple[bytes, *tuple[Hashable, ...]], item: Any, version: Index, applied: Index) -> Cached:
+        """Add an item. The newest one is kept even if it exceeds the limit alone. An item for a
+        very large query is only returned: such queries are rarely shared."""
+        if key in self._entries:
+            self._remove(key)
+        encoded = encode_value(item.value)
+        size = len(encoded) + len(key[0]) + _OVERHEAD_BYTES
+        cached = Cached(item, version, applied, msgspec.Raw(encoded), size, self.now, self.now)
+        if len(key[0]) > _MAX_QUERY_BYTES:
+            return cached
+        self._entries[key] = self._by_value[id(item.value)] = cached
+        self.bytes += size
+        while self.bytes > MAX_BYTES and len(self._entries) > 1:
+            self._remove(next(iter(self._entries)))
+        return cached
+
+    def encoded(self, value: QueryResult) -> msgspec.Raw | None:
+        """Return the encoding of a result, if this very object is cached."""
+        cached = self._by_value.get(id(value))
+        return cached.encoded if cached is not None else None
+
+    def expire(self, now: float) -> None:
+        """Drop unused results. To be called regularly."""
+        self.now = now
+        while self._entries and next(iter(self._entries.values())).used_at <= now - IDLE_SECONDS:
+            self._remove(next(iter(self._entries)))
+
+    def clear(self) -> None:
+        self._entries.clear()
+        self._by_value.clear()
+        self.bytes = 0
+
+    def _remove(self, key: Hashable) -> None:
+        cached = self._entries.pop(key)
+        self.bytes -= cached.size
+        self._by_value.pop(id(cached.item.value), None)
+
+
+def _follows_topics(query: Query) -> bool:
+    """Return whether a result is sure to stay the same while the index of its topics does. Others
+    contain times, versions or health that change without waking anybody."""
+    if isinstance(query, ServiceHealth | ListChecks) and query.times:
+        return False
+    if isinstance(query, KvList):
+        return query.keys_only
+    return type(query) in _BY_TOPIC and not (isinstance(query, ServiceHealth) and query.address)
