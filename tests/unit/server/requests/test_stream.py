@@ -1,0 +1,308 @@
+"""A server sends snapshots and deltas, and a client's subscription assembles views from them."""
+
+from collections import Counter
+from itertools import count
+from typing import Any
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.client.subscriptions import Subscription, Subscriptions
+from coordd.messages import command as c
+from coordd.messages.client import Credit, Error, Keepalive, Read, ReadResult, Reply, Subscribe, View, Written
+from coordd.messages.codec import encode_reply
+from coordd.messages.query import Health, KvGet, ListNodes, Query, ServiceHealth
+from coordd.messages.stream import Checkpoint, Delta
+from coordd.server.requests import stream
+from coordd.server.rpc import answer_cache
+from coordd.state.machine import Machine
+from coordd.state.stream import catalog, changelog
+from coordd.state.stream.feeds import Feeds
+from tests.unit.server.builders import expect, write
+from tests.unit.server.requests.test_api import ROOT, hashed
+from tests.unit.server.support import Desk
+
+WEB = ServiceHealth("web")
+ALL_NODES = '{"service": {"web": "read"}, "node_prefix": {"": "read"}}'
+ONE_NODE = '{"service": {"web": "read"}, "node": {"n1": "read"}}'
+_connections = count()
+
+
+class Subscriber:
+    """The client's side of one subscription, on a connection of its own."""
+
+    def __init__(self, desk: Desk, query: Query = WEB, token: str = "") -> None:
+        self.desk, self.token, self.connection = desk, token, b"%d" % next(_connections)
+        self.all = Subscriptions(count(1).__next__)
+        self.subscription = Subscription(query, token)
+        self.all.add(self.subscription)
+        self.views: list[View] = []
+        self.subscribe()
+
+    def subscribe(self) -> None:
+        self.all.place(self.subscription, "s1")
+        self.request = self.desk.ask(self.subscription.subscribe(), token=self.token, connection=self.connection)
+        self.seen = 0
+
+    def read(self) -> list[Delta]:
+        """Process deltas and return credit until no more arrive. Return these deltas."""
+        deltas: list[Delta] = []
+        while arrived := self.desk.told.to(self.request)[self.seen :]:
+            for body in arrived:
+                self.seen += 1
+                deltas.append(expect(Delta, body))
+                assert self.all.follows(self.subscription, deltas[-1])
+                if (view := self.all.to_deliver(self.subscription, deltas[-1], self.desk.now)) is not None:
+                    self.views.append(view)
+                if credit := self.all.credit_due(self.subscription):
+                    self.desk.ask(Credit(self.subscription.number, credit), connection=self.connection)
+        return deltas
+
+    @property
+    def nodes(self) -> list[str]:
+        return [entry.node.node for entry in expect(Health, self.views[-1].value).entries]
+
+    def is_current(self) -> bool:
+        return self.views[-1].value == self.desk.world.node.machine.query(self.subscription.query, ALLOW_ALL).value
+
+
+def run(desk: Desk, command: c.Command) -> int:
+    token = ROOT if desk.world.node.machine.acl_enabled else ""
+    return expect(c.Done, expect(Written, desk.answer(write(command), token=token)).result).index
+
+
+def register(desk: Desk, node: int, status: c.CheckStatus = "passing") -> int:
+    check = c.CheckDefinition("up", "up", status, "web")
+    return run(desk, c.Register(f"n{node}", "10.0.0.1", services=(c.ServiceDefinition("web", "web"),), checks=(check,)))
+
+
+def grant(desk: Desk, token: str, rules: str) -> None:
+    if not desk.world.node.machine.acl_enabled:
+        run(desk, c.AclBootstrap("root", hashed(ROOT)))
+    run(desk, c.AclPutPolicy(token, rules))
+    if desk.world.node.machine.authorizer(token) is None:
+        run(desk, c.AclPutToken(f"id-{token}", hashed(token), (token,)))
+
+
+@pytest.fixture
+def web(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> Desk:
+    """A server with five instances of web, which fill three pages."""
+    monkeypatch.setattr(catalog, "MAX_ENTRIES", 2)
+    for node in range(5):
+        register(upgraded, node)
+    return upgraded
+
+
+@pytest.fixture
+def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """Counts how often results are built and encoded."""
+    counts = Counter[str]()
+
+    def spy(owner: object, name: str) -> None:
+        original = getattr(owner, name)
+
+        def counted(*args: Any) -> Any:
+            counts[name] += 1
+            return original(*args)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    for owner, name in ((Feeds, "page"), (Feeds, "changes"), (Machine, "query"), (answer_cache, "encode_value")):
+        spy(owner, name)
+    return counts
+
+
+def test_snapshot_comes_in_pages_and_yields_one_view(web: Desk) -> None:
+    subscriber = Subscriber(web)
+    assert [(delta.snapshot, delta.more) for delta in subscriber.read()] == [
+        (True, True),
+        (False, True),
+        (False, False),
+    ]
+    assert len(subscriber.views) == 1
+    assert subscriber.is_current()
+    assert subscriber.views[0].changed == expect(ReadResult, web.answer(Read(WEB))).index
+
+
+def test_delta_has_only_the_changed_entry_and_the_others_stay_the_same_objects(web: Desk) -> None:
+    subscriber = Subscriber(web)
+    subscriber.read()
+    index = register(web, 3, "critical")
+    (delta,) = subscriber.read()
+    assert [entry.node.node for entry in expect(Health, delta.value).entries] == ["n3"]
+    assert (delta.changed, subscriber.is_current()) == (index, True)
+    before, after = (expect(Health, view.value).entries for view in subscriber.views)
+    assert [old is new for old, new in zip(before, after, strict=True)] == [True, True, True, False, True]
+    run(web, c.Deregister("n0"))
+    assert [delta.removed for delta in subscriber.read()] == [("n0\0web",)]
+    assert subscriber.is_current()
+
+
+def test_size_of_a_delta_does_not_depend_on_the_service(web: Desk) -> None:
+    subscriber, sizes = Subscriber(web), []
+    for nodes in (5, 50):
+        for node in range(nodes):
+            register(web, node)
+        subscriber.read()
+        register(web, 0, "critical")
+        sizes += [len(encode_reply(Reply(1, delta))) for delta in subscriber.read()]
+    assert len(sizes) == 2
+    assert sizes[1] <= sizes[0] + 16
+
+
+def test_changes_of_one_command_appear_together(web: Desk) -> None:
+    subscriber = Subscriber(web)
+    subscriber.read()
+    run(web, c.Register("n9", "10.0.0.1", services=tuple(c.ServiceDefinition(name, "web") for name in "abcde")))
+    assert [delta.more for delta in subscriber.read()] == [True, True, False]
+    assert len(subscriber.views) == 2
+    assert subscriber.is_current()
+
+
+def test_changes_between_pages_complete_the_snapshot(web: Desk) -> None:
+    for node in range(5, 20):
+        register(web, node)
+    subscriber = Subscriber(web)  # its credit lasts for eight of the ten pages
+    register(web, 0, "critical")
+    run(web, c.Deregister("n1"))
+    assert sum(delta.snapshot for delta in subscriber.read()) == 1
+    assert len(subscriber.views) == 1
+    assert subscriber.is_current()
+
+
+def test_pages_and_deltas_are_built_once_for_tokens_that_see_everything(web: Desk, calls: Counter[str]) -> None:
+    subscribers = []
+    for number in range(4):
+        grant(web, f"token{number}", ALL_NODES)
+        subscribers.append(Subscriber(web, token=f"token{number}"))
+        subscribers[-1].read()
+    assert calls["page"] == 3
+    calls.clear()
+    register(web, 2, "warning")
+    assert [len(subscriber.read()) for subscriber in subscribers] == [1] * 4
+    assert calls == {"changes": 1, "encode_value": 1}
+
+
+def test_whole_view_is_built_once_beside_other_requests(web: Desk, calls: Counter[str]) -> None:
+    for number in range(4):
+        view = expect(View, web.answer(Subscribe(1, WEB), connection=b"old%d" % number))
+        assert expect(ReadResult, web.answer(Read(WEB, index=1, wait_ms=1000))).value is view.value
+        run(web, c.KvPut("other", b"%d" % number))
+        web.answer(Read(KvGet("other")))
+    assert calls["query"] == 1 + 4
+    register(web, 0, "critical")
+    assert expect(Health, expect(ReadResult, web.answer(Read(WEB))).value).entries[0].status == "critical"
+    assert calls["query"] == 1 + 4 + 1
+
+
+def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(answer_cache, "MAX_BYTES", 50_000)
+    cache = web.side.reads._cache
+    for number in range(10):
+        run(web, c.KvPut(f"k{number}", bytes(10_000)))
+        web.answer(Read(KvGet(f"k{number}")))
+    assert 40_000 < cache.bytes <= 50_000
+    web.pass_time(answer_cache.IDLE_SECONDS + 0.2)
+    assert cache.bytes == 0
+
+
+def test_query_without_a_feed_gets_views(web: Desk) -> None:
+    for query in (KvGet("a"), ServiceHealth("web", times=True), ListNodes(address="10.0.0.1")):
+        assert isinstance(web.answer(Subscribe(1, query, deltas=True)), View)
+
+
+def test_slow_subscriber_gets_each_entry_once(web: Desk) -> None:
+    subscriber = Subscriber(web)
+    subscriber.read()
+    web.told.deaf.add(subscriber.connection)
+    for _ in range(10):
+        register(web, 1, "critical")
+        register(web, 1, "warning")
+    web.told.deaf.clear()
+    web.ask(Keepalive(), connection=subscriber.connection)
+    assert [len(expect(Health, delta.value).entries) for delta in subscriber.read()] == [1]
+    assert subscriber.is_current()
+
+
+def test_subscriber_that_falls_off_the_ring_gets_a_snapshot(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changelog, "MAX_ENTRIES", 2)
+    subscriber = Subscriber(web)
+    subscriber.read()
+    web.told.deaf.add(subscriber.connection)
+    run(web, c.Deregister("n0"))
+    for node in range(1, 4):
+        register(web, node, "critical")
+    web.told.deaf.clear()
+    web.ask(Keepalive(), connection=subscriber.connection)
+    assert subscriber.read()[0].snapshot
+    assert subscriber.is_current()
+
+
+def test_resubscription_resumes_at_the_checkpoint(web: Desk) -> None:
+    subscriber = Subscriber(web)
+    subscriber.read()
+    register(web, 4, "critical")  # this delta is lost with the connection
+    subscriber.subscribe()
+    assert [(delta.snapshot, len(expect(Health, delta.value).entries)) for delta in subscriber.read()] == [(False, 1)]
+    subscriber.subscribe()
+    assert [(delta.snapshot, delta.value) for delta in subscriber.read()] == [(False, Health(()))]
+    assert subscriber.is_current()
+
+
+@pytest.mark.parametrize(("ahead", "other_history"), [(1, 0), (0, 1)])
+def test_checkpoint_of_another_history_or_the_future_gets_a_snapshot(web: Desk, ahead: int, other_history: int) -> None:
+    last = Subscriber(web).read()[-1]
+    resume = Checkpoint(last.index + ahead, last.history + other_history)
+    assert expect(Delta, web.answer(Subscribe(1, WEB, 1, True, resume))).snapshot
+
+
+def test_filtered_stream_reveals_no_hidden_change(web: Desk) -> None:
+    grant(web, "narrow", ONE_NODE)
+    index = expect(ReadResult, web.answer(Read(WEB), token="narrow")).index
+    register(web, 2, "critical")
+    subscriber = Subscriber(web, token="narrow")
+    subscriber.read()
+    assert (subscriber.nodes, subscriber.views[-1].filtered, subscriber.views[-1].changed) == (["n1"], True, index)
+    register(web, 3, "critical")
+    run(web, c.Deregister("n4"))
+    assert subscriber.read() == []
+    index = register(web, 1, "critical")
+    assert [(delta.changed, delta.removed) for delta in subscriber.read()] == [(index, ())]
+
+
+def test_change_of_permissions_restarts_only_the_affected_stream(web: Desk) -> None:
+    for token, rules in (("changed", ALL_NODES), ("wide", ALL_NODES), ("narrow", ONE_NODE)):
+        grant(web, token, rules)
+    changed, *others = (Subscriber(web, token=token) for token in ("changed", "wide", "narrow"))
+    for subscriber in (changed, *others):
+        subscriber.read()
+    grant(web, "changed", ONE_NODE)
+    assert (changed.read()[0].snapshot, changed.nodes) == (True, ["n1"])
+    grant(web, "changed", ALL_NODES)
+    assert (changed.read()[0].snapshot, changed.is_current()) == (True, True)
+    run(web, c.AclDeleteToken("id-changed"))
+    assert expect(Error, web.told.to(changed.request)[-1]).code == "denied"
+    assert [subscriber.read() for subscriber in others] == [[], []]
+
+
+def test_no_stream_resumes_across_a_change_of_permissions(web: Desk) -> None:
+    grant(web, "changed", ALL_NODES)
+    subscriber = Subscriber(web, token="changed")
+    subscriber.read()
+    for rules, nodes in ((ONE_NODE, 1), (ALL_NODES, 5)):
+        grant(web, "changed", rules)
+        subscriber.subscribe()
+        assert (subscriber.read()[0].snapshot, len(subscriber.nodes)) == (True, nodes)
+
+
+def test_snapshots_wait_for_the_rate_limit_and_deltas_do_not(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream, "SNAPSHOT_BURST_BYTES", 3 * stream.MIN_PAGE_BYTES)
+    web.pass_time(0.1)
+    first, *waiting = (Subscriber(web) for _ in range(3))
+    register(web, 0, "critical")
+    assert [len(subscriber.read()) for subscriber in (first, *waiting)] == [4, 0, 0]
+    web.pass_time(1)
+    for subscriber in waiting:
+        subscriber.read()
+        assert subscriber.is_current()
+    assert not web.side.watches.throttled

@@ -1,0 +1,130 @@
+"""A result that is assembled from a feed equals the query's own, after every kind of write."""
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.client.deltas import Assembler
+from coordd.errors import MovedError
+from coordd.messages import command as c
+from coordd.messages.query import Health, KvGet, ListNodes, Query, QueryResult, ServiceHealth
+from coordd.messages.stream import Delta
+from coordd.state import groups
+from coordd.state.limits import Refused
+from coordd.state.machine import Machine
+from coordd.state.stream import catalog, changelog
+from coordd.state.stream.changelog import Changelog, Position, Touch
+from coordd.state.stream.feeds import has_feed
+from tests.unit.state.every_write import describe, every_command, field_changes
+from tests.unit.state.world import World
+
+QUERIES = (ListNodes(), ServiceHealth("WEB"), ServiceHealth("web", mesh=True), ServiceHealth("db"), ServiceHealth(""))
+NARROW = Authorizer([parse_rules('{"service": {"web": "read", "proxy": "read"}, "node": {"n1": "read"}}')])
+
+
+class Reader:
+    def __init__(self, query: Query, authorizer: Authorizer = ALLOW_ALL) -> None:
+        self.query, self.authorizer, self.assembler = query, authorizer, Assembler()
+        self.position: Position | None = None
+        self.snapshots = 0
+
+    def read(self, machine: Machine) -> QueryResult | None:
+        while self.position is not None:
+            if (changes := machine.feeds.changes(self.query, self.authorizer, self.position)) is None:
+                break
+            self.position = changes.position
+            value = self.assembler.add(Delta(1, 1, 0, 0, changes.value, changes.removed, more=changes.more))
+            if not changes.more:
+                return value
+        self.snapshots += 1
+        cursor = ""
+        while True:
+            page = machine.feeds.page(self.query, self.authorizer, cursor)
+            value = self.assembler.add(Delta(1, 1, 0, 0, page.value, snapshot=not cursor, more=bool(page.cursor)))
+            cursor, self.position = page.cursor, page.position
+            if not cursor:
+                return value
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_ENTRIES", 1), ("MAX_BYTES", 1)])
+def test_assembled_result_equals_the_query_after_every_write(
+    limit: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog, limit, value)
+    for log in (field_changes(), every_command()):
+        machine = Machine.open(":memory:")
+        readers = [Reader(query, authorizer) for query in QUERIES for authorizer in (ALLOW_ALL, NARROW)]
+        for batch in log:
+            machine.apply(machine.applied + 1, batch)
+            for reader in readers if machine.changes else ():
+                assert reader.read(machine) == machine.query(reader.query, reader.authorizer).value, describe(batch)
+        assert max(reader.snapshots for reader in readers) <= 4, "only restores need another snapshot"
+        machine.close()
+
+
+def proxy(name: str, mesh_for: str) -> c.Register:
+    details = (c.ServiceDetails("p", "connect-proxy", mesh_for),)
+    return c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("p", name),), service_details=details)
+
+
+@pytest.mark.parametrize("after", [proxy("hidden", "web"), proxy("proxy", "db"), proxy("hidden", "db")])
+def test_proxy_that_is_renamed_or_reassigned_is_removed(after: c.Register) -> None:
+    world, reader = World(), Reader(ServiceHealth("web", mesh=True), NARROW)
+    world.done(proxy("proxy", "web"))
+    assert reader.read(world.machine) != Health(())
+    world.done(after)
+    assert (reader.read(world.machine), reader.snapshots) == (Health(()), 1)
+
+
+def test_reader_with_a_large_backlog_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changelog, "MAX_BACKLOG", 2)
+    world, reader = World(), Reader(ListNodes())
+    for names, snapshots in (("a", 1), ("bc", 1), ("def", 2)):
+        for name in names:
+            world.node(name)
+        assert (reader.read(world.machine), reader.snapshots) == (world.value(ListNodes()), snapshots)
+
+
+def test_ring_evicts_the_oldest_touch_and_raises_only_the_floor_of_its_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changelog, "MAX_ENTRIES", 2)
+    monkeypatch.setattr(changelog, "MAX_FLOORS", 1)
+    log, a, b, quiet = Changelog(5), ("a",), ("b",), ("quiet",)
+    log.record([Touch(6, a, "x"), Touch(7, a, "y"), Touch(8, a, "x"), Touch(9, b, "x")])
+    assert (len(log), log.floor(a), log.floor(b), log.after(a, Position(7))) == (2, 7, 5, [Position(8, "x")])
+    log.record([Touch(10, b, "y"), Touch(11, b, "z")])
+    assert (log.floor(a), log.floor(b), log.floor(quiet), log.after(a, Position(8))) == (8, 9, 8, [])
+
+
+def test_ring_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changelog, "MAX_BYTES", 25)
+    log = Changelog()
+    log.record(Touch(index, ("a",), str(index) * 10) for index in range(1, 6))
+    assert len(log) == 2
+
+
+def test_terms_are_known_from_the_start_on() -> None:
+    log = Changelog(5, 2)
+    for index, term in ((8, 3), (12, 5), (8, 3)):  # a rollback applies entries again
+        log.record_term(index, term)
+    assert [log.term_at(index) for index in (4, 5, 7, 8, 11, 12, 99)] == [None, 2, 2, 3, 3, 5, 5]
+
+
+def test_history_is_known_only_for_applied_entries() -> None:
+    world = World()
+    world.node()
+    assert world.machine.feeds.history(world.index) is not None
+    assert world.machine.feeds.history(world.index + 1) is None
+
+
+def test_only_whole_lists_have_a_feed() -> None:
+    assert all(map(has_feed, QUERIES))
+    assert not any(map(has_feed, (KvGet("a"), ListNodes("id"), ServiceHealth("web", only_index=True))))
+
+
+def test_query_that_belongs_to_another_cluster_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise Refused("moved", "elsewhere")
+
+    monkeypatch.setattr(groups, "require_here", refuse)
+    with pytest.raises(MovedError):
+        World().machine.feeds.version(ListNodes())
