@@ -51,6 +51,10 @@ class TokenQuota:
             raise
         return held
 
+    def try_acquire(self, token: str, size: int) -> Held | None:
+        """Acquire slots if they are free and no request is waiting for them."""
+        return None if self._queues else self._try_take(self._caller(token), self._slots(token, size))
+
     def release(self, held: Held) -> None:
         held.release(held.count)
         if self._queues:

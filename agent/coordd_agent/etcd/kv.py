@@ -32,7 +32,6 @@ from coordd.messages.keyspace import (
     ReadRange,
     TxnResult,
 )
-from coordd.types import Index
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection import wire
@@ -42,6 +41,7 @@ from coordd_agent.etcd.keys import key_of, key_value, range_of, session_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
+from coordd_agent.etcd.responses import encode_body
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
 
@@ -55,6 +55,7 @@ _MAX_INT64 = (1 << 63) - 1
 _MIRRORED_OPERATORS: dict[Operator, Operator] = {">": "<", "!=": "!=", "=": "=", "<": ">"}
 """The cluster can't compare with negative numbers. Such a comparison uses the largest number
 instead, with the opposite operator."""
+_RESULTS_OF_WRITES = frozenset((PutDone, Deleted))
 _DESCEND = value_of("SortOrder", "DESCEND")
 _TARGETS: tuple[Attribute, ...] = ("key", "version", "create", "modify", "value")
 _COMPARE_FIELDS = ("version", "create_revision", "mod_revision", "value", "lease")
@@ -107,21 +108,23 @@ async def _first_chunk(caller: Caller, request: Message) -> Chunk:
     return cursor.chunk(first, convert)
 
 
-async def _put(caller: Caller, request: Message) -> Message:
-    return await _write(caller, _to_put(request))
+async def _put(caller: Caller, request: Message) -> bytes:
+    outcome = await caller.change(_to_put(request))
+    return await _response(caller, outcome, outcome.result)
 
 
-async def _delete(caller: Caller, request: Message) -> Message | Chunk:
+async def _delete(caller: Caller, request: Message) -> bytes | Chunk:
     deletion = _to_delete_range(request)
     try:
-        return await _write(caller, deletion)
+        outcome = await caller.change(deletion)
+        return await _response(caller, outcome, outcome.result)
     except InvalidError as error:
         if not error.text.endswith(READ_FROM_HISTORY):
             raise
     outcome = await caller.change(replace(deletion, previous=False))
     count = expect(outcome.result, Deleted).count
     if not count:  # another client has deleted the keys meanwhile
-        return await _response(caller, outcome)
+        return await _response(caller, outcome, outcome.result)
     cursor, first, _ = await open_range(caller, ReadRange(deletion.key, deletion.end, revision=outcome.index - 1))
     header = await caller.header(outcome.revision)
 
@@ -134,15 +137,18 @@ async def _delete(caller: Caller, request: Message) -> Message | Chunk:
     return cursor.chunk(first, convert)
 
 
-async def _txn(caller: Caller, request: Message) -> Message:
+async def _txn(caller: Caller, request: Message) -> bytes:
     _validate_txn_size(request)
     choice = _to_txn(request)
     outcome = await (caller.read_kv(choice) if _only_reads(choice) else caller.change(choice))
-    return await _response(caller, replace(outcome, result=await _complete_results(caller, request, choice, outcome)))
+    result = expect(outcome.result, TxnResult)
+    if not _RESULTS_OF_WRITES.issuperset(map(type, result.results)):
+        result = await _complete_results(caller, request, choice, outcome)
+    return await _response(caller, outcome, result)
 
 
-async def _write(caller: Caller, operation: Operation) -> Message:
-    return await _response(caller, await caller.change(operation))
+async def _response(caller: Caller, outcome: KvOutcome, result: OperationResult) -> bytes:
+    return await caller.encoded_header(outcome.revision) + encode_body(outcome, result)
 
 
 async def _compact(caller: Caller, request: Message) -> Message:
@@ -304,9 +310,9 @@ def _to_txn(request: Message) -> Choice:
     if max(len(request.compare), len(request.success), len(request.failure)) > MAX_OPERATIONS:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
     return Choice(
-        tuple(_compare(comparison) for comparison in request.compare),
-        tuple(_operation(op_request) for op_request in request.success),
-        tuple(_operation(op_request) for op_request in request.failure),
+        tuple(map(_compare, request.compare)),
+        tuple(map(_operation, request.success)),
+        tuple(map(_operation, request.failure)),
     )
 
 
@@ -327,60 +333,8 @@ def _compare(request: Message) -> Compare:
 
 def _only_reads(operation: Operation) -> bool:
     if isinstance(operation, Choice):
-        return all(_only_reads(nested) for nested in (*operation.success, *operation.failure))
+        return all(map(_only_reads, operation.success + operation.failure))
     return isinstance(operation, ReadRange)
-
-
-# --- responses ----------------------------------------------------------------------------------------------------------
-
-
-async def _response(caller: Caller, outcome: KvOutcome) -> Message:
-    response = _to_response(outcome.result)
-    response.header.CopyFrom(await caller.header(outcome.revision))
-    if type(outcome.result) is TxnResult:
-        before = outcome.revision
-        if (
-            outcome.revision == outcome.index
-        ):  # below feature level 11, fall back to any revision with the earlier state
-            before = outcome.previous_revision or outcome.index - 1
-        _set_revisions(response, before, outcome.revision)
-    return response
-
-
-def _to_response(result: OperationResult) -> Message:
-    """Convert a result to a response without headers."""
-    match result:
-        case Range():
-            return wire.RangeResponse(kvs=map(key_value, result.pairs), more=result.more, count=result.count)
-        case PutDone():
-            return wire.PutResponse(prev_kv=key_value(result.previous) if result.previous else None)
-        case Deleted():
-            return wire.DeleteRangeResponse(deleted=result.count, prev_kvs=map(key_value, result.previous))
-        case TxnResult():
-            responses = [{_RESPONSE_FIELDS[type(nested)]: _to_response(nested)} for nested in result.results]
-            return wire.TxnResponse(succeeded=result.succeeded, responses=responses)
-
-
-_RESPONSE_FIELDS = {
-    Range: "response_range",
-    PutDone: "response_put",
-    Deleted: "response_delete_range",
-    TxnResult: "response_txn",
-}
-
-
-def _set_revisions(txn: Message, revision: Index, after_write: Index) -> Index:
-    """Set the header of each response in a transaction: `revision` until the first write, and
-    `after_write` from then on. Return the last one that was set."""
-    for op_response in txn.responses:
-        kind = op_response.WhichOneof("response")
-        response = getattr(op_response, kind)
-        if kind == "response_txn":
-            revision = _set_revisions(response, revision, after_write)
-        elif kind == "response_put" or (kind == "response_delete_range" and response.deleted):
-            revision = after_write
-        response.header.revision = revision
-    return revision
 
 
 METHODS = (

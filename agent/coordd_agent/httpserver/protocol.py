@@ -28,6 +28,7 @@ import httptools
 from coordd.errors import BusyError
 from coordd.quotas import OverShareError
 from coordd_agent.access.quotas import memory_caller
+from coordd_agent.eager_task import EagerTask
 from coordd_agent.future import Future
 from coordd_agent.httpserver.paths import path_of, with_ascii_line
 from coordd_agent.httpserver.rate_limit import other_host
@@ -156,7 +157,7 @@ class Connection(asyncio.Protocol):
         the same bytes again, which then need not be parsed."""
         self._ready: deque[Incoming] = deque()
         self._answering: Incoming | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._task: EagerTask | None = None
         self._writable: asyncio.Event | None = None
         """Exists while the write buffer is full (backpressure), and is set once the buffer
         drains."""
@@ -384,7 +385,12 @@ class Connection(asyncio.Protocol):
             elif isinstance(answer, Future):
                 answer.then(self._answered)
             else:
-                self._task = asyncio.get_running_loop().create_task(self._wait_for(answer, incoming))
+                loop = asyncio.get_running_loop()
+                self._task = EagerTask(self._wait_for(answer, incoming), loop)
+                if self._ready:  # pipelined requests take turns with other connections
+                    loop.call_soon(self._task.resume)
+                else:
+                    self._task.resume()
         self._update_flow_control()
 
     def _answered(self, reply: Reply) -> None:

@@ -168,14 +168,16 @@ class Requests:
         """Like `ask` for a write, but call `then` with the reply or error. Raises: BusyError, or
         TransportError once the agent stops, in which case `then` is not called."""
         size = len(body.command)
-        if self._open.needs_lookup(token, size):
+        held = self._open.try_acquire(token, size)
+        if held is None and self._open.needs_lookup(token, size):
             self._start_task(_report(self.write(body, token, budget_s), then))
         else:
-            self._post(self._open.acquire(token, size), body, token, budget_s, then)
+            self._post(held or self._open.acquire(token, size), body, token, budget_s, then)
 
     async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
         """Like `ask` for a write. The write continues if the caller is cancelled."""
-        held, budget_s = await self._admit(body, token, budget_s)
+        if (held := self._open.try_acquire(token, len(body.command))) is None:
+            held, budget_s = await self._admit(body, token, budget_s)
         answer: Future[ReplyBody | CoorddError] = Future()
         self._post(held, body, token, budget_s, answer.set_result)
         return _unwrap(await answer)
@@ -192,8 +194,8 @@ class Requests:
     async def _admit(self, body: AnyBody, token: str, budget_s: float) -> tuple[Held, float]:
         """Return the request's slots and its remaining time. Raises: BusyError, TimedOutError."""
         size = len(body.command) if isinstance(body, Write) else encoded_size(body)
-        if not self._queues and not self._open.needs_lookup(token, size):
-            return self._open.acquire(token, size), budget_s
+        if (held := self._open.try_acquire(token, size)) is not None:
+            return held, budget_s
         deadline = time.monotonic() + budget_s
         if self._queues:
             # Each kind of request has a lane, so keepalives and health probes don't wait for a burst of writes.

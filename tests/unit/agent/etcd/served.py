@@ -104,10 +104,10 @@ class Etcd:
         method = _METHODS[name]
         caller, request = Caller(self.cluster, token), message_class(method.request)(**fields)
         if not method.is_stream:
-            return await merged(await method.answer(caller, request))
+            return await merged(method.decoded(await method.answer(caller, request)))
         try:
             async with aclosing(method.run(caller, _alone(request))) as responses:
-                return await anext(responses)
+                return method.decoded(await anext(responses))
         except CoorddError as error:
             raise caller.status(error) from error
 

@@ -79,6 +79,9 @@ class _Stored(Caller):
     async def change(self, operation: Operation) -> KvOutcome:
         return cast(KvOutcome, self.world.run(KvChange(operation)))
 
+    async def encoded_header(self, revision: Index) -> bytes:
+        return b""
+
     async def header(self, revision: Index | None = None) -> wire.Message:
         return wire.ResponseHeader()
 
@@ -92,7 +95,7 @@ def ask_stored(world: World, name: str, request: wire.Message) -> Any:
     answers = []
 
     async def ask() -> None:
-        answers.append(await merged(await method.answer(_Stored(world), request)))
+        answers.append(await merged(method.decoded(await method.answer(_Stored(world), request))))
 
     asyncio.run(ask())
     return answers[0]
