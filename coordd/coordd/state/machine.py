@@ -20,6 +20,9 @@ server on every start. To undo only that command, the batch is rolled back and r
 savepoint per command. If other servers don't hit the bug, the digest comparison detects the
 divergence.
 
+A caller can limit the work of a query or an entry (`file/meter.py`). A query that exceeds its budget
+is run again on a `snapshot`, and an entry is applied again with pauses.
+
 Other connections can read the file concurrently. Several batches may share one transaction (`held`)
 and become visible when it commits. After a rollback the held entries are reapplied.
 
@@ -30,6 +33,7 @@ missing entries are replayed.
 import sqlite3
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from typing import NamedTuple, Self
 
@@ -69,6 +73,7 @@ from coordd.state.file.connections import (
     LASTING,
     closed_on_error,
     connect,
+    connect_to_read,
     has_content,
     opened_to_read,
     storage_error,
@@ -90,8 +95,8 @@ from coordd.types import Configuration, Index, Term
 
 _META = "machine"
 PAGE_CACHE_MIB = 256
-_HELD_ENTRIES, _HELD_BYTES = 1024, 4 << 20
-"""A transaction that reaches one of these limits is committed."""
+_HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
+"""A transaction that reaches one of these limits is committed. A rollback has to repeat its work."""
 _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
 
@@ -129,6 +134,7 @@ class Machine(LeaderQueries):
         """Wrap an open connection. Use `open` instead."""
         self._connection = connection
         self._rows = Rows(connection, limits)
+        self.meter = self._rows.meter
         self.clients = Clients(self._rows)
         self._commands = Commands(self._rows, self.clients)
         self._authorizers = Authorizers(self._rows)
@@ -143,7 +149,7 @@ class Machine(LeaderQueries):
         self._configuration_text = ""
         self.held: list[tuple[Term, bytes]] = []
         """Entries that were applied, but are not committed in the file yet."""
-        self._held_bytes = 0
+        self._held_bytes = self._held_work = 0
         self.max_held_bytes = _HELD_BYTES
         """Less on a small disk, where a large transaction would not fit."""
         self._undoable = False
@@ -152,6 +158,10 @@ class Machine(LeaderQueries):
         """The last unexpected exception raised by a command."""
         self.digests: dict[str, int] = {}
         """The committed digests of the tables, by name."""
+        self._counts: dict[str, int] = {}
+        """The committed numbers of rows, by table."""
+        self.aborted_at: Index = 0
+        """Index of the last entry that a rolled back batch had begun."""
         self.changes: set[Topic] = set()
         """Topics that the last `apply` has touched."""
         self.on_progress: Callable[[], None] = lambda: None
@@ -199,17 +209,37 @@ class Machine(LeaderQueries):
 
     # --- changing ---------------------------------------------------------------------------------------------------
 
-    def apply(self, first: Index, entries: Iterable[tuple[Term, bytes]], *, held: bool = False) -> list[Applied]:
+    def apply(
+        self,
+        first: Index,
+        entries: Iterable[tuple[Term, bytes]],
+        *,
+        held: bool = False,
+        budget: int | None = None,
+        pause: Callable[[], bool] | None = None,
+    ) -> list[Applied]:
         """Apply entries in order, starting at index `first`. Raises: see the module docstring.
 
         `entries` is consumed lazily, one entry after the previous is applied, so an iterator can
         stop early. With `held`, the commit may be deferred until a later batch or `commit`.
+
+        If an entry exceeds `budget`, the batch is rolled back and OverBudgetError is raised. With
+        `pause` it continues instead, as `Meter.run` describes, and the caller must `publish` it.
         """
         if first != self.applied + 1:
             invariant(False, "the log is applied in order", first=first, applied=self.applied)
+        self._rows.changes, self._rows.on_progress = set(), self.on_progress
+        if budget is None:
+            applied = self._attempt(first, entries, held)
+        else:
+            applied = self.meter.run(partial(self._attempt, first, entries, held), budget, pause)
+        if pause is None:
+            self.publish(first)
+        return applied
+
+    def publish(self, first: Index) -> None:
+        """Update the caches and the change logs after the batch that began at `first`."""
         rows = self._rows
-        rows.changes, rows.on_progress = set(), self.on_progress
-        applied = self._attempt(first, entries, held)
         self.changes = rows.changes
         if rows.touches:
             rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
@@ -221,7 +251,6 @@ class Machine(LeaderQueries):
         if ("acl",) in self.changes:
             self._authorizers.invalidate(self.changes)
             invalidation.record(rows)
-        return applied
 
     def read_ahead(self, first: Index, entries: Sequence[tuple[Term, bytes]]) -> Iterator[tuple[Term, bytes]]:
         """Yield the same entries for `apply`, and read the rows that they will change in bulk."""
@@ -245,10 +274,11 @@ class Machine(LeaderQueries):
                 self._undoable = True
                 applied = self._take(first, chain(taken, entries))
             enough = len(self.held) >= _HELD_ENTRIES or self._held_bytes >= self.max_held_bytes
-            if enough or not (held and self.held):
+            self.meter.lift()
+            if enough or self._held_work >= _HELD_WORK or not (held and self.held):
                 self._finish()
                 self._connection.execute("COMMIT")
-                self.held, self._held_bytes, self._undoable = [], 0, False
+                self.held, self._held_bytes, self._held_work, self._undoable = [], 0, 0, False
                 self._note_digests()
         except FAILURES as error:
             self._roll_back(before)
@@ -261,13 +291,15 @@ class Machine(LeaderQueries):
     def _take(self, first: Index, entries: Iterable[tuple[Term, bytes]]) -> list[Applied]:
         if not self._connection.in_transaction:
             self._connection.execute("BEGIN IMMEDIATE")
-        applied = []
+        applied, meter, used = [], self.meter, self.meter.used
         for index, item in enumerate(entries, first):
+            meter.next_item()
             term, entry = item
             self.held.append(item)
             self._held_bytes += len(entry)
             applied.append(self._entry(index, term, entry))
         self._rows.flush()
+        self._held_work += meter.used - used
         return applied
 
     def _entry(self, index: Index, term: Term, entry: bytes) -> Applied:
@@ -350,16 +382,17 @@ class Machine(LeaderQueries):
 
     def _roll_back(self, before: int) -> None:
         """Return to the state after the first `before` held entries."""
-        held, self.held, self._held_bytes = self.held[:before], [], 0
+        held, self.held, self._held_bytes, self._held_work = self.held[:before], [], 0, 0
+        self.aborted_at = self.applied
         try:
-            if self._connection.in_transaction:
-                self._connection.execute("ROLLBACK")
-            self._load()
-            self._rows.touches.clear()
-            if held:
-                self._rows.changes = set()
-                self._take(self.applied + 1, held)
-                self._rows.token_changes = RecentChanges(self.applied)
+            with self.meter.unlimited():
+                if self._connection.in_transaction:
+                    self._connection.execute("ROLLBACK")
+                self._load()
+                self._rows.touches.clear()
+                if held:
+                    self._rows.changes = set()
+                    self._take(self.applied + 1, held)
         except (DiskFullError, *GARBLED) as error:
             failure = error if isinstance(error, DiskFullError) else storage_error(error, done="read")
             # Applied entries were lost, so the caller must not wait for space and continue.
@@ -435,6 +468,37 @@ class Machine(LeaderQueries):
         refused = self._commands.refusal(command, date)
         return refused.failure(self.applied) if refused is not None else None
 
+    # --- budgets ----------------------------------------------------------------------------------------------------
+
+    def count_steps(self, cpu_clock: Callable[[], float] | None = None) -> None:
+        """Charge SQLite's steps to the meter too."""
+        self.meter.count_steps(self._connection, cpu_clock)
+
+    def snapshot(self, path: str) -> "Machine | None":
+        """Return a read-only state that stays at this index until it is closed, or None if the file
+        at `path` is at another index. It blocks checkpoints. Raises: StorageError."""
+        connection = connect_to_read(path)
+        with closed_on_error(path, connection):
+            connection.execute("PRAGMA temp_store = MEMORY")
+            connection.execute("BEGIN")
+            snapshot = Machine(connection, self._rows.limits)
+            snapshot._counts = self._counts
+            snapshot._load()
+        if snapshot.applied != self.applied:
+            snapshot.close()
+            return None
+        snapshot._rows.prefix_indexes = self._rows.prefix_indexes.copy()
+        return snapshot
+
+    def stand_in_for(self, writer: "Machine") -> None:
+        """Share the change logs of the state that this snapshot replaces until its next `publish`."""
+        rows, shared = self._rows, writer._rows
+        rows.changelog, rows.token_changes = shared.changelog, shared.token_changes
+
+    def learn_from(self, snapshot: "Machine") -> None:
+        """Cache the indexes of prefixes that were too large to scan within a budget."""
+        self._rows.prefix_indexes.learn(snapshot._rows.prefix_indexes, snapshot.applied, self.applied)
+
     # --- the file ---------------------------------------------------------------------------------------------------
 
     @property
@@ -463,6 +527,7 @@ class Machine(LeaderQueries):
 
     def _note_digests(self) -> None:
         self.digests = {table.name: table.digest for table in self._rows.tables}
+        self._counts = self.row_counts
 
     def checkpoint(self) -> bool:
         """Commit, and sync the file. Returns whether everything in the write-ahead log has been
@@ -479,7 +544,7 @@ class Machine(LeaderQueries):
 
     def _load(self) -> None:
         rows = self._rows
-        rows.load()
+        rows.load(self._counts)
         self._note_digests()
         self.clients.forget()
         self._authorizers.forget()
@@ -493,8 +558,8 @@ class Machine(LeaderQueries):
         rows.topic_floor, rows.acl_enabled, rows.feature_level = meta.topic_floor, meta.acl_enabled, meta.feature_level
         rows.now, rows.index = meta.state_time, meta.applied
         rows.next_due = locks.first_due(rows)
-        rows.token_changes = RecentChanges(meta.applied)
-        if not self._is_loaded:  # a rollback reapplies what it has undone, so the changelog stays valid
+        if not self._is_loaded:  # a rollback reapplies what it has undone, so the change logs stay valid
+            rows.token_changes = RecentChanges(meta.applied)
             self._is_loaded, rows.changelog = True, Changelog(meta.applied, meta.applied_term)
 
     def _meta(self) -> MetaRow:

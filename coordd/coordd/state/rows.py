@@ -5,7 +5,7 @@ watchers with calls such as `rows.touch("nodes")`.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
@@ -17,7 +17,8 @@ from coordd.messages.levels import FIRST
 from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES
-from coordd.state.file.tables import SqlValue, Table
+from coordd.state.file.meter import Meter
+from coordd.state.file.tables import SqlValue, Table, fetch_all
 from coordd.state.limits import MAX_TIME, Limits
 from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, ClockRow, Tables, TopicRow
 from coordd.state.stream.changelog import Changelog, Touch
@@ -50,10 +51,11 @@ class Rows(Tables):
     def __init__(self, connection: sqlite3.Connection, limits: Limits) -> None:
         self.connection = connection
         self.limits = limits
+        self.meter = Meter()
         self._touched = touched = dict[Table[Any], None]()
         """Tables that differ from the file, or have differed since the last `store_digests`."""
         for name, (row, facts) in TABLES.items():
-            setattr(self, name, Table(connection, touched, name, row, facts.key))
+            setattr(self, name, Table(connection, self.meter, touched, name, row, facts.key))
         self.tables: tuple[Table[Any], ...] = tuple(getattr(self, name) for name in TABLES)
         self.staged = {
             table.name: table.twin(f"restored_{table.name}") for table in self.tables if table.name in ARCHIVED
@@ -138,11 +140,12 @@ class Rows(Tables):
         self.tables = tuple(table for table in self.tables if table.name not in absent)
         return bool(absent) or self._lacks_index()
 
-    def load(self) -> None:
-        """Discard what is in memory, after the file was opened or a transaction was rolled back."""
+    def load(self, counts: Mapping[str, int]) -> None:
+        """Discard what is in memory, after the file was opened or a transaction was rolled back.
+        `counts` has the known numbers of rows in the file, by table."""
         stored = dict(self.connection.execute("SELECT name, digest FROM digests"))
         for table in self.tables:
-            table.forget()
+            table.forget(counts.get(table.name))
             table.digest = table.stored_digest = int(stored[table.name], 16)
         self._touched.clear()
         self.invalidate_prefix_caches()
@@ -156,7 +159,7 @@ class Rows(Tables):
         """Run a SELECT over any tables. It sees the changes of the current batch too."""
         self.flush()
         try:
-            return self.connection.execute(sql, parameters).fetchall()
+            return fetch_all(self.connection, self.meter, sql, parameters)
         except FAILURES as error:
             raise storage_error(error, "the replicated state", "read") from error
 

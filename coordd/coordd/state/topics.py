@@ -98,8 +98,13 @@ class PrefixIndexes:
     def __init__(self) -> None:
         self.known: OrderedDict[str, int] = OrderedDict()
         self._lengths: Counter[int] = Counter()
+        self._partial: dict[str, int] = {}
+        """Prefixes in `known` that cover only the changes after an index, until a snapshot has
+        scanned them."""
 
     def get(self, prefix: str) -> int | None:
+        if prefix in self._partial:
+            return None
         if (known := self.known.get(prefix)) is not None:
             self.known.move_to_end(prefix)
         return known
@@ -108,8 +113,10 @@ class PrefixIndexes:
         if prefix not in self.known:
             self._lengths[len(prefix)] += 1
         self.known[prefix] = index
+        self._partial.pop(prefix, None)
         if len(self.known) > _MAX_PREFIXES:
             oldest, _ = self.known.popitem(last=False)
+            self._partial.pop(oldest, None)
             self._lengths[len(oldest)] -= 1
             if not self._lengths[len(oldest)]:
                 del self._lengths[len(oldest)]
@@ -119,6 +126,22 @@ class PrefixIndexes:
             if length <= len(key) and self.known.get(key[:length], index) < index:
                 self.known[key[:length]] = index
 
+    def copy(self) -> "PrefixIndexes":
+        copied = PrefixIndexes()
+        copied.known, copied._lengths, copied._partial = self.known.copy(), self._lengths.copy(), self._partial.copy()
+        return copied
+
+    def learn(self, snapshot: "PrefixIndexes", taken_at: int, applied: int) -> None:
+        """Adopt the indexes that a snapshot has computed. If the changes since it was taken are
+        unknown, record changes from now on, so that the next snapshot's result can be adopted."""
+        for prefix in sorted(snapshot.known.keys() - snapshot._partial.keys() - self.known.keys()):
+            self.keep(prefix, 0)
+            self._partial[prefix] = applied
+        for prefix, since in list(self._partial.items()):
+            if since <= taken_at and (scanned := snapshot.get(prefix)) is not None:
+                self.keep(prefix, max(scanned, self.known[prefix]))
+
     def forget(self) -> None:
         self.known.clear()
+        self._partial.clear()
         self._lengths.clear()

@@ -51,7 +51,8 @@ def has_content(path: str) -> bool:
 
 def connect_to_read(path: str) -> sqlite3.Connection:
     try:
-        return sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
+        uri = f"{Path(path).absolute().as_uri()}?mode=ro"
+        return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
     except sqlite3.Error as error:
         raise StorageError(f"{path} can't be opened: {error}") from error
 

@@ -12,10 +12,13 @@ To undo part of a batch, the owner calls `mark` and sets a savepoint. Later it c
 rolls back to the savepoint and calls `undo`.
 
 Each row is stored with a checksum. A row that fails it is corrupt and is never returned.
+
+All work is charged to a `Meter`, so any method may abort or pause its caller.
 """
 
 import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
 from functools import cache
 from hashlib import blake2b
 from itertools import islice
@@ -25,6 +28,7 @@ import msgspec
 
 from coordd.errors import DamagedError, InvariantError
 from coordd.state.file.connections import FAILURES, storage_error
+from coordd.state.file.meter import BYTES_PER_UNIT, ROW_CACHED, ROW_CHANGED, ROW_HASHED, ROW_READ, STATEMENT, Meter
 
 SqlValue: TypeAlias = str | int | bytes
 Key: TypeAlias = tuple[SqlValue, ...]
@@ -41,6 +45,7 @@ CACHED_VALUE_BYTES = 2_048
 """Only one row whose last column (a key's value) is longer than this is cached: the most recent."""
 READ_AT_ONCE = 32
 _WORTH_ONE_STATEMENT = 4
+_FETCHED_AT_ONCE = 256
 _columns_of = cache(get_type_hints)
 _encode = msgspec.msgpack.Encoder().encode
 _SQL_TYPES = {str: "TEXT", int: "INTEGER", bytes: "BLOB"}
@@ -52,6 +57,7 @@ class Table(Generic[Row]):
     def __init__(
         self,
         connection: sqlite3.Connection,
+        meter: Meter,
         touched: "dict[Table[Any], None]",
         name: str,
         row: type[Row],
@@ -68,6 +74,7 @@ class Table(Generic[Row]):
         self.stored_digest = 0
         self._touched = touched
         self._connection = connection
+        self._meter = meter
         self._width = key
         columns: tuple[str, ...] = row._fields  # type: ignore[attr-defined]  # a NamedTuple, which has no common type
         match = " AND ".join(f"{column} = ?" for column in columns[:key])
@@ -84,7 +91,7 @@ class Table(Generic[Row]):
             f" ON CONFLICT ({', '.join(columns[:key])}) DO UPDATE SET {updates}"
         )
         self._delete = f"DELETE FROM {name} WHERE {match}"  # noqa: S608
-        self._hash = _row_hash(stands_for or name)
+        self._hash = _row_hash(stands_for or name, meter)
         self.changed: dict[Key, tuple[Row | None, int]] = {}
         """The changed rows, None for a deleted one, each with the hash that SQLite still has, or 0."""
         self._filed: dict[Key, tuple[Row | None, int]] = {}
@@ -106,6 +113,7 @@ class Table(Generic[Row]):
         """Whether all rows were replaced since the mark."""
 
     def get(self, *key: SqlValue) -> Row | None:
+        self._meter.spend(ROW_CACHED)
         known = self.changed.get(key) or self._cache.get(key) or self._fetch(key)
         return known[0] if known is not None else None
 
@@ -147,6 +155,7 @@ class Table(Generic[Row]):
 
     def add(self, row: Row) -> None:
         """Insert a row whose key is known to be new, without a lookup."""
+        self._meter.spend(ROW_CHANGED)
         self.changed[row[: self._width]] = row, 0
         self._absent = ()
         self._touched[self] = None
@@ -194,13 +203,16 @@ class Table(Generic[Row]):
         """Yield the results of a SELECT as SQLite finds them. The caller flushes first, and closes
         the generator before the next write."""
         try:
-            yield from self._connection.execute(sql, parameters)
+            with closing(self._connection.execute(sql, parameters)) as cursor:
+                for result in cursor:
+                    self._meter.spend(ROW_READ)
+                    yield result
         except FAILURES as error:
             raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
 
     def twin(self, name: str) -> "Table[Row]":
         """Return a staging table with the same row type, which can replace this one."""
-        return Table(self._connection, self._touched, name, self.row, self._width, stands_for=self.name)
+        return Table(self._connection, self._meter, self._touched, name, self.row, self._width, stands_for=self.name)
 
     def exchange(self, twin: "Table[Row]") -> None:
         """Exchange all rows with the twin, however many there are. Both must have the same indexes."""
@@ -322,12 +334,15 @@ class Table(Generic[Row]):
         self.count, self.digest = self._at_mark
         self.keep()
 
-    def forget(self) -> None:
-        """Drop what is in memory, after a rollback or when the file was just opened."""
+    def forget(self, count: int | None = None) -> None:
+        """Drop what is in memory, after a rollback or when the file was just opened. Without
+        `count` the rows are counted, which reads a whole index."""
         self.changed = {}
         self._cache, self._absent = {}, ()
         self.keep()
-        (self.count,) = self._connection.execute(f"SELECT count(*) FROM {self.name}").fetchone()  # noqa: S608
+        if count is None:
+            (count,) = self._connection.execute(f"SELECT count(*) FROM {self.name}").fetchone()  # noqa: S608
+        self.count = count
 
     def recompute(self) -> int:
         return sum(self.hashes()) % MODULUS
@@ -340,12 +355,13 @@ class Table(Generic[Row]):
 
     def _read(self, sql: str, parameters: Sequence[SqlValue]) -> list[tuple[Any, ...]]:
         try:
-            return self._connection.execute(sql, parameters).fetchall()
+            return fetch_all(self._connection, self._meter, sql, parameters)
         except FAILURES as error:
             raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
 
     def _replaced_by(self, key: Key, row: Row | None) -> Row | None:
         """Replace the row under this key, and return the previous row."""
+        self._meter.spend(ROW_CHANGED)
         known = self.changed.get(key) or self._cache.get(key)
         if known is None and key != self._absent:
             known = self._fetch(key)
@@ -391,6 +407,23 @@ class Table(Generic[Row]):
         cache[key] = row, hashed
 
 
+def fetch_all(
+    connection: sqlite3.Connection, meter: Meter, sql: str, parameters: Sequence[SqlValue]
+) -> list[tuple[Any, ...]]:
+    """Return the results of a SELECT, and charge them to the meter as they arrive."""
+    cursor = connection.execute(sql, parameters)
+    results = chunk = cursor.fetchmany(_FETCHED_AT_ONCE)
+    try:
+        while len(chunk) == _FETCHED_AT_ONCE:
+            meter.spend(ROW_READ * _FETCHED_AT_ONCE)
+            chunk = cursor.fetchmany(_FETCHED_AT_ONCE)
+            results += chunk
+    finally:
+        cursor.close()
+    meter.spend(STATEMENT + ROW_READ * len(chunk))
+    return results
+
+
 @cache
 def _create_table(name: str, row: type[tuple[object, ...]], key: tuple[str, ...]) -> str:
     """Return the SQL that creates the table of these rows. Each row has its checksum beside it."""
@@ -398,13 +431,14 @@ def _create_table(name: str, row: type[tuple[object, ...]], key: tuple[str, ...]
     return f"CREATE TABLE {name} ({columns}, checksum INTEGER NOT NULL, PRIMARY KEY ({', '.join(key)})) WITHOUT ROWID"
 
 
-def _row_hash(table: str) -> Callable[[tuple[object, ...]], int]:
+def _row_hash(table: str, meter: Meter) -> Callable[[tuple[object, ...]], int]:
     """Return the hash function for the rows of a table, which only hold text, integers and bytes."""
     start = blake2b(digest_size=16, person=table.encode()[:16])
 
     def of(row: tuple[object, ...]) -> int:
-        hashed = start.copy()
-        hashed.update(_encode(row))
+        hashed, encoded = start.copy(), _encode(row)
+        meter.spend(ROW_HASHED + len(encoded) // BYTES_PER_UNIT)
+        hashed.update(encoded)
         return int.from_bytes(hashed.digest(), "little")
 
     return of

@@ -129,7 +129,7 @@ def test_lookups_and_recent_changes_follow_a_rollback(world: World) -> None:
     machine.apply(world.index + 1, [(1, entry(c.AclDeleteToken("b")))], held=True)
     with pytest.raises(Exception, match="can't read"):
         machine.apply(world.index + 1, [(1, entry(c.AclDeleteToken("a"))), (1, entry(c.KvPut("k", b""))[:3])])
-    assert changed_since(world.get(TokenRules, ResolveToken(with_changes=True)).changes, seen) is None
+    assert changed_since(world.get(TokenRules, ResolveToken(with_changes=True)).changes, seen) == {fingerprint("b")}
     assert "token a uses" in world.failed(c.AclDeletePolicy("web"), "conflict")
 
 
