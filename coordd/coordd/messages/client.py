@@ -403,13 +403,23 @@ class ServerHealth(Row, frozen=True):
     zone: str = ""
 
 
+class GroupHealth(Row, frozen=True):
+    name: str
+    leader: str
+    """The name of the Raft group's leader, or "" if it has none."""
+    voters: tuple[str, ...]
+    failure_tolerance: int
+
+
 class ClusterHealth(Wire, frozen=True, tag="hl"):
     healthy: bool
     failure_tolerance: int
-    """How many voters may fail before the cluster stops."""
+    """How many voters may fail before the cluster or one of its Raft groups stops."""
     servers: tuple[ServerHealth, ...]
     advice: tuple[str, ...] = ()
-    """Messages about the membership changes that the leader plans or is waiting for."""
+    """Messages about the membership changes that the leader plans or is waiting for, and about
+    leader moves."""
+    groups: tuple[GroupHealth, ...] = ()
 
 
 class LogRecord(Row, frozen=True):

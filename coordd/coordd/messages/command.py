@@ -41,6 +41,7 @@ from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel2
 from coordd.messages.shapes import RecordShape as _Record
 from coordd.messages.timeline import BringPast as BringPast
 from coordd.messages.timeline import NoteLeader as NoteLeader
+from coordd.messages.timeline import NoteLeaderMove as NoteLeaderMove
 from coordd.messages.versioned_fields import encode as encode
 from coordd.messages.versioned_fields import since
 from coordd.types import Index, Term
@@ -365,6 +366,7 @@ Command: TypeAlias = (
     | mirror.YieldKeys
     | mirror.CopyKeys
     | NoteLeader
+    | NoteLeaderMove
     | groups.AddGroup
     | groups.RemoveGroup
     | groups.MoveKeys

@@ -11,6 +11,7 @@ import msgspec
 
 from coordd.messages.bootstrap import BootstrapEnvelope
 from coordd.messages.levels import FIRST
+from coordd.messages.reports import ServerReport
 from coordd.types import End, Index, LogSlice, ServerId, SnapshotMeta, Term
 
 
@@ -266,6 +267,7 @@ PeerMessage: TypeAlias = (
     | AgentHeartbeats
     | BootstrapEnvelope
     | Hello
+    | ServerReport
     | SnapshotChunk
     | SnapshotCredit
     | StateDigest

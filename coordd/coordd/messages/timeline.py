@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from coordd.messages.keyspace import SetHistory
-from coordd.messages.shapes import CommandOfLevel7, CommandOfLevel9, RecordShape, Row, Wire
+from coordd.messages.shapes import CommandOfLevel7, CommandOfLevel9, CommandOfLevel12, RecordShape, Row, Wire
 from coordd.types import Index, Term
 
 MAX_ROWS = 500
@@ -21,6 +21,15 @@ class NoteLeader(CommandOfLevel7, frozen=True, tag="nl"):
     server: str
     ahead: int = 0
     """How far the leader's wall clock is ahead of the replicated time, in nanoseconds."""
+
+
+class NoteLeaderMove(CommandOfLevel12, frozen=True, tag="nlm"):
+    """Record that autopilot is about to transfer leadership, and why. The leader proposes this."""
+
+    group: str
+    """The name of the Raft group, or "" for this cluster."""
+    target: str
+    reason: str
 
 
 class Before(RecordShape, frozen=True):

@@ -15,7 +15,7 @@ from collections import defaultdict
 
 from coordd.messages.entry import NOOP_ENTRY
 from coordd.messages.peer import TimeoutNow
-from coordd.raft import membership, priority, reads, replication
+from coordd.raft import membership, reads, replication
 from coordd.raft.events import Proposed, TransferRequested
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal, Role
 from coordd.raft.quorum import agreed, has_quorum
@@ -82,9 +82,6 @@ def _housekeeping(r: Replica, leading: Leadership, now: float) -> None:
     _forget_departed(r, leading, now)
     _probe_overdue(r, leading, now)
     membership.consider_promotions(r, leading, now)
-    successor = priority.preferred(r, leading, now)
-    if successor is not None:
-        transfer(r, TransferRequested(successor), now)
 
 
 def _retry_transfer(r: Replica, now: float) -> bool:

@@ -56,9 +56,6 @@ class Progress:
     server."""
     priority: int = 0
     """The priority that the follower reported. Until then the leader's own, which is neutral."""
-    preferred_since: float | None = None
-    """Since when the follower has been a caught-up successor with a higher priority than the
-    leader."""
     end: End = (0, 0)
     """The follower's acked (term, index) as of the last heartbeat, under this leader or an earlier
     one."""

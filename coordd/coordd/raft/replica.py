@@ -86,10 +86,6 @@ class Leadership:
     """Whether `TimeoutNow` was sent in this term. It may arrive late and makes its receiver
     campaign at once, so there is no safe lease in this term any more (rule 58)."""
     uncommitted_bytes: int = 0
-    committed_before: Index = 0
-    """The commit index of an interval ago."""
-    handover_after: float = float("-inf")
-    """The earliest time for the next transfer to a higher-priority server."""
     transfer: Transfer | None = None
 
 

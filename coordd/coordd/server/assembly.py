@@ -5,6 +5,7 @@ The simulator and the tests inject fakes, and run the same code. The caller then
 runs the loop.
 """
 
+from coordd.messages.command import Command
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
@@ -39,13 +40,16 @@ class Parts:
             node,
             self.levels,
             deps.settings,
-            propose=lambda command, now: self.clients.writes.propose(command, now),
+            propose=self._propose,
         )
         self.heartbeats = HeartbeatRelay(node, deps, self.duties)
         self.log_reader = LogReader(node, deps, self.duties)
-        self.operator = Operator(node, deps, self.levels, self.log_reader)
+        self.operator = Operator(node, deps, self.levels, self.log_reader, self._propose)
         self.clients = ClientHandler(node, deps, self.operator, self.heartbeats, self.duties, self.levels)
         self.care = StateMaintenance(node, deps, snapshots=lambda: self.snapshots.indexes)
+
+    def _propose(self, command: Command, now: float) -> None:
+        self.clients.writes.propose(command, now)
 
     def _state_to_copy(self, now: float) -> tuple[str, Index]:
         self.node.commit_state(now)

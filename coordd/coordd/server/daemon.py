@@ -36,7 +36,7 @@ from coordd.server.assembly import Parts
 from coordd.server.bootstrap.driver import BootstrapDriver
 from coordd.server.deps import Deps
 from coordd.server.gateway import start_process
-from coordd.server.groups.root_link import Belonging
+from coordd.server.groups.root_link import Belonging, ParentLink
 from coordd.server.groups.settings import GroupSettings
 from coordd.server.groups.supervisor import Groups, start_server
 from coordd.server.listeners import Listeners
@@ -202,16 +202,7 @@ class Daemon:
         self._node, self._clients = parts.node, parts.clients
         self._snapshots, self._care, self._log_reader = parts.snapshots, parts.care, parts.log_reader
         self._gateway = parts.clients.gateway
-        self._groups = Groups(
-            parts.node,
-            deps,
-            wake=self._wakeup.wake,
-            start=partial(start_server, own=settings, pair=self._pair),
-            send_permissions=parts.clients.send_permissions,
-        )
-        self._belonging: Belonging | None = None
-        if isinstance(settings, GroupSettings) and self._delegated_acl is not None:
-            self._belonging = Belonging(parts.node, settings, parts.clients.writes.propose_for, self._delegated_acl)
+        self._assemble_groups(parts, deps)
         self._discovery = ServerDiscovery(parts.node, deps, self._listeners.context)
         self._handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
         self._bootstrap = BootstrapDriver(parts, deps, self._listeners, self._pair, recovered, self._discovery)
@@ -221,6 +212,22 @@ class Daemon:
         self._node.start(self._me, identity.boot, recovered, clock())
         self._damaged_at_start = bool(self._state_damage) or self._node.resync.lost
         self._links.follow_roster()
+
+    def _assemble_groups(self, parts: Parts, deps: Deps) -> None:
+        """Connect this server to its group servers, or to its parent if it is one of them."""
+        settings, operator, delegated_acl = self._settings, parts.operator, self._delegated_acl
+        self._groups = Groups(
+            parts.node,
+            deps,
+            wake=self._wakeup.wake,
+            start=partial(start_server, own=settings, pair=self._pair),
+            send_permissions=parts.clients.send_permissions,
+        )
+        operator.reports.local_groups, operator.placer.transfer_group = self._groups.statuses, self._groups.transfer
+        self._belonging: Belonging | None = None
+        if isinstance(settings, GroupSettings) and delegated_acl is not None:
+            self._belonging = Belonging(parts.node, settings, parts.clients.writes.propose_for, delegated_acl)
+            delegated_acl.on_report = ParentLink(parts.node, delegated_acl, operator.exchange_with_parent).receive
 
     def _open_recovered(self, recovered: Recovered) -> Machine:
         """Open the state, replacing a damaged one with an empty one."""

@@ -19,6 +19,7 @@ from coordd.messages.peer import (
     StateDigest,
     StateWanted,
 )
+from coordd.messages.reports import ServerReport
 from coordd.raft.events import SnapshotReceived
 from coordd.server.assembly import Parts
 from coordd.server.bootstrap.driver import BootstrapDriver
@@ -46,6 +47,7 @@ class PeerHandler:
         self._snapshots = parts.snapshots
         self._care = parts.care
         self._heartbeats = parts.heartbeats
+        self._reports = parts.operator.reports
         self._observed = deps.server_metrics
         self._store = store
         self._log = deps.log
@@ -96,6 +98,8 @@ class PeerHandler:
                 self._node.resync.wanted(message, now)
             case StateDigest():
                 self._care.heard(message, now)
+            case ServerReport():
+                self._reports.receive(message, now)
             case _:
                 self._node.receive(message, now)
 

@@ -56,6 +56,12 @@ class RaftSettings:
         minimum=50,
         maximum=60_000,
     )
+    leader_placement: str = setting(
+        "what moves leaders automatically: auto (priority, health, latency and load), only priority, or nothing (off);"
+        " the same on all servers",
+        default="auto",
+        choices=("auto", "priority", "off"),
+    )
     priority: int = setting(
         "leadership moves to a server of higher priority once it has caught up",
         default=100,

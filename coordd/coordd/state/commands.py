@@ -80,6 +80,7 @@ _ROWS = (
     ),  # frees space if its steps do
     Kind(c.RaiseFeatureLevel, levels.raise_level, INTERNAL),
     Kind(c.NoteLeader, timeline.note_leader, INTERNAL),
+    Kind(c.NoteLeaderMove, timeline.note_leader_move, INTERNAL),
     Kind(c.BringPast, timeline.import_timeline, ACL_WRITE),
     Kind(prepared_query.PutPreparedQuery, prepared_queries.put, permissions.prepared_query_put),
     Kind(

@@ -6,11 +6,10 @@ from coordd.messages.peer import Heartbeat
 from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import SESSION, accepted, heartbeat_answered
+from tests.unit.raft.builders import SESSION, accepted
 from tests.unit.raft.cluster import Cluster, sid
 
 T = RaftSettings().election_timeout
-HOLD = RaftSettings().priority_hold
 
 
 def led_by(name: str, priorities: dict[str, int], voters: str = "abc", learners: str = "") -> Cluster:
@@ -23,17 +22,6 @@ def led_by(name: str, priorities: dict[str, int], voters: str = "abc", learners:
 
 def ranks(cluster: Cluster) -> dict[str, int]:
     return {str(server.id): server.replica.rank for server in cluster.servers.values()}
-
-
-def hold(cluster: Cluster, seconds: float, **priorities: int) -> None:
-    """a leads on for a while; its peers answer its heartbeats, and nothing else happens."""
-    end = cluster.now + seconds
-    while cluster.now < end and cluster.role("a") is Role.LEADER:
-        cluster.heartbeat("a")
-        cluster.invalidate()
-        for peer, priority in priorities.items():
-            answer = heartbeat_answered(cluster, "a", peer, cluster["a"].leading.round, priority=priority)
-            cluster.receive(answer)
 
 
 # --- who campaigns ----------------------------------------------------------------------------------------------------
@@ -96,64 +84,7 @@ def test_a_new_leader_ends_what_the_old_one_said_of_ranks() -> None:
 # --- who is handed leadership -----------------------------------------------------------------------------------------
 
 
-def test_a_leader_hands_over_to_a_voter_of_higher_priority_after_a_while() -> None:
-    cluster = led_by("a", {"a": 1, "b": 5, "c": 3})
-    cluster.run(HOLD - 0.5)
-    assert cluster.role("a") is Role.LEADER
-    cluster.run(1.0)
-    assert cluster.role("b") is Role.LEADER
-    cluster.run(3 * HOLD)
-    assert cluster.role("b") is Role.LEADER
-
-
-def test_no_transfer_to_an_equal_or_lower_priority() -> None:
-    cluster = led_by("a", {"a": 3, "b": 3, "c": 1})
-    cluster.run(3 * HOLD)
-    assert cluster.role("a") is Role.LEADER
-
-
-def test_hold_time_restarts_after_silence() -> None:
-    cluster = led_by("a", {"a": 1, "b": 5})
-    hold(cluster, HOLD - 1, b=5, c=0)
-    hold(cluster, 2 * T, c=0)
-    hold(cluster, HOLD - 1, b=5, c=0)
-    assert cluster["a"].leading.transfer is None
-    hold(cluster, 1.5, b=5, c=0)
-    assert "transfer" in cluster["a"].facts
-
-
-def test_no_transfer_to_a_lagging_server_or_learner() -> None:
-    cluster = led_by("a", {"a": 1, "b": 5, "d": 9}, "abc", "d")
-    cluster.propose("a", "x")
-    cluster.invalidate(receiver="b")
-    cluster.settle()
-    hold(cluster, 2 * HOLD, b=5, c=0, d=9)
-    assert "transfer" not in cluster["a"].facts
-
-
-def test_after_an_attempt_that_failed_it_waits_for_long() -> None:
-    cluster = led_by("a", {"a": 1, "b": 5})
-    hold(cluster, HOLD + 5.5 * HOLD, b=5, c=0)
-    assert cluster["a"].facts.count("transfer") == 1
-    assert cluster["a"].facts.count("transfer failed") == 1
-    hold(cluster, HOLD, b=5, c=0)
-    assert cluster["a"].facts.count("transfer") == 2
-
-
-def test_no_attempt_while_a_change_of_membership_is_under_way() -> None:
-    cluster = led_by("a", {"a": 1, "b": 5})
-    hold(cluster, HOLD - 0.5, b=5, c=0)
-    cluster.step("a", events.ChangeRequested(events.RemoveServers((sid("c"),))))
-    hold(cluster, 1.0, b=5, c=0)
-    assert "transfer" not in cluster["a"].facts
-
-
-def test_of_several_the_highest_priority_is_chosen_also_by_hand() -> None:
-    cluster = led_by("a", {"a": 1, "b": 3, "c": 5})
-    leading = cluster["a"].leading
-    while leading.transfer is None:
-        hold(cluster, 0.05, b=3, c=5)
-    assert leading.transfer.target == sid("c")
+def test_default_transfer_target_has_the_highest_priority() -> None:
     by_hand = led_by("a", {"a": 9, "b": 3, "c": 5})
     assert by_hand.step("a", events.TransferRequested()).transfer == sid("c")
 

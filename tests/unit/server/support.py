@@ -34,6 +34,7 @@ from coordd.messages.peer import (
     StateWanted,
     VoteResponse,
 )
+from coordd.messages.reports import ServerReport
 from coordd.raft.core import Raft
 from coordd.raft.events import Bootstrapped
 from coordd.raft.output import SendSnapshot
@@ -151,11 +152,15 @@ class Wire:
         self.sent: list[RaftMessage] = []
         self.wanted: list[StateWanted] = []
         self.heartbeats: list[AgentHeartbeats] = []
+        self.reports: list[ServerReport] = []
         self.cut: set[ServerId] = set()
 
     def send(self, message: PeerMessage) -> bool:
         if isinstance(message, AgentHeartbeats):
             self.heartbeats.append(message)
+            return True
+        if isinstance(message, ServerReport):
+            self.reports.append(message)
             return True
         assert not isinstance(message, Hello | SnapshotChunk | SnapshotCredit | StateDigest)
         if message.receiver in self.cut:
@@ -168,6 +173,9 @@ class Wire:
 
     def reaches(self, server: ServerId) -> bool:
         return server not in self.cut
+
+    def connected(self, servers: list[ServerId]) -> frozenset[ServerId]:
+        return frozenset(servers) - self.cut
 
     def follow_roster(self) -> None:
         self.followed += 1

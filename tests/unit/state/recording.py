@@ -704,6 +704,11 @@ STORY += [  # from level 11 on, transactions read only readable keys within a bu
     PutPreparedQuery("q11", msgspec.structs.replace(LENDING, datacenters=("dc2",)), create=False, owner="t1"),
     PutPreparedQuery("q11", msgspec.structs.replace(LENDING, ttl="5s"), create=False, owner="t1"),
 ]
+STORY += [
+    c.NoteLeaderMove("", "beta", "alpha has a slow disk"),
+    c.NoteLeaderMove("metrics", "beta", "alpha leads 2 busy clusters, beta leads 0"),
+    c.NoteLeaderMove("", "", "without a target"),
+]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),

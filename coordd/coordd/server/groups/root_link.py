@@ -1,4 +1,4 @@
-"""The duties of a Raft group's leader toward the root cluster."""
+"""The duties of a Raft group's server toward the root cluster."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -9,7 +9,9 @@ from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.groups import BelongTo
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.levels import level_of
+from coordd.messages.reports import ClusterStatus, RootView
 from coordd.server.consensus.node import Node
+from coordd.server.groups.pipe_messages import decode_view, encode_report
 from coordd.server.groups.settings import GroupSettings
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Waiter
@@ -18,6 +20,41 @@ _PAUSE_SECONDS = 1.0
 _PROPOSAL_SECONDS = 10.0
 _HAND_OVER_SECONDS = 10.0
 """Interval between leadership transfer attempts. The other servers may be cut off too."""
+_STALE_SECONDS = 20.0
+"""How long a leader's parent may lack the root cluster's current membership."""
+
+
+class ParentLink:
+    """Answers the parent's reports, and starts the leadership transfers that they request."""
+
+    def __init__(
+        self, node: Node, delegated_acl: DelegatedAcl, exchange: Callable[[RootView, float], ClusterStatus]
+    ) -> None:
+        """`exchange` takes the parent's report, and returns this server's."""
+        self._node = node
+        self._pipe = delegated_acl.pipe
+        self._clock = delegated_acl.clock
+        self._exchange = exchange
+        self._stale_since: float | None = None
+        self._has_handed_over = False
+
+    def receive(self, frame: bytes) -> None:
+        view, now, configuration = decode_view(frame), self._clock(), self._node.configuration
+        self._pipe.send(encode_report(self._exchange(view, now)))
+        if view.transfer_to and configuration and (target := configuration.named(view.transfer_to)):
+            self._node.transfer(target.id, now)
+        self._hand_over_if_stale(view, now)
+
+    def _hand_over_if_stale(self, view: RootView, now: float) -> None:
+        """Let another server lead if this one can't follow the root cluster's membership. Each
+        server does so once per outage, because the root cluster may have no quorum at all."""
+        if now - view.current_at < _STALE_SECONDS:
+            self._stale_since, self._has_handed_over = None, False
+        elif self._stale_since is None:
+            self._stale_since = now
+        elif now - self._stale_since >= _HAND_OVER_SECONDS and self._node.ready and not self._has_handed_over:
+            self._has_handed_over = True
+            self._node.transfer(None, now)
 
 
 class Belonging:

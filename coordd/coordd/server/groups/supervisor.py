@@ -6,13 +6,15 @@
         data/                   its `data_dir`
 
 The children on all hosts discover each other and bootstrap with the group's shared secret, like any
-other cluster. The group's leader admits the children of servers added later. A child resolves
-tokens through this server (`rpc/delegated_acl.py`), and exits with it.
+other cluster. Twice a second this server sends each child the root cluster's membership, which the
+group's leader follows (`leader/group_voters.py`), and gets the group's status in return. A child
+resolves tokens through this server (`rpc/delegated_acl.py`), and exits with it.
 
 A removed group's directory is deleted only once the local state is known to have been up to date
 without that group. A lagging or lost state never causes a deletion.
 """
 
+import math
 import shutil
 from collections.abc import Callable, Collection
 from dataclasses import asdict
@@ -23,12 +25,15 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from coordd.messages.client import Reply, ReplyBody, Request
 from coordd.messages.codec import decode_request, encode_reply
+from coordd.messages.reports import ClusterStatus, RootView
 from coordd.processes.children import describe_exit, toml_lines
 from coordd.processes.file_access import exists, is_file
 from coordd.resolver.hosts import is_wildcard
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
+from coordd.server.groups.pipe_messages import decode_status, encode_report
 from coordd.server.groups.settings import DIRECTORY
+from coordd.server.rpc.delegated_acl import REPORT_MARKER
 from coordd.server.runtime.child_process import MAX_BACKOFF_SECONDS, Process, Restarts, start_child
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ServerSettings
@@ -38,12 +43,18 @@ from coordd.state.schema import GroupRow
 from coordd.storage.files import prepare_directory, write_durably
 from coordd.transport.pipe import Pipe
 from coordd.transport.security import KeyPair, key_file_text
-from coordd.types import Member
+from coordd.types import Member, server_name
 
 _LEADS, _FOLLOWS = 200, 100
 """The priorities of the server that should lead a group, and of the others."""
 _END_SECONDS = 10.0
 """How long a child may take to exit. It terminates itself after five seconds."""
+_REPORT_SECONDS, _FRESH_SECONDS = 0.5, 3.0
+"""The interval between reports to a child, and how long its reply is used."""
+_REMOVED_SECONDS = 60.0
+"""How long a removed server's last membership counts as current, so that its groups can follow."""
+_LEADERLESS_SECONDS = 10.0
+"""How long a child may lack a leader before it is restarted with newer join addresses."""
 
 
 class Plan(NamedTuple):
@@ -184,6 +195,10 @@ class _Server:
         self.started_at = 0.0
         self.kill_at: float | None = None
         """When to kill the child, if it was asked to exit."""
+        self.join_addresses: list[str] = []
+        """The setting `join` with which the child was started."""
+        self.status: ClusterStatus | None = None
+        self.reported_at = self.had_leader_at = -math.inf
 
     @property
     def runs(self) -> bool:
@@ -238,6 +253,7 @@ class Groups:
         self._followed: tuple[object, ...] = ()
         """The inputs from which the servers were last planned."""
         self._stopping = False
+        self._report_at = 0.0
 
     def turn(self) -> None:
         """Handle results from the worker thread."""
@@ -249,6 +265,9 @@ class Groups:
             if server.child is None or (pipe := server.child.pipe) not in ready:
                 continue
             for frame in pipe.receive():
+                if frame.startswith(REPORT_MARKER):
+                    self._take_status(server, decode_status(frame[1:]), now)
+                    continue
                 request = decode_request(frame)
                 self._send_permissions(request, partial(_reply, pipe, request.id), now)
             if pipe.ended:
@@ -265,6 +284,48 @@ class Groups:
             if server.child is not None and server.child.pipe.unsent:
                 server.child.pipe.flush()
             self._supervise(directory, server, now)
+        if now >= self._report_at:
+            self._report_at = now + _REPORT_SECONDS
+            for server in self.servers.values():
+                self._send_view(server, now)
+
+    def statuses(self, now: float) -> tuple[ClusterStatus, ...]:
+        """Return the status of each child that has reported recently."""
+        recent = (server for server in self.servers.values() if now - server.reported_at < _FRESH_SECONDS)
+        return tuple(server.status for server in recent if server.status is not None and server.runs)
+
+    def transfer(self, group: str, target: str, now: float) -> None:
+        """Ask this host's server of a group to transfer its leadership."""
+        for server in self.servers.values():
+            if server.plan.group.name == group:
+                self._send_view(server, now, target)
+
+    def _send_view(self, server: _Server, now: float, transfer_to: str = "") -> None:
+        replica, age = self._node.raft.replica, self._node.age(now)
+        configuration = replica.configuration_at(replica.log.commit)[1]
+        if server.child is None or server.child.pipe.unsent or configuration is None:
+            return
+        if age is not None and age < _REMOVED_SECONDS and configuration.member(replica.me) is None:
+            age = 0.0
+        names = {member.name for member in configuration.members}
+        voters = {member.name for member in configuration.members if member.voter}
+        connected = self._links.connected([member.id for member in configuration.members]) | {replica.me}
+        view = RootView(
+            tuple(sorted(voters)),
+            tuple(sorted(names - voters)),
+            tuple(sorted(names - set(map(server_name, connected)))),
+            -math.inf if age is None else now - age,
+            transfer_to,
+        )
+        server.child.pipe.send(encode_report(view))
+
+    def _take_status(self, server: _Server, status: ClusterStatus, now: float) -> None:
+        server.status, server.reported_at = status, now
+        if status.leader:
+            server.had_leader_at = now
+        is_lost = now - max(server.had_leader_at, server.started_at) >= _LEADERLESS_SECONDS
+        if is_lost and server.join_addresses != server.plan.join_addresses:
+            server.end(now)  # the servers that it knows may all have left
 
     def stop(self, now: float) -> None:
         """Ask all children to exit, because this server is shutting down."""
@@ -357,7 +418,7 @@ class Groups:
             server.starting = False
             self._lost(server, f"failed to start: {error}", now)
 
-        server.starting = True
+        server.starting, server.join_addresses = True, plan.join_addresses
         self._helper.run(partial(self._start, self._directory / directory, plan), started, failed)
 
     def _lost(self, server: _Server, reason: str, now: float) -> None:

@@ -16,6 +16,8 @@ counts toward every quorum. Once the new one has caught up, one joint-consensus 
 (`raft/membership.py`). So an empty disk never vouches for entries that the lost disk acknowledged.
 If the old s3 reappears before the swap, autopilot removes the learner. A server with a new name
 becomes a standby.
+
+A Raft group admits exactly the members of its root cluster, even one that it has removed before.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -51,6 +53,8 @@ class Membership(NamedTuple):
     servers: Sequence[Server]
     connected: Collection[ServerId]
     """Members whose keys are in use by a connection to the leader."""
+    root_members: Collection[str] | None = None
+    """In a Raft group, the names of the root cluster's members, if they are known."""
 
 
 class Decision(NamedTuple):
@@ -70,7 +74,9 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
         return Decision(has_other_data(name))
     if not cluster.admit:
         reason = "is not admitted automatically: autopilot's setting Admit is off"
-    elif here.cluster_id and all(peer.silent < SILENT_SECONDS for peer in earlier):
+    elif cluster.root_members is not None and name not in cluster.root_members:
+        return Decision(f"server {name} is not a member of the root cluster")
+    elif cluster.root_members is None and here.cluster_id and all(peer.silent < SILENT_SECONDS for peer in earlier):
         reason = "was removed from this cluster: stop it"
     elif obstacle := _obstacle(name, earlier, cluster):
         reason = f"is not admitted yet: {obstacle}"
@@ -198,8 +204,10 @@ class Admissions:
             return
         others = [member for member in members if here.member.public_key not in keys_of(member)]
         connected = {member.id for member in others if self._place_of(member, now)}
+        root = self._health.current_root(now)
+        root_members = (*root.voters, *root.non_voters) if root is not None else None
         verdict = decide_admission(
-            here, Membership(configuration.cluster_id, self._health.info.admit, servers, connected)
+            here, Membership(configuration.cluster_id, self._health.info.admit, servers, connected, root_members)
         )
         if verdict is None or verdict.request is None:
             self._refuse(name, verdict.text if verdict else "", now)

@@ -16,7 +16,8 @@ The rules are tried in order, and the first applicable change is made:
      or if the standby supports a higher feature level and no zone is lost.
 
 Rules 1, 2, 4 and 5 apply only to clusters with standbys. Each change passes the same checks as an
-operator's (`raft/membership.py`): one at a time, and only with a healthy quorum.
+operator's (`raft/membership.py`): one at a time, and only with a healthy quorum. A Raft group
+follows its root cluster instead (`group_voters.py`).
 """
 
 from collections.abc import Iterator, Sequence
@@ -78,7 +79,7 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
     standbys = [server for server in servers if server.standby and not server.joining]
     ready = [server for server in standbys if _is_stable(server, settings)]
     advice = [
-        *_withdraw(servers),
+        *withdraw(servers),
         *_replace_dead(voters, standbys, ready, stable),
         *_fill(servers, ready, settings.min_quorum),
         *_remove_voters(voters, settings),
@@ -95,7 +96,8 @@ def _is_stable(server: Server, settings: Autopilot) -> bool:
     return server.stable > 0 and server.stable * 1000 >= settings.stabilization_ms
 
 
-def _withdraw(servers: Sequence[Server]) -> Iterator[Advice]:
+def withdraw(servers: Sequence[Server]) -> Iterator[Advice]:
+    """Advise removing a server whose earlier incarnation has reappeared."""
     heard = {server.id for server in servers if server.voter and server.silent < 1}
     for server in servers:
         if server.admitted_for in heard:

@@ -14,8 +14,10 @@ from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot
 from coordd.messages.client import ClusterHealth, ServerHealth
 from coordd.messages.diagnosis import problems_of
+from coordd.messages.reports import RootView
 from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_SECONDS, Advice, Server, advise
+from coordd.server.leader.group_voters import follow_root
 from coordd.server.members.feature_levels import Levels
 from coordd.types import Index, Member, ServerId, Term
 
@@ -38,6 +40,8 @@ class HealthWatch:
     def __init__(self, node: Node, levels: Levels) -> None:
         self._node = node
         self._levels = levels
+        self.root_view: RootView | None = None
+        """In a Raft group, the parent's last report."""
         self._term: Term = 0
         self._turned_at, self._awake_since = math.inf, -math.inf
         """When `turn` was last called, and since when it has run without a long gap."""
@@ -84,6 +88,17 @@ class HealthWatch:
         member = next((member for member in self._node.members if member.id == server), None)
         return member is not None and self._seen(member, self._turned_at).contact >= _DOWN_SECONDS
 
+    def current_root(self, now: float) -> RootView | None:
+        """Return the root cluster's membership, if this is a Raft group and it is known to be current."""
+        view = self.root_view
+        return view if view is not None and now - view.current_at < _DOWN_SECONDS else None
+
+    def healthy_voters(self, now: float) -> tuple[str, ...]:
+        settings = self.info.settings
+        return tuple(
+            member.name for member in self._node.members if member.voter and self._is_healthy(member, settings, now)
+        )
+
     def report(self, now: float, numeric: Callable[[str], str] = str) -> ClusterHealth:
         """Return the health of the cluster for operators. `numeric` returns the address to show in
         place of one with a host name."""
@@ -122,6 +137,8 @@ class HealthWatch:
         servers = self.servers(now)
         if not servers:
             return [Advice(f"the leader was suspended: autopilot resumes after {REPLACED_SECONDS:.0f} s")]
+        if self.root_view is not None:
+            return follow_root(servers, self.current_root(now))
         return advise(servers, self.info.settings)
 
     def servers(self, now: float) -> list[Server]:

@@ -28,12 +28,17 @@ from coordd.errors import (
 from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.messages.archive import FollowLog
+from coordd.messages.command import Command
+from coordd.messages.reports import ClusterStatus, RootView
 from coordd.raft.events import AddServer, ChangeRequested, MoveServer, RemoveServers
 from coordd.raft.output import Accepted, LogEvent, Refusal
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.auto_join import Admissions
+from coordd.server.leader.group_voters import health_of, removal_obstacle, weakness
+from coordd.server.leader.placer import Placer, StatusSampler
+from coordd.server.leader.reports import Reports
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members import address_change
 from coordd.server.members.bootstrap_advice import next_step
@@ -74,12 +79,17 @@ class _Until:
     answer: Callable[[], wire.ReplyBody]
     lost: Callable[[], bool] = lambda: False
     """Returns whether the outcome of the change can no longer be determined."""
+    progress: Callable[[], str] = lambda: ""
+    """Returns what the request is waiting for, if that is known."""
 
 
 class Operator:
     """Handles operator requests, and carries out the leader's automatic membership changes."""
 
-    def __init__(self, node: Node, deps: Deps, levels: Levels, log: LogReader) -> None:
+    def __init__(
+        self, node: Node, deps: Deps, levels: Levels, log: LogReader, propose: Callable[[Command, float], None]
+    ) -> None:
+        """`propose` queues a command of the leader itself."""
         self._refusal: str | None = None
         """Why the leader does not admit this server, "" if it has not answered in time, or None."""
         self._asked_at = math.inf
@@ -95,6 +105,9 @@ class Operator:
         self.overview = Overview(node, deps, levels, log)
         self._health = HealthWatch(node, levels)
         self.admissions = Admissions(node, self._health, deps.links.address_of, self._admit)
+        self.reports = Reports(node, deps)
+        self._sampler = StatusSampler(node, self._health)
+        self.placer = Placer(node, deps, self.reports, self._sampler, propose)
         self._adding: list[_Adding] = []
         self._until: list[_Until] = []
         self.bootstrap_asked = deps.settings.bootstrap
@@ -129,13 +142,30 @@ class Operator:
                 self._log.follow(body, waiter, self._links.cluster_id)
             case wire.HealthRequest():
                 self.must_lead()
-                report = self._health.report(now, self.overview.numeric)
-                return msgspec.structs.replace(
-                    report, advice=(*report.advice, *self.overview.lost_names(), *self.admissions.reasons)
-                )
+                return self._cluster_health(now)
             case _:
                 raise InvalidError("not an operator request")
         return None
+
+    def _cluster_health(self, now: float) -> wire.ClusterHealth:
+        """Return the health of the servers, with the failure tolerance of the weakest Raft group."""
+        root = self._health.report(now, self.overview.numeric)
+        voters = [server_name(server.id) for server in root.servers if server.voter]
+        healthy = self._health.healthy_voters(now)
+        groups = tuple(health_of(status, healthy) for status in self.reports.groups(now))
+        weak = [text for group in groups if (text := weakness(group, voters, root.failure_tolerance))]
+        return wire.ClusterHealth(
+            root.healthy and not weak,
+            min([root.failure_tolerance, *(group.failure_tolerance for group in groups)]),
+            root.servers,
+            (*root.advice, *weak, *self.overview.lost_names(), *self.admissions.reasons, *self.placer.advice(now)),
+            groups,
+        )
+
+    def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
+        """In a Raft group, take the root cluster's membership and return the group's status."""
+        self._health.root_view = view
+        return self._sampler.sample(self._deps.settings.cluster_name, now)
 
     def _bootstrap(self, waiter: Waiter) -> None:
         if self._node.configuration is not None:
@@ -228,14 +258,46 @@ class Operator:
 
     def _remove(self, request: wire.RemoveServersRequest, waiter: Waiter, now: float) -> None:
         self.must_lead()
+        if self._has_followed_removal(request.servers):
+            self._answers.answer(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
+            return
         servers = tuple(map(self._find, request.servers))
+        staying = [member for member in self._node.members if member.voter and member.id not in servers]
+        names = set(map(server_name, servers)) - {member.name for member in staying}
+        reachable = [member.name for member in staying if not self._health.is_down(member.id)]
+        if not request.force and (obstacle := removal_obstacle(self.reports.groups(now), names, reachable)):
+            raise BusyError(obstacle)
         self._begin(self._node.change(ChangeRequested(RemoveServers(servers), request.force), now))
 
         def gone() -> bool:
             configuration = self._committed()
             return configuration is not None and not any(map(configuration.member, servers))
 
-        self._until.append(_Until(waiter, gone, lambda: wire.Ok(0, f"removed: {', '.join(servers)}"), self._lost()))
+        def lagging_group() -> str:
+            """Describe a running group in which the servers still vote, since they must not stop yet."""
+            for group in self.reports.groups(self._deps.clock()) if gone() and not request.force else ():
+                if group.leader and (voters := ", ".join(sorted(names.intersection(group.voters)))):
+                    return f"keep {voters} running until group {group.group} has followed: see `coordctl group list`"
+            return ""
+
+        lost, answer = self._lost(), wire.Ok(0, f"removed: {', '.join(servers)}")
+        self._until.append(
+            _Until(
+                waiter,
+                lambda: gone() and not lagging_group(),
+                lambda: answer,
+                lambda: lost() and not gone(),
+                lagging_group,
+            )
+        )
+
+    def _has_followed_removal(self, names: tuple[str, ...]) -> bool:
+        """Return whether this is a Raft group, and these servers have left both it and the root cluster."""
+        root = self._health.root_view
+        if root is None or not names:
+            return False
+        members = {*root.voters, *root.non_voters, *(member.name for member in self._node.members)}
+        return members.isdisjoint(server_name(ServerId(name)) for name in names)
 
     def _move(self, request: wire.MoveServerRequest, waiter: Waiter, now: float) -> None:
         self.must_lead()
@@ -296,6 +358,8 @@ class Operator:
         chosen = self._node.transfer(target, now)
         if isinstance(chosen, Refusal):
             raise refusal_error(chosen)
+        if self._deps.delegated_acl is None:
+            self.placer.record_manual_transfer(server_name(chosen), now)
         term = self._node.raft.replica.term
 
         def ended() -> bool:
@@ -349,6 +413,9 @@ class Operator:
         self._health.turn(now)
         self.overview.turn(now)
         self._change_automatically(now)
+        if self._deps.delegated_acl is None:  # the root cluster also places the leaders of its groups
+            self.reports.tick(now)
+            self.placer.tick(now)
         self.admissions.turn(now)
         if self._roster.vouched:
             self._asked_at = min(self._asked_at, now)
@@ -372,10 +439,8 @@ class Operator:
                 text = "leadership was lost before the change was known to be committed: check the list of servers"
                 self._answers.answer(until.waiter, error_body(OutcomeUnknownError(text)))
             elif until.waiter.deadline <= now:
-                self._answers.answer(
-                    until.waiter,
-                    error_body(OutcomeUnknownError("not finished in time: the change is still in progress")),
-                )
+                text = f"not finished in time: {until.progress() or 'the change is still in progress'}"
+                self._answers.answer(until.waiter, error_body(OutcomeUnknownError(text)))
             else:
                 still.append(until)
         self._until = still

@@ -29,6 +29,8 @@ from coordd.messages.query import ResolveToken, TokenRules
 from coordd.quotas import Caller, Quota, Share
 from coordd.transport.pipe import Pipe
 
+REPORT_MARKER = b"\xc1"
+"""Starts the pipe's frames that are not lookups (`groups/pipe_messages.py`). MessagePack never uses this byte."""
 KEPT_SECONDS = 5.0
 _RENEWED_AFTER_SECONDS = KEPT_SECONDS / 2
 _FAILED_LOOKUP_SECONDS = 0.5
@@ -73,6 +75,8 @@ class DelegatedAcl:
     def __init__(self, pipe: Pipe, clock: Callable[[], float]) -> None:
         """Initialize. `pipe` is connected to the root cluster's server."""
         self.pipe = pipe
+        self.on_report: Callable[[bytes], None] = lambda frame: None
+        """Called with each of the parent's reports."""
         self.is_sure = False
         """Whether a denial is final. True only while resuming requests that waited for a
         linearizable lookup."""
@@ -144,6 +148,9 @@ class DelegatedAcl:
     def take_in(self) -> None:
         """Handle the parent's replies. Call this when the pipe is readable."""
         for frame in self.pipe.receive():
+            if frame.startswith(REPORT_MARKER):
+                self.on_report(frame[1:])
+                continue
             reply = decode_reply(frame)
             if (in_flight := self._under_way.pop(reply.id, None)) is not None:
                 self._answered(*in_flight, reply.body)

@@ -24,7 +24,15 @@ from msgspec.structs import replace
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Done
 from coordd.messages.keyspace import prefix_end
-from coordd.messages.timeline import MAX_ROWS, BringPast, ListTimeline, NoteLeader, Timeline, TimelineEvent
+from coordd.messages.timeline import (
+    MAX_ROWS,
+    BringPast,
+    ListTimeline,
+    NoteLeader,
+    NoteLeaderMove,
+    Timeline,
+    TimelineEvent,
+)
 from coordd.state.events import wall_clock
 from coordd.state.file.tables import SqlValue
 from coordd.state.keys import mvcc
@@ -87,6 +95,13 @@ def note_leader(rows: Rows, command: NoteLeader) -> Done:
     if not rows.clock.column("1", "WHERE term = ? LIMIT 1", (command.term,)):
         note(rows, "server", command.server, "leads", text=f"term {command.term}")
     wall_clock.note(rows, command.term, command.ahead)
+    return Done(rows.index)
+
+
+def note_leader_move(rows: Rows, command: NoteLeaderMove) -> Done:
+    check_name("server", command.target)
+    text = f"group {command.group}: {command.reason}" if command.group else command.reason
+    note(rows, "server", command.target, "chosen to lead", text=text)
     return Done(rows.index)
 
 

@@ -49,7 +49,6 @@ DUE = (
     "heartbeat_due",
     "housekeeping_due",
     "commit_notice_due",
-    "handover_after",
     "lease_until",
     "deadline",
 )
@@ -129,7 +128,6 @@ def _limits(settings: RaftSettings) -> dict[str, tuple[float, ...]]:
         "contact": (timeout,),
         "catch_up_since": (timeout,),
         "departing_since": (settings.departing_timeout,),
-        "preferred_since": (settings.priority_hold,),
         "round_sent": (settings.lease_duration * promise / timeout,),
     }
 

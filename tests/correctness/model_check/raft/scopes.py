@@ -210,7 +210,7 @@ SCOPES = {
 """votes: elections alone. log: entries, commits and new leaders. disk: the same with late writes.
 pieces: entries of earlier terms, sent one by one. reads: a read index, asked of any server. several: reads
 at the same time. lease: reads under a lease while time passes. clocks: the same with a leader whose clock
-is slow. transfer: leadership is handed over. priorities: it goes to b by itself. remove: one or two servers
+is slow. transfer: leadership is handed over. priorities: b campaigns first. remove: one or two servers
 leave. add: a server joins and is promoted. replace: a standby takes the place of a voter under a lease.
 snapshot: logs are cut while c lags behind. forget: a disk loses an entry that it had acknowledged. state: a
 server loses its state, but not its log. five: five voters."""

@@ -107,7 +107,7 @@ class World:
         self._views: dict[int, View] = {}
         self._messages: dict[int, RaftMessage] = {}
         settings = RaftSettings(
-            min_inflight_messages=64, departing_timeout=0.3, max_append_entries=scope.append_entries, priority_hold=0.1
+            min_inflight_messages=64, departing_timeout=0.3, max_append_entries=scope.append_entries
         )
         self._room = _Room(scope.voters, settings=settings, priorities=scope.priorities)
         scope.begin(self._room)

@@ -32,6 +32,8 @@ class Options:
     """The servers found their cluster themselves, under faults (`bootstrap.py`)."""
     admit: bool = False
     """Disks are emptied, and their servers taken in anew (`emptied.py`)."""
+    reports: bool = False
+    """Servers exchange status reports, so that leaders are placed by health and latency too."""
 
 
 @dataclass(frozen=True)

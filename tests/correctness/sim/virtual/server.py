@@ -17,6 +17,7 @@ from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.client import ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_peer, encode_peer, encode_request
 from coordd.messages.peer import Hello, Message, PeerMessage, SnapshotChunk, SnapshotCredit, StateDigest, StateWanted
+from coordd.messages.reports import ServerReport
 from coordd.processes.log_output import Log
 from coordd.raft.core import Raft
 from coordd.raft.events import Bootstrapped, Event, ReadRequested, SnapshotReceived, SnapshotSent
@@ -591,6 +592,9 @@ class Server:
         self.care.tick(now)
         if self.around.options.admit:
             self._operator.turn(now)
+        else:
+            self._operator.reports.tick(now)
+            self._operator.placer.tick(now)
 
     def greeted(self, here: JoinRequest, hello: Hello) -> None:
         """A server says that it hears no leader, and says hello if this one has asked for it."""
@@ -620,6 +624,9 @@ class Server:
         self._api.handle(asked.client.encode(), encode_request(asked.request), self.now())
 
     def _receive(self, message: PeerMessage) -> None:
+        if isinstance(message, ServerReport):
+            self._operator.reports.receive(message, self.now())
+            return
         assert isinstance(message, Message | SnapshotChunk | SnapshotCredit | StateWanted | StateDigest)
         if message.receiver != self.id:
             return
@@ -669,6 +676,8 @@ class Server:
     def send(self, message: PeerMessage) -> bool:
         """As all that follows up to `answer`, a method of `PeerLinks`."""
         around = self.around
+        if isinstance(message, ServerReport):
+            return around.options.reports and around.network.send(self.name, server_name(message.receiver), message)
         assert isinstance(message, Message | SnapshotChunk | SnapshotCredit | StateWanted | StateDigest)
         around.say(self.name, "send", message)
         around.invariants.sending(self.id, message)

@@ -61,7 +61,7 @@ from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, WantedLock
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
-from coordd.messages.timeline import BringPast, ListTimeline, NoteLeader
+from coordd.messages.timeline import BringPast, ListTimeline, NoteLeader, NoteLeaderMove
 from coordd.messages.usage import GetUsage
 from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.writes import RESET_FILE
@@ -208,6 +208,7 @@ COMMANDS: dict[type, c.Command] = {
         mirror.YieldKeys("other/", "dc2", 1, "x", "x:0"),
         mirror.CopyKeys("other/", "dc2"),
         NoteLeader(1, "s1"),
+        NoteLeaderMove("", "s2", "s1 has a slow disk"),
         BringPast(1),
         groups.AddGroup("metrics", "dc1", "a secret of the group"),
         groups.RemoveGroup("metrics"),
@@ -226,6 +227,7 @@ INTERNAL = {
     acl.AclExpireTokens,
     mirror.CopyKeys,
     NoteLeader,
+    NoteLeaderMove,
     groups.BelongTo,
     groups.EndMove,
 }
