@@ -7,11 +7,13 @@ edge-triggered descriptors.
 """
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 
 from coordd.client.core import ClientCore
+from coordd.client.exchange import Send
 from coordd.client.groups import CoreWithGroups
 from coordd.client.settings import IPC
 from coordd.errors import CoorddError
@@ -85,16 +87,25 @@ class Links:
         for _ in range(_ROUNDS):
             self._follow(now)
             more = self._take_in(now)
-            for send in self._core.take_sends(now):
-                more = True
-                target = self._links.get(send.server)
-                if target is not None:
-                    target.quiet = False
-                if target is None or not target.connection.send(send.frame):
-                    self._core.not_sent(send.request, now)
-            if not more:
+            if sends := self._core.take_sends(now):
+                self._send(sends, now)
+            elif not more:
                 return False
         return True
+
+    def _send(self, sends: list[Send], now: float) -> None:
+        """Pass each server's requests to its connection together, so that they can share a frame."""
+        by_server: defaultdict[str, list[Send]] = defaultdict(list)
+        for send in sends:
+            by_server[send.server].append(send)
+        for server, batch in by_server.items():
+            refused = batch
+            if (link := self._links.get(server)) is not None:
+                link.quiet = False
+                positions = link.connection.send_all([send.frame for send in batch])
+                refused = [batch[position] for position in positions]
+            for send in refused:
+                self._core.not_sent(send.request, now)
 
     @property
     def next_deadline(self) -> float | None:

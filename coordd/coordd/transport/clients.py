@@ -11,8 +11,8 @@ On the network both sides use CURVE. Any client key is accepted, because a clien
 from its ACL token. A Unix socket (`ipc://`) has no CURVE: its file has mode 0600, so only its owner
 can connect.
 
-A message is a single frame. Nothing is queued for a disconnected party, and `send` returns whether
-the message was sent.
+A message is a single frame, or part of a batch (`batches.py`). Receivers get single messages either
+way. Nothing is queued for a disconnected party, and `send` returns whether the message was sent.
 
 A `Connection` is used once. It retries until it is up, and once lost it stays lost, so that callers
 waiting for a reply notice. Open a new one to reconnect.
@@ -24,12 +24,14 @@ import socket as network
 import stat
 from collections import deque
 from collections.abc import Iterator
+from itertools import repeat
 from pathlib import Path
 
 import zmq
 
 from coordd.errors import ConfigError, InUseError, TransportError
 from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_FRAME_BYTES
+from coordd.transport import batches
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.security import Gate, KeyPair, secure_client
 from coordd.transport.sockets import (
@@ -73,6 +75,9 @@ _FIRST_PART = zmq.NOBLOCK | zmq.SNDMORE
 _LARGE_BYTES = 16 * 1024
 """Only frames from this size on are counted by their bytes."""
 _MAX_UNREAD_BYTES = 16 * 1024 * 1024
+_MAX_BATCHING = 4096
+"""Connections that are remembered to read batches. A forgotten one gets single replies until it
+sends its next batch."""
 
 
 class ClientSocket:
@@ -93,7 +98,14 @@ class ClientSocket:
         """See `poller.Receiver`."""
         self._unread = _Unread() if unread_bounded else None
         self._last: zmq.Frame | None = None
-        """The last message that was received."""
+        """The last frame that was received."""
+        self.buffered: deque[tuple[bytes, bytes]] = deque()
+        """The rest of the last batch, as (connection, message)."""
+        self._batching: set[bytes] = set()
+        self.unsent: dict[bytes, list[bytes]] = {}
+        """Messages that wait for `flush`, by connection."""
+        self.undelivered = 0
+        """Number of outgoing messages that `send_soon` accepted and that were then dropped."""
 
     @classmethod
     def on_network(cls, context: Context, pair: KeyPair, bind_address: str, gate: Gate) -> "ClientSocket":
@@ -132,22 +144,43 @@ class ClientSocket:
 
     def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield the same messages one by one. Unconsumed messages stay in the socket, and a
-        `Poller` reports them again."""
-        size = 0
+        `Poller` reports them again. The limits count the messages inside a batch."""
+        size, buffered = 0, self.buffered
         self.drained = False
         for count in range(max_messages):
-            if (count == 1 and self._incoming.drained()) or (message := self._incoming.receive()) is None:
+            if buffered:
+                connection, data = buffered.popleft()
+            elif (count == 1 and self._incoming.drained()) or (message := self._incoming.receive()) is None:
                 self.drained = True
                 break
-            data = message[1].bytes
+            else:
+                connection, self._last = message
+                data = self._last.bytes
+                if data[:1] == batches.MARK:
+                    self._unpack(connection, data)
+                    if not buffered:
+                        continue
+                    _, data = buffered.popleft()
             if not data:
-                self.dropped += bool(message[0])
+                self.dropped += bool(connection)
                 continue
-            self._last = message[1]
-            yield message[0], data
+            yield connection, data
             size += len(data)
             if size >= max_bytes:
                 break
+
+    def _unpack(self, connection: bytes, frame: bytes) -> None:
+        messages = batches.unpack(frame)
+        if messages is None:
+            self.dropped += 1
+            return
+        if len(self._batching) >= _MAX_BATCHING:
+            self._batching.clear()
+        self._batching.add(connection)
+        if messages:
+            self.buffered.extend(zip(repeat(connection), messages))
+        else:
+            self.send(connection, batches.OFFER)
 
     def sender(self) -> str:
         """Return the host from which the last message came, or "" for a local socket."""
@@ -159,6 +192,8 @@ class ClientSocket:
     def send(self, connection: bytes, frame: bytes) -> bool:
         """Send a message. Returns False if it was dropped, because the client is gone or reads too
         slowly. A small frame may still be sent when a large one is refused."""
+        if connection in self.unsent:
+            self._send_batches(connection, self.unsent.pop(connection))
         unread = self._unread if len(frame) >= _LARGE_BYTES else None
         if unread is not None and not unread.has_capacity(connection):
             return False
@@ -174,6 +209,29 @@ class ClientSocket:
         if unread is not None and tracked is not None:
             unread.sent(connection, tracked)
         return True
+
+    def send_soon(self, connection: bytes, frame: bytes) -> bool:
+        """Like `send`, but a small message may wait for `flush`, to share a frame with others. The
+        order of a connection's messages is kept.
+
+        If such a message is dropped, only `undelivered` shows it. So use this for replies that the
+        client requests again after a timeout, and `send` for pushed messages.
+        """
+        if connection not in self._batching or len(frame) > batches.MAX_BYTES:
+            return self.send(connection, frame)
+        self.unsent.setdefault(connection, []).append(frame)
+        return True
+
+    def flush(self) -> None:
+        """Send the messages that `send_soon` has kept."""
+        unsent, self.unsent = self.unsent, {}
+        for connection, messages in unsent.items():
+            self._send_batches(connection, messages)
+
+    def _send_batches(self, connection: bytes, messages: list[bytes]) -> None:
+        for batch in batches.split(messages):
+            if not self.send(connection, batches.pack(batch)):
+                self.undelivered += len(batch)
 
     def is_connected(self, connection: bytes) -> bool:
         """Return whether the client is still connected, by sending what every `Connection` drops: a
@@ -256,6 +314,8 @@ class Connection:
             dealer.close()
             raise TransportError(f"no socket can be opened: {error.strerror}") from error
         self._was_up = False
+        self._offered = self._accepted = False
+        """Whether batches were offered to the other side, and whether it has accepted them."""
         self.lost = self.rejected = False
         try:
             dealer.connect(target)
@@ -316,13 +376,34 @@ class Connection:
             return False
         return True
 
+    def send_all(self, messages: list[bytes]) -> list[int]:
+        """Send messages in order, in batches if the other side reads them. Return the positions of
+        the messages that were not sent."""
+        if len(messages) > 1 and not self._offered:
+            self._offered = self.send(batches.OFFER)
+        if len(messages) == 1 or not self._accepted:
+            return [position for position, message in enumerate(messages) if not self.send(message)]
+        refused: list[int] = []
+        first = 0
+        for batch in batches.split(messages):
+            if not self.send(batches.pack(batch)):
+                refused += range(first, first + len(batch))
+            first += len(batch)
+        return refused
+
     def receive(self, max_messages: int) -> list[bytes]:
-        """Return up to `max_messages` waiting messages. Multipart messages are dropped."""
+        """Return up to `max_messages` waiting messages, plus the rest of the last batch. Multipart
+        messages and malformed batches are dropped."""
         received: list[bytes] = []
         while len(received) < max_messages and readable(self._dealer):
             frame = self._dealer.recv(zmq.NOBLOCK, copy=False)
             if not frame.more:
-                received.append(frame.bytes)
+                data = frame.bytes
+                if data[:1] != batches.MARK:
+                    received.append(data)
+                elif (messages := batches.unpack(data)) is not None:
+                    self._accepted = True
+                    received += messages
             while frame.more:
                 frame = self._dealer.recv(zmq.NOBLOCK, copy=False)
         return received

@@ -68,6 +68,7 @@ class PeerSockets:
         """The last small message of each sender, which carries its address."""
         self.drained = False
         """See `poller.Receiver`."""
+        self.buffered = ()
         self.dropped = 0
         """Number of incoming messages that were malformed, or had no authenticated and accepted
         sender."""

@@ -14,6 +14,7 @@ Then no wake-up is lost, however many are coalesced.
 import math
 import os
 import select
+from collections.abc import Sized
 from typing import Protocol, TypeAlias, runtime_checkable
 
 import zmq
@@ -39,6 +40,10 @@ class Receiver(Protocol):
     drained: bool
     """Whether the owner has found the socket empty and has not used it since. The poller clears
     this when it reports the socket, and so reports it again until everything was received."""
+
+    @property
+    def buffered(self) -> Sized:
+        """Messages that were taken from the socket, but not consumed yet."""
 
 
 Source: TypeAlias = Pollable | int
@@ -122,7 +127,7 @@ class Poller:
         """
         ready: set[Source] = set()
         for descriptor, (receiver, socket) in self._sockets.items():
-            if not receiver.drained and readable(socket):
+            if not receiver.drained and (receiver.buffered or readable(socket)):
                 ready.add(self._sources[descriptor])
         if ready:
             timeout = 0.0

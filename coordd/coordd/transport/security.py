@@ -275,3 +275,4 @@ class Gate:
 class _Zap:
     poll_target: Socket
     drained: bool = False
+    buffered: tuple[()] = ()

@@ -122,6 +122,8 @@ class Socket:
         self.frames.append(frame)
         return True
 
+    send_soon = send
+
 
 def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
     socket = Socket()
