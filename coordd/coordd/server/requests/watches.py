@@ -17,7 +17,7 @@ programs on its host. A subscription expires after `idle` seconds without a keep
 can cancel a blocking read. Both are dropped when their connection is lost.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from coordd.access.authorizer import Authorizer
@@ -35,6 +35,8 @@ from coordd.types import Index
 
 _MAX_CREDIT = 64
 """Maximum views in flight per subscription."""
+_MANY_TOPICS = 2_000
+"""If more topics change at once, they are not matched to prefixes: all watches of prefixes wake."""
 _SELDOM_SECONDS = 1.0
 _SILENT_SECONDS = 12.0
 """Clients send a keepalive every 10 seconds."""
@@ -130,6 +132,8 @@ class Watches:
         """Number of watches for each length of a watched key prefix. Only these lengths have to be
         tried when a key changes."""
         self._blocked: Waits[BlockedRead] = Waits()
+        self._timeouts: dict[int, dict[BlockedRead, None]] = {}
+        """The blocking reads by the second in which they time out."""
         self._clients: dict[bytes, _Client] = {}
         self._later: dict[Watch, None] = {}
         """Woken watches of the timeline. They are due at `_later_at`."""
@@ -149,6 +153,7 @@ class Watches:
         topics = (*self._topics_of(read.query), token_topic(token))
         blocked = BlockedRead(waiter, token, read, topics, until, standing, _is_seldom(read))
         self._add(blocked)
+        self._timeouts.setdefault(int(until), {})[blocked] = None
         if (earlier := self._blocked.add(waiter, blocked)) is not None:
             self._remove(earlier)
         return blocked
@@ -267,6 +272,10 @@ class Watches:
         self.due.discard(watch)
         if isinstance(watch, Subscription):
             self.throttled.discard(watch)
+        else:
+            del self._timeouts[int(watch.until)][watch]
+            if not self._timeouts[int(watch.until)]:
+                del self._timeouts[int(watch.until)]
         self._later.pop(watch, None)
         for topic in watch.topics:
             watches = self._by_topic[topic]
@@ -280,28 +289,32 @@ class Watches:
 
     # --- waking -------------------------------------------------------------------------------------------------------
 
-    def changed(self, topics: Iterable[Topic]) -> None:
+    def changed(self, topics: Collection[Topic]) -> None:
         """Wake the watches of changed topics, or all watches if all tokens or the shard map
         changed."""
         if not self.quota.taken:
             return
-        for topic in topics:
-            if topic in (ALL_TOKENS, ("groups",)):
-                self.wake_all()
-                return
-            for watched in self._watched(topic):
-                for watch in self._by_topic.get(watched, ()):
-                    if watch.seldom and topic[0] != TOKEN:
-                        self._later[watch] = None
-                    else:
-                        self.wake(watch)
+        if ALL_TOKENS in topics or ("groups",) in topics:
+            self.wake_all()
+            return
+        # Sorted, so that a simulation does not depend on the hash seed.
+        for topic in sorted(self._by_topic.keys() & self._watched(topics)):
+            for watch in self._by_topic[topic]:
+                if watch.seldom and topic[0] != TOKEN:
+                    self._later[watch] = None
+                else:
+                    self.wake(watch)
 
-    def _watched(self, topic: Topic) -> Iterator[Topic]:
-        yield topic
-        if topic[0] == KV:
-            for length in self._prefix_lengths:
-                if length <= len(topic[1]):
-                    yield (KV_PREFIX, topic[1][:length])
+    def _watched(self, topics: Collection[Topic]) -> Iterable[Topic]:
+        """Return the topics whose watches these changes may concern."""
+        if len(topics) > _MANY_TOPICS:
+            changed = topics if isinstance(topics, set) else set(topics)
+            return [topic for topic in self._by_topic if topic[0] == KV_PREFIX or topic in changed]
+        if not self._prefix_lengths:
+            return topics
+        keys = [topic[1] for topic in topics if topic[0] == KV]
+        prefixes = (key[:length] for key in keys for length in self._prefix_lengths if length <= len(key))
+        return [*topics, *((KV_PREFIX, prefix) for prefix in dict.fromkeys(prefixes))]
 
     def wake_all(self) -> None:
         for watches in list(self._by_topic.values()):
@@ -329,9 +342,10 @@ class Watches:
 
     def tick(self, now: float) -> None:
         """Wake blocking reads that have timed out, and expire the subscriptions of idle clients."""
-        for blocked in self._blocked:
-            if blocked.until <= now:
-                self.make_due(blocked)
+        for second in [second for second in self._timeouts if second <= now]:
+            for blocked in self._timeouts[second]:
+                if blocked.until <= now:
+                    self.make_due(blocked)
         if self._later and self._later_at <= now:
             later, self._later = self._later, {}
             self._later_at = now + _SELDOM_SECONDS

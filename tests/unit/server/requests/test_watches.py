@@ -83,6 +83,13 @@ def test_key_wakes_the_watchers_of_its_prefixes(w: Watches, prefix: str, woken: 
     assert due(w) == ([1] if woken else [])
 
 
+def test_very_many_changes_wake_their_watches_and_all_prefixes(w: Watches) -> None:
+    for request, query in enumerate((KvGet("a/7"), KvGet("b"), KvList("a/"), KvList("c/"), ListNodes())):
+        block(w, request, query)
+    w.changed({("kv", f"a/{number}") for number in range(3_000)})
+    assert due(w) == [0, 2, 3]
+
+
 def test_prefixes_are_found_while_any_watch_of_their_length_is_left(w: Watches) -> None:
     block(w, 1, KvList("aa"))
     subscribe(w, 2, KvList("bb"))
