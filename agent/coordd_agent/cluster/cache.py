@@ -17,8 +17,6 @@ from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping
 from functools import partial
 
-import msgspec
-
 from coordd.backoff import Backoff
 from coordd.errors import DeniedError
 from coordd.messages.client import ServerInfo, View
@@ -26,7 +24,7 @@ from coordd.messages.query import Coordinates, ListCoordinates, QueryResult
 from coordd_agent.access.authorizers import HELD_S
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import AnyQuery, follow
-from coordd_agent.cluster.subscriptions import StartTask, is_empty
+from coordd_agent.cluster.subscriptions import StartTask, encoded_size, is_empty, size_after
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.settings import CacheSettings
 
@@ -35,8 +33,6 @@ log = logging.getLogger(__name__)
 RETRY_S, MAX_RETRY_S = 0.5, 15.0
 COORDINATES_INTERVAL_S = 30.0
 """How often the coordinates of all nodes are fetched. They change all the time, but only a little."""
-
-_size = msgspec.msgpack.Encoder()
 
 
 class _Entry:
@@ -101,6 +97,10 @@ class Cache:
         self._use(entry)
         return entry.value if self.fresh() else None
 
+    def __contains__(self, query: AnyQuery) -> bool:
+        """Return whether the cache has a non-empty result, without counting that as a use."""
+        return query in self._present
+
     def of_this_host(self, query: AnyQuery) -> QueryResult | None:
         """Return what this host itself knows, if no server can be reached."""
         return None if self._cluster.connected else self._own(query)
@@ -133,7 +133,7 @@ class Cache:
         for query, value in reversed(list(results.items())):
             if query not in self._present and not is_empty(value):
                 entry = self._present[query] = _Entry(query)
-                entry.value, entry.size, entry.received_at = value, len(_size.encode(value)), self._contact_at
+                entry.value, entry.size, entry.received_at = value, encoded_size(value), self._contact_at
                 self.bytes += entry.size
                 entry.settled.set()
                 entry.task = self._start_task(self._follow(entry))
@@ -233,10 +233,11 @@ class Cache:
         entry.received_at = time.monotonic()
         self.contact(entry.received_at)
         self.denied, entry.refused_at = False, None
+        # An equal result replaces the old one too: the next result will share its entries.
+        self.bytes -= entry.size
+        entry.value, entry.size = view.value, size_after(entry.size, entry.value, view.value)
+        self.bytes += entry.size
         if changed:
-            self.bytes -= entry.size
-            entry.value, entry.size = view.value, len(_size.encode(view.value))
-            self.bytes += entry.size
             source, target = (self._present, self._absent) if entry.absent else (self._absent, self._present)
             if source.pop(entry.query, None) is not None:
                 target[entry.query] = entry

@@ -153,7 +153,8 @@ class LastKnown:
 
 
 def _limited(views: Iterable[tuple[AnyQuery, QueryResult]]) -> Iterator[bytes]:
-    """Encode the views one by one, so that the event loop can run in between, up to the limit."""
+    """Encode the views one by one, so that the event loop can run in between. Skip those that
+    exceed the limit, so that one large service does not displace all others."""
     size = 0
     for query, value in views:
         if not isinstance(query, ServiceHealth | NodeCatalog | ListServices | ListNodes):
@@ -163,10 +164,9 @@ def _limited(views: Iterable[tuple[AnyQuery, QueryResult]]) -> Iterator[bytes]:
         if not isinstance(value, Health | Catalog | ServiceNames | Nodes):
             continue
         encoded = msgspec.json.encode(_View(query, _for_dns(value)))
-        size += len(encoded)
-        if size > MAX_BYTES:
-            return
-        yield encoded
+        if size + len(encoded) <= MAX_BYTES:
+            size += len(encoded)
+            yield encoded
 
 
 def _for_dns(value: Health | Catalog | ServiceNames | Nodes) -> Health | Catalog | ServiceNames | Nodes:

@@ -2,17 +2,21 @@
 
 A client sees one continuous stream of results with its own ordering and flow-control credits, even
 if the agent moves the subscription to another server. A subscription ends when its client
-disconnects.
+disconnects. A client that asks for deltas gets the differences between the agent's results.
 """
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
 from coordd.backoff import time_to_work
+from coordd.client.deltas import split_changes
 from coordd.errors import BusyError, CoorddError, NotFoundError, RequestError
 from coordd.messages.client import Credit, Error, Ok, ReplyBody, Subscribe, Unsubscribe, View
+from coordd.messages.query import QueryResult
+from coordd.messages.stream import Delta, has_deltas
 from coordd.quotas import Share
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
 from coordd_agent.internal_errors import to_client_error
@@ -46,6 +50,11 @@ class _Relayed:
         self._send = send
         self._credit = min(body.credit, _MAX_CREDIT)
         self._sent = 0
+        """The index of the last view, or the sequence number of the last delta."""
+        self._has_deltas = body.deltas and has_deltas(body.query)
+        self._deltas: deque[Delta] = deque()
+        """The unsent deltas that lead to the result `_value`."""
+        self._value: QueryResult | None = None
         self._held: View | Error | None = None
         """The latest result or the final error, while it waits for credit or buffer space."""
         self.error_sent = asyncio.Event()
@@ -68,15 +77,37 @@ class _Relayed:
         """Send the pending reply. If the buffer is full, it waits for the client's next credit or
         keepalive."""
         match self._held:
+            case View() | None if self._has_deltas:
+                self._flush_deltas()
             case View() as view if self._credit > 0:
                 if self._send(View(self._number, view.index, self._sent, view.value, view.filtered)):
                     self._held = None
                     self._credit -= 1
                     self._sent = view.index
             case Error() as error:
+                self._deltas.clear()
                 if self._send(error):
                     self._held = None
                     self.error_sent.set()
+
+    def _flush_deltas(self) -> None:
+        while self._credit > 0:
+            if not self._deltas and isinstance(view := self._held, View):
+                self._held = None
+                self._queue_deltas(view)
+            if not (self._deltas and self._send(self._deltas[0])):
+                return
+            self._sent = self._deltas.popleft().sequence
+            self._credit -= 1
+
+    def _queue_deltas(self, view: View) -> None:
+        parts = split_changes(self._value, view.value)
+        for number, (value, removed) in enumerate(parts, 1):
+            sequence, more = self._sent + number, number < len(parts)
+            self._deltas.append(
+                Delta(self._number, sequence, view.index, 0, value, removed, sequence == 1, more, view.filtered)
+            )
+        self._value = view.value
 
 
 class Relay:

@@ -2,6 +2,9 @@
 it. Results are never shared between tokens. DNS uses them too, so `?cached` can serve what DNS has
 queried, even while no server is reachable.
 
+Lists of the catalog arrive as deltas (`coordd/messages/stream.py`), so blocking queries for them
+follow the whole result and are answered from it. Other blocking queries follow only the index.
+
 A subscription lingers for a few seconds after its last use, because a caller that loops over
 blocking queries returns within that time. One that has served `latest` is kept longer, partly to
 answer during an outage.
@@ -22,7 +25,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from coordd.errors import CoorddError, TransportError
+from coordd.client.deltas import difference, entries_of
+from coordd.errors import CoorddError, InvalidError, TransportError
 from coordd.messages.client import View
 from coordd.messages.prepared_query import PreparedQueries
 from coordd.messages.query import (
@@ -36,6 +40,7 @@ from coordd.messages.query import (
     QueryResult,
     ServiceHealth,
 )
+from coordd.messages.stream import has_deltas
 from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
@@ -57,6 +62,9 @@ MAX_REMOTE = 1_792
 waiting reads for one connection, and the rest of them is for DNS."""
 QUERY_BYTES = 2 * 1024
 """Each multiple of this size of query and token costs one more quota slot."""
+MAX_STREAMED_BYTES, MAX_LOADING = 64 << 20, 8
+"""A blocking query follows only the index while results of deltas take this much memory, or while
+this many of them are still loading, so that their size is unknown."""
 
 _size = msgspec.msgpack.Encoder()
 _NO_VALUE = KvPairs(())
@@ -68,9 +76,22 @@ class _Key(NamedTuple):
     index_only: bool = False
     """Whether results are stored without their values, which blocking reads do not use."""
 
+    @property
+    def is_streamed(self) -> bool:
+        return not self.index_only and isinstance(self.query, ServiceHealth | ListNodes) and has_deltas(self.query)
+
 
 def encoded_size(message: object) -> int:
     return len(_size.encode(message))
+
+
+def size_after(size: int, old: object, new: object) -> int:
+    """Return the approximate encoded size of a result, given that of the result before. Of a list
+    that was assembled from deltas, only the changed entries are encoded."""
+    if not (entries_of(old) and entries_of(new)):
+        return encoded_size(new)
+    gone, added = difference(old, new)
+    return size + sum(map(encoded_size, added)) - sum(map(encoded_size, gone))
 
 
 def is_empty(value: QueryResult | None) -> bool:
@@ -98,6 +119,8 @@ class _Shared:
     size: int = 0
     """Size in bytes of the key and the result `sized`, or 0 if it was not computed."""
     sized: View | None = None
+    streamed_bytes: int = 0
+    """Size of the result, if it is assembled from deltas."""
 
     def wake(self) -> None:
         waiters, self.waiters = self.waiters, {}
@@ -182,6 +205,10 @@ class Subscriptions:
         self._cluster = cluster
         self._start_task = start_task
         self._shared: dict[_Key, _Shared] = {}
+        self._is_remote = remote
+        self._streamed_bytes = 0
+        self._loading: set[_Shared] = set()
+        """The subscriptions to deltas that have no result yet."""
         self._unused = _Unused()
         self._is_sweeping = False
         self._held = False
@@ -226,16 +253,33 @@ class Subscriptions:
 
     async def wait_past(self, query: AnyQuery, token: str, index: Index, known: Index = 0) -> View:
         """Wait until something that the query asks for has changed after `index`, and return the
-        result that says so, without its value. Raises: as `subscribe`.
+        view that says so. Its value may be missing. Raises: as `subscribe`.
 
         A result from a server of an earlier version only says that there may have been a change. A
         result from a state before `known` is returned at once.
         """
+        whole = _Key(query, token)
+        if whole.is_streamed and not self._is_remote:
+            await self._authenticate(whole)
+            has_room = self._streamed_bytes < MAX_STREAMED_BYTES and len(self._loading) < MAX_LOADING
+            if has_room or whole in self._shared:
+                with contextlib.suppress(InvalidError):  # an older server can't send so large a view
+                    return await self._wait_past(whole, index, known)
         if isinstance(query, KvList | ListChecks | ListNodes | ServiceHealth):
             # The result may be very large, and only its index counts here.
             query = msgspec.structs.replace(query, only_index=True)
         key = _Key(query, token, index_only=True)
         await self._authenticate(key)
+        return await self._wait_past(key, index, known)
+
+    def streamed(self, query: AnyQuery, token: str) -> View | None:
+        """Return the current view of a query that has deltas, if it is subscribed to and unfiltered."""
+        key = _Key(query, token)
+        shared = self._shared.get(key) if key.is_streamed and not self._is_remote else None
+        view = shared.view if shared is not None else None
+        return view if view is not None and view.changed and not view.filtered else None
+
+    async def _wait_past(self, key: _Key, index: Index, known: Index) -> View:
         with self._following(key) as shared:
             view = None
             while view is None or ((view.changed or view.index) <= index and view.index >= known):
@@ -262,6 +306,8 @@ class Subscriptions:
             shared.held = self.quota.acquire(key.token, encoded_size(key.query))
         if shared.task is None:
             self._shared[key] = shared
+            if key.is_streamed:
+                self._loading.add(shared)
             self._evict()
             shared.task = self._start_task(self._follow(key, shared))
         self._unused.discard(key)
@@ -285,7 +331,9 @@ class Subscriptions:
     def _keep(self, key: _Key, shared: _Shared) -> None:
         """Keep a subscription without followers, or count its new result."""
         view = shared.view
-        if not shared.size or shared.sized is not view:
+        if shared.streamed_bytes:
+            shared.size = encoded_size(key) + shared.streamed_bytes
+        elif not shared.size or shared.sized is not view:
             shared.size, shared.sized = encoded_size((key, view)), view
         token = key.token if key.token in self._authorizers.accepted else ""
         is_useful = shared.is_kept and view is not None and not is_empty(view.value)
@@ -311,9 +359,15 @@ class Subscriptions:
             asyncio.get_running_loop().call_later(LINGER_S, self._sweep)
 
     def _end(self, key: _Key) -> None:
-        self._unused.discard(key)
-        if (task := self._shared.pop(key).task) is not None:
+        if (task := self._forget(key).task) is not None:
             task.cancel()
+
+    def _forget(self, key: _Key) -> _Shared:
+        self._unused.discard(key)
+        shared = self._shared.pop(key)
+        self._loading.discard(shared)
+        self._streamed_bytes -= shared.streamed_bytes
+        return shared
 
     async def _follow(self, key: _Key, shared: _Shared) -> None:
         try:
@@ -328,13 +382,17 @@ class Subscriptions:
         finally:
             # The next caller begins a new subscription.
             if self._shared.get(key) is shared:
-                del self._shared[key]
-                self._unused.discard(key)
+                self._forget(key)
             shared.wake()
 
     def _publish(self, key: _Key, shared: _Shared, view: View) -> None:
         if shared.callers:
             self._authorizers.accept(key.token)
+        if key.is_streamed and self._shared.get(key) is shared:
+            size = size_after(shared.streamed_bytes, shared.view and shared.view.value, view.value)
+            self._streamed_bytes += size - shared.streamed_bytes
+            shared.streamed_bytes = size
+            self._loading.discard(shared)
         shared.view = msgspec.structs.replace(view, value=_NO_VALUE) if key.index_only else view
         shared.wake()
         if not shared.followers and self._shared.get(key) is shared:

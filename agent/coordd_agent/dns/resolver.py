@@ -100,7 +100,8 @@ class Resolver:
 
     def view_changed(self, query: AnyQuery) -> None:
         """Invalidate all answers built from the view of `query`, which has changed or was evicted."""
-        self._conversions.forget(query)
+        if query not in self._source:
+            self._conversions.forget(query)
         for packed in self.packed.values():
             packed.invalidate(query)
 

@@ -5,8 +5,8 @@ conversions. Each answer has its own `Views`, which records every query in `used
 a method adds the query to `missing` and returns None.
 """
 
-from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeAlias, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
@@ -39,6 +39,7 @@ from coordd_agent.cluster.prepared_queries import instances_query
 from coordd_agent.cluster.remote import AnyQuery, JoinedNames, JoinedServers, RemoteQuery
 from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord
 
+_R = TypeVar("_R")
 _T = TypeVar("_T")
 
 
@@ -92,10 +93,13 @@ Overlay: TypeAlias = Callable[[AnyQuery, QueryResult], QueryResult]
 
 class ConversionCache:
     """Memoizes converted results while the cache holds the same result. Empty results are not
-    memoized, because the cache does not report their eviction."""
+    memoized, because the cache does not report their eviction. Call `forget` after any other
+    eviction."""
 
     def __init__(self) -> None:
         self._entries: dict[AnyQuery, tuple[QueryResult, dict[str, object]]] = {}
+        self._rows: dict[AnyQuery, tuple[Sequence[object], dict[int, Any]]] = {}
+        """The rows of each query's last converted result, and their conversions by `id`."""
 
     def get(self, query: AnyQuery, result: QueryResult, convert: Callable[[], _T], kind: str = "rows") -> _T:
         entry = self._entries.get(query)
@@ -105,8 +109,17 @@ class ConversionCache:
             entry[1][kind] = convert()
         return entry[1][kind]  # type: ignore[return-value]
 
+    def each(self, query: AnyQuery, rows: Sequence[_R], convert: Callable[[_R], _T]) -> tuple[_T, ...]:
+        """Convert the rows of a result, except those that the query's last result had too. A delta
+        leaves all rows but the changed ones the same objects."""
+        _, known = self._rows.get(query, ((), {}))
+        converted = {id(row): known.get(id(row)) or convert(row) for row in rows}
+        self._rows[query] = rows, converted
+        return tuple(converted[id(row)] for row in rows)
+
     def forget(self, query: AnyQuery) -> None:
         self._entries.pop(query, None)
+        self._rows.pop(query, None)
 
 
 class Views:
@@ -139,7 +152,9 @@ class Views:
         if not result.entries:
             servers = self._servers_on_nodes() if name == SERVERS and not mesh else []
             return None if servers is None else tuple(map(_instance, servers))
-        return self._conversions.get(query, result, lambda: service_view(result, name if mesh else ""))
+        if mesh:
+            return self._conversions.get(query, result, lambda: service_view(result, name))
+        return self._conversions.get(query, result, lambda: self._conversions.each(query, result.entries, _instance))
 
     def node(self, name: str) -> tuple[NodeView, ...] | None:
         query = self._in_datacenter(NodeCatalog(name))
@@ -186,7 +201,9 @@ class Views:
         result = self._lookup(query)
         if not isinstance(result, Nodes):
             return None
-        return self._conversions.get(query, result, lambda: tuple(_node(node) for node in result.nodes))
+        if not result.nodes:
+            return ()
+        return self._conversions.get(query, result, lambda: self._conversions.each(query, result.nodes, _node))
 
     def coordinates(self) -> dict[str, Coordinate]:
         query = self._in_datacenter(ListCoordinates())

@@ -15,6 +15,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
+from msgspec.structs import replace
+
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.backoff import time_to_work
 from coordd.client import request_types
@@ -22,7 +24,7 @@ from coordd.errors import CoorddError, InvalidError, NoLeaderError, TimedOutErro
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, Write, Written
 from coordd.messages.command import Failure
 from coordd.messages.local import LocalBody
-from coordd.messages.query import Query, ResolveToken
+from coordd.messages.query import ListNodes, Query, ResolveToken, ServiceHealth
 from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
@@ -47,6 +49,8 @@ MAX_WAITING = 20_000
 _MIN_BUDGET_S = 0.001
 LAG_S = 0.05
 """Delay before retrying a server that has not applied the change yet."""
+STREAM_LAG_S = 0.25
+"""How long a blocking query waits for its subscription to catch up, before it reads the whole result."""
 
 _INDEX_ATTEMPTS = 4
 """How often to poll a server's index, which may lag, before concluding that a client's index is
@@ -263,13 +267,14 @@ class Requests:
             loop = asyncio.get_running_loop()
             deadline = loop.time() + budget_s
             until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
-            past, known, view = body.index, body.index, None
+            past, known, view, retries = body.index, body.index, None, 0
             while True:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         view = await self._subscriptions.wait_past(body.query, token, past, known)
-                read = self._reads.join(body, token, deadline - loop.time(), woken=True)
-                result = _unwrap(await read)
+                if (result := await self._read_from_stream(body, token, deadline - loop.time())) is None:
+                    read = self._reads.join(body, token, deadline - loop.time(), woken=True)
+                    result = _unwrap(await read)
                 if result.index > body.index or loop.time() >= until:
                     return result
                 if view is not None and view.index < known:
@@ -278,13 +283,34 @@ class Requests:
                     known = 0  # the view came from a lagging server
                 elif view is not None and not view.changed:
                     past = view.index  # something else has changed: wait for the next view
+                elif view is not None and view.filtered and (body.consistency != "stale" or retries >= _INDEX_ATTEMPTS):
+                    past = view.changed  # servers differ in the index of a filtered result
                 else:
+                    retries += 1
                     await asyncio.sleep(LAG_S)
         finally:
             if read is None:
                 self._waits.release(held)
             else:  # a read continues if its caller is cancelled
                 read.then(lambda _: self._waits.release(held))
+
+    async def _read_from_stream(self, body: Read, token: str, budget_s: float) -> ReadResult | None:
+        """Read only the index from a server, at the requested consistency, and take the value from a
+        subscription that has reached this index. Return None if the whole result must be read."""
+        query, before = body.query, self._subscriptions.streamed(body.query, token)
+        if before is None or not isinstance(query, ServiceHealth | ListNodes):
+            return None
+        only_index = replace(body, query=replace(query, only_index=True))
+        current = _unwrap(await self._reads.join(only_index, token, budget_s, woken=True))
+        if current.filtered or current.index < before.changed:  # a lagging server, or another cluster
+            return None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STREAM_LAG_S):
+                await self._subscriptions.wait_past(query, token, current.index - 1)
+        view = self._subscriptions.streamed(query, token)
+        if view is None or view.changed < current.index:
+            return None
+        return replace(current, index=view.changed, value=view.value)
 
     async def _is_of_another_cluster(self, index: Index, until: float) -> bool:
         """Return whether the servers have not reached this index. It then comes from a lost

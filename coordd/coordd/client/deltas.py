@@ -7,12 +7,18 @@ can keep what they have computed from the other entries.
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 from typing import TypeAlias
+
+import msgspec
 
 from coordd.messages.query import Health, HealthEntry, NodeInfo, Nodes, QueryResult
 from coordd.messages.stream import SEPARATOR, Delta
 
 Entry: TypeAlias = HealthEntry | NodeInfo
+
+_PAGE_BYTES, _PAGE_KEYS = 256 * 1024, 1024
+_encode = msgspec.msgpack.Encoder().encode
 
 
 def key_of(entry: Entry) -> str:
@@ -39,6 +45,22 @@ def difference(old: object, new: object) -> tuple[list[Entry], list[Entry]]:
     before, after = entries_of(old), entries_of(new)
     common = set(map(id, before)).intersection(map(id, after))
     return [entry for entry in before if id(entry) not in common], [entry for entry in after if id(entry) not in common]
+
+
+def split_changes(old: QueryResult | None, new: QueryResult) -> list[tuple[QueryResult, tuple[str, ...]]]:
+    """Return the values and removed keys of one or more deltas that turn `old` into `new`."""
+    gone, added = difference(old, new)
+    removed = sorted(set(map(key_of, gone)).difference(map(key_of, added)))
+    pages: list[list[Entry]] = [[]]
+    size = 0
+    for entry in added:
+        if size >= _PAGE_BYTES:
+            pages.append([])
+            size = 0
+        pages[-1].append(entry)
+        size += len(_encode(entry))
+    keys = [tuple(removed[at : at + _PAGE_KEYS]) for at in range(0, len(removed), _PAGE_KEYS)]
+    return [(with_entries(new, page), tuple(part)) for page, part in zip_longest(pages, keys, fillvalue=())]
 
 
 class Assembler:

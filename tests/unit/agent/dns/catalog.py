@@ -76,6 +76,9 @@ class HandmadeCatalog:
         del self._services[service]
         self._results.clear()
 
+    def __contains__(self, query: Query) -> bool:
+        return False
+
     def peek(self, query: Query) -> QueryResult | None:
         if query in self.unknown or self.old:
             return None

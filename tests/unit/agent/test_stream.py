@@ -1,0 +1,126 @@
+"""The agent serves blocking queries, DNS and local subscribers from results that deltas keep current."""
+
+import asyncio
+from itertools import count
+
+import pytest
+from msgspec.structs import replace
+
+from coordd.client import deltas
+from coordd.client.deltas import Assembler
+from coordd.errors import InvalidError
+from coordd.messages import command as c
+from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
+from coordd.messages.query import Health, HealthEntry, NodeInfo, Query, ServiceHealth, ServiceInfo
+from coordd.messages.stream import Delta
+from coordd_agent.cluster import disk_cache
+from coordd_agent.cluster import subscriptions as subscriptions_module
+from coordd_agent.cluster.relay import _Relayed
+from coordd_agent.cluster.subscriptions import encoded_size, size_after
+from coordd_agent.dns.views import ConversionCache
+from coordd_agent.requests import dispatch
+from tests.unit.agent.consul.served import StateCluster
+from tests.unit.agent.fakes import eventually
+from tests.unit.agent.test_requests import asked
+from tests.unit.server.builders import expect
+
+WEB = ServiceHealth("web")
+
+
+def instance(node: int, port: int = 80) -> HealthEntry:
+    name = f"n{node:03}"
+    service = ServiceInfo(name, c.ServiceDefinition("web", "web", port=port), 1, 1)
+    return HealthEntry(NodeInfo(name, "10.0.0.1", "", {}, {}, 1, 1), service, ())
+
+
+def register(port: int) -> c.Register:
+    return c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("web", "web", port=port),))
+
+
+def whole_reads(cluster: StateCluster) -> int:
+    queries = [body.query for body in cluster.bodies if isinstance(body, Read)]
+    return sum(isinstance(query, ServiceHealth) and not query.only_index for query in queries)
+
+
+def port_of(reply: ReplyBody) -> int:
+    return expect(Health, expect(ReadResult, reply).value).entries[0].port
+
+
+async def test_blocking_query_is_answered_from_the_subscription() -> None:
+    async with asked() as (requests, cluster, _):
+        index = cluster.world.done(register(1)).index
+        waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
+        await eventually(lambda: (WEB, "") in cluster.subscribed)
+        index = (await cluster.write(register(2))).index
+        reply = expect(ReadResult, await waiting)
+        assert (reply.index, port_of(reply), whole_reads(cluster)) == (index, 2, 0)
+
+
+async def test_blocking_query_sees_a_write_that_the_subscription_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatch, "STREAM_LAG_S", 0.01)
+    async with asked() as (requests, cluster, subscriptions):
+        cluster.world.done(register(0))
+        cluster.world.done(register(1))
+        await subscriptions.latest(WEB, "")
+        cluster.world.done(register(2))  # acknowledged, but no subscriber is woken
+        assert port_of(await requests.ask(Read(WEB, index=1, wait_ms=60_000), "", 90)) == 2
+
+
+@pytest.mark.parametrize("reason", ["memory", "old server"])
+async def test_blocking_query_falls_back_to_the_index(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with asked() as (requests, cluster, _):
+        subscribe = cluster.subscribe
+
+        def only_small_views(query: Query, *, token: str | None = None) -> object:
+            if query == WEB:
+                raise InvalidError("the response is too large")
+            return subscribe(query, token=token)
+
+        if reason == "memory":
+            monkeypatch.setattr(subscriptions_module, "MAX_STREAMED_BYTES", 0)
+        else:
+            monkeypatch.setattr(cluster, "subscribe", only_small_views)
+        index = cluster.world.done(register(1)).index
+        waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
+        await eventually(lambda: cluster.subscribed == [(replace(WEB, only_index=True), "")])
+        await cluster.write(register(2))
+        assert port_of(await waiting) == 2
+
+
+def test_relay_sends_pages_and_then_only_the_difference(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deltas, "_PAGE_BYTES", 2 * encoded_size(instance(0)))
+    sent: list[Delta] = []
+
+    def send(body: ReplyBody) -> bool:
+        sent.append(expect(Delta, body))
+        return True
+
+    relayed, assembler = _Relayed(Subscribe(1, WEB, 2, deltas=True), send), Assembler()
+    first = Health(tuple(map(instance, range(5))))
+    last = Health((instance(0, 81), *first.entries[1:4]))
+    for index, value in enumerate((first, Health(first.entries[:2]), last), 1):
+        relayed.view(View(1, index, index - 1, value))  # the second is skipped, because there is no credit
+    relayed.credit(8)
+    assert [assembler.add(delta) for delta in sent] == [None, None, first, last]
+    assert [delta.sequence for delta in sent] == [1, 2, 3, 4]
+    assert (sent[-1].value, sent[-1].removed) == (Health(last.entries[:1]), ("n004\0web",))
+
+
+def test_dns_converts_only_the_changed_instances() -> None:
+    conversions, numbers = ConversionCache(), count(1)
+    entries = tuple(map(instance, range(3)))
+    assert conversions.each(WEB, entries, lambda _: next(numbers)) == (1, 2, 3)
+    assert conversions.each(WEB, (entries[0], instance(1, 81), entries[2]), lambda _: next(numbers)) == (1, 4, 3)
+
+
+def test_size_follows_the_changed_entries() -> None:
+    old = Health(tuple(map(instance, range(5))))
+    new = Health((instance(0, 50_000), *old.entries[2:]))
+    assert size_after(encoded_size(old), old, new) == encoded_size(new)
+    assert size_after(encoded_size(new), new, Health(())) == encoded_size(Health(()))
+
+
+def test_large_service_does_not_displace_others_from_the_disk_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_cache, "MAX_BYTES", 1_000)
+    views = [(WEB, Health(tuple(map(instance, range(50))))), (ServiceHealth("small"), Health((instance(0),)))]
+    assert [b'"small"' in view for view in disk_cache._limited(views)] == [True]
