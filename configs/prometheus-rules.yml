@@ -34,19 +34,19 @@ groups:
           description: "A majority of the servers must run and reach each other."
 
       - alert: CoorddElections
-        expr: sum(increase(coordd_elections_won[15m])) > 3
+        expr: sum(increase(coordd_elections_won_total[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "The leader changes frequently"
-          description: "Slow disks, a busy machine or a bad network: compare coordd_fsync_p99_seconds and coordd_tick_late_max_seconds."
+          description: "Slow disks, a busy machine or a bad network: compare coordd_fsync_duration_seconds and coordd_loop_turn_duration_seconds."
 
       - alert: CoorddSlowWrites
-        expr: max(coordd_write_p99_seconds and coordd_lease == 1) > 0.25
+        expr: histogram_quantile(0.99, sum by (le) (rate(coordd_commit_duration_seconds_bucket[5m]))) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Writes take {{ $value | humanizeDuration }}"
-          description: "If coordd_fsync_p99_seconds is as high, the disk is the reason."
+          description: "If coordd_fsync_duration_seconds is as high, the disk is the reason."
 
       - alert: CoorddServerBehind
         expr: scalar(max(coordd_commit_index)) - coordd_applied_index > 10000
@@ -56,7 +56,7 @@ groups:
           summary: "Server {{ $labels.name }} is {{ $value }} entries behind"
 
       - alert: CoorddStateLost
-        expr: increase(coordd_states_lost[1h]) > 0 or (coordd_states_lost > 0 unless coordd_states_lost offset 1h)
+        expr: increase(coordd_states_lost_total[1h]) > 0 or (coordd_states_lost_total > 0 unless coordd_states_lost_total offset 1h)
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.name }} has lost its state"
@@ -70,7 +70,7 @@ groups:
           description: "It resyncs from the leader automatically. Check its disk and memory."
 
       - alert: CoorddRequestsRefused
-        expr: rate(coordd_requests_refused[5m]) > 1
+        expr: rate(coordd_requests_refused_total[5m]) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -127,7 +127,7 @@ groups:
           summary: "The round trip to another datacenter takes {{ $value | humanizeDuration }}"
 
       - alert: CoorddDatacenterRefused
-        expr: rate(coordd_datacenter_refused[5m]) > 1
+        expr: rate(coordd_datacenter_refused_total[5m]) > 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -1,8 +1,6 @@
 """Agent and server metrics (/metrics and /v1/agent/metrics), and Prometheus service discovery.
 
-The metrics are those of `coordctl info`, collected on each scrape. Names and units follow
-Prometheus conventions: seconds instead of milliseconds, and 0 or 1 for booleans. Strings become
-labels of one `…_info` metric.
+The metrics are those of `coordctl info`, collected on each scrape (`coordd_agent/metrics`).
 """
 
 import asyncio
@@ -23,83 +21,14 @@ from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Requ
 from coordd_agent.consul.host.access import READ, while_allowed
 from coordd_agent.consul.services.selection import NODE_META, TAG, has_meta, has_tags, instances_of, node_meta
 from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.metrics.exposition import Values, describe, exposition
 
-COUNTERS = frozenset(
-    f"dns_{name}"
-    for name in ("queries", "packed_hits", "built", "nxdomain", "servfail", "dropped", "passed_on", "failed")
-) | {"refusals"}
 MAX_SERVICES = 10_000
 STREAM_S = 10.0
 """Time between two summaries in a stream, as in Consul."""
 SERVER_S = 1.0
 """Timeout for one server. It is well below Prometheus' 10 s, after which the whole scrape would
 fail."""
-
-Metrics = Mapping[str, str | int | float | bool]
-
-
-_ALIASES = {"oldest_entry_age_s": ("oldest_entry_age_seconds", 1), "tick_late_ms_max": ("tick_late_max_seconds", 1000)}
-"""Additional metric names, each with its divisor. The original name or unit does not follow
-Prometheus conventions, and is kept for compatibility."""
-_NO_LABELS = frozenset(("state_digest",))
-"""Strings that are left out of `…_info`. They change with each write, and each value would start a
-new time series."""
-
-
-def _gauges(name: str, value: int | float | bool) -> Iterator[tuple[str, float]]:
-    """Convert a metric to base units. A time of -1 ms means "never", and becomes NaN."""
-    if name.endswith("_ms"):
-        yield name.removesuffix("_ms") + "_seconds", value / 1000 if value >= 0 else float("nan")
-        return
-    yield name, float(value)
-    if name in _ALIASES:
-        other, divisor = _ALIASES[name]
-        yield other, value / divisor
-
-
-def _limit_refusals(prefix: str, metrics: Metrics) -> CounterMetricFamily | None:
-    """Return an agent's refusals as one counter with the label `limit`, or None if there were none."""
-    family = CounterMetricFamily(f"{prefix}_limit_refusals", "Requests refused at each limit", labels=["limit"])
-    for name, value in metrics.items():
-        if name.startswith("limit_refusals."):
-            family.add_metric([name.removeprefix("limit_refusals.")], float(value))
-    return family if family.samples else None
-
-
-def exposition(prefix: str, sources: Mapping[str, Metrics], label: str = "") -> bytes:
-    """Return metrics in Prometheus' text format. `sources` is keyed by the value of `label`."""
-    labels = [label] if label else []
-    families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {}
-    for source, metrics in sources.items():
-        own = [source] if label else []
-        for source_name, value in metrics.items():
-            if isinstance(value, str) or "." in source_name:  # one for each cached view would be too many
-                continue
-            kind = CounterMetricFamily if source_name in COUNTERS else GaugeMetricFamily
-            for name, number in _gauges(source_name, value):
-                family = families.get(name)
-                if family is None:
-                    family = families[name] = kind(
-                        f"{prefix}_{name}", f"See {source_name} of coordctl info", labels=labels
-                    )
-                family.add_metric(own, number)
-        if refusals := _limit_refusals(prefix, metrics):
-            families[refusals.name] = refusals
-        strings = {
-            name: value
-            for name, value in metrics.items()
-            if isinstance(value, str) and "." not in name and name not in _NO_LABELS
-        }
-        info = families.setdefault("info", GaugeMetricFamily(f"{prefix}_info", "Non-numeric values, as labels"))
-        info.add_sample(f"{prefix}_info", {**dict(zip(labels, own, strict=True)), **strings}, 1.0)
-
-    class _Found:
-        def collect(self) -> Iterable[Metric]:
-            return families.values()
-
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Found())
-    return generate_latest(registry)
 
 
 def _text(content: bytes) -> Answer:
@@ -126,15 +55,17 @@ def _agent_metrics(request: Request) -> Answer:
     return Answer(_summary(request.agent.metrics()))
 
 
-def _summary(all_metrics: Metrics) -> Json:
-    metrics = [(name, value) for name, value in all_metrics.items() if not isinstance(value, str)]
+def _summary(values: Mapping[str, str | int | float | bool]) -> Json:
     gauges: list[Json] = []
     counters: list[Json] = []
-    for name, value in metrics:
-        if name in COUNTERS or name.startswith("limit_refusals."):
-            counters.append({"Name": f"coordd.agent.{name}", "Count": value, "Sum": value, "Labels": {}})
-        else:
-            gauges.append({"Name": f"coordd.agent.{name}", "Value": float(value), "Labels": {}})
+    for key, value in values.items():
+        if isinstance(value, str):
+            continue
+        metric = describe("coordd_agent", key)
+        if metric.kind == "counter":
+            counters.append({"Name": f"coordd.agent.{key}", "Count": value, "Sum": value, "Labels": {}})
+        if metric.kind != "counter" or metric.keeps_gauge:
+            gauges.append({"Name": f"coordd.agent.{key}", "Value": float(value), "Labels": {}})
     now = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
     return {"Timestamp": now, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": []}
 
@@ -156,10 +87,10 @@ async def _servers(request: Request) -> Answer:
     return _text(exposition("coordd", dict(zip(names, await metrics_of_servers(request), strict=True)), label="name"))
 
 
-async def metrics_of_servers(request: Request) -> list[Metrics]:
+async def metrics_of_servers(request: Request) -> list[Values]:
     """Return each server's metrics. A server that times out reports only `up`."""
 
-    async def ask(address: str) -> Metrics:
+    async def ask(address: str) -> Values:
         try:
             async with asyncio.timeout(SERVER_S):
                 info = await request.cluster.ask(InfoRequest(), Info, server=address)
@@ -167,7 +98,7 @@ async def metrics_of_servers(request: Request) -> list[Metrics]:
             raise
         except (CoorddError, TimeoutError):
             return {"up": False}
-        return {"up": True, **info.figures}
+        return {"up": True, **info.figures, **info.histograms}
 
     return await asyncio.gather(*(ask(server.client_address) for server in request.agent.servers))
 

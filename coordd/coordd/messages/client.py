@@ -22,7 +22,7 @@ from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere, ServerElsewhere
 from coordd.messages.keyspace import KvOutcome
 from coordd.messages.lock import LostLock
-from coordd.messages.metrics_history import Sample
+from coordd.messages.metrics_history import Histogram, Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.types import Index, ServerId, Term
@@ -385,6 +385,7 @@ class Info(Wire, frozen=True, tag="in"):
     peers: tuple[PeerInfo, ...] = ()
     history: tuple[Sample, ...] = ()
     """Metrics of the last few minutes, oldest first, if requested."""
+    histograms: dict[str, Histogram] = {}
 
 
 class ServerHealth(Row, frozen=True):

@@ -1,4 +1,4 @@
-"""The metrics that a server keeps for the last few minutes."""
+"""Metrics that a server accumulates: samples of the last few minutes, and histograms."""
 
 from coordd.messages.shapes import Row
 from coordd.types import Index, Term
@@ -12,3 +12,13 @@ class Sample(Row, frozen=True):
     write_p50_ms: float
     write_p99_ms: float
     """Percentiles of how long the last writes took; 0 if this server did not lead."""
+
+
+class Histogram(Row, frozen=True):
+    """Durations since the server started, in seconds."""
+
+    bounds: tuple[float, ...]
+    """Inclusive upper bounds of the buckets, ascending."""
+    counts: tuple[int, ...]
+    """Observations in each bucket, followed by those above the last bound."""
+    total: float

@@ -200,6 +200,8 @@ class Daemon:
         self._links = deps.links
         parts = Parts(deps, machine)
         self._node, self._clients = parts.node, parts.clients
+        self._observed.durations["fsync_duration_seconds"] = self._writer.latency
+        self._observed.durations["commit_duration_seconds"] = self._clients.proposals.latency
         self._snapshots, self._care, self._log_reader = parts.snapshots, parts.care, parts.log_reader
         self._gateway = parts.clients.gateway
         self._assemble_groups(parts, deps)

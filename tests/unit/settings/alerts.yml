@@ -12,7 +12,7 @@ tests:
       - {series: 'coordd_info{name="b",role="leader"}', values: "_x20 1x19 _ 1x180"}
       - {series: 'coordd_uptime_seconds{name="a"}', values: "9000+15x20 _ 1+15x200"}
       - {series: 'coordd_uptime_seconds{name="b"}', values: "9000+15x40 _ 1+15x180"}
-      - {series: 'coordd_states_lost{name="a"}', values: "0x220"}
+      - {series: 'coordd_states_lost_total{name="a"}', values: "0x220"}
       - {series: 'coordd_state_damaged_at_start{name="a"}', values: "0x220"}
     alert_rule_test:
       - {eval_time: 15m, alertname: CoorddServerComesAndGoes, exp_alerts: []}
@@ -88,8 +88,8 @@ tests:
   - name: a state is lost while the server runs; another one was lost before the server was looked at first
     interval: 15s
     input_series:
-      - {series: 'coordd_states_lost{name="a"}', values: "0x20 1x400"}
-      - {series: 'coordd_states_lost{name="b"}', values: "_x20 1x400"}
+      - {series: 'coordd_states_lost_total{name="a"}', values: "0x20 1x400"}
+      - {series: 'coordd_states_lost_total{name="b"}', values: "_x20 1x400"}
     alert_rule_test:
       - eval_time: 10m
         alertname: CoorddStateLost

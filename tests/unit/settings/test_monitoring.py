@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from coordd.server.runtime.metrics import ServerMetrics
+from coordd_agent.metrics.definitions import TABLES
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 RULES = CONFIGS / "prometheus-rules.yml"
-SOURCES = ("coordd/coordd/server", "agent/coordd_agent")
 
 
 def expressions() -> list[str]:
@@ -19,17 +18,12 @@ def expressions() -> list[str]:
     return [target["expr"] for panel in board["panels"] for target in panel["targets"]]
 
 
-def test_every_metric_is_exported_by_servers_or_agents() -> None:
-    """Of `coordctl info`, with the ending that `consul/metrics.py` gives it."""
-    source = "\n".join(path.read_text() for directory in SOURCES for path in (CONFIGS.parent / directory).rglob("*.py"))
-    told = set(re.findall(r'"(\w+)"', source)) | set(ServerMetrics.__slots__) | {"up"}
-    text = RULES.read_text(encoding="utf-8") + "\n".join(expressions())
-    used = set(re.findall(r"\bcoordd_(?:agent_)?([a-z0-9_]+)", text))
-    forms = {name: {name, name.removesuffix("_seconds") + "_ms", name.removesuffix("_total")} for name in used}
-    assert used
-    assert [
-        name for name, ways in forms.items() if not ways & told and name.removesuffix("_total") != "dns_queries"
-    ] == []
+def test_alerts_and_dashboard_use_declared_names_and_rates_only_of_counters() -> None:
+    kinds = {f"{prefix}_info": "gauge" for prefix in TABLES}
+    kinds |= {f"{prefix}_{metric.name}": metric.kind for prefix, table in TABLES.items() for metric in table}
+    text = (RULES.read_text(encoding="utf-8") + "\n".join(expressions())).replace("_bucket", "")
+    assert set(re.findall(r"\bcoordd_\w+", text)) <= kinds.keys()
+    assert {kinds[name] for name in re.findall(r"(?:rate|increase)\((\w+)", text)} == {"counter", "histogram"}
 
 
 @pytest.mark.needs("promtool")

@@ -44,6 +44,7 @@ from coordd.server.requests.audit import open_log
 from coordd.server.requests.backup import Saving
 from coordd.server.requests.operator import Operator
 from coordd.server.requests.reads import DOUBT_SECONDS, Reads
+from coordd.server.requests.timing import RequestTimer
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.delegated_acl import DelegatedAcl
@@ -101,6 +102,8 @@ class Api:
         self._gateway = gateway
         self._wall = deps.wall
         self._audit = open_log(deps.settings.audit)
+        self._timer = RequestTimer(deps.clock)
+        deps.server_metrics.durations["request_duration_seconds"] = self._timer.durations
         self._source = deps.requests.sender
         self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name)
         self._position = Position(deps.me)
@@ -166,6 +169,9 @@ class Api:
     def _begin(self, request: wire.Request, waiter: Waiter, size: int, source: str, now: float) -> None:
         if self._audit:
             waiter = self._with_audit(waiter, request, source)
+        self._timer.countdown -= 1
+        if not self._timer.countdown:
+            waiter = self._timer.timed(waiter, request.body, now)
         try:
             body = self._answer(request, waiter, now, may_wait=size <= _LARGEST_FOR_A_LEADER)
         except Exception as error:

@@ -171,10 +171,11 @@ class Overview:
             "feature_level_supported": features.SUPPORTED,
             "state_digest": f"{node.machine.digest:032x}",
         }
-        metrics |= {name: getattr(self._deps.server_metrics, name) for name in ServerMetrics.__slots__}
+        metrics |= self._deps.server_metrics.values()
         metrics |= self._log.metrics()
         metrics |= self._deps.metrics()
-        return wire.Info(metrics, self._peers(now), self._history.told(now) if history else ())
+        histograms = {name: latency.histogram() for name, latency in self._deps.server_metrics.durations.items()}
+        return wire.Info(metrics, self._peers(now), self._history.told(now) if history else (), histograms)
 
     def _peers(self, now: float) -> tuple[wire.PeerInfo, ...]:
         replica = self._node.raft.replica

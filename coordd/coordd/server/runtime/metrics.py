@@ -1,11 +1,12 @@
 """Counters and measurements of one server, for `coordctl info` and for its log."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from coordd.processes.log_output import Log
 from coordd.raft.output import LogEvent
+from coordd.storage.latency import Latency
 
 SLOW_WRITE_SECONDS = 0.25
 """Threshold for a slow disk write. Fast disks take a few milliseconds."""
@@ -59,6 +60,11 @@ class ServerMetrics:
     """Consecutive slow disk writes."""
     disk_slow_seconds: float = 0.0
     """Duration of the last write if the disk is slow, or 0."""
+    durations: dict[str, Latency] = field(default_factory=dict)
+    """The sources of the histograms, by metric. Each component adds its own."""
+
+    def values(self) -> dict[str, int | float]:
+        return {name: getattr(self, name) for name in self.__slots__ if name != "durations"}
 
     def written(self, seconds: float) -> LogEvent | None:
         """Record a write's duration. Return a log event if the disk became slow or recovered."""
@@ -85,6 +91,7 @@ class TurnTimer:
     def __init__(self, metrics: ServerMetrics, cpu_clock: Callable[[], float]) -> None:
         self._metrics = metrics
         self._cpu_clock = cpu_clock
+        self._durations = metrics.durations["loop_turn_duration_seconds"] = Latency()
         self._used = cpu_clock()
         self._longest = self._window_ends = 0.0
 
@@ -93,6 +100,7 @@ class TurnTimer:
             self._metrics.turn_cpu_recent_ms, self._longest = self._longest, 0.0
             self._window_ends = now + _WINDOW_SECONDS
         before, self._used = self._used, self._cpu_clock()
+        self._durations.add(self._used - before)
         milliseconds = 1000 * (self._used - before)
         if milliseconds > self._longest:
             self._longest, metrics = milliseconds, self._metrics

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordd_agent.consul.metrics import exposition
+from coordd_agent.metrics.exposition import exposition
 from coordd_agent.limits import LOG_INTERVAL_S, Refusals
 from tests.unit.agent.consul.test_metrics import samples
 

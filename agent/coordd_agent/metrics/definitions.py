@@ -1,0 +1,215 @@
+"""Every metric of servers and agents, with its type, unit and help text.
+
+A process reports values under the keys of `coordctl info`. These tables decide how each is
+exported, and docs/reference/metrics.md is generated from them.
+"""
+
+from typing import Literal, NamedTuple
+
+Kind = Literal["counter", "gauge", "histogram", "label", "text"]
+"""A label is a string on the `…_info` metric. Text is shown only by `coordctl info`."""
+Unit = Literal["", "boolean", "bytes", "milliseconds", "seconds"]
+"""The unit in `coordctl info`. Milliseconds are exported as seconds."""
+
+
+class Metric(NamedTuple):
+    key: str
+    kind: Kind
+    unit: Unit
+    help: str
+    keeps_gauge: bool = False
+    """Whether released versions exported a gauge under the bare key. It is still exported."""
+    stem: str = ""
+    """The exported name without prefix and `_total`, if it does not follow from the key."""
+
+    @property
+    def name(self) -> str:
+        """The exported name, without the prefix of the process."""
+        stem = self.stem or (self.key.removesuffix("_ms") + "_seconds" if self.unit == "milliseconds" else self.key)
+        return f"{stem}_total" if self.kind == "counter" else stem
+
+
+def _gauge(key: str, unit: Unit, help_: str) -> Metric:
+    return Metric(key, "gauge", unit, help_)
+
+
+def _counter(key: str, help_: str, *, keeps_gauge: bool = False) -> Metric:
+    return Metric(key, "counter", "", help_, keeps_gauge)
+
+
+def _former_gauge(key: str, help_: str) -> Metric:
+    return _counter(key, help_, keeps_gauge=True)
+
+
+def _histogram(key: str, help_: str) -> Metric:
+    return Metric(key, "histogram", "seconds", help_)
+
+
+def _label(key: str, help_: str) -> Metric:
+    return Metric(key, "label", "", help_)
+
+
+_CONSENSUS = (
+    _label("role", "Raft role, such as leader or follower."),
+    _label("leader", "Id of the leader that the server knows, or empty."),
+    _gauge("term", "", "Current Raft term."),
+    _gauge("lease", "boolean", "Whether the server is the leader and holds the read lease."),
+    _gauge("last_index", "", "Index of the last log entry."),
+    _gauge("durable_index", "", "Index up to which the log is on disk."),
+    _gauge("commit_index", "", "Index up to which the server knows the log to be committed."),
+    _gauge("applied_index", "", "Index up to which the log is applied to the state."),
+    _gauge("base_index", "", "Index up to which the log was compacted."),
+    _gauge("oldest_index", "", "Index of the first entry that is still in the log."),
+    Metric(
+        "oldest_entry_age_s",
+        "gauge",
+        "seconds",
+        "Age of the oldest command in the log, or -1 if there is none.",
+        keeps_gauge=True,
+        stem="oldest_entry_age_seconds",
+    ),
+    _gauge("election_timeout_ms", "milliseconds", "Current election timeout, which grows on slow networks and disks."),
+    _former_gauge("elections_begun", "Elections that the server has started, including pre-votes."),
+    _former_gauge("elections_won", "Elections that the server has won."),
+    _former_gauge("dropped", "Messages to other servers that were dropped for lack of a connection or buffer space."),
+    _gauge("clock_ahead_seconds", "seconds", "How far the wall clock is ahead of the other servers'; 0 if it is close."),
+    _gauge("feature_level", "", "Active feature level of the cluster."),
+    _gauge("feature_level_supported", "", "Highest feature level that the server's version supports."),
+)
+
+_REQUESTS = (
+    _former_gauge("commands_applied", "Log entries applied to the state."),
+    _former_gauge("reads_lease", "Reads answered under the leader's lease."),
+    _former_gauge("reads_index", "Reads answered after a read index round trip."),
+    _former_gauge("reads_stale", "Reads answered without a check for staleness."),
+    _former_gauge("requests_refused", "Requests rejected because of overload. Their clients were told to retry."),
+    _former_gauge("requests_failed", "Requests that failed with an internal error."),
+    _gauge("pending_writes", "", "Writes that wait to be committed."),
+    _gauge("watches", "", "Blocking reads and subscriptions."),
+    _gauge("acl_enabled", "boolean", "Whether access control is on."),
+    _histogram("request_duration_seconds", "Time from receiving a write or non-blocking read to its reply, sampled."),
+    _histogram("commit_duration_seconds", "Time from proposing a batch of writes to applying it, sampled at the leader."),
+    _gauge("write_p50_ms", "milliseconds", "Median of the last 512 commit durations."),
+    _gauge("write_p99_ms", "milliseconds", "99th percentile of the last 512 commit durations."),
+    _histogram("loop_turn_duration_seconds", "CPU time of an iteration of the event loop."),
+    _gauge("turn_cpu_max_ms", "milliseconds", "CPU time of the longest iteration of the event loop since the start."),
+    _gauge("turn_cpu_recent_ms", "milliseconds", "CPU time of the longest iteration in the last two seconds."),
+    Metric(
+        "tick_late_ms_max",
+        "gauge",
+        "milliseconds",
+        "Longest delay of a timer since the start.",
+        keeps_gauge=True,
+        stem="tick_late_max_seconds",
+    ),
+)
+
+_STORAGE = (
+    _histogram("fsync_duration_seconds", "Time to write a batch of log entries to disk."),
+    _gauge("fsync_seconds", "seconds", "Duration of the last write of log entries."),
+    _gauge("fsync_p50_ms", "milliseconds", "Median of the last 512 writes of log entries."),
+    _gauge("fsync_p99_ms", "milliseconds", "99th percentile of the last 512 writes of log entries."),
+    _former_gauge("fdatasyncs", "Calls of fdatasync for the log."),
+    _former_gauge("log_batches", "Batches of entries written to the log."),
+    _gauge("slow_writes", "", "Consecutive writes to the log that took 0.25 s or more."),
+    _gauge("disk_slow_seconds", "seconds", "Duration of the last write to the log while the disk is slow, or 0."),
+    _gauge("disk_free_bytes", "bytes", "Free space on the data directory's file system."),
+    _gauge("disk_full", "boolean", "Whether the disk is too full to accept all writes."),
+    _gauge("disk_lacks_bytes", "bytes", "Space that must become free before all writes are accepted again."),
+    _gauge("state_bytes", "bytes", "Size of the state file."),
+    _former_gauge("checkpoints", "Checkpoints of the state file."),
+    _former_gauge("compactions", "Compactions of the log."),
+    _former_gauge("snapshots_built", "Snapshots built for other servers."),
+    _former_gauge("snapshots_sent", "Snapshots sent to other servers."),
+    _former_gauge("snapshots_installed", "Snapshots received from the leader and installed."),
+    _gauge("snapshot_send_seconds", "seconds", "Time to send the last snapshot."),
+    _gauge("snapshot_receive_seconds", "seconds", "Time to receive the last snapshot."),
+    _gauge("snapshot_install_seconds", "seconds", "Time to install the last snapshot."),
+    _former_gauge("scrubs", "Complete reads of the state file that found no damage."),
+    Metric("state_digest", "text", "", "Checksum of the state, equal on all servers at the same index."),
+    _former_gauge("digests_compared", "Comparisons of the state's digest with another server's."),
+    _former_gauge("digests_differed", "Comparisons in which another server's state differed."),
+    _former_gauge("states_lost", "Times that the state was found damaged and fetched from another server."),
+    _gauge("state_damaged_at_start", "boolean", "Whether the state was damaged when the server started."),
+    _gauge("refilling", "boolean", "Whether the server is fetching lost data from the leader."),
+    _gauge("entries_forgotten", "", "Acknowledged log entries that were missing when the server started."),
+)
+
+_OTHER_CLUSTERS = (
+    _gauge("datacenters_joined", "", "Joined datacenters."),
+    _gauge("datacenters_cut", "", "Joined datacenters that the server cannot reach."),
+    _label("lost_datacenters", "Names of the datacenters that the server cannot reach."),
+    _gauge("datacenter_round_trip_ms", "milliseconds", "Longest round trip to a joined datacenter."),
+    _gauge("datacenter_contact_ms", "milliseconds", "Longest time since a joined datacenter responded."),
+    _former_gauge("datacenter_requests", "Requests forwarded to other datacenters."),
+    _former_gauge("datacenter_refused", "Requests that could not be forwarded to another datacenter."),
+    _gauge("groups", "", "Raft groups."),
+    _gauge("groups_cut", "", "Raft groups that the server cannot reach."),
+    _label("lost_groups", "Names of the Raft groups that the server cannot reach."),
+    _gauge("copies", "", "Mirrored prefixes."),
+    _gauge("copies_failing", "", "Mirrored prefixes that fail, or wait for an operator's confirmation."),
+    _gauge("copy_behind_ms", "milliseconds", "Age of the most outdated mirror."),
+)
+
+SERVER_METRICS: tuple[Metric, ...] = (
+    _gauge("up", "boolean", "Whether the server responded to the agent within a second."),
+    _label("server", "The server's id."),
+    _label("version", "Version of coordd."),
+    _label("cluster_id", "The cluster's id."),
+    _label("cluster_name", "The cluster's name."),
+    _gauge("uptime_ms", "milliseconds", "Time since the server started."),
+    *_CONSENSUS,
+    *_REQUESTS,
+    *_STORAGE,
+    *_OTHER_CLUSTERS,
+)
+
+_DNS = (
+    _label("dns_address", "Address of the first DNS listener."),
+    _label("dns_domain", "The DNS domain."),
+    _counter("dns_queries", "DNS queries received."),
+    _counter("dns_packed_hits", "DNS queries answered from the packet cache."),
+    _counter("dns_built", "DNS queries that missed the packet cache."),
+    _counter("dns_nxdomain", "NXDOMAIN responses."),
+    _counter("dns_servfail", "SERVFAIL responses."),
+    _counter("dns_dropped", "DNS queries dropped without a response."),
+    _counter("dns_passed_on", "DNS queries forwarded to a recursor."),
+    _counter("dns_failed", "DNS queries that failed with an internal error."),
+    _gauge("dns_tcp_connections", "", "Open DNS connections over TCP."),
+    _gauge("packed_entries", "", "Responses in the DNS packet cache."),
+    _gauge("packed_bytes", "bytes", "Size of the DNS packet cache."),
+)
+
+AGENT_METRICS: tuple[Metric, ...] = (
+    _label("kind", "Always `agent`."),
+    _label("version", "Version of coordd."),
+    _label("node", "The node's name."),
+    _label("datacenter", "The datacenter's name."),
+    _label("token", "Whether the servers accept the agent's token."),
+    _label("problem", "Why enrolment or anti-entropy fails, or empty."),
+    _gauge("uptime_ms", "milliseconds", "Time since the agent started."),
+    _gauge("memory_bytes", "bytes", "Resident memory."),
+    _gauge("servers_connected", "boolean", "Whether the agent is connected to a server."),
+    _gauge("servers_contact_ms", "milliseconds", "Time since a server accepted a heartbeat."),
+    _gauge("acl_enabled", "boolean", "Whether access control is on."),
+    _gauge("services", "", "Services registered with this agent."),
+    _gauge("checks", "", "Health checks of this agent."),
+    _gauge("checks_critical", "", "Health checks that are critical."),
+    _gauge("unsynced", "", "Local changes that have not reached the catalog."),
+    _gauge("last_sync_ms", "milliseconds", "Time since anti-entropy last succeeded."),
+    _gauge("cache_entries", "", "Cached views of services and nodes."),
+    _gauge("cache_bytes", "bytes", "Size of the cached views."),
+    _gauge("cache_oldest_ms", "milliseconds", "Time since the stalest cached view was known to be current."),
+    _gauge("subscriptions", "", "Subscriptions at the servers."),
+    _gauge("waiting_reads", "", "Blocking queries."),
+    _gauge("http_connections", "", "Open connections to Consul's and etcd's APIs."),
+    _gauge("etcd_ready", "boolean", "Whether etcd's API accepts requests."),
+    _gauge("certificate_expires_ms", "milliseconds", "Time until the TLS certificate expires."),
+    _former_gauge("requests_failed", "Requests that failed with an internal error."),
+    _counter("refusals", "Requests and connections refused at a limit."),
+    _counter("limit_refusals", "Requests and connections refused at each limit, by the label `limit`."),
+    *_DNS,
+)
+
+TABLES = {"coordd": SERVER_METRICS, "coordd_agent": AGENT_METRICS}
+"""The metrics by their prefix."""

@@ -1,0 +1,75 @@
+"""The metrics of real servers and agents are declared, and follow Prometheus' conventions."""
+
+import subprocess
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from coordd_agent.metrics.definitions import TABLES
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import ServerCluster, wait_for
+
+pytestmark = pytest.mark.xdist_group("metrics")
+OPTIONAL = {"coordd": {"up"}, "coordd_agent": {"etcd_ready", "certificate_expires_ms", "limit_refusals"}}
+"""Declared keys that `coordctl info` of these processes lacks."""
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ServerCluster, AgentProcess]]:
+    with ServerCluster(Path(tmp_path_factory.mktemp("metrics")), 1) as cluster:
+        cluster.bootstrap()
+        agent = AgentProcess(cluster, "a")
+        agent.start()
+        try:
+            with cluster.client() as client:
+                for number in range(40):
+                    client.kv_put(f"key{number}", b"")
+            wait_for(lambda: "acl_enabled" in agent.metrics() or None, "the agent's first token lookup")
+            yield cluster, agent
+        finally:
+            agent.stop()
+
+
+def scrape(agent: AgentProcess, path: str) -> str:
+    def attempt() -> str | None:
+        with urllib.request.urlopen(agent.http + path, timeout=30) as response:
+            text = response.read().decode()
+        return text if "version=" in text else None  # a server that is slow to respond is left out
+
+    return wait_for(attempt, "metrics")
+
+
+def test_reported_and_declared_metrics_are_the_same(running: tuple[ServerCluster, AgentProcess]) -> None:
+    cluster, agent = running
+    reported = {"coordd": wait_for(lambda: cluster.info(cluster.servers[0]), "info"), "coordd_agent": agent.metrics()}
+    for prefix, table in TABLES.items():
+        declared = {metric.key for metric in table if metric.kind != "histogram"} - OPTIONAL[prefix]
+        assert {key for key in reported[prefix] if "." not in key} == declared
+        assert len({metric.key for metric in table}) == len(table)
+
+
+def test_counters_keep_their_old_names_and_histograms_have_samples(running: tuple[ServerCluster, AgentProcess]) -> None:
+    families = list(text_string_to_metric_families(scrape(running[1], "/metrics/servers")))
+    samples = {sample.name: (family.type, sample.value) for family in families for sample in family.samples}
+    applied = samples["coordd_commands_applied"][1]
+    assert applied >= 40
+    assert samples["coordd_commands_applied_total"] == ("counter", applied)
+    assert samples["coordd_commands_applied"][0] == "gauge"
+    histograms = {family.name for family in families if family.type == "histogram"}
+    assert histograms == {f"coordd_{name}_duration_seconds" for name in ("fsync", "commit", "request", "loop_turn")}
+    for name in histograms:
+        assert samples[f"{name}_bucket"] == samples[f"{name}_count"]  # the last bucket is +Inf
+        assert samples[f"{name}_count"][1] > 0
+        assert samples[f"{name}_sum"][1] > 0
+
+
+@pytest.mark.needs("promtool")
+def test_promtool_objects_only_to_deprecated_names(running: tuple[ServerCluster, AgentProcess]) -> None:
+    deprecated = {f"{prefix}_{metric.key}" for prefix, table in TABLES.items() for metric in table if metric.keeps_gauge}
+    for path in ("/metrics", "/metrics/servers"):
+        text = scrape(running[1], path)
+        done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
+        assert {line.split()[0] for line in (done.stdout + done.stderr).splitlines()} <= deprecated, done.stderr
