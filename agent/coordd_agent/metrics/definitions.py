@@ -72,7 +72,9 @@ _CONSENSUS = (
     _former_gauge("elections_begun", "Elections that the server has started, including pre-votes."),
     _former_gauge("elections_won", "Elections that the server has won."),
     _former_gauge("dropped", "Messages to other servers that were dropped for lack of a connection or buffer space."),
-    _gauge("clock_ahead_seconds", "seconds", "How far the wall clock is ahead of the other servers'; 0 if it is close."),
+    _gauge(
+        "clock_ahead_seconds", "seconds", "How far the wall clock is ahead of the other servers'; 0 if it is close."
+    ),
     _gauge("feature_level", "", "Active feature level of the cluster."),
     _gauge("feature_level_supported", "", "Highest feature level that the server's version supports."),
 )
@@ -84,11 +86,14 @@ _REQUESTS = (
     _former_gauge("reads_stale", "Reads answered without a check for staleness."),
     _former_gauge("requests_refused", "Requests rejected because of overload. Their clients were told to retry."),
     _former_gauge("requests_failed", "Requests that failed with an internal error."),
+    _counter("replies_dropped", "Replies that could not be sent, because their client was gone or did not read them."),
     _gauge("pending_writes", "", "Writes that wait to be committed."),
     _gauge("watches", "", "Blocking reads and subscriptions."),
     _gauge("acl_enabled", "boolean", "Whether access control is on."),
     _histogram("request_duration_seconds", "Time from receiving a write or non-blocking read to its reply, sampled."),
-    _histogram("commit_duration_seconds", "Time from proposing a batch of writes to applying it, sampled at the leader."),
+    _histogram(
+        "commit_duration_seconds", "Time from proposing a batch of writes to applying it, sampled at the leader."
+    ),
     _gauge("write_p50_ms", "milliseconds", "Median of the last 512 commit durations."),
     _gauge("write_p99_ms", "milliseconds", "99th percentile of the last 512 commit durations."),
     _histogram("loop_turn_duration_seconds", "CPU time of an iteration of the event loop."),

@@ -400,6 +400,8 @@ class Daemon:
             self._take_in_results()
         if self._client_socket in ready:
             self._clients.take_in(clock)
+            if self._client_socket.unsent:
+                self._client_socket.flush()
         if self._gateway in ready:
             self._gateway.take_in(clock())
         if self._groups.servers:
@@ -428,6 +430,8 @@ class Daemon:
         if now >= self._often_at:
             self._often_at = now + _OFTEN_SECONDS
             self._tick(now)
+        if self._client_socket.unsent:
+            self._client_socket.flush()
 
     def _take_in_results(self) -> None:
         """Handle the results of other threads, and a request to reload."""
@@ -469,6 +473,8 @@ class Daemon:
         if batch is not None:
             self._observed.commands_applied += len(batch.applied)
             self._clients.applied(batch, clock)
+            if self._client_socket.unsent:
+                self._client_socket.flush()
             self._care.applied(batch, now)
 
     def _finished(self, since: float) -> bool:
@@ -519,6 +525,7 @@ class Daemon:
             "state_damaged_at_start": self._damaged_at_start,
             "state_bytes": self._files.path(self._node.state_file).stat().st_size if self._node.has_state else 0,
             "disk_free_bytes": shutil.disk_usage(self._settings.data_dir).free,
+            "replies_dropped": self._client_socket.undelivered,
             "watches": len(self._clients.watches),
             **self._gateway.metrics(),
             "checkpoints": self._care.compaction.checkpoints,

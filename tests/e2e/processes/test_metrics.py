@@ -68,7 +68,9 @@ def test_counters_keep_their_old_names_and_histograms_have_samples(running: tupl
 
 @pytest.mark.needs("promtool")
 def test_promtool_objects_only_to_deprecated_names(running: tuple[ServerCluster, AgentProcess]) -> None:
-    deprecated = {f"{prefix}_{metric.key}" for prefix, table in TABLES.items() for metric in table if metric.keeps_gauge}
+    deprecated = {
+        f"{prefix}_{metric.key}" for prefix, table in TABLES.items() for metric in table if metric.keeps_gauge
+    }
     for path in ("/metrics", "/metrics/servers"):
         text = scrape(running[1], path)
         done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)

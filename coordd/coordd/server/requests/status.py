@@ -12,7 +12,6 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.log_reader import LogReader
-from coordd.server.runtime.metrics import ServerMetrics
 from coordd.types import Member, ServerId
 from coordd.version import version
 

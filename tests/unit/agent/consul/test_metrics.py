@@ -12,9 +12,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from coordd.errors import DeniedError
 from coordd.messages.client import Info, InfoRequest
 from coordd_agent.consul import metrics
-from coordd_agent.metrics.exposition import exposition
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
+from coordd_agent.metrics.exposition import exposition
 from tests.unit.agent.consul.served import Served
 
 SAMPLES = {
