@@ -259,6 +259,9 @@ class ListKvEvents(Wire, frozen=True, tag="qke"):
     """How many changes of `revision` the client has seen; 0 for all of them."""
     previous: bool = False
     """Include the previous key-value pair in each event."""
+    after_index: _Count | None = None
+    """Return a `KeyDelta` with the writes after this log index instead, which needs no history. A
+    subscription starts at the present. Older servers ignore this, and return `KvEvents`."""
 
 
 class GetHistory(Wire, frozen=True, tag="qkh"):
@@ -338,6 +341,30 @@ class KvEvents(Wire, frozen=True, tag="rke"):
     def is_of_another(self, known: str) -> bool:
         """Return whether the reply's cluster id differs from `known`; False if either id is empty."""
         return bool(known and self.cluster) and known != self.cluster
+
+
+class KeyChange(KvEvent, frozen=True):
+    is_identical: bool = False
+    """Whether this is an identical `KvPut`, which only raises `version`, and is no event for watches."""
+
+
+class KeyDelta(Wire, frozen=True, tag="rkd"):
+    """All writes to a range after the log index `after` and up to `index`, in order. If `after` is
+    above the reader's position, there is a gap: this server does not have the writes in between."""
+
+    changes: tuple[KeyChange, ...]
+    after: Index
+    index: Index
+    revision: Index
+    """The revision at `index`, or 0 if the history is off."""
+    more: bool = False
+    """Whether the server has applied more than `index`."""
+    restored: Index = 0
+    """As in `KvEvents`. The index of a blocking query for a key is at least this."""
+    topic_floor: Index = 0
+    """The index of a blocking query for a prefix is at least this."""
+    cluster: str = ""
+    """As in `KvEvents`."""
 
 
 class HistoryInfo(Wire, frozen=True, tag="rkh"):

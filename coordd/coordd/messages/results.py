@@ -20,7 +20,7 @@ from coordd.messages.coordinate import Coordinates
 from coordd.messages.definition import in_maintenance, severity, worst_of
 from coordd.messages.event import Events
 from coordd.messages.groups import Groups
-from coordd.messages.keyspace import HistoryInfo, KvEvents, KvOutcome, TxnResult
+from coordd.messages.keyspace import HistoryInfo, KeyDelta, KvEvents, KvOutcome, TxnResult
 from coordd.messages.keyspace import KvPair as KvPair
 from coordd.messages.lock import LockGraph, LockHolder, LockUser, PastHolder, SessionLocks
 from coordd.messages.shapes import Row, Wire
@@ -377,6 +377,7 @@ QueryResult: TypeAlias = (
     | acl.AclResult
     | KvOutcome
     | KvEvents
+    | KeyDelta
     | HistoryInfo
     | mirror.CopyPart
     | mirror.Mirrors

@@ -53,7 +53,7 @@ from coordd.messages.entry import (
     decode_command,
     decode_configuration,
 )
-from coordd.messages.keyspace import KvRead
+from coordd.messages.keyspace import KeyDelta, KvRead
 from coordd.messages.levels import FIRST
 from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PreparedQuery
@@ -241,6 +241,7 @@ class Machine(LeaderQueries):
         """Update the caches and the change logs after the batch that began at `first`."""
         rows = self._rows
         self.changes = rows.changes
+        rows.key_log.commit(first, self.applied)
         if rows.touches:
             rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
             rows.touches.clear()
@@ -406,6 +407,8 @@ class Machine(LeaderQueries):
         if isinstance(query, ServiceHealth) and (chooses := prepared_queries.choosing(self._rows, query)) is not None:
             return self._chosen(query, chooses, authorizer, date)
         value = queries.answer(self._rows, query, authorizer, accessor)
+        if type(value) is KeyDelta:
+            return QueryAnswer(max(1, self.applied), value, False)
         if queries.is_restricted(query, authorizer):  # the index of its topics would take a scan of hidden keys
             return QueryAnswer(max(1, self.applied), value, True)
         topics = self.topics(query)
@@ -494,6 +497,7 @@ class Machine(LeaderQueries):
         """Share the change logs of the state that this snapshot replaces until its next `publish`."""
         rows, shared = self._rows, writer._rows
         rows.changelog, rows.token_changes = shared.changelog, shared.token_changes
+        rows.key_log = shared.key_log
 
     def learn_from(self, snapshot: "Machine") -> None:
         """Cache the indexes of prefixes that were too large to scan within a budget."""

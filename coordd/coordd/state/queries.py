@@ -32,7 +32,7 @@ from coordd.state.datacenters import mirror
 from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import OWNER
-from coordd.state.keys import etcd_operations, kv, mvcc, mvcc_reads, transactions
+from coordd.state.keys import etcd_operations, kv, mvcc, transactions
 from coordd.state.limits import Refused
 from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import views as lock_views
@@ -40,6 +40,7 @@ from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, LockRow, ServiceRow, SessionRow
 from coordd.state.services import health, prepared_queries
 from coordd.state.services.case_folding import known_ids_in_step
+from coordd.state.stream.keys import events_or_delta
 from coordd.state.topics import KV, KV_PREFIX, PERMISSIONS, Topic, fold, topic_to_watch
 
 _FEW = 8
@@ -456,7 +457,7 @@ _KINDS: dict[type, _Kind] = {
         etcd_operations.read, lambda query: etcd_operations.topics(query.operation), whole, permissions.key_operation
     ),
     ListKvEvents: _Kind(
-        mvcc_reads.events,
+        events_or_delta,
         lambda query: (topic_to_watch(query.key, query.end), ("settings",)),
         whole,
         permissions.range_read,

@@ -22,6 +22,7 @@ from coordd.state.file.tables import SqlValue, Table, fetch_all
 from coordd.state.limits import MAX_TIME, Limits
 from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, ClockRow, Tables, TopicRow
 from coordd.state.stream.changelog import Changelog, Touch
+from coordd.state.stream.key_log import KeyLog
 from coordd.state.topics import ACL_KINDS, KV, KV_PREFIX, PrefixIndexes, Topic, prefix_range
 from coordd.types import Configuration, Index, Term
 
@@ -76,6 +77,7 @@ class Rows(Tables):
         self.touches: list[Touch] = []
         """The entries that the current batch has touched. `changelog` gets them if it succeeds."""
         self.changelog = Changelog()
+        self.key_log = KeyLog()
         self.prefix_indexes = PrefixIndexes()
         self.token_changes = RecentChanges(0)
         self.has_acl_lookups = False
@@ -148,6 +150,7 @@ class Rows(Tables):
             table.forget(counts.get(table.name))
             table.digest = table.stored_digest = int(stored[table.name], 16)
         self._touched.clear()
+        self.key_log.pending.clear()
         self.invalidate_prefix_caches()
 
     def flush(self) -> None:
@@ -247,6 +250,7 @@ class Rows(Tables):
         not handled here, because they abort the whole batch. Blocks may be nested only if the outer
         one changes nothing else."""
         before = self.changes, self.unsettled, self.next_due, self.topic_floor, self.acl_enabled, self.feature_level
+        key_writes = len(self.key_log.pending)
         for table in self.tables:
             table.mark()
         self.changes, self.unsettled = set(), set(self.unsettled)
@@ -260,6 +264,7 @@ class Rows(Tables):
             self.connection.execute("RELEASE attempt")
             for table in self.tables:
                 table.undo()
+            del self.key_log.pending[key_writes:]
             self.invalidate_prefix_caches()
             self.changes, self.unsettled, self.next_due, self.topic_floor, self.acl_enabled, self.feature_level = before
             raise

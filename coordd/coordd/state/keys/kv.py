@@ -91,7 +91,7 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
         if rows.key_history.count:
             mvcc.note(rows, key, None)
         rows.topics.delete(KV, key)  # drop any tombstone: the new key has a higher index
-        rows.kv.put(KvRow(key, flags, index, index, lock_index, 1, session, value))
+        store(rows, None, KvRow(key, flags, index, index, lock_index, 1, session, value))
         rows.changes.add((KV, key))
         return 1
     version = old.version + 1
@@ -102,8 +102,14 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
             mvcc.note(rows, key, old)
         rows.changes.add((KV, key))
     modified = old.modify_index if same else index
-    rows.kv.put(KvRow(key, flags, old.create_index, modified, lock_index, version, session, value))
+    store(rows, old, KvRow(key, flags, old.create_index, modified, lock_index, version, session, value), same)
     return version
+
+
+def store(rows: Rows, old: KvRow | None, new: KvRow, is_identical: bool = False) -> None:
+    """Replace a key's row. Every write must go through here, or agents' replicas would miss it."""
+    rows.kv.put(new)
+    rows.key_log.record(rows.index, new.key, old, new, is_identical)
 
 
 def _lock_terms(rows: Rows, command: KvPut, old: KvRow | None) -> tuple[str, int] | None:
@@ -176,16 +182,16 @@ def delete_tree(rows: Rows, command: KvDeleteTree) -> Done:
 
 def remove(rows: Rows, key: str, *, moved: bool = False) -> None:
     """Delete an existing key. `moved` means that another Raft group now owns it."""
-    session = ""
+    session, row = "", rows.kv.need(key)
     if rows.key_history.count:  # without a history there are no claims
-        row = rows.kv.need(key)
         session = row.session
         why = mvcc.MOVED if moved and rows.feature_level >= 9 else mvcc.DELETED
         mvcc.note(rows, key, row, deleted=why)
     lock_claims.note_change(rows, key, session)
     if rows.feature_level >= 7:
-        _note_holder(rows, key, rows.kv.need(key).session)
+        _note_holder(rows, key, row.session)
     rows.kv.delete(key)
+    rows.key_log.record(rows.index, key, row, None)
     rows.topics.put(TopicRow(KV, key, rows.index))
     rows.changes.add((KV, key))
     if len(rows.kv.changed) >= _FLUSH_KEYS:
@@ -238,7 +244,7 @@ def clear_session(rows: Rows, row: KvRow) -> None:
         save_conflict(rows, row)
     if rows.key_history.count:
         mvcc.note(rows, row.key, row)
-    rows.kv.put(row._replace(session="", modify_index=rows.index, version=row.version + 1))
+    store(rows, row, row._replace(session="", modify_index=rows.index, version=row.version + 1))
     rows.changes.add((KV, row.key))
     lock_claims.note_change(rows, row.key, row.session)
     _note_holder(rows, row.key, row.session)

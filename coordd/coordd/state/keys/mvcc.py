@@ -94,6 +94,7 @@ def configure(rows: Rows, command: SetHistory) -> Done:
 
 def reset(rows: Rows) -> None:
     """Delete all events, after a restore has replaced the keys."""
+    rows.key_log.invalidate()
     if (at := rows.key_history.get(_KEYS)) is not None:
         rows.key_history.put(
             _empty_history(rows)._replace(enabled=at.enabled, keep_ms=at.keep_ms, keep_bytes=at.keep_bytes)
@@ -124,6 +125,12 @@ def position(rows: Rows) -> KeyHistoryRow:
     if at is None or not at.enabled:
         raise Refused("no-history", "the cluster keeps no history of keys: `coordctl operator history on` begins one")
     return at
+
+
+def current_revision(rows: Rows) -> int:
+    """Return the revision of the last change of any key, or 0 if the history is disabled."""
+    at = rows.key_history.get(_KEYS) if rows.key_history.count else None
+    return at.revision if at is not None and at.enabled else 0
 
 
 def information(rows: Rows, query: GetHistory, authorizer: Authorizer, accessor: str) -> HistoryInfo:

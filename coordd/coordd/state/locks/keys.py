@@ -48,7 +48,7 @@ def take(rows: Rows, name: str, session: str) -> None:
     key = name + LOCK_KEY
     if len(key.encode()) > kv.longest_key(rows) or is_mirrored(rows, key):
         return
-    old = rows.kv.get(key)
+    old = stored = rows.kv.get(key)
     if rows.key_history.count:
         mvcc.note(rows, key, old)
     claim = lock_claims.first(rows, name) if rows.feature_level >= 6 or not session else None
@@ -59,14 +59,16 @@ def take(rows: Rows, name: str, session: str) -> None:
     elif old.create_index > created:
         old = old._replace(flags=LOCK_FLAGS, create_index=created)
     value = old.value if rows.feature_level < 5 else b""
-    rows.kv.put(
+    kv.store(
+        rows,
+        stored,
         old._replace(
             modify_index=rows.index,
             lock_index=old.lock_index + 1,
             version=old.version + 1,
             session=session,
             value=value,
-        )
+        ),
     )
     rows.changes.add((KV, key))
 

@@ -4,6 +4,7 @@ from zlib import crc32
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import request_error
+from coordd.messages.keyspace import ListKvEvents
 from coordd.messages.query import ListNodes, Query, ServiceHealth
 from coordd.state import groups
 from coordd.state.limits import Refused
@@ -11,9 +12,10 @@ from coordd.state.rows import Rows
 from coordd.state.stream.catalog import InstanceFeed, NodeFeed
 from coordd.state.stream.changelog import Position
 from coordd.state.stream.feed import Changes, Feed, Page
+from coordd.state.stream.keys import KeyFeed
 from coordd.types import Index
 
-_FEEDS: dict[type, Feed] = {ServiceHealth: InstanceFeed(), ListNodes: NodeFeed()}
+_FEEDS: dict[type, Feed] = {ServiceHealth: InstanceFeed(), ListNodes: NodeFeed(), ListKvEvents: KeyFeed()}
 
 
 def has_feed(query: Query) -> bool:

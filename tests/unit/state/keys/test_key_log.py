@@ -1,0 +1,240 @@
+"""Key ranges on the change stream: the key log, and the deltas that are read from it."""
+
+import random
+from typing import Any
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
+from coordd.messages.command import (
+    Command,
+    DestroySession,
+    Expect,
+    KvDelete,
+    KvDeleteTree,
+    KvPut,
+    LockAcquire,
+    RaiseFeatureLevel,
+    Step,
+    Transaction,
+)
+from coordd.messages.key_index import KeyIndex, Selector, selector_of
+from coordd.messages.keyspace import (
+    AFTER_ALL_REVISIONS,
+    DeleteRange,
+    KeyDelta,
+    KvChange,
+    KvEvents,
+    ListKvEvents,
+    Put,
+    SetHistory,
+)
+from coordd.messages.levels import SUPPORTED
+from coordd.messages.query import KvList, KvPairs
+from coordd.state.keys.schema import KvRow
+from coordd.state.stream import key_log, keys
+from coordd.state.stream.feeds import has_feed
+from coordd.state.stream.key_log import KeyLog
+from tests.unit.state.world import World, entry
+
+
+@pytest.fixture
+def world() -> World:
+    world = World()
+    world.done(RaiseFeatureLevel(world.term, SUPPORTED))
+    return world
+
+
+def delta(
+    world: World, after: int = AFTER_ALL_REVISIONS, key: str = "a/", end: str | None = "a0", **more: Any
+) -> KeyDelta:
+    return world.get(KeyDelta, ListKvEvents(key, end, after_index=after, **more))
+
+
+def written(result: KeyDelta) -> list[str]:
+    return [change.pair.key for change in result.changes]
+
+
+def random_command(world: World, rng: random.Random, session: str) -> Command:
+    key, value = rng.choice("ab") + "/" + rng.choice("xyz"), rng.choice((b"1", b"2"))
+    failing = Step(expect=Expect("key", "missing", index=world.index))
+    return rng.choice(
+        (
+            KvPut(key, value),
+            KvPut(key, value, acquire=session),
+            KvChange(Put(key, value)),
+            KvChange(DeleteRange(key, "c")),
+            KvDelete(key),
+            KvDeleteTree(key[:2]),
+            LockAcquire(key, session),
+            DestroySession(session),
+            Transaction((Step(change=KvPut(key, value)), Step(change=KvPut(key, value)))),
+            Transaction((Step(change=KvPut(key, b"undone")), failing)),
+        )
+    )
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_deltas_rebuild_the_range_and_match_the_history(world: World, seed: int) -> None:
+    rng = random.Random(seed)
+    world.done(SetHistory())
+    world.node()
+    position, pairs, session = delta(world), {}, ""
+    for step in range(200):
+        if step % 10 == 0:
+            session = world.session(f"s{step}")
+        world.run(random_command(world, rng, session))
+        result = delta(world, position.index, previous=True)
+        assert (result.after, result.index) == (position.index, world.index)
+        for change in result.changes:
+            pairs[change.pair.key] = change.pair
+            if change.deleted:
+                del pairs[change.pair.key]
+        assert pairs == {pair.key: pair for pair in world.get(KvPairs, KvList("a/")).pairs}
+        history = world.get(KvEvents, ListKvEvents("a/", "a0", position.revision, previous=True))
+        assert result.revision == history.revision
+        assert [(event.revision, event.pair.value, event.deleted, event.previous) for event in history.events] == [
+            (change.revision, change.pair.value, change.deleted, change.previous)
+            for change in result.changes
+            if not change.is_identical
+        ]
+        position = result
+
+
+def test_identical_put_is_reported_without_the_history(world: World) -> None:
+    world.done(KvPut("a/x", b"1"))
+    start = delta(world).index
+    world.done(KvPut("a/x", b"1"))
+    result = delta(world, start, previous=True)
+    (change,) = result.changes
+    assert (change.is_identical, change.pair.version, change.previous, result.revision) == (True, 2, None, 0)
+
+
+def test_writes_before_the_first_query_are_a_gap(world: World) -> None:
+    start = world.index
+    world.done(KvPut("a/x", b"1"))
+    assert delta(world, start).after == world.index
+
+
+def test_only_keys_of_the_range_are_reported(world: World) -> None:
+    start = delta(world, key="a/m", end="a/p").index
+    delta(world, key="a/n", end=None)
+    for key in ("a/l", "a/n", "a/nn", "a/p", "b"):
+        world.done(KvPut(key, b""))
+    assert written(delta(world, start, "a/m", "a/p")) == ["a/n", "a/nn"]
+    assert written(delta(world, start, "a/n", None)) == ["a/n"]
+
+
+def test_busy_range_does_not_displace_a_quiet_one(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_log, "MAX_BYTES", 4096)
+    start = delta(world).index
+    delta(world, key="b/", end="b0")
+    delta(world, key="c/", end="c0")
+    for number in range(50):
+        world.done(KvPut(f"b/{number}", b""))
+        world.done(KvPut(f"c/{number}", b""))
+        assert written(delta(world, world.index - 2, "b/", "b0")) == [f"b/{number}"]
+    world.done(KvPut("a/x", b""))
+    assert written(delta(world, start)) == ["a/x"]
+    assert delta(world, start, "b/", "b0").after == world.index
+    assert delta(world, world.index - 3, "c/", "c0").after == world.index, "an unread range is not logged any more"
+
+
+def test_number_of_ranges_is_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_log, "MAX_RANGE_BYTES", 2500)
+    start = world.index
+    for key in "xyz":
+        delta(world, key=key, end=None)
+    for key in "xyz":
+        world.done(KvPut(key, b""))
+    assert [delta(world, start, key, None).after for key in "zyx"] == [start, start, world.index]
+
+
+def test_delta_ends_with_a_whole_command(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keys, "PAGE_BYTES", 1)
+    start = delta(world).index
+    world.run(Transaction((Step(change=KvPut("a/x", b"")), Step(change=KvPut("a/y", b"")))))
+    world.done(KvPut("a/z", b""))
+    first = delta(world, start)
+    assert (written(first), first.index, first.more) == (["a/x", "a/y"], start + 1, True)
+    assert (written(last := delta(world, first.index)), last.more) == (["a/z"], False)
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "value"),
+    [(keys, "MAX_COMMAND_BYTES", 2000), (key_log, "MAX_BYTES", 2000), (key_log, "MAX_PENDING", 5)],
+)
+def test_large_command_is_a_gap(
+    world: World, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(keys, "PAGE_BYTES", 1)
+    monkeypatch.setattr(module, limit, value)
+    for number in range(10):
+        world.done(KvPut(f"a/{number}", b""))
+    start = delta(world).index
+    world.done(KvDeleteTree("a/"))
+    assert ((result := delta(world, start)).after, result.changes) == (world.index, ())
+
+
+def test_restore_is_a_gap(world: World) -> None:
+    world.done(KvPut("a/x", b""))
+    start = delta(world).index
+    info = ArchiveInfo(1, 1, 0, 1, False)
+    world.done(BeginRestore("r", info))
+    world.done(FinishRestore("r", 0))
+    assert ((result := delta(world, start)).after, result.restored) == (world.index, world.index)
+
+
+def test_rollback_neither_loses_nor_repeats_writes(world: World) -> None:
+    start, machine = delta(world).index, world.machine
+    machine.apply(start + 1, [(world.term, entry(KvPut("a/held", b"")))], held=True)
+
+    def failing_batch() -> Any:
+        yield world.term, entry(KvPut("a/undone", b""))
+        raise OSError
+
+    with pytest.raises(OSError):  # noqa: PT011
+        machine.apply(start + 2, failing_batch())
+    world.done(KvPut("a/next", b""))
+    assert written(delta(world, start)) == ["a/held", "a/next"]
+
+
+def test_range_opened_during_a_command_detects_a_gap() -> None:
+    log, selector = KeyLog(), Selector("a", False)
+    log.record(5, "a", None, KvRow("a", 0, 5, 5, 0, 1, "", b""))
+    log.open(selector, 4)
+    log.commit(5, 5)
+    assert log.open(selector, 4).floor == 5
+
+
+def test_subscription_starts_at_the_present(world: World) -> None:
+    query, feeds = ListKvEvents("a/", "a0", after_index=1), world.machine.feeds
+    assert has_feed(query)
+    assert not has_feed(ListKvEvents("a/", "a0"))
+    page = feeds.page(query, ALLOW_ALL, "")
+    idle = feeds.changes(query, ALLOW_ALL, page.position)
+    assert idle is not None
+    assert (page.cursor, idle.changed) == ("", 0)
+    world.done(KvPut("a/x", b""))
+    changes = feeds.changes(query, ALLOW_ALL, page.position)
+    assert changes is not None
+    assert isinstance(changes.value, KeyDelta)
+    assert (written(changes.value), changes.changed, feeds.version(query)) == (["a/x"], world.index, world.index)
+
+
+def test_no_deltas_before_ranges_are_in_byte_order() -> None:
+    world = World()
+    world.done(RaiseFeatureLevel(world.term, 6))
+    world.done(SetHistory())
+    assert isinstance(world.value(ListKvEvents("a", revision=AFTER_ALL_REVISIONS, after_index=1)), KvEvents)
+
+
+def test_key_index_finds_covering_selectors() -> None:
+    index: KeyIndex[str] = KeyIndex()
+    selectors = {"key": selector_of("ab", None), "prefix": selector_of("ab", "ac"), "all": selector_of("", "")}
+    for name, selector in selectors.items():
+        index.add(selector, name)
+    assert [index.find(key) for key in ("ab", "abc", "a")] == [["key", "prefix", "all"], ["prefix", "all"], ["all"]]
+    index.remove(selectors["prefix"], "prefix")
+    assert index.find("abc") == ["all"]
