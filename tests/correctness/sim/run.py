@@ -36,13 +36,13 @@ class Outcome:
         return int(words[1].rstrip(":")) if words[:1] == ["invariant"] else 0
 
 
-def run(options: Options, trace_file: TextIO | None = None) -> Outcome:
+def run(options: Options, trace_file: TextIO | None = None, make_world: type[World] = World) -> Outcome:
     """Never raises for what the simulated servers do: any exception of theirs is a finding."""
     started = time.process_time()
     failure = report = ""
     silent = SILENT_SECONDS if options.admit else auto_join.SILENT_SECONDS
     with memory_directory() as directory, _uncollected(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
-        world = World(options, directory, trace_file)
+        world = make_world(options, directory, trace_file)
         try:
             world.run()
         except Violation as violation:
