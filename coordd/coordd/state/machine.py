@@ -491,6 +491,7 @@ class Machine(LeaderQueries):
             snapshot.close()
             return None
         snapshot._rows.prefix_indexes = self._rows.prefix_indexes.copy()
+        snapshot._rows.range_counts = self._rows.range_counts
         return snapshot
 
     def stand_in_for(self, writer: "Machine") -> None:

@@ -19,6 +19,7 @@ from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES
 from coordd.state.file.meter import Meter
 from coordd.state.file.tables import SqlValue, Table, fetch_all
+from coordd.state.keys.range_counts import RangeCounts
 from coordd.state.limits import MAX_TIME, Limits
 from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, ClockRow, Tables, TopicRow
 from coordd.state.stream.changelog import Changelog, Touch
@@ -79,6 +80,7 @@ class Rows(Tables):
         self.changelog = Changelog()
         self.key_log = KeyLog()
         self.prefix_indexes = PrefixIndexes()
+        self.range_counts = RangeCounts()
         self.token_changes = RecentChanges(0)
         self.has_acl_lookups = False
         """Whether this connection has the indexes of `access/lookups.py`."""

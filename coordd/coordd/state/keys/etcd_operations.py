@@ -97,7 +97,7 @@ def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
     step = _resolved(rows, operation)
     leaves = list(_leaves(step))
     _require_possible(rows, leaves)
-    result = _run(rows, step, ResponseBudget())
+    result = _run(rows, step, ResponseBudget(for_query=not index))
     after = position(rows).revision
     if type(step) is _Taken and after != before and type(leaves[0]) is not Put and rows.feature_level >= 11:
         return KvOutcome(index, after, result, before)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CompactedError
+from coordd.messages.key_bytes import bytes_of
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Range, ReadRange
 from coordd.state import views
 from coordd.state.file.tables import CACHED_VALUE_BYTES, READ_AT_ONCE, SqlValue
@@ -23,9 +24,13 @@ _RESPONSE_BYTES = 1 << 20
 PAIR_BYTES = 256
 """Size of a key in an answer, without its value."""
 _UNSENT_VALUE_DIVISOR = 16
-"""A value that `keys_only` leaves out counts with this fraction of its size, because it is still read."""
+"""A value that `keys_only` leaves out counts with this fraction of its size: SQLite reads large rows
+whole to find a key."""
+_WITHOUT_VALUE = f"{', '.join(KvRow._fields[:-1])}, length(value)"
 _SEARCHED_AT_ONCE = 10_000
 """Events scanned per page."""
+_MAX_CACHED_BOUNDS, _UNCACHED_KEYS = 4_098, 32
+"""A count is cached unless the bounds of the range are longer, or it has no more keys than this."""
 _MAX_EVENTS = 1_000
 _FEW_EVENTS = 1_000
 """If there are fewer later events, all are searched for those of a range, without the index by key."""
@@ -52,7 +57,9 @@ class _Source(NamedTuple):
 class ResponseBudget:
     """The remaining size budget of a response."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, for_query: bool = False) -> None:
+        self.for_query = for_query
+        """Whether cached counts and unverified rows may be used. A command's result is replicated."""
         self.left = _RESPONSE_BYTES
 
     def has(self, size: int) -> bool:
@@ -80,7 +87,9 @@ def read_range(rows: Rows, read: ReadRange, room: ResponseBudget) -> Range:
             return Range(count=int(row is not None), cut=row is not None)
         return Range(views.pairs([row]).pairs, 1)
     is_past = 0 < read.revision < at.revision
-    count = _count(rows, read, is_past) if read.count_only or not read.skip else 0
+    count = 0
+    if read.count_only or not read.skip:
+        count = _cached_count(rows, read, at.revision) if room.for_query else _count(rows, read, is_past)
     if read.count_only:
         return Range(count=count)
     maximum = max(0, room.left) // PAIR_BYTES + 1
@@ -98,7 +107,21 @@ def _page(
 ) -> tuple[list[KvRow], bool]:
     """Read the rows of the listed keys until the response is full. Return the rows, and whether a
     key did not fit."""
-    shown, batch_size = list[KvRow](), 1
+    shown = list[KvRow]()
+    fetch = _without_values if read.keys_only and room.for_query else _with_values
+    for row, length in fetch(rows, listed):
+        size = 0 if read.keys_only else length
+        if rows.feature_level >= 11:
+            size = len(row.key.encode()) + (size or length // _UNSENT_VALUE_DIVISOR)
+        if not room.has(size):
+            return shown, True
+        shown.append(row._replace(value=b"") if read.keys_only and row.value else row)
+    return shown, False
+
+
+def _with_values(rows: Rows, listed: Iterator[tuple[Any, ...]]) -> Iterator[tuple[KvRow, int]]:
+    """Yield the row of each listed key, and the length of its value."""
+    batch_size = 1
     while batch := list(islice(listed, batch_size)):
         rows.kv.read_ahead(key for key, *event in batch if not any(event[:1]))
         batch_size = READ_AT_ONCE
@@ -107,13 +130,41 @@ def _page(
             row = KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:]) if revision else rows.kv.need(key)
             if len(row.value) > CACHED_VALUE_BYTES:  # SQLite reads large rows whole to find a key
                 batch_size = 1
-            size = 0 if read.keys_only else len(row.value)
-            if rows.feature_level >= 11:
-                size = len(key.encode()) + (size or len(row.value) // _UNSENT_VALUE_DIVISOR)
-            if not room.has(size):
-                return shown, True
-            shown.append(row._replace(value=b"") if read.keys_only else row)
-    return shown, False
+            yield row, len(row.value)
+
+
+def _without_values(rows: Rows, listed: Iterator[tuple[Any, ...]]) -> Iterator[tuple[KvRow, int]]:
+    """Yield the same as `_with_values`, with empty values. A row's checksum covers its value, so it
+    is not verified here; the scrubber does that."""
+    while batch := list(islice(listed, READ_AT_ONCE)):
+        # The keys are usually adjacent. A scan reads no values, unlike a search for each key.
+        sql = f"SELECT {_WITHOUT_VALUE} FROM kv WHERE key >= ? ORDER BY key LIMIT ?"  # noqa: S608  no input
+        adjacent = {stored[0]: stored for stored in rows.look(sql, (min(key for key, *_ in batch), len(batch)))}
+        for key, *event in batch:
+            if any(event[:1]):
+                of_event = f"SELECT {_WITHOUT_VALUE} FROM key_events WHERE revision = ? AND place = ?"  # noqa: S608
+                (stored,) = rows.look(of_event, event[:2])
+            else:
+                stored = adjacent.get(key) or rows.look(sql, (key, 1))[0]
+            yield KvRow._make((*stored[:-1], b"")), stored[-1]
+
+
+def _cached_count(rows: Rows, read: ReadRange, last: Index) -> int:
+    """Return `_count`, from the count for an earlier page at the same revision if there is one."""
+    is_past = 0 < read.revision < last
+    if read.lease or read.end is None or rows.feature_level < 7 or len(read.key + read.end) > _MAX_CACHED_BOUNDS:
+        return _count(rows, read, is_past)
+    scope = read.revision or last, read.end
+    known = rows.range_counts.nearest(scope, read.key) if read.revision else None
+    if known is None:
+        count = _count(rows, read, is_past)
+    elif bytes_of(known[0]) == bytes_of(read.key):
+        count = known[1]
+    else:  # the gap may reach beyond the end of the range
+        count = max(0, known[1] - _count(rows, ReadRange(known[0], read.key, read.revision), is_past))
+    if count > _UNCACHED_KEYS:
+        rows.range_counts.keep(scope, read.key, count)
+    return count
 
 
 def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
