@@ -31,7 +31,7 @@ from coordd.state.access.scopes import Scope, narrowed, see, whole
 from coordd.state.datacenters import mirror
 from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
-from coordd.state.file.indexes import OWNER
+from coordd.state.file.indexes import NOT_PASSING, OWNER
 from coordd.state.keys import etcd_operations, kv, mvcc, transactions
 from coordd.state.limits import Refused
 from coordd.state.locks import deadlock as lock_graph
@@ -113,13 +113,14 @@ _NODE_FIELDS = (
 
 def _list_nodes(rows: Rows, query: q.ListNodes, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     readable = visible.where(authorizer, "node", "nodes", "node", "node")
-    chosen = f"WHERE {readable.text} AND ? IN ('', node_id) AND ? IN ('', address)"
+    filters = {column: value for column, value in (("node_id", query.node_id), ("address", query.address)) if value}
+    chosen = " AND ".join([f"WHERE {readable.text}", *(f"{column} = ?" for column in filters)])
     if len(query.later) > _MAX_LATER_FIELDS:
         raise Refused("invalid", f"too many node fields in one query: the limit is {_MAX_LATER_FIELDS}")
     if query.later:
         matches = " OR ".join(["(field.key = ? AND field.value = ?)"] * len(query.later))
         chosen += f" AND EXISTS (SELECT 1 FROM {_NODE_FIELDS} AND ({matches}))"  # noqa: S608  placeholders only
-    values = (*readable.values, query.node_id, query.address, *chain.from_iterable(query.later))
+    values = (*readable.values, *filters.values(), *chain.from_iterable(query.later))
     nodes = rows.nodes.select(f"{chosen} ORDER BY node", values)
     return q.Nodes(tuple(views.node(rows, row) for row in nodes if authorizer.sees(row.node)))
 
@@ -282,9 +283,15 @@ def _check_conditions(query: q.ListChecks, restricted: bool) -> tuple[list[str],
         values.append(query.node)
     if query.service and not restricted:
         of_service = "FROM services WHERE name = ? COLLATE NOCASE"
-        conditions.append(f"node IN (SELECT node {of_service})")  # spares a look at all others
-        conditions.append(f"(node, service_id) IN (SELECT node, id {of_service})")
-        values += [query.service, query.service]
+        if query.node:
+            conditions.append(f"EXISTS (SELECT 1 {of_service} AND node = checks.node AND id = checks.service_id)")
+            values.append(query.service)
+        else:
+            conditions.append(f"node IN (SELECT node {of_service})")  # spares a look at all others
+            conditions.append(f"(node, service_id) IN (SELECT node, id {of_service})")
+            values += [query.service, query.service]
+    if query.status not in ("", "passing"):
+        conditions.append(NOT_PASSING)
     for column, value in (("status", query.status), ("output", query.output)):
         if value:
             conditions.append(f"{column} = ?")

@@ -32,7 +32,12 @@ def fire(rows: Rows, command: FireEvent) -> Done:
 
 def listed(rows: Rows, query: ListEvents, authorizer: Authorizer, accessor: str) -> Events:
     readable = visible.where(authorizer, "event", "events", "name", "fired")
-    tail = f"WHERE {readable.text} AND ? IN ('', name) ORDER BY fired"
-    events = rows.events.select(tail, (*readable.values, query.name))
+    if query.name:
+        readable = (
+            visible.Sql("name = ?", (query.name,))
+            if authorizer.allows("event", query.name, "read")
+            else visible.Sql("0")
+        )
+    events = rows.events.select(f"WHERE {readable.text} ORDER BY fired", readable.values)
     seen = (row for row in events if authorizer.allows("event", row.name, "read"))
     return Events(tuple(EventInfo(row.fired, FireEvent(*row[1:])) for row in seen))

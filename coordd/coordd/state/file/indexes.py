@@ -18,6 +18,8 @@ HAS_BYTES = f"key GLOB '*[{chr(BYTES)}-{chr(BYTES + 255)}]*'"
 """Condition for a binary (non-UTF-8) etcd key."""
 LOCKED_KEY = f"session <> '' AND session NOT GLOB '{LEASE}*' AND key NOT GLOB '*/.lock'"
 """Condition for a key that is listed as locked (`kv.is_locked`)."""
+NOT_PASSING = "status <> 'passing'"
+"""Condition for a failing check. SQLite uses their index only for a statement that contains it."""
 LENT_TOKEN = (
     "CASE WHEN json_valid(definition)"
     f" THEN json_extract(definition, '$[{PreparedQuery.__struct_fields__.index('token')}]') END"
@@ -93,6 +95,9 @@ _INDEXES = (
     "CREATE INDEX IF NOT EXISTS tokens_by_method ON token_details (method)",
     "CREATE INDEX IF NOT EXISTS binding_rules_by_method ON binding_rules (method)",
     "CREATE INDEX IF NOT EXISTS sessions_by_owner ON session_owners (accessor)",
+    "CREATE INDEX IF NOT EXISTS nodes_by_address ON nodes (address)",
+    "CREATE INDEX IF NOT EXISTS prepared_queries_by_owner ON prepared_query_owners (accessor)",
+    f"CREATE INDEX IF NOT EXISTS failing_checks ON checks (node, id) WHERE {NOT_PASSING}",
     "CREATE UNIQUE INDEX IF NOT EXISTS tokens_by_secret ON tokens (secret_sha256) WHERE secret_sha256 <> ''",
 )
 

@@ -14,6 +14,7 @@ from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, trouble_o
 from coordd.messages.validation import MAX_OUTPUT, check_fault
 from coordd.state.access import visible
 from coordd.state.events.wall_clock import WallClock
+from coordd.state.file.indexes import NOT_PASSING
 from coordd.state.limits import Refused, check_text, refuse_for
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns
@@ -29,7 +30,8 @@ MAX_CRITICAL = 1000
 """Maximum services returned at once. The rest follow once these are deregistered."""
 _AGENT = f"SELECT 1 FROM checks AS agent WHERE agent.node = check_details.node AND agent.id = '{SERF_HEALTH}'"  # noqa: S608
 _CRITICAL_WITHOUT_AGENT = f"""
-    WHERE node IN (SELECT node FROM checks WHERE status = 'critical') AND definition LIKE '%"{_AFTER}"%' AND EXISTS (
+    WHERE node IN (SELECT node FROM checks WHERE {NOT_PASSING} AND status = 'critical')
+    AND definition LIKE '%"{_AFTER}"%' AND EXISTS (
         SELECT 1 FROM checks AS own WHERE own.node = check_details.node AND own.id = check_details.id AND own.service_id <> ''
         AND (EXISTS ({_AGENT} AND agent.status = 'critical') OR (own.status = 'critical' AND NOT EXISTS ({_AGENT})))
     ) ORDER BY node, id LIMIT {MAX_CRITICAL}"""  # noqa: S608  names of this program, no input
@@ -180,13 +182,13 @@ _BAD_CHECKS = """
     SELECT node, service_id, id, status, notes, coalesce(since, 0) FROM checks LEFT JOIN check_times USING (node, id)
     WHERE status <> 'passing' AND {readable} ORDER BY +node, id"""
 _INSTANCES = f" || {_BETWEEN} || ".join(("node", "id", "name"))
-_CONCERNED = """
+_CONCERNED = f"""
     WHERE name COLLATE NOCASE IN (
         SELECT name FROM services
-        WHERE node IN (SELECT node FROM checks WHERE service_id = '' AND status = 'critical')
+        WHERE node IN (SELECT node FROM checks WHERE service_id = '' AND {NOT_PASSING} AND status = 'critical')
         UNION SELECT name FROM services
-        WHERE (node, id) IN (SELECT node, service_id FROM checks WHERE service_id <> '' AND status <> 'passing')
-    ) ORDER BY node, id"""
+        WHERE (node, id) IN (SELECT node, service_id FROM checks WHERE service_id <> '' AND {NOT_PASSING})
+    ) ORDER BY +node, id"""  # noqa: S608  no input
 
 
 class _Check(NamedTuple):

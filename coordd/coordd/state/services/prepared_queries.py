@@ -40,9 +40,7 @@ _FOR_ALL_BUT_MANAGEMENT = 15 / 16
 _NAMED = "WHERE template = 0 AND name <> '' AND name = ? COLLATE NOCASE"
 _ANY_NAMED = "WHERE name <> '' AND name = ? COLLATE NOCASE"
 _TEMPLATE = "WHERE template = 1 AND name = ? COLLATE NOCASE"
-_ANSWERING = (
-    "WHERE template = 1 AND name COLLATE NOCASE = substr(?, 1, length(name)) ORDER BY length(name) DESC, name LIMIT 1"
-)
+_TEMPLATE_UP_TO = "WHERE template = 1 AND name <= ? COLLATE NOCASE ORDER BY name COLLATE NOCASE DESC LIMIT 1"
 
 _SERVERS = "consul"
 """This service's instances are the servers, unless others are registered. Only agents know them, so
@@ -216,7 +214,7 @@ def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryIn
         if known.template:
             raise InvalidError("prepared query templates can only be resolved up by name, not by ID")
         matches = [known]
-    matches = matches or rows.prepared_queries.select(_ANSWERING, (name,))
+    matches = matches or _longest_template(rows, name)
     if not matches:
         return ()
     info = shown(matches[0])
@@ -225,6 +223,17 @@ def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryIn
     if may(authorizer, matches[0], "read", by_id=name) or rows.feature_level < 4:
         return (info,)
     return (PreparedQueryInfo(name, _outline(info.query, authorizer), 0, 0),)
+
+
+def _longest_template(rows: Rows, name: str) -> list[PreparedQueryRow]:
+    """Return the template whose name is the longest prefix of `name`, if any. If the last template
+    up to `name` is no prefix, a match must be a prefix of what the two have in common."""
+    name = fold(name.partition("\0")[0])
+    while matches := rows.prepared_queries.select(_TEMPLATE_UP_TO, (name,)):
+        if name.startswith(last := fold(matches[0].name)):
+            break
+        name = name[: next(at for at, char in enumerate(last) if name[at : at + 1] != char)]
+    return matches
 
 
 def _outline(query: PreparedQuery, authorizer: Authorizer) -> PreparedQuery:

@@ -1,0 +1,18 @@
+"""A name resolves to the prepared query template with its longest prefix."""
+
+from itertools import product
+
+from coordd.messages.command import RaiseFeatureLevel
+from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, PreparedQuery, PutPreparedQuery
+from tests.unit.state.world import World
+
+
+def test_longest_prefix_wins_in_any_case(world: World) -> None:
+    world.done(RaiseFeatureLevel(1, 4))
+    templates = ("a", "aB", "ab_", "abBa", "B_", "_a")
+    for number, name in enumerate(templates):
+        world.done(PutPreparedQuery(f"t{number}", PreparedQuery("web", name, template=True)))
+    for name in map("".join, product("Ab_", repeat=4)):
+        prefixes = [template for template in templates if name.lower().startswith(template.lower())]
+        expected = [f"t{templates.index(max(prefixes, key=len))}"] if prefixes else []
+        assert [info.id for info in world.get(PreparedQueries, FindPreparedQuery(name)).queries] == expected, name
