@@ -316,6 +316,10 @@ class HeartbeatAck(Wire, frozen=True, tag="bt"):
     server: str = ""
     """Identity of the server that answers."""
     coordinate: Coordinate | None = None
+    agents: int = 0
+    """The number of agents in the cluster, or 0 from an older server."""
+    local_agents: int = 0
+    """How many of them send their heartbeats to this server."""
 
 
 class ServerInfo(Row, frozen=True):

@@ -239,6 +239,10 @@ class AgentHeartbeats(msgspec.Struct, frozen=True, array_like=True, tag="be"):
     sender: ServerId
     receiver: ServerId
     nodes: tuple[str, ...]
+    interval_ms: int = 0
+    """The heartbeat interval that the sender gives to agents."""
+    behind: bool = False
+    """Whether the sender has a backlog of requests, in which more heartbeats may be waiting."""
 
 
 class StateWanted(msgspec.Struct, frozen=True, array_like=True, tag="sw"):

@@ -192,6 +192,7 @@ class Daemon:
         self._small_writes = SmallWrites(self._writer)
         self._poller = Poller()
         self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
+        self._polling_clients = True
         self._often_at = 0.0
         self._logged_disk_full = False
         """Whether the full disk has already been logged."""
@@ -323,13 +324,12 @@ class Daemon:
         )
         self._node.on_progress = self._manager.alive  # a killed server would apply the same entry again
         self._manager.ready()
-        polling_clients = True
         timer = TurnTimer(self._observed, time.thread_time)
         while self._stopping_since is None or not self._finished(self._stopping_since):
             # Under backpressure, queued requests must not wake the loop.
-            if polling_clients is self._clients.full:
-                polling_clients = not polling_clients
-                (poller.register if polling_clients else poller.unregister)(self._client_socket)
+            if self._polling_clients is self._clients.full:
+                self._polling_clients = not self._polling_clients
+                (poller.register if self._polling_clients else poller.unregister)(self._client_socket)
             self._turn(poller.poll(self._sleep()))
             timer.turn_ended(clock())
 
@@ -402,6 +402,8 @@ class Daemon:
             self._clients.take_in(clock)
             if self._client_socket.unsent:
                 self._client_socket.flush()
+        elif self._polling_clients:
+            self._clients.caught_up = True
         if self._gateway in ready:
             self._gateway.take_in(clock())
         if self._groups.servers:
@@ -445,6 +447,8 @@ class Daemon:
     def _tick(self, now: float) -> None:
         """Run periodic work, about ten times a second."""
         self._manager.alive()
+        if self._listeners.gate.has_backlog:  # agents can't send heartbeats until they are admitted
+            self._clients.caught_up = False
         self._clients.tick(now)
         if self._stopping_since is None:
             self._gateway.tick(now)

@@ -230,7 +230,7 @@ class ClientSettings:
         maximum=60_000,
     )
     heartbeat_timeout_ms: int = setting(
-        "time without a heartbeat after which a node's serfHealth check turns critical",
+        "time without a heartbeat after which a node's serfHealth check turns critical; longer in large fleets",
         default=5_000,
         unit="ms",
         minimum=500,

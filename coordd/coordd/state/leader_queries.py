@@ -1,6 +1,6 @@
 """Internal state lookups for the leader and its background tasks."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -82,8 +82,28 @@ class LeaderQueries:
     def clients_alive(self) -> list[int]:
         return [int(client) for client in self._rows.clients.column("client", "ORDER BY client")]
 
-    def nodes_alive(self) -> dict[str, bool | None]:
-        return health.nodes_alive(self._rows)
+    def node_names(self) -> list[str]:
+        return [str(node) for node in self._rows.nodes.column("node", "ORDER BY node")]
+
+    def nodes_alive(self, among: Sequence[str] | None = None) -> dict[str, bool | None]:
+        """Return whether `serfHealth` passes, or None if the node has no agent: for all nodes, or
+        for those whose lower-case names are in `among`."""
+        where = "" if among is None else f"WHERE node COLLATE NOCASE IN ({', '.join('?' * len(among))})"
+        nodes = sorted(map(str, self._rows.nodes.column("node", where, among or ())))
+        checks = (self._rows.checks.get(node, health.SERF_HEALTH) for node in nodes)
+        return {
+            node: None if check is None else check.status == "passing"
+            for node, check in zip(nodes, checks, strict=True)
+        }
+
+    @property
+    def agent_count(self) -> int:
+        """The number of nodes that an agent has registered."""
+        return self._rows.node_runs.count
+
+    @property
+    def topic_floor(self) -> Index:
+        return self._rows.topic_floor
 
     def critical_services(self) -> list[health.CriticalService]:
         return health.critical_services(self._rows)

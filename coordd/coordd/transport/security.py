@@ -10,10 +10,14 @@ socket belongs to a domain:
 The gate is ZeroMQ's authentication handler (ZAP). Without a handler libzmq would accept every key.
 So each server socket enforces its domain (`secure_server`), which refuses all connections if the
 handler is missing. The handler is also bound before any socket can be created with it.
+
+The gate admits clients at a limited rate, so that a fleet that reconnects does not send all its
+first requests at once. Other servers never wait.
 """
 
 import contextlib
 import hmac
+import math
 import os
 import re
 import secrets
@@ -21,6 +25,7 @@ import struct
 import threading
 import time
 import tomllib
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -177,6 +182,12 @@ def secure_client(socket: Socket, server_key: str, pair: KeyPair) -> None:
     socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret.encode())
 
 
+_CLIENTS_PER_SECOND = 1_000
+_CLIENT_BURST = 200
+_MAX_WAITING_CLIENTS = 10_000
+"""More would not be admitted before their handshakes time out. They are refused, and retry."""
+
+
 class Gate:
     """Authenticates handshakes (ZAP), on its own thread.
 
@@ -190,6 +201,9 @@ class Gate:
         self.accepted: frozenset[str] = frozenset()
         """The keys that are accepted in the domain "raft"."""
         self._logged_at: dict[str, float] = {}
+        self._waiting: deque[list[bytes]] = deque()
+        """The replies that admit clients, oldest first."""
+        self._next_admission = -math.inf
         self._stopped = False
         self._wakeup = Wakeup()
         self._socket = context.socket(zmq.ROUTER)
@@ -206,6 +220,11 @@ class Gate:
         """Replace the accepted keys. This applies to new handshakes. Messages over existing
         connections are dropped by `PeerSockets`."""
         self.accepted = frozenset(keys)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether clients are waiting for admission."""
+        return bool(self._waiting)
 
     def close(self) -> None:
         self._stopped = True
@@ -225,11 +244,12 @@ class Gate:
         poller.register(self._wakeup)
         poller.register(_Zap(self._socket))
         while not self._stopped:
-            poller.poll(None)
+            poller.poll(max(0.0, self._next_admission - time.monotonic()) if self._waiting else None)
             self._wakeup.clear()
             # No handshake may kill this thread, because no server could connect after that.
             try:
                 self._answer_all()
+                self._admit(time.monotonic())
             except Exception:  # noqa: S112
                 continue
         self._socket.close()
@@ -243,11 +263,26 @@ class Gate:
             if len(parts) < 4:
                 continue
             key = self._authenticate(parts[2:])
+            is_client = key is not None and parts[4] == b"client"
+            if is_client and len(self._waiting) >= _MAX_WAITING_CLIENTS:
+                key = None
             # 300 means "temporary" (RFC 27): the client is disconnected silently and retries. After
             # 400 it would give up permanently, and a server whose key is accepted later could never
             # connect.
             status = [b"200", b"OK", key.encode()] if key else [b"300", b"refused", b""]
-            self._socket.send_multipart([parts[0], b"", b"1.0", parts[3], *status, b""], zmq.NOBLOCK)
+            reply = [parts[0], b"", b"1.0", parts[3], *status, b""]
+            if is_client and key:
+                self._waiting.append(reply)
+                self._admit(time.monotonic())
+            else:
+                self._socket.send_multipart(reply, zmq.NOBLOCK)
+
+    def _admit(self, now: float) -> None:
+        """Admit as many waiting clients as the token bucket allows."""
+        self._next_admission = max(self._next_admission, now - _CLIENT_BURST / _CLIENTS_PER_SECOND)
+        while self._waiting and self._next_admission <= now:
+            self._next_admission += 1 / _CLIENTS_PER_SECOND
+            self._socket.send_multipart(self._waiting.popleft(), zmq.NOBLOCK)
 
     def _authenticate(self, request: list[bytes]) -> str | None:
         """Return the authenticated key in Z85, or None. `request` holds version, id, domain,

@@ -440,6 +440,10 @@ class Mailbox:
         for _ in self.frames[:max_messages]:
             yield self.frames.pop(0)
 
+    @property
+    def drained(self) -> bool:
+        return not self.frames
+
     def decongested(self) -> list[bytes]:
         relieved, self.relief = self.relief, []
         return relieved

@@ -3,11 +3,12 @@ and raise the feature level.
 
 `LeaderDuties` starts once the server has applied the first entry of its term, and discards its
 state when the server steps down. So a new leader gives every session, client and node a full
-timeout.
+timeout. Those timeouts pause while the server is behind on its requests (`detection.py`).
 """
 
 import math
 from collections.abc import Callable, Iterable
+from itertools import islice
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import BusyError, InvalidError
@@ -27,9 +28,11 @@ from coordd.messages.command import (
 )
 from coordd.messages.event import FireEvent
 from coordd.messages.levels import level_of
+from coordd.messages.peer import AgentHeartbeats
 from coordd.messages.validation import NAME_LENGTH
 from coordd.raft.output import LogEvent
 from coordd.server.consensus.node import Node
+from coordd.server.leader.detection import DetectorClock, HeartbeatTimeout, heartbeat_interval
 from coordd.server.leader.expiry import (
     ClientTimers,
     CriticalServiceTimers,
@@ -41,27 +44,25 @@ from coordd.server.leader.state_time import Calendar, StateTime
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.server.members.feature_levels import Levels
 from coordd.server.settings import ClientSettings, ServerSettings
-from coordd.state.topics import Topic
+from coordd.state.topics import Topic, fold
 from coordd.types import Index, Term, server_name
 
-_HEARTBEATS_PER_SECOND = 500
-"""Target heartbeat rate for the whole cluster. The interval grows with the number of nodes."""
 _CLIENT_LOOKS = 8
 """How many times per expiry period the registered clients are scanned."""
 _CROWDED_SHARE = 1 / 4
 """Fraction of the client limit above which `_CROWDED_EXPIRY_SECONDS` applies."""
 _CROWDED_EXPIRY_SECONDS = 60.0
 """Six times a client's keepalive interval."""
-_NODES_PER_SECOND = 10_000
-"""Maximum nodes read from the state per second, which costs the loop 60 ms."""
+_NODES_PER_TICK = 500
+"""Maximum nodes read from the state per tick."""
 _CRITICAL_SECONDS = 10.0
 """Interval between scans for critical services that no agent will deregister."""
 _CLOCK_NOTED_NS = 5 * 10**9
 """Drift between the wall clock and the replicated time at which the clock is recorded again."""
 _NO_TICK = (0, 0)
 _TOKENS_AT_ONCE = 1_000
-_STOOD_STILL_SECONDS = 1.0
-"""If there was no tick for this long, the process or its host must have been suspended."""
+_FOLLOWER_REPORT_SECONDS = 1.0
+"""How long a follower counts as behind after it has reported that."""
 
 
 class LeaderDuties:
@@ -90,8 +91,16 @@ class LeaderDuties:
         self._event_shares = EventShares(node.machine.max_events)
         self._critical = CriticalServiceTimers()
         self._leftovers = RestoreLeftovers()
-        self._nodes_changed = False
-        self._clients_read_at = self._nodes_read_at = self._critical_read_at = self._ticked_at = 0.0
+        self._clock, self._node_clock = DetectorClock(), DetectorClock()
+        """The time of sessions and clients, and the time of nodes, which also pauses for followers."""
+        self._follower_behind_until = 0.0
+        self._timeout = HeartbeatTimeout()
+        self.heartbeat_interval_ms = clients.heartbeat_interval_ms
+        """How long agents should wait between heartbeats, as of the last tick."""
+        self._changed_nodes: dict[str, None] = {}
+        """Lower-case names of the nodes to read from the state."""
+        self._topic_floor: Index = 0
+        self._clients_read_at = self._critical_read_at = self._ticked_at = 0.0
         self._lock_tick_at = _NO_TICK
         """Due time and applied index at the last entry that was proposed to grant locks."""
         self._tokens_changed = False
@@ -106,10 +115,7 @@ class LeaderDuties:
 
     def use(self, settings: ClientSettings) -> None:
         self._settings = settings
-        self._heartbeats.timeout, self._heartbeats.reap_after = (
-            settings.heartbeat_timeout_ms / 1000,
-            settings.reap_after_s,
-        )
+        self._heartbeats.reap_after = settings.reap_after_s
 
     # --- following the node -------------------------------------------------------------------------------------------
 
@@ -129,22 +135,32 @@ class LeaderDuties:
             if self._node.machine.has_ending_sessions:
                 self._grant_due_locks(now, wall)
 
-    def tick(self, now: float, wall: float) -> None:
-        """Propose the commands that are due."""
+    def tick(self, now: float, wall: float, *, caught_up: bool = True) -> None:
+        """Propose the commands that are due. `caught_up` is whether the queue of client requests
+        has been empty since the last tick."""
+        if caught_up:
+            self._clock.caught_up(now)
+            if now >= self._follower_behind_until:
+                self._node_clock.caught_up(now)
+        own_time, node_time = self._clock.read(now), self._node_clock.read(now)
+        self._adapt_to_fleet(node_time)
         if not self._term or not self._node.ready:
             return
-        if now - self._ticked_at > _STOOD_STILL_SECONDS:
-            self._heartbeats.stood_still(now)
         self._ticked_at = now
         self._follow_slowly(now)
-        timed = (self._sessions.due(now), self._heartbeats.due(now), self._clients.due(now), self._levels.due())
+        timed = (
+            self._sessions.due(own_time),
+            self._heartbeats.due(node_time),
+            self._clients.due(own_time),
+            self._levels.due(),
+        )
         leftovers = self._leftovers.due(self._node.machine.restore_leftovers(), now)
         for command in (
             *timed,
             leftovers,
             self._first_admission(),
             self._announcement(now, wall),
-            *self._heartbeats.reap(now),
+            *self._heartbeats.reap(node_time),
             *self._critical.due(now),
         ):
             if command is not None:
@@ -152,21 +168,28 @@ class LeaderDuties:
         self._grant_due_locks(now, wall)
         self._expire_tokens(now, wall)
 
+    def _adapt_to_fleet(self, node_time: float) -> None:
+        machine = self._node.machine
+        interval = heartbeat_interval(self._settings, machine.agent_count, machine.feature_level)
+        self.heartbeat_interval_ms = round(interval * 1000)
+        self._timeout.granted(interval, node_time)
+        self._heartbeats.timeout = self._timeout.seconds(self._settings)
+
     def _take_office(self, now: float, wall: float) -> None:
         term = self._node.raft.replica.term
         machine = self._node.machine
         self._time = StateTime(machine.state_time, now, wall)
         self._calendar = Calendar()
         self._sessions = SessionTimers(term)
-        self._sessions.sync(machine.sessions_alive(), now)
+        self._sessions.sync(machine.sessions_alive(), self._clock.read(now))
         self._session_shares.begin(machine.session_owners())
-        self._clients = ClientTimers(term, machine.clients_alive(), self._settings.expiry_s, now)
-        timeout, reap_after = self._settings.heartbeat_timeout_ms / 1000, self._settings.reap_after_s
-        self._heartbeats = HeartbeatTimers(term, machine.nodes_alive(), timeout, reap_after, now)
+        self._clients = ClientTimers(term, machine.clients_alive(), self._settings.expiry_s, self._clock.read(now))
+        timeout, reap_after = self._timeout.seconds(self._settings), self._settings.reap_after_s
+        self._heartbeats = HeartbeatTimers(term, {}, timeout, reap_after, now)
+        self._reread_nodes()
         self._critical = CriticalServiceTimers()
         self._leftovers = RestoreLeftovers()
-        self._nodes_changed = False
-        self._clients_read_at = self._nodes_read_at = self._critical_read_at = self._ticked_at = now
+        self._clients_read_at = self._critical_read_at = self._ticked_at = now
         self._lock_tick_at = _NO_TICK
         self._tokens_changed = True
         self._admission_due = self._admit
@@ -197,28 +220,40 @@ class LeaderDuties:
     def _follow(self, changes: set[Topic], now: float) -> None:
         if ("sessions",) in changes:  # not later, since the next request may renew a new session
             changed = {topic[1] for topic in changes if topic[0] == "session"}
-            self._sessions.sync(self._node.machine.sessions_alive(changed), now, changed)
+            self._sessions.sync(self._node.machine.sessions_alive(changed), self._clock.read(now), changed)
             for session in changed:
                 if not self._node.machine.has_session(session):
                     self._session_shares.left(session)
         if ("nodes",) in changes or ("checks",) in changes:
-            self._nodes_changed = True
+            self._changed_nodes |= dict.fromkeys(sorted(topic[-1] for topic in changes if topic[0] == "node"))
+        if ("nodes",) in changes and self._node.machine.topic_floor != self._topic_floor:  # as after a restore
+            self._reread_nodes()
         if ("acl",) in changes:
             self._tokens_changed = True
 
+    def _reread_nodes(self) -> None:
+        machine = self._node.machine
+        self._topic_floor = machine.topic_floor
+        self._changed_nodes = dict.fromkeys((*self._heartbeats.names, *map(fold, machine.node_names())))
+
+    def _sync_nodes(self, now: float) -> None:
+        node_time = self._node_clock.read(now)
+        self._changed_nodes |= dict.fromkeys(self._heartbeats.overdue(node_time))
+        if names := list(islice(self._changed_nodes, _NODES_PER_TICK)):
+            self._heartbeats.sync(self._node.machine.nodes_alive(names), node_time, names)
+            for name in names:
+                del self._changed_nodes[name]
+
     def _follow_slowly(self, now: float) -> None:
         """Process changes that are expensive to read and not urgent."""
-        rested = now - self._nodes_read_at >= self._heartbeats.count / _NODES_PER_SECOND
-        if rested and (self._nodes_changed or self._heartbeats.in_doubt(now)):
-            self._nodes_changed, self._nodes_read_at = False, now
-            self._heartbeats.sync(self._node.machine.nodes_alive(), now)
+        self._sync_nodes(now)
         registered, maximum = self._node.machine.clients.usage
         crowded = registered > _CROWDED_SHARE * maximum
         self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_SECONDS if crowded else math.inf)
         if now - self._clients_read_at >= self._clients.expiry / _CLIENT_LOOKS:
             self._clients_read_at = now
             clients = self._node.machine.clients_alive()
-            self._clients.sync(clients, now)
+            self._clients.sync(clients, self._clock.read(now))
             self._client_shares.sync(clients)
             # The state may have refused some sessions.
             self._session_shares.sync(self._node.machine.session_ids())
@@ -301,7 +336,7 @@ class LeaderDuties:
         return max(self._calendar.today(self.state_time(now, wall), clocks), int(clocks * 1e9))
 
     def client_heard(self, client: int, now: float) -> None:
-        self._clients.heard(client, now)
+        self._clients.heard(client, self._clock.read(now))
 
     def client_left(self, client: int) -> None:
         """Record that a client is shutting down."""
@@ -330,27 +365,36 @@ class LeaderDuties:
 
     def heartbeat(self, node: str, now: float) -> None:
         if self._term:
-            self._heartbeats.heard(node, now)
+            self._heartbeats.heard(node, self._node_clock.read(now))
+
+    def relayed(self, heartbeats: AgentHeartbeats, now: float) -> None:
+        """Record the heartbeats that a follower has received, and whether that follower is behind."""
+        if not self._term:
+            return
+        detector_time = self._node_clock.read(now)
+        for node in heartbeats.nodes:
+            self._heartbeats.heard(node, detector_time)
+        self._timeout.granted(heartbeats.interval_ms / 1000, detector_time)
+        if heartbeats.behind:
+            self._follower_behind_until = now + _FOLLOWER_REPORT_SECONDS
+
+    def is_behind(self, now: float) -> bool:
+        """Return whether this server has a backlog of client requests."""
+        return self._clock.is_behind(now)
 
     def registered(self, node: str, now: float) -> None:
         """Note that this node is being registered, so that it is not removed from the catalog now."""
-        self._heartbeats.registered(node, now)
-
-    def heartbeat_interval_ms(self) -> int:
-        """Return how long agents should wait between heartbeats."""
-        minimum = self._settings.heartbeat_interval_ms
-        wanted = max(minimum, 1000 * self._heartbeats.count / _HEARTBEATS_PER_SECOND)
-        return int(min(wanted, max(minimum, self._settings.heartbeat_timeout_ms / 3)))
+        self._heartbeats.registered(node, self._node_clock.read(now))
 
     def renew(self, session: str, now: float) -> int | None:
         """Renew a session: see `SessionTimers`. Raises: BusyError after `holders_lose_early`."""
         if self._early_losses or self._node.machine.applied < self._renew_from:
             raise BusyError("a restore or forced lock release is in progress: session renewals are suspended")
-        return self._sessions.renew(session, now) if self._term else None
+        return self._sessions.renew(session, self._clock.read(now)) if self._term else None
 
     def left_ms(self, session: str, now: float) -> int | None:
         """Return the time that a session has left: see `SessionTimers.left_ms`."""
-        return self._sessions.left_ms(session, now) if self._term else None
+        return self._sessions.left_ms(session, self._clock.read(now)) if self._term else None
 
     def holders_lose_early(self) -> None:
         """Suspend session renewals until `early_loss_answered`, because a restore or a forced lock

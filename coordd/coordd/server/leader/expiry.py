@@ -1,7 +1,7 @@
 """The leader's expiry timers for sessions, clients and nodes. No I/O.
 
 Deadlines are kept only in memory, and a new leader restarts them all. So expiry may be late, but
-never early (rule 94).
+never early (rule 94). The timers of sessions, clients and nodes run on a `DetectorClock`.
 
 `due` returns each session, client or node once. It is then *expiring*: the command that removes it
 is being proposed, and a session can no longer be renewed. If the Raft core rejects the command,
@@ -9,17 +9,23 @@ is being proposed, and a session can no longer be renewed. If the Raft core reje
 """
 
 import heapq
-from collections.abc import Iterable, Set
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping, Set
+from itertools import islice, takewhile
 
 from coordd.messages.archive import ClearRestore
 from coordd.messages.command import Deregister, ExpireClients, ExpireSessions, NodeStatus, SetNodeStatus
 from coordd.state.backups.restore import Leftovers
 from coordd.state.locks.sessions import SessionAlive
 from coordd.state.services.health import CriticalService
+from coordd.state.topics import fold
 from coordd.types import Index, Term
 
 _MAX_AT_ONCE = 1000
-"""Maximum sessions, clients or nodes per command."""
+"""Maximum sessions or clients per command."""
+_MAX_NODES_AT_ONCE = 50
+"""Maximum nodes that change per tick. Each changes all of its services, and applying a command
+blocks the loop."""
 _LONG_AGO = float("-inf")
 
 
@@ -146,62 +152,79 @@ class HeartbeatTimers:
     dead nodes get into the log."""
 
     def __init__(
-        self, term: Term, nodes: dict[str, bool | None], timeout: float, reap_after: float, now: float
+        self, term: Term, nodes: Mapping[str, bool | None], timeout: float, reap_after: float, now: float
     ) -> None:
-        """`nodes` has every node, and whether its check `serfHealth` passes: None if it has no such
-        check, and so no agent."""
+        """`nodes` has whether each node's check `serfHealth` passes: None if it has no such check,
+        and so no agent."""
         self._term = term
         self.timeout = timeout
         self.reap_after = reap_after
         self._passing: dict[str, bool | None] = {}
+        self._spellings: dict[str, list[str]] = {}
+        """The known nodes by their lower-case name, which topics use."""
         self._flipping: dict[str, tuple[bool, float]] = {}
         """Changes of `serfHealth` that the state does not have yet, with their times."""
-        self._heard: dict[str, float] = {}
-        self._silent: dict[str, float] = {}
+        self._heard: OrderedDict[str, float] = OrderedDict()
+        self._revived: dict[str, None] = {}
+        """Nodes that may have sent a heartbeat while their check does not pass."""
+        self._silent: OrderedDict[str, float] = OrderedDict()
+        """The time since which each failed node is silent, oldest first."""
         self.sync(nodes, now)
 
     def heard(self, node: str, now: float) -> None:
-        """Note a heartbeat. The node moves to the end of the dict, which stays ordered by time."""
-        self._heard.pop(node, None)
+        """Record a heartbeat. The node moves to the end of the dict, which stays ordered by time."""
         self._heard[node] = now
-        self._silent.pop(node, None)
+        self._heard.move_to_end(node)
+        if not self._passing.get(node):
+            self._silent.pop(node, None)
+            self._revived[node] = None
 
-    def sync(self, nodes: dict[str, bool | None], now: float) -> None:
-        """Sync with the state, except for `serfHealth` changes that are still in flight."""
-        self._flipping = {
-            node: (passing, since)
-            for node, (passing, since) in self._flipping.items()
-            if node in nodes and nodes[node] is not passing and now - since < self.timeout
-        }
-        self._passing = {**nodes, **{node: passing for node, (passing, _) in self._flipping.items()}}
-        self._silent = {node: since for node, since in self._silent.items() if node in nodes}
-        for node, passing in self._passing.items():
+    @property
+    def names(self) -> Set[str]:
+        """The lower-case names of the known nodes."""
+        return self._spellings.keys()
+
+    def sync(self, nodes: Mapping[str, bool | None], now: float, among: Iterable[str] | None = None) -> None:
+        """Sync with the state, except for `serfHealth` changes that are still in flight. `among`
+        limits the sync to these lower-case names."""
+        for name in list(self._spellings) if among is None else among:
+            for gone in (node for node in self._spellings.pop(name, ()) if node not in nodes):
+                for known in (self._passing, self._flipping, self._silent):
+                    known.pop(gone, None)
+        for node, stored in nodes.items():
+            self._spellings.setdefault(fold(node), []).append(node)
+            passing, since = self._flipping.get(node, (stored, now))
+            if passing is stored or now - since >= self.timeout:
+                self._flipping.pop(node, None)
+                passing = stored
+            self._passing[node] = passing
             if passing:
+                self._silent.pop(node, None)
                 self._heard.setdefault(node, now)
-            elif passing is False and node not in self._heard:
+            elif node in self._heard:
+                self._revived[node] = None
+            elif passing is False:
                 self._silent.setdefault(node, now)
 
-    def stood_still(self, now: float) -> None:
-        """Restart all node timers, because this server was suspended."""
-        self._heard = dict.fromkeys(self._heard, now)
-
-    def in_doubt(self, now: float) -> bool:
-        """Return whether a proposed change is overdue. `sync` then detects whether it had no effect
-        because the node was removed and registered again."""
-        return any(now - since >= self.timeout for _, since in self._flipping.values())
+    def overdue(self, now: float) -> list[str]:
+        """Return the lower-case names of the nodes whose proposed change is overdue. `sync` then
+        detects whether it had no effect because the node was removed and registered again."""
+        return [fold(node) for node, (_, since) in self._flipping.items() if now - since >= self.timeout]
 
     def due(self, now: float) -> SetNodeStatus | None:
         """Return the command that changes `serfHealth` of nodes that fell silent or came back."""
         flips: list[NodeStatus] = []
-        for node, heard in list(self._heard.items()):
-            if now - heard < self.timeout or len(flips) == _MAX_AT_ONCE:
+        while self._heard and len(flips) < _MAX_NODES_AT_ONCE:
+            node, heard = next(iter(self._heard.items()))
+            if now - heard < self.timeout:
                 break
             del self._heard[node]
             if self._passing.get(node):
                 self._silent[node] = now
                 flips.append(self._flip(node, False, now))
-        for node in self._heard:
-            if node in self._passing and not self._passing[node] and len(flips) < _MAX_AT_ONCE:
+        for node in list(islice(self._revived, _MAX_NODES_AT_ONCE - len(flips))):
+            del self._revived[node]
+            if node in self._heard and not self._passing.get(node, True):
                 flips.append(self._flip(node, True, now))
         return SetNodeStatus(self._term, tuple(flips)) if flips else None
 
@@ -213,32 +236,35 @@ class HeartbeatTimers:
         return NodeStatus(node, "critical", "Agent not live or unreachable")
 
     def refused(self, command: SetNodeStatus) -> None:
-        fell_silent = [status.node for status in command.nodes if status.status != "passing"]
         for status in command.nodes:
-            self._flipping.pop(status.node, None)
-            self._passing[status.node] = status.status != "passing"
-        for node in fell_silent:
-            self._silent.pop(node, None)
-        self._heard = {node: _LONG_AGO for node in fell_silent if node not in self._heard} | self._heard
+            node, was_passing = status.node, status.status != "passing"
+            if self._flipping.pop(node, None) is None:
+                continue
+            self._passing[node] = was_passing
+            if not was_passing:
+                self._revived[node] = None
+            elif node not in self._heard:
+                self._silent.pop(node, None)
+                self._heard[node] = _LONG_AGO
+                self._heard.move_to_end(node, last=False)
 
     def registered(self, node: str, now: float) -> None:
         """Restart the node's `reap` timer: its agent may not have sent a heartbeat yet."""
-        if node in self._silent:
+        if self._silent.pop(node, None) is not None:
             self._silent[node] = now
 
     def reap(self, now: float) -> list[Deregister]:
         """Return the commands that remove nodes after a long silence, each node once."""
-        ended = [node for node, since in self._silent.items() if now - since >= self.reap_after][:_MAX_AT_ONCE]
+        oldest = islice(self._silent.items(), _MAX_NODES_AT_ONCE)
+        ended = [node for node, _ in takewhile(lambda silent: now - silent[1] >= self.reap_after, oldest)]
         for node in ended:
             del self._silent[node]
         return [Deregister(node) for node in ended]
 
     def reap_refused(self, command: Deregister) -> None:
-        self._silent.setdefault(command.node, _LONG_AGO)
-
-    @property
-    def count(self) -> int:
-        return len(self._passing)
+        if command.node not in self._silent:
+            self._silent[command.node] = _LONG_AGO
+            self._silent.move_to_end(command.node, last=False)
 
 
 MIN_S = 60.0

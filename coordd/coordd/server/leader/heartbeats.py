@@ -2,6 +2,8 @@
 
 Heartbeats are never saved for a later leader, which would mistake a dead node for a live one. While
 no leader is reachable they are rejected, so that agents switch to another server.
+
+A follower that is behind on its requests reports that, and the leader pauses its node timers.
 """
 
 from random import Random
@@ -44,9 +46,14 @@ class HeartbeatRelay:
         self._nodes: set[str] = set()
         self._cut_off = False
         """Whether the last message could not be sent."""
+        self.local_agents = 0
+        """How many agents sent their heartbeats to this server during the last interval."""
+        self._counted: set[str] = set()
+        self._count_at = 0.0
 
     def heard(self, node: str) -> None:
         """Note a heartbeat of this node's agent. Raises: NoLeaderError."""
+        self._counted.add(node)
         if self._node.leading:
             self._duties.heartbeat(node, self._clock())
         elif self._node.raft.replica.leader is None:
@@ -58,12 +65,15 @@ class HeartbeatRelay:
 
     def taken(self, heartbeats: AgentHeartbeats, now: float) -> None:
         """Handle heartbeats that another server has passed on to this leader."""
-        for node in heartbeats.nodes:
-            self._duties.heartbeat(node, now)
+        self._duties.relayed(heartbeats, now)
 
     def turn(self) -> None:
         """Send the collected heartbeats to the leader. To be called about ten times a second."""
-        nodes, self._nodes = self._nodes, set()
-        replica = self._node.raft.replica
-        if nodes and replica.leader is not None and replica.leader != replica.me:
-            self._cut_off = not self._send(AgentHeartbeats(replica.me, replica.leader, tuple(sorted(nodes))))
+        now, interval_ms = self._clock(), self._duties.heartbeat_interval_ms
+        if now >= self._count_at:
+            self._count_at = now + interval_ms / 1000
+            self.local_agents, self._counted = len(self._counted), set()
+        nodes, self._nodes = tuple(sorted(self._nodes)), set()
+        replica, behind = self._node.raft.replica, self._duties.is_behind(now)
+        if (nodes or behind) and replica.leader is not None and replica.leader != replica.me:
+            self._cut_off = not self._send(AgentHeartbeats(replica.me, replica.leader, nodes, interval_ms, behind))

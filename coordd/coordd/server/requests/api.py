@@ -398,7 +398,11 @@ class Api:
         self._heartbeats.heard(body.node)
         self._position.heard(body)
         return wire.HeartbeatAck(
-            self._duties.heartbeat_interval_ms(), self._node.raft.replica.me, self._position.coordinate
+            self._duties.heartbeat_interval_ms,
+            self._node.raft.replica.me,
+            self._position.coordinate,
+            self._node.machine.agent_count,
+            self._heartbeats.local_agents,
         )
 
     # --- about the cluster --------------------------------------------------------------------------------------------

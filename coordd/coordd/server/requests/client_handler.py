@@ -113,6 +113,8 @@ class ClientHandler:
         self._moved_on: tuple[Index, float] = 0, float("-inf")
         """The applied index, and the last time it advanced or the write queue had capacity."""
         self._stuck = False
+        self.caught_up = True
+        """Whether the queue of requests has been empty since the last tick."""
         self.awake = True
         """Whether something has happened since the last `publish` that may concern waiting clients
         or the leader's duties."""
@@ -160,6 +162,7 @@ class ClientHandler:
             self.api.handle(connection, frame, now)
             if now >= end:
                 break
+        self.caught_up |= self._socket.drained
         if self.proposals.batch:
             self._propose(now)
         if self.reads.unfinished:
@@ -213,7 +216,8 @@ class ClientHandler:
         if applied != self._moved_on[0] or len(self.proposals) < self.proposals.limit:
             self._moved_on = applied, now
         self._stuck = now - self._moved_on[1] >= _HOLD_UP_SECONDS
-        self._attempt(self._duties.tick, now, self._wall())
+        caught_up, self.caught_up = self.caught_up, False
+        self._attempt(self._duties.tick, now, self._wall(), caught_up=caught_up)
         self._propose(now)
         self._operator.turn(now)
         self.proposals.expire(now)

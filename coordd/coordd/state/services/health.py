@@ -130,15 +130,6 @@ def node_is_dead(rows: Rows, node: str) -> bool:
     return check is not None and check.status == "critical"
 
 
-def nodes_alive(rows: Rows) -> dict[str, bool | None]:
-    """Return whether `serfHealth` passes, for every node by name, or None if it has no agent."""
-    alive: dict[str, bool | None] = dict.fromkeys(map(str, rows.nodes.column("node", "ORDER BY node")))
-    for passing, status in ((False, "<> 'passing'"), (True, "= 'passing'")):
-        where = f"WHERE id = ? AND status {status} ORDER BY node"
-        alive.update(dict.fromkeys(map(str, rows.checks.column("node", where, (SERF_HEALTH,))), passing))
-    return alive
-
-
 # --- critical for too long ---------------------------------------------------------------------------------------------
 
 

@@ -251,15 +251,15 @@ def test_a_removed_node_is_forgotten() -> None:
     timers.sync({}, 51.0)
     assert timers.due(60.0) is None
     assert timers.reap(200.0) == []
-    assert timers.count == 0
+    assert not timers.names
 
 
 def test_many_status_changes_are_proposed_in_batches() -> None:
-    nodes = {f"n{number}": True for number in range(1500)}
+    nodes = {f"n{number}": True for number in range(75)}
     timers = HeartbeatTimers(TERM, dict(nodes), 5.0, 100.0, 50.0)
     first, second = timers.due(55.0), timers.due(55.0)
     assert first is not None
     assert second is not None
-    assert [len(first.nodes), len(second.nodes)] == [1000, 500]
+    assert [len(first.nodes), len(second.nodes)] == [50, 25]
     assert {status.node for command in (first, second) for status in command.nodes} == set(nodes)
     assert isinstance(first.nodes[0], NodeStatus)

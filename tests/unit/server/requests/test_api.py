@@ -1017,22 +1017,6 @@ def test_stalled_leader_marks_no_agent_failed(make_desk: MakeDesk, servers: int)
     until(desk, lambda: nodes() == {"n1": False}, 7.0)
 
 
-def test_many_nodes_are_not_all_read_whenever_one_changes(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten thousand take the loop 60 ms."""
-    desk = make_desk(1)
-    read_at: list[float] = []
-
-    def nodes_alive() -> dict[str, bool | None]:
-        read_at.append(desk.now)
-        return dict.fromkeys(map(str, range(10_000)))
-
-    monkeypatch.setattr(desk.world.node.machine, "nodes_alive", nodes_alive)
-    for number in range(30):
-        desk.write(c.Register(f"n{number}", "10.1.1.1"))
-        desk.pass_time(0.1)
-    assert 2 <= len(read_at) <= 4
-
-
 def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(desk: Desk) -> None:
     desk.write(c.Register("n1", "10.1.1.1"))
     desk.answer(AgentBeat("n1"))

@@ -1,0 +1,90 @@
+"""Timing of the failure detectors: a clock that stops under overload, and the heartbeat interval.
+No I/O.
+
+A server that is behind on its requests can't distinguish a dead agent from one whose heartbeat is
+still queued. Marking the node as failed would change services and add to the load. So the timers of
+nodes, sessions and clients run on a `DetectorClock`:
+
+    age of the backlog    up to 0.5 s    up to 20 s    longer
+    speed of the clock    1              0             1/4
+
+The clock never runs faster than real time, so nothing expires early. It keeps running under
+permanent overload, so a dead node is still detected, and a dead holder's lock is still released.
+"""
+
+import math
+
+from coordd.server.settings import ClientSettings
+
+GRACE_SECONDS = 0.5
+"""A backlog of up to this age is ordinary queueing."""
+_MAX_PAUSE_SECONDS = 20.0
+_OVERLOADED_SPEED = 1 / 4
+_MAX_STEP_SECONDS = 0.2
+"""An overloaded server reads the clock on every tick. After a longer gap the process was suspended."""
+
+_SMALL_FLEET_RATE = 500
+"""Heartbeats per second in the cluster, as long as three of them fit the configured timeout."""
+_LARGE_FLEET_RATE = 2_000
+"""Heartbeats per second in the cluster above which the timeout grows too."""
+_INTERVALS_PER_TIMEOUT = 3
+_MAX_INTERVAL_SECONDS = 60.0
+"""Agents never wait longer."""
+_GROWING_TIMEOUT_LEVEL = 12
+"""Below this feature level, the leader may be of a version whose timeout does not grow."""
+
+
+class DetectorClock:
+    """Monotonic seconds, without most of the time during which the server was behind."""
+
+    def __init__(self) -> None:
+        self._caught_up_at = self._read_at = -math.inf
+        self._paused = 0.0
+
+    def read(self, now: float) -> float:
+        """Return the detectors' time. It equals `now` until the server first falls behind."""
+        if now > self._read_at:
+            if self.is_behind(now):
+                late = now - max(self._read_at, self._caught_up_at + GRACE_SECONDS)
+                overloaded = now - self._caught_up_at > _MAX_PAUSE_SECONDS
+                self._paused += late - (min(late, _MAX_STEP_SECONDS) * _OVERLOADED_SPEED if overloaded else 0.0)
+            self._read_at = now
+        return self._read_at - self._paused
+
+    def caught_up(self, now: float) -> None:
+        """Record that no request is waiting."""
+        self.read(now)
+        self._caught_up_at = now
+
+    def is_behind(self, now: float) -> bool:
+        return GRACE_SECONDS < now - self._caught_up_at < math.inf
+
+
+def heartbeat_interval(settings: ClientSettings, agents: int, feature_level: int) -> float:
+    """Return the seconds between an agent's heartbeats in a fleet of this size."""
+    within_timeout = min(agents / _SMALL_FLEET_RATE, settings.heartbeat_timeout_ms / 1000 / _INTERVALS_PER_TIMEOUT)
+    beyond_timeout = agents / _LARGE_FLEET_RATE if feature_level >= _GROWING_TIMEOUT_LEVEL else 0.0
+    return min(max(settings.heartbeat_interval_ms / 1000, within_timeout, beyond_timeout), _MAX_INTERVAL_SECONDS)
+
+
+class HeartbeatTimeout:
+    """The heartbeat timeout that fits the intervals which agents were given.
+
+    Servers may have different settings, and a fleet may shrink while agents wait. So the longest
+    interval counts until the agents that got it are overdue.
+    """
+
+    def __init__(self) -> None:
+        self._interval = self._valid_until = 0.0
+
+    def granted(self, interval: float, now: float) -> None:
+        """Record that some server gives agents this interval."""
+        if interval >= self._interval or now >= self._valid_until:
+            self._interval = min(interval, _MAX_INTERVAL_SECONDS)
+            self._valid_until = now + _INTERVALS_PER_TIMEOUT * self._interval
+
+    def seconds(self, settings: ClientSettings) -> float:
+        configured = settings.heartbeat_timeout_ms / 1000
+        if self._interval <= settings.heartbeat_interval_ms / 1000:
+            return configured
+        return max(configured, _INTERVALS_PER_TIMEOUT * self._interval)
