@@ -480,7 +480,7 @@ class Agent:
                 continue
             backoff.reset()
             await self._publish_servers()
-            await asyncio.sleep(_LIST_SERVERS_S)
+            await asyncio.sleep(_LIST_SERVERS_S * self._heartbeats.slowdown)
 
     async def _ask_for_servers(self) -> None:
         reply = await self._client.request(ServersRequest())
@@ -544,6 +544,7 @@ class Agent:
         return self._host.update_address(self._client.connected, [server.client_address for server in self._servers])
 
     def _contact(self, at: float) -> None:
+        self._anti_entropy.slowdown = self._permissions.slowdown = self._heartbeats.slowdown
         if self._servers and self._follow_address():
             self._anti_entropy.changed()
         self._cache.contact(at, self._heartbeats.interval)

@@ -51,6 +51,8 @@ class OwnToken:
         """Called when the cluster does not know the token."""
         self._fingerprint: int | None = None
         """None while the token is being resolved, or is not valid."""
+        self.slowdown = 1.0
+        """The factor for the interval of periodic validation."""
         self._cluster = cluster
         self._on_answer = on_answer
         self._ask = asyncio.Event()
@@ -84,7 +86,7 @@ class OwnToken:
             pause = backoff.next_with_jitter()
             if await self._validate():
                 backoff.reset()
-                pause = _ASK_EVERY_S
+                pause = _ASK_EVERY_S * self.slowdown
                 self._notify()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):

@@ -2,7 +2,8 @@
 
 A **round** runs after each change of the registry, and at least once a minute. It diffs the
 registry against a cached copy of this node's catalog entry (`diff.py`) and writes the difference.
-Once a minute a full sync rereads the copy, because others can change the catalog too.
+Once a minute a full sync rereads the copy, because others can change the catalog too. In a large
+fleet that interval is longer.
 
 **Batching.** Changes close together are sent together. Check output changes on every run, so an
 update of only the output is rate-limited (`output_interval_s`).
@@ -102,6 +103,8 @@ class AntiEntropy:
         self.is_stalled = False
         """Whether the last round failed, or the current one is overdue."""
         self.on_stall_change: Callable[[], None] = lambda: None
+        self.slowdown = 1.0
+        """The factor for the interval of full syncs."""
         self.synced_at: float | None = None
         self.node = node
         self._describe = describe
@@ -296,7 +299,7 @@ class AntiEntropy:
                 if not self.was_claimed:
                     self._registry.recover_results(copy.checks)
                 self._copy = None if self._copy_invalidated else copy
-                self._full_sync_at = now + self._settings.interval_s * random.uniform(0.9, 1.1)  # noqa: S311
+                self._full_sync_at = now + self._settings.interval_s * self.slowdown * random.uniform(0.9, 1.1)  # noqa: S311
             if self._describe is not None:
                 self.node = await self._describe()
             self._tokens = {key: value for key, value in self._tokens.items() if key in copy.services} | {

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from coordd.client.fleet import slowdown
 from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.client import AgentBeat, HeartbeatAck
 from coordd.messages.coordinate import ORIGIN, UpdateCoordinates, moved, round_trip
@@ -129,6 +130,8 @@ class Heartbeats:
         """Whether the last heartbeat was rejected because the node was missing or owned by another
         agent."""
         self.interval = _FIRST_INTERVAL_S
+        self.slowdown = 1.0
+        """The factor by which a large fleet stretches the intervals of periodic requests."""
         self._stopped = False
         self._wanted = asyncio.Event()
 
@@ -189,6 +192,7 @@ class Heartbeats:
         if not isinstance(reply, HeartbeatAck):
             return f"the server answered a heartbeat with {type(reply).__name__}"
         self.interval = min(max(reply.interval_ms / 1000, MIN_INTERVAL_S), MAX_INTERVAL_S)
+        self.slowdown = slowdown(reply.agents)
         self._denied = self._refused = False
         self.accepted_at = time.monotonic()
         self._on_accepted(self.accepted_at)

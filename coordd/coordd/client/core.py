@@ -18,6 +18,7 @@ called at `next_deadline`.
 - It registers the client before the first deduplicated write (`sequencing.py`).
 - It renews that registration and the subscriptions every 10 s.
 - It refreshes the server list every 30 s, and sooner if a server names an unknown leader.
+- In a large fleet it does both less often, and leaves a server with too many agents (`fleet.py`).
 - It moves subscriptions to another server when theirs is lost (`subscriptions.py`).
 - It probes a server that holds blocking reads or subscriptions after 2 s of silence, and moves them
   if the probe gets no response: a host that vanishes closes no connection.
@@ -36,6 +37,7 @@ import msgspec
 from coordd.backoff import doubled
 from coordd.client.calls import Call, Policy, policy_of, require_forwardable
 from coordd.client.exchange import Exchange, Send
+from coordd.client.fleet import Fleet
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
 from coordd.client.subscriptions import Subscription, Subscriptions
@@ -43,6 +45,7 @@ from coordd.errors import (
     BusyError,
     DeniedError,
     InvalidError,
+    NoAnswerError,
     NotFoundError,
     RequestError,
     TransportError,
@@ -86,6 +89,8 @@ _REGISTER_DENIED_SECONDS = 30.0
 later."""
 _PROBE_IDLE_SECONDS = 2.0
 _KEEPALIVE_SECONDS = 10.0
+_MAX_KEEPALIVE_SECONDS = 20.0
+"""The interval in a large fleet. Servers keep idle subscriptions for at least 25 s."""
 _KEEPALIVE_TIMEOUT_SECONDS = 3.0
 _CURRENT_SECONDS = 5.0
 """A server that accepts a keepalive has applied everything that was committed this long before."""
@@ -126,6 +131,7 @@ class ClientCore:
         """With a `datacenter`, the servers forward all of the application's requests to it."""
         self.datacenter = datacenter
         self.servers = ServerList(seeds, rng, other_keys)
+        self.fleet = Fleet(rng)
         self._token = token
         self.rng = rng
         self._name = name
@@ -338,6 +344,9 @@ class ClientCore:
         self._heard_at[server] = now
         if isinstance(reply.body, HeartbeatAck):  # large clusters slow heartbeats down, and probes must not undo that
             self._probe_idle = max(_PROBE_IDLE_SECONDS, reply.body.interval_ms / 1000 + PATIENCE_SECONDS)
+            self.fleet.observe(reply.body)
+            if server == self.servers.preferred and self.fleet.is_rebalance_due(now):
+                self._rebalance(reply.body.local_agents, now)
         if self._exchange.answered(server, reply.id, reply.body, now):
             self._settle(now)
             return
@@ -499,7 +508,7 @@ class ClientCore:
             )
 
     def _ask_for_list(self, now: float) -> None:
-        self._listed_at, self._list_at = now, now + _LIST_SECONDS
+        self._listed_at, self._list_at = now, now + _LIST_SECONDS * self.fleet.slowdown
         self._ask(ServersRequest(), now, self._listed, timeout=_LIST_SECONDS / 2)
 
     def _listed(self, result: Result, now: float) -> None:
@@ -553,7 +562,7 @@ class ClientCore:
 
     def _keep_alive(self, now: float) -> None:
         """Renew the registration at the leader, and the subscriptions at each server that has some."""
-        self._keepalive_at = now + _KEEPALIVE_SECONDS
+        self._keepalive_at = now + min(_KEEPALIVE_SECONDS * self.fleet.slowdown, _MAX_KEEPALIVE_SECONDS)
         servers = {each.server for each in self._subscriptions.placed()}
         if client := self._numbering.client:
             # If the registration has expired, the next write finds out.
@@ -569,6 +578,8 @@ class ClientCore:
 
     def _keepalive_callback(self, home: str, asked_at: float) -> Callable[[Result, float], None]:
         def done(result: Result, now: float) -> None:
+            if isinstance(result, NoAnswerError) and not self._has_vanished(home, asked_at):
+                return  # resubscribing would add to the load of a slow server
             if isinstance(result, RequestError):
                 # An agent fails subscriptions over automatically. Resubscribing would only lose a
                 # view that is in flight.
@@ -585,6 +596,10 @@ class ClientCore:
                     subscription.believed = subscription.request
 
         return done
+
+    def _has_vanished(self, server: str, asked_at: float) -> bool:
+        """Return whether a server has sent nothing since `asked_at`, and another could replace it."""
+        return self._heard_at.get(server, -math.inf) < asked_at and bool(self.servers.up - {server})
 
     # --- probes ------------------------------------------------------------------------------------------------------
 
@@ -628,6 +643,16 @@ class ClientCore:
         self._subscriptions.place(subscription, server)
         self._schedule_probe(now + self._probe_idle)
         self._say(subscription, subscription.subscribe(), now, subscription.request)
+
+    def _rebalance(self, local_agents: int, now: float) -> None:
+        """Leave a server that has too many agents, and gather all subscriptions on the server that
+        gets the heartbeats. Any other server would have to be probed."""
+        if self.fleet.should_leave(local_agents, len(self.servers.up)):
+            self.servers.switch(now)
+        for subscription in self._subscriptions.placed():
+            if subscription.server != self.servers.preferred:
+                self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
+                self._place(subscription, now)
 
     def _leave(self, server: str, now: float) -> None:
         for subscription in self._subscriptions.at(server):

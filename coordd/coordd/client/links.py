@@ -162,7 +162,7 @@ class Links:
         up = link.connection.up
         if link.connection.lost:
             self._drop(address)
-            self._reopen_at[address] = now + _REOPEN_SECONDS
+            self._reopen_at[address] = now + _REOPEN_SECONDS + self._core.fleet.reconnect_delay()
             self._core.lost(address, now)
             return True
         if up and not link.up:
@@ -178,7 +178,8 @@ class Links:
         for address in [each for each, key in self._keys.items() if targets.get(each) != key]:
             self._drop(address)
             self._core.lost(address, now)
-        for address, key in targets.items():
+        # A client stays with the first server that it reaches, which must not be the same for all.
+        for address, key in self._core.rng.sample(list(targets.items()), len(targets)):
             if address not in self._links and self._reopen_at.get(address, now) <= now:
                 self._open(address, key, now)
         for address in [each for each in self._reopen_at if each not in targets]:
@@ -190,7 +191,9 @@ class Links:
             if address.startswith(IPC):
                 connection = Connection.to_path(self._context, Path(address.removeprefix(IPC)))
             else:
-                connection = Connection.to_server(self._context, address, key, self._pair)
+                connection = Connection.to_server(
+                    self._context, address, key, self._pair, self._core.fleet.reconnect_window
+                )
         except CoorddError:
             # One unusable address in the list of servers must not keep the client from using the others.
             self._reopen_at[address] = now + _UNUSABLE_SECONDS

@@ -202,6 +202,15 @@ class ServerList:
             self._sticky = self._pick(now, avoid) or ""
         return self._sticky or None
 
+    @property
+    def preferred(self) -> str:
+        """The server for requests that any server can answer, or "" if none is chosen."""
+        return self._sticky
+
+    def switch(self, now: float) -> None:
+        """Prefer another connected server, if there is one."""
+        self._sticky = self._pick(now, self._sticky) or ""
+
     def _pick(self, now: float, avoid: str) -> str | None:
         usable = sorted(self.up & self.targets.keys())
         trusted = [address for address in usable if address != avoid and self._suspect.get(address, 0.0) <= now]

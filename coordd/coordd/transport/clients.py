@@ -324,10 +324,14 @@ class Connection:
             raise ConfigError(f"can't connect to {target}: {error.strerror}") from error
 
     @classmethod
-    def to_server(cls, context: Context, address: str, server_key: str, pair: KeyPair) -> "Connection":
-        """Connect to a server at a numeric address. Raises: ConfigError if the address is not
-        numeric or `server_key` is invalid, TransportError if no file descriptor is left."""
+    def to_server(
+        cls, context: Context, address: str, server_key: str, pair: KeyPair, max_backoff: float = 0.0
+    ) -> "Connection":
+        """Connect to a server at a numeric address. `max_backoff` raises the maximum seconds between
+        attempts. Raises: ConfigError if the address is not numeric or `server_key` is invalid,
+        TransportError if no file descriptor is left."""
         dealer = _open_dealer(context)
+        dealer.reconnect_ivl_max = max(dealer.reconnect_ivl_max, int(max_backoff * 1000))
         try:
             secure_client(dealer, server_key, pair)
             target = endpoint(dealer, address)
