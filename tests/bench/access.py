@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 
 from coordd.client import Client
-from tests.bench.growth import cpu_seconds
 from tests.bench.load import Load
+from tests.bench.shared import cpu_seconds
 from tests.bench.writes import tokens
 from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.processes.test_connections import HALF_DONE, IDLE, WRITES, half_done, idle

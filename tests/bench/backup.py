@@ -20,7 +20,7 @@ from coordd.backups.archive_file import ArchiveWriter, read
 from coordd.client import Client, archives
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError
-from tests.bench.growth import cpu_seconds, in_parallel
+from tests.bench.shared import cpu_seconds, in_parallel
 from tests.e2e.cluster import ServerCluster
 
 MIB = 1024 * 1024

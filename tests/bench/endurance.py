@@ -21,8 +21,8 @@ from typing import Any
 
 from coordd.client.aio import AsyncClient
 from coordd.messages.command import KvPut, Step, Transaction
-from tests.bench.growth import in_parallel
 from tests.bench.load import VALUE_BYTES, Load, key_name
+from tests.bench.shared import in_parallel
 from tests.bench.writes import tokens
 from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
 

@@ -1,0 +1,174 @@
+"""A fleet of simulated agents, in worker processes. One process has too few file descriptors."""
+
+import contextlib
+import multiprocessing
+import random
+import resource
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+from multiprocessing.connection import Connection
+from typing import Any
+
+from coordd.messages.query import ServiceHealth
+from coordd.processes.children import wait_for
+from tests.bench.scale import hosts
+from tests.bench.scale.agents import Agent, Loop
+from tests.bench.scale.cluster import TIMEOUT, Cluster
+
+_DESCRIPTORS_PER_CONNECTION = 5
+_MAX_AGENTS_PER_WORKER = 2_500
+_STARTS_PER_SECOND = 1_000
+
+
+class Worker:
+    """The agents of one process. `Fleet` calls the public methods through a pipe."""
+
+    def __init__(self, slowdown: float) -> None:
+        self._loop = Loop(slowdown)
+        self._agents: list[Agent] = []
+
+    def serve(self, pipe: Connection) -> None:
+        def handle() -> None:
+            method, arguments = pipe.recv()
+            pipe.send(method(self, *arguments))
+
+        self._loop.watch(pipe.fileno(), handle)
+        with contextlib.suppress(EOFError):
+            while True:
+                self._loop.turn()
+
+    def start(self, numbers: range, seeds: Mapping[str, str], has_tokens: bool, heartbeats: bool) -> None:
+        def start_agent(number: int) -> None:
+            agent = Agent(self._loop, number, seeds, has_tokens)
+            self._agents.append(agent)
+            if heartbeats:
+                agent.send_heartbeats()
+
+        for number in numbers:
+            self._loop.call_at(self._loop.now() + number / _STARTS_PER_SECOND, partial(start_agent, number))
+
+    def start_periodic_requests(self, seconds: float) -> None:
+        self._spread(seconds, Agent.start_periodic_requests)
+
+    def subscribe(self, services: Mapping[int, list[str]], seconds: float) -> None:
+        """Subscribe each agent to the services listed for its number."""
+        self._spread(seconds, lambda agent: [agent.subscribe(name) for name in services.get(agent.number, ())])
+
+    def deploy(self, seconds: float) -> None:
+        """Restart the shared service on every host: its check is critical for a second."""
+
+        def restart(agent: Agent) -> None:
+            agent.write(hosts.registration(agent.number, [hosts.SHARED_SERVICE], "critical"))
+            recovery = hosts.registration(agent.number, [hosts.SHARED_SERVICE])
+            self._loop.call_at(self._loop.now() + 1.0, partial(agent.write, recovery))
+
+        self._spread(seconds, restart)
+
+    def postpone_keepalives(self) -> None:
+        self._spread(0.0, Agent.postpone_keepalives)
+
+    def reconnect(self) -> None:
+        self._spread(0.0, Agent.reconnect)
+
+    def lose_third(self) -> None:
+        for agent in self._agents:
+            if hosts.is_doomed(agent.number):
+                agent.vanish()
+        self._agents = [agent for agent in self._agents if agent.alive]
+
+    def count_ready(self, connections: int, heartbeats: bool) -> int:
+        """Count the agents that are connected and have nothing outstanding."""
+        return sum(
+            agent.connections >= connections
+            and (agent.has_heartbeat or not heartbeats)
+            and not agent.pending_writes
+            and all(index and subscription.server for subscription, index in agent.indexes.items())
+            for agent in self._agents
+        )
+
+    def count_watchers(self, index: int) -> int:
+        """Count the subscriptions to the shared service that have reached an index."""
+        query = ServiceHealth(hosts.SHARED_SERVICE)
+        return sum(
+            subscription.query == query and reached >= index
+            for agent in self._agents
+            for subscription, reached in agent.indexes.items()
+        )
+
+    def count_by_server(self) -> Counter[str]:
+        return Counter(agent.server for agent in self._agents)
+
+    def take_max_delay(self) -> float:
+        delay, self._loop.max_delay = self._loop.max_delay, 0.0
+        return delay
+
+    def _spread(self, seconds: float, action: Callable[[Agent], object]) -> None:
+        for agent in self._agents:
+            self._loop.call_at(self._loop.now() + random.uniform(0, seconds), partial(action, agent))
+
+
+def _run_worker(pipe: Connection, slowdown: float, descriptors: int) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+    Worker(slowdown).serve(pipe)
+
+
+class Fleet:
+    """Agents for the hosts 0 to `size` - 1. Without `heartbeats`, they only subscribe."""
+
+    def __init__(self, cluster: Cluster, size: int, *, heartbeats: bool = True) -> None:
+        self.size = size
+        self._cluster = cluster
+        self._heartbeats = heartbeats
+        self._pipes: list[Connection] = []
+        _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+        capacity = descriptors // (_DESCRIPTORS_PER_CONNECTION * len(cluster.servers))
+        workers = -(-size // min(capacity, _MAX_AGENTS_PER_WORKER))
+        context = multiprocessing.get_context("spawn")
+        for _ in range(workers):
+            pipe, other_end = context.Pipe()
+            process = context.Process(target=_run_worker, args=(other_end, cluster.slowdown, descriptors), daemon=True)
+            process.start()
+            other_end.close()
+            cluster.callback(process.join)
+            cluster.callback(process.kill)
+            self._pipes.append(cluster.enter_context(pipe))
+        seeds = {server.client_address: server.public_key for server in cluster.servers}
+        for first, pipe in enumerate(self._pipes):
+            pipe.send((Worker.start, (range(first, size, workers), seeds, bool(cluster.token), heartbeats)))
+        for pipe in self._pipes:
+            pipe.recv()
+        self.wait_ready()
+
+    def call(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
+        """Call a method of every `Worker`, and return the results."""
+        for pipe in self._pipes:
+            pipe.send((method, arguments))
+        return [pipe.recv() for pipe in self._pipes]
+
+    def wait_ready(self) -> None:
+        """Wait until each agent is connected to all running servers, and has nothing outstanding."""
+
+        def is_ready() -> bool:
+            return sum(self.call(Worker.count_ready, len(self._cluster.running), self._heartbeats)) == self.size
+
+        wait_for("the readiness of all agents", is_ready, TIMEOUT * self._cluster.slowdown, 0.2)
+
+    def subscribe(self, services: Mapping[int, list[str]], seconds: float = 0.0) -> None:
+        """Subscribe agents to services over this many seconds, and wait for the first views."""
+        self.call(Worker.subscribe, services, seconds)
+        self._cluster.sleep(seconds + 0.1)
+        self.wait_ready()
+
+    def wait_for_watchers(self, count: int, index: int) -> None:
+        def have_index() -> bool:
+            return sum(self.call(Worker.count_watchers, index)) >= count
+
+        wait_for(f"the delivery of index {index}", have_index, TIMEOUT, 0.01)
+
+    def lose_third(self) -> int:
+        """Let a third of the hosts vanish, and return their number."""
+        self.call(Worker.lose_third)
+        lost = sum(map(hosts.is_doomed, range(self.size)))
+        self.size -= lost
+        return lost

@@ -1,0 +1,194 @@
+"""Cases with a whole fleet: its idle cost, the cost of a new token, and failures."""
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+from coordd.messages.levels import SUPPORTED
+from coordd.processes.children import wait_for
+from coordd.server.leader.detection import heartbeat_interval
+from coordd.server.settings import ClientSettings
+from tests.bench.scale import hosts, server
+from tests.bench.scale.cluster import TIMEOUT, Cluster, Cost
+from tests.bench.scale.fleet import Fleet, Worker
+from tests.bench.scale.report import TARGET_FLEET, Row, Sizes, ms, size
+
+_INSTANCES_PER_SERVICE = 20
+_WRITES_PER_SECOND = 600
+"""The pace of a deployment, and of first subscriptions."""
+_TOKENS = 20
+
+
+def _start_fleet(cluster: Cluster, agents: int, services: int, *, shared: bool = False) -> Fleet:
+    """Start agents that have a token, register `services` services each and watch as many. With
+    `shared`, every host also runs the shared service."""
+    names = [f"service-{number}" for number in range(max(services, agents * services // _INSTANCES_PER_SERVICE))]
+    extra = [hosts.SHARED_SERVICE] if shared else []
+    cluster.enable_acls()
+    cluster.write(map(hosts.agent_token, range(agents)))
+    cluster.write(
+        hosts.registration(host, [names[(host * services + slot) % len(names)] for slot in range(services)] + extra)
+        for host in range(agents)
+    )
+    fleet, rng = Fleet(cluster, agents), random.Random(1)
+    seconds = agents / (2 * _WRITES_PER_SECOND) * services**0.5
+    fleet.call(Worker.start_periodic_requests, seconds)
+    fleet.subscribe({host: rng.sample(names, services) for host in range(agents)}, seconds)
+    return fleet
+
+
+def _shares(fleet: Fleet) -> str:
+    counts: Counter[str] = sum(fleet.call(Worker.count_by_server), Counter())
+    return " + ".join(f"{count:,}" for _, count in counts.most_common())
+
+
+def _delay(fleet: Fleet) -> str:
+    return f"agents late by up to {max(fleet.call(Worker.take_max_delay)):.1f} s"
+
+
+def idle(sizes: Sizes) -> Iterator[Row]:
+    """An idle fleet with a token for each agent, on three servers of which one is lost."""
+    agents = sizes.idle_agents
+    with Cluster(3, sizes.slowdown) as cluster:
+        leader = cluster.leader()
+        next(other for other in cluster.servers if other is not leader).kill()
+        with cluster.measure() as empty:
+            cluster.sleep(1.0)
+        fleet = _start_fleet(cluster, agents, services=1)
+        cluster.sleep(sizes.seconds / 4)
+        _delay(fleet)
+        with cluster.measure() as cost:
+            cluster.sleep(sizes.seconds)
+        failed = int(cluster.total(server.Counter.FAILED_DOOMED) + cluster.total(server.Counter.FAILED_OTHERS))
+        cores = cost.busiest_cores
+        yield Row(
+            f"{agents:,} idle agents ({_shares(fleet)}), one of three servers lost, clocks / {sizes.slowdown:g}",
+            f"busiest server {cores:.2f} cores, {size(cluster.memory())}; {size(cost.sent_bytes / cost.seconds)}/s "
+            f"to agents; {failed} nodes marked failed since the start; {_delay(fleet)}",
+            "0.5 cores",
+            cores <= 0.5 and not failed,
+        )
+        if agents < TARGET_FLEET:
+            cores = empty.busiest_cores + (cores - empty.busiest_cores) * _load(TARGET_FLEET) / _load(agents)
+            yield Row(f"{TARGET_FLEET:,} idle agents, EXTRAPOLATED by request rate", f"{cores:.2f} cores", "0.5 cores")
+
+
+def _load(agents: int) -> float:
+    """Return the heartbeats per second of a fleet, which are most of its requests."""
+    return agents / heartbeat_interval(ClientSettings(), agents, SUPPORTED)
+
+
+def token(sizes: Sizes) -> Iterator[Row]:
+    """The cost of creating a token, by the number of connected agents."""
+    fleets = sizes.scenario_agents // 15, sizes.scenario_agents * 2 // 3
+    small, large = (_token_cost(agents) for agents in fleets)
+    yield Row(
+        f"creating a token, with {fleets[0]:,} and {fleets[1]:,} agents",
+        f"{ms(small)} and {ms(large)}",
+        "independent of the fleet",
+        large <= 2 * small,
+    )
+
+
+def _token_cost(agents: int) -> float:
+    with Cluster() as cluster:
+        cluster.enable_acls()
+        cluster.write(map(hosts.agent_token, range(agents)))
+        fleet = Fleet(cluster, agents, heartbeats=False)
+        fleet.call(Worker.postpone_keepalives)
+        time.sleep(0.5)
+        with cluster.measure() as cost:
+            for host in range(agents, agents + _TOKENS):
+                cluster.write([hosts.agent_token(host)])
+                time.sleep(0.02)
+        return cost.total_cpu / _TOKENS
+
+
+class _Scenarios:
+    """One fleet that goes through several failures."""
+
+    def __init__(self, cluster: Cluster, sizes: Sizes) -> None:
+        self._cluster, self._seconds = cluster, sizes.seconds
+        self._fleet = _start_fleet(cluster, sizes.scenario_agents, services=4, shared=True)
+        self._lost = 0
+        watchers = [host for host in range(sizes.scenario_agents) if not hosts.is_doomed(host)]
+        self._watchers = watchers[: sizes.watchers * 2 // 5]
+        self._fleet.subscribe({host: [hosts.SHARED_SERVICE] for host in self._watchers}, self._seconds / 2)
+
+    def rows(self) -> Iterator[Row]:
+        cluster, fleet = self._cluster, self._fleet
+        failed = int(cluster.total(server.Counter.FAILED_DOOMED) + cluster.total(server.Counter.FAILED_OTHERS))
+        yield Row(
+            f"{fleet.size:,} agents start, each with 5 services and 4 watches, clocks / {cluster.slowdown:g}",
+            f"{failed} nodes marked failed; {_delay(fleet)}",
+            "none",
+            not failed,
+        )
+        yield self._run("idle", lambda: None)
+        idle_memory = cluster.memory()
+        yield self._run("the leader is killed, and restarted", self._kill_leader, elections=1)
+        yield self._run("all agents reconnect", self._reconnect)
+        yield self._run(f"a service on all hosts with {len(self._watchers)} watchers is deployed", self._deploy)
+        yield self._run("a third of the hosts is lost", self._lose_third)
+        memory = cluster.memory()
+        measured = f"{size(idle_memory)} idle, {size(memory)} after all scenarios"
+        yield Row("memory of the largest server", measured, "at most 1.25 times", memory <= 1.25 * idle_memory)
+
+    def _run(self, name: str, scenario: Callable[[], None], elections: int = 0) -> Row:
+        cluster, memory = self._cluster, self._cluster.memory()
+        with cluster.measure() as cost:
+            end = time.monotonic() + self._seconds * cluster.slowdown
+            scenario()
+            self._fleet.wait_ready()
+            time.sleep(max(0.0, end - time.monotonic()))
+        healthy = cost.failed_others + cost.failed_doomed - self._lost
+        return Row(
+            name,
+            f"{healthy} healthy nodes marked failed, {cost.elections} elections; {_describe(cost)}; "
+            f"{size(memory)} before, {size(cluster.memory())} after; agents {_shares(self._fleet)}, {_delay(self._fleet)}",
+            f"0 failed, {elections} elections",
+            not healthy and cost.elections == elections,
+        )
+
+    def _kill_leader(self) -> None:
+        leader = self._cluster.leader()
+        leader.kill()
+        self._cluster.sleep(self._seconds * 3 / 4)
+        self._cluster.leader()
+        self._cluster.start(leader)
+
+    def _reconnect(self) -> None:
+        self._fleet.call(Worker.reconnect)
+        self._cluster.sleep(0.5)
+
+    def _deploy(self) -> None:
+        seconds = 2 * self._fleet.size / _WRITES_PER_SECOND
+        self._fleet.call(Worker.deploy, seconds)
+        self._cluster.sleep(seconds + 1.1)
+        self._fleet.wait_ready()
+        index = self._cluster.write([hosts.registration(0, [hosts.SHARED_SERVICE], "warning")])
+        self._fleet.wait_for_watchers(len(self._watchers), index)
+
+    def _lose_third(self) -> None:
+        before = self._cluster.total(server.Counter.FAILED_DOOMED)
+        self._lost = self._fleet.lose_third()
+
+        def all_detected() -> bool:
+            return self._cluster.total(server.Counter.FAILED_DOOMED) - before >= self._lost
+
+        wait_for("the detection of all lost hosts", all_detected, TIMEOUT)
+        self._cluster.sleep(self._seconds / 4)
+
+
+def _describe(cost: Cost) -> str:
+    return (
+        f"over {cost.seconds:.0f} s the busiest server used {cost.busiest_cores:.2f} cores, all "
+        f"{cost.total_cpu:.1f} s of CPU; {size(cost.sent_bytes)} sent; longest turn {ms(cost.longest_turn)}"
+    )
+
+
+def scenarios(sizes: Sizes) -> Iterator[Row]:
+    """Kill the leader, reconnect all agents, deploy a service on all hosts, lose a third of them."""
+    with Cluster(3, sizes.slowdown) as cluster:
+        yield from _Scenarios(cluster, sizes).rows()

@@ -1,0 +1,94 @@
+"""The real server with counters in a shared file, and optionally a slower clock.
+
+python -m tests.bench.scale.server COUNTERS SLOWDOWN [OPTION OF coordd]...
+"""
+
+import enum
+import mmap
+import sys
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
+
+from tests.bench.scale.hosts import is_doomed, number_of
+
+
+class Counter(enum.IntEnum):
+    LONGEST_TURN = 0
+    SENT_BYTES = 1
+    ELECTIONS = 2
+    FAILED_DOOMED = 3
+    FAILED_OTHERS = 4
+    """Nodes marked as failed, by `hosts.is_doomed`."""
+
+
+def open_counters(path: Path) -> "memoryview[float]":
+    """Map the file of counters, and create it if it is missing."""
+    with path.open("a+b") as file:
+        file.truncate(8 * len(Counter))
+        return memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
+
+
+def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
+    """Call `observer` with the arguments of each call of a method."""
+    original = getattr(owner, method)
+
+    def observed(self: object, *arguments: Any) -> Any:
+        observer(*arguments)
+        return original(self, *arguments)
+
+    setattr(owner, method, observed)
+
+
+def _install_counters(counters: "memoryview[float]") -> None:
+    from coordd.server.daemon import Daemon
+    from coordd.server.leader.duties import LeaderDuties
+    from coordd.server.leader.expiry import HeartbeatTimers
+    from coordd.transport.clients import ClientSocket
+
+    def sent(connection: bytes, frame: bytes) -> None:
+        counters[Counter.SENT_BYTES] += len(frame)
+
+    def elected(now: float, wall: float) -> None:
+        counters[Counter.ELECTIONS] += 1
+
+    def flipped(node: str, passing: bool, now: float) -> None:
+        if not passing and node.startswith("host-"):
+            counters[Counter.FAILED_DOOMED if is_doomed(number_of(node)) else Counter.FAILED_OTHERS] += 1
+
+    turn = Daemon._turn
+
+    def timed_turn(daemon: Daemon, ready: Collection[object]) -> None:
+        started = time.thread_time()
+        turn(daemon, ready)
+        if (spent := time.thread_time() - started) > counters[Counter.LONGEST_TURN]:
+            counters[Counter.LONGEST_TURN] = spent
+
+    _observe(ClientSocket, "send", sent)
+    _observe(LeaderDuties, "_take_office", elected)
+    _observe(HeartbeatTimers, "_flip", flipped)
+    Daemon._turn = timed_turn
+
+
+def _slow_down(factor: float) -> None:
+    from coordd.server import daemon
+
+    sleep = daemon.Daemon._sleep
+    daemon.Daemon._sleep = lambda self: sleep(self) * factor
+    daemon.clock = lambda: time.monotonic() / factor
+    time.time = lambda: 1.8e9 + time.monotonic() / factor
+
+
+def main() -> None:
+    from coordd.server.main import main as run_server
+
+    path, slowdown = Path(sys.argv.pop(1)), float(sys.argv.pop(1))
+    _install_counters(open_counters(path))
+    if slowdown != 1:
+        _slow_down(slowdown)
+    run_server()
+
+
+if __name__ == "__main__":
+    main()
