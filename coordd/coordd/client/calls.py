@@ -90,8 +90,6 @@ def any_server_will_do(body: Body) -> bool:
     """Return whether a follower can serve the request. Followers reject other requests with
     `not-leader`."""
     match body:
-        case Write():
-            return False
         case Read(consistency="stale"):
             return True
         case SaveRequest(stale=True):
@@ -141,13 +139,13 @@ class Call(msgspec.Struct, eq=False):
     @property
     def any_server(self) -> bool:
         """Return whether followers can answer too. Every server has a way to other datacenters."""
-        return bool(self.datacenter) or any_server_will_do(self.body)
+        return bool(self.datacenter) or (type(self.body) is not Write and any_server_will_do(self.body))
 
     @property
     def may_block(self) -> bool:
         """Return whether this may be a blocking read that another server can take over."""
         body = self.body
-        waits = body.waits if isinstance(body, Read) else isinstance(body, Elsewhere)
+        waits = body.waits if type(body) is Read else type(body) is Elsewhere
         return waits and self.policy is Policy.REPEAT and not self.server
 
     @property

@@ -21,7 +21,8 @@ import heapq
 import itertools
 import random
 from collections.abc import Set
-from typing import NamedTuple
+
+import msgspec
 
 from coordd.client.calls import Call, Policy, pause_after
 from coordd.client.sequencing import Numbering
@@ -44,7 +45,7 @@ _NO_EFFECT = ("not-leader", "no-leader", "busy", "timed-out")
 _LOST = "the connection was lost before the response arrived"
 
 
-class Send(NamedTuple):
+class Send(msgspec.Struct, frozen=True):
     """A frame for a server. If the shell can't send it, it calls `not_sent(request)`."""
 
     server: str
@@ -52,7 +53,7 @@ class Send(NamedTuple):
     frame: bytes
 
 
-class _Outgoing(NamedTuple):
+class _Outgoing(msgspec.Struct, frozen=True):
     server: str
     request: int
     body: Body
@@ -73,6 +74,9 @@ class Exchange:
         self._parked: dict[Call, None] = {}
         """Calls that wait for a connection, in the order in which they came."""
         self._timers: list[tuple[float, int, Call, int]] = []
+        """A heap of (time, order, call, request id or 0). Every open call has a timer at or before its
+        deadline, or is in `_untimed`. Most calls only ever need the timer of their first attempt."""
+        self._untimed: dict[Call, None] = {}
         self._timer_order = itertools.count()
         self._outgoing: list[_Outgoing] = []
         self._completed: list[tuple[Call, ReplyBody | RequestError]] = []
@@ -90,7 +94,7 @@ class Exchange:
     def admit(self, call: Call) -> None:
         """Register a call, so that it ends by its deadline. `dispatch` then sends it."""
         self.open += 1
-        self._at(call.deadline, call)
+        self._untimed[call] = None
 
     def say(self, server: str, body: Body, token: str, request: int, deadline: float) -> None:
         """Send a message that is not a call, such as a subscription. The caller handles the
@@ -155,6 +159,7 @@ class Exchange:
         return True
 
     def tick(self, now: float) -> None:
+        self._time_deadlines()
         while self._timers and self._timers[0][0] <= now:
             _, _, call, request = heapq.heappop(self._timers)
             if call.finished:
@@ -164,12 +169,19 @@ class Exchange:
             elif request == 0:
                 call.waiting = False
                 self.dispatch(call, now)
-            elif request in call.attempts and request not in call.overdue:
-                self._unanswered(call, request, now)
+            else:
+                self._at(call.deadline, call)
+                if request in call.attempts and request not in call.overdue:
+                    self._unanswered(call, request, now)
+
+    def _time_deadlines(self) -> None:
+        for call in self._untimed:
+            self._at(call.deadline, call)
+        self._untimed.clear()
 
     def abandon(self) -> list[Call]:
-        """Drop and return all calls. Every call has a deadline timer, so the timers list them
-        all."""
+        """Drop and return all calls."""
+        self._time_deadlines()
         calls = list({call: None for _, _, call, _ in self._timers if not call.finished})
         for call in calls:
             self.finish(call)
@@ -177,6 +189,7 @@ class Exchange:
 
     @property
     def next_deadline(self) -> float | None:
+        self._time_deadlines()
         while self._timers and self._timers[0][2].finished:
             heapq.heappop(self._timers)
         return self._timers[0][0] if self._timers else None
@@ -190,16 +203,19 @@ class Exchange:
         deduplicated write also carries the lowest outstanding sequence number."""
         outgoing, self._outgoing = self._outgoing, []
         sends = []
-        for server, request, body, token, deadline, call in outgoing:
+        lowest = self._numbering.lowest
+        for item in outgoing:
+            body, call = item.body, item.call
             if call is not None:
                 if call.finished:
                     continue
-                if call.number and isinstance(body, Write):
-                    body = Write(body.command, call.client, call.number, self._numbering.lowest)
+                if call.number and type(body) is Write:
+                    body = Write(body.command, call.client, call.number, lowest)
                 if call.datacenter:
                     body = wrap_for_forwarding(call.datacenter, body)
-            budget = max(1, int((deadline - now) * 1000))
-            sends.append(Send(server, request, encode_request(Request(PROTOCOL_VERSION, request, token, budget, body))))
+            budget = max(1, int((item.deadline - now) * 1000))
+            frame = encode_request(Request(PROTOCOL_VERSION, item.request, item.token, budget, body))
+            sends.append(Send(item.server, item.request, frame))
         return sends
 
     def take_completed(self) -> list[tuple[Call, ReplyBody | RequestError]]:
@@ -226,6 +242,7 @@ class Exchange:
         self._outgoing.append(_Outgoing(server, request, call.body, call.token, call.deadline, call))
         if call.policy is not Policy.ONCE:
             self._at(min(now + call.patience, call.deadline), call, request)
+            self._untimed.pop(call, None)
 
     def send_once(self, call: Call, now: float) -> None:
         self._numbering.finish(call)
@@ -233,16 +250,17 @@ class Exchange:
         self.dispatch(call, now)
 
     def _handle_reply(self, call: Call, body: ReplyBody, server: str, now: float) -> None:
-        match body:
-            case Error(code=code, text=text, hint=hint):
-                self._refused(call, request_error(code, text, hint), server, now)
-            case Written(result=Failure(code="unknown-client")) if call.policy is Policy.NUMBER:
-                self._registration_expired(call)
-            case _:
-                self._last_refusal = None
-                self.complete(call, body)
-                if not call.any_server and not call.server:
-                    self._led_by(server, now)
+        result = body.result if type(body) is Written else None
+        if type(body) is Error:
+            self._refused(call, request_error(body.code, body.text, body.hint), server, now)
+        elif type(result) is Failure and result.code == "unknown-client" and call.policy is Policy.NUMBER:
+            self._registration_expired(call)
+        else:
+            self._last_refusal = None
+            self.complete(call, body)
+            is_known = server == self._last_leader == self._servers.leader
+            if not is_known and not call.any_server and not call.server:
+                self._led_by(server, now)
 
     def _led_by(self, server: str, now: float) -> None:
         """Record that a server replied as leader. Resend to a new leader the requests that are
