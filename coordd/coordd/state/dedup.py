@@ -92,7 +92,7 @@ class Clients:
         """Store the result of a write that was just applied. For a transaction only its outcome is
         kept, because the values that it returned may be large."""
         if (client := self._open.get(header.client)) is not None:  # None: it expired itself
-            client.replies[header.number] = result if isinstance(result, Done) else without_details(result)
+            client.replies[header.number] = result if type(result) is Done else without_details(result)
 
     def register(self, rows: Rows, command: RegisterClient) -> Done:
         check_text("client name", command.name, 256)

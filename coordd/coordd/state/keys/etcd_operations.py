@@ -80,7 +80,15 @@ _Ranges: TypeAlias = list[tuple[str, str | None]]
 
 
 def change(rows: Rows, command: KvChange) -> KvOutcome:
-    return _run_whole(rows, command.operation, rows.index)
+    operation = command.operation
+    if type(operation) is not Put:
+        return _run_whole(rows, operation, rows.index)
+    # A single put has no branches to resolve, and can't exceed the limits of a transaction.
+    position(rows)
+    old = _check_put(rows, operation)
+    if operation.lease and (old is None or old.session != operation.lease):
+        kv.check_held(rows, operation.lease)
+    return KvOutcome(rows.index, rows.index, _put(rows, operation, old))
 
 
 def read(rows: Rows, query: KvRead, authorizer: Authorizer, accessor: str) -> KvOutcome:
@@ -313,11 +321,10 @@ def _run(rows: Rows, step: _Step, room: ResponseBudget) -> OperationResult:
         return TxnResult(step.succeeded, tuple(_run(rows, nested, room) for nested in step.operations))
     if type(step) is ReadRange:
         return read_range(rows, step, room)
-    return _put(rows, step) if type(step) is Put else _delete(rows, step)
+    return _put(rows, step, rows.kv.get(step.key)) if type(step) is Put else _delete(rows, step)
 
 
-def _put(rows: Rows, put: Put) -> PutDone:
-    old = rows.kv.get(put.key)
+def _put(rows: Rows, put: Put, old: KvRow | None) -> PutDone:
     session = put.lease or ""
     if old is not None and (put.lease is None or _is_locked(rows, old)):
         session = old.session

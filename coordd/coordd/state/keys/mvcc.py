@@ -44,7 +44,8 @@ def note(rows: Rows, key: str, old: KvRow | None, *, deleted: int = 0) -> None:
     place = at.place + 1 if at.revision == rows.index else 1
     event = KeyEventRow(rows.index, place, rows.now, deleted, *old)
     rows.key_events.add(event)
-    at = at._replace(revision=rows.index, place=place, bytes=at.bytes + _size(event))
+    name, enabled, _, _, compacted, begins, size, keep_ms, keep_bytes = at  # `_replace` takes three times as long
+    at = KeyHistoryRow(name, enabled, rows.index, place, compacted, begins, size + _size(event), keep_ms, keep_bytes)
     if rows.key_events.count % _LOOK_EVERY == 0 or at.bytes > at.keep_bytes + at.keep_bytes // 8:
         at = _drop_old(rows, at)
     rows.key_history.put(at)
