@@ -8,6 +8,7 @@ repeated at least once a second, so a lost one does no harm. Servers are identif
 is the same in the root cluster and in the groups.
 """
 
+from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.shapes import Row, Wire
 from coordd.types import Index, ServerId, Term
 
@@ -28,6 +29,8 @@ class ClusterStatus(Wire, frozen=True, tag="cs"):
     priorities: dict[str, int] = {}
     """The priority of the leader, and of each voter that is able to take over now."""
     writes_per_second: float = 0.0
+    servers: tuple[ServerElsewhere, ...] = ()
+    """A group's client addresses, for the shard map."""
 
 
 class RootView(Wire, frozen=True, tag="rv"):
@@ -41,6 +44,8 @@ class RootView(Wire, frozen=True, tag="rv"):
     """When this membership was last known to be current, by the host's monotonic clock."""
     transfer_to: str = ""
     """The server to which the group's leadership is to be transferred now, if any."""
+    servers: tuple[ServerElsewhere, ...] = ()
+    """The root cluster's client addresses."""
 
 
 class LeaderMove(Row, frozen=True):

@@ -20,7 +20,7 @@ from coordd.messages import gateway
 from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, ServersRequest, Write
 from coordd.messages.codec import decode_body, unwrap_forwarded, wrap_for_forwarding
 from coordd.messages.command import Command, command_decoder
-from coordd.messages.datacenter import DatacenterInfo, Elsewhere, RenewDatacenter
+from coordd.messages.datacenter import DatacenterInfo, Elsewhere, RenewDatacenter, ServerElsewhere
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import EndMove
 from coordd.messages.mirror import CopyKeys, ListCopies, Mirrors
@@ -44,7 +44,7 @@ MAX_REQUESTS, MAX_WAITING = 2_048, 8_192
 """Limits per remote datacenter: requests in flight, and blocking queries."""
 _SILENT_SECONDS = 15.0
 """A gateway that is silent for this long is considered hung."""
-_RENEW_SECONDS = 10.0
+_RENEW_SECONDS, _RENEW_COLOCATED_SECONDS = 10.0, 1.0
 _PROPOSAL_SECONDS = 30.0
 
 
@@ -111,6 +111,8 @@ class GatewayProcess:
         self._traffic: dict[str, _Traffic] = {}
         self._renewed_at = 0.0
         self._leads = False
+        self.colocated_servers: Callable[[str, float], tuple[ServerElsewhere, ...]] = lambda cluster, now: ()
+        """Returns the servers of a Raft group or its root cluster as this host knows them, or ()."""
         self.starts = 0
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -375,25 +377,27 @@ class GatewayProcess:
             elif not line.up and (known.cluster_id if old is None else old.up):  # a new group is not bootstrapped yet
                 self._log.warning(f"{kind} lost", **{kind: line.name}, reason=line.fault)
             self._lines[line.name] = line
-        if self._node.ready and now - self._renewed_at >= _RENEW_SECONDS:
+        if self._node.ready:
             self._renew(now)
 
     def _renew(self, now: float) -> None:
         """Persist the addresses of remote servers in the state, so that they survive a restart. A
         Raft group that was bootstrapped again (`coordctl operator recover`) has a new ID."""
         groups = {row.name for row in self._node.machine.groups()}
+        elapsed = now - self._renewed_at
         for name, (row, known) in self._joined.items():
-            line = self._lines.get(name)
-            if line is None or not line.servers:
+            line, is_colocated = self._lines.get(name), self._node.machine.is_colocated_with(name)
+            if line is None or elapsed < (_RENEW_COLOCATED_SECONDS if is_colocated else _RENEW_SECONDS):
                 continue
             cluster_id = line.cluster_id or row.cluster_id
-            if not line.up and cluster_id == row.cluster_id:
-                continue  # the remote has since reported its own addresses (`RenewDatacenter`)
-            if (line.servers, cluster_id) != (known.servers, row.cluster_id) and (
-                cluster_id == row.cluster_id or name in groups
-            ):
+            # A link that is down knows only old addresses, unless another cluster answers there.
+            servers = line.servers if line.up or cluster_id != row.cluster_id else ()
+            if name in groups or (is_colocated and not line.up):  # the link may miss a quick replacement of all servers
+                servers = self.colocated_servers(name, now) or servers
+            is_same_cluster = cluster_id == row.cluster_id or name in groups
+            if servers and is_same_cluster and (servers, cluster_id) != (known.servers, row.cluster_id):
                 self._renewed_at = now
-                renewed = RenewDatacenter(name, cluster_id, line.servers)
+                renewed = RenewDatacenter(name, cluster_id, servers)
                 with suppress(RequestError):  # the next round tries again
                     self._propose(renewed, Waiter(b"", 0, now + _RENEW_SECONDS, then=lambda body: None), now)
 

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from coordd.messages.client import Reply, ReplyBody, Request
 from coordd.messages.codec import decode_request, encode_reply
+from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.reports import ClusterStatus, RootView
 from coordd.processes.children import describe_exit, toml_lines
 from coordd.processes.file_access import exists, is_file
@@ -316,6 +317,7 @@ class Groups:
             tuple(sorted(names - set(map(server_name, connected)))),
             -math.inf if age is None else now - age,
             transfer_to,
+            tuple(ServerElsewhere(member.client_address, member.public_key) for member in configuration.members),
         )
         server.child.pipe.send(encode_report(view))
 

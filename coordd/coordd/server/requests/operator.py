@@ -29,6 +29,7 @@ from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.messages.archive import FollowLog
 from coordd.messages.command import Command
+from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.reports import ClusterStatus, RootView
 from coordd.raft.events import AddServer, ChangeRequested, MoveServer, RemoveServers
 from coordd.raft.output import Accepted, LogEvent, Refusal
@@ -165,7 +166,14 @@ class Operator:
     def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
         """In a Raft group, take the root cluster's membership and return the group's status."""
         self._health.root_view = view
-        return self._sampler.sample(self._deps.settings.cluster_name, now)
+        status = self._sampler.sample(self._deps.settings.cluster_name, now)
+        return msgspec.structs.replace(status, servers=self.overview.servers().for_remote() if self._node.ready else ())
+
+    def colocated_servers(self, cluster: str, now: float) -> tuple[ServerElsewhere, ...]:
+        """Return the reported servers of a Raft group or, in a group, of the root cluster."""
+        if (root := self._health.current_root(now)) is not None:
+            return root.servers
+        return next((status.servers for status in self.reports.groups(now) if status.group == cluster), ())
 
     def _bootstrap(self, waiter: Waiter) -> None:
         if self._node.configuration is not None:

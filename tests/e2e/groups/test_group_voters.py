@@ -1,0 +1,112 @@
+"""A group's voters follow the root cluster's, without a command for the group."""
+
+import contextlib
+from pathlib import Path
+
+from coordd.errors import CoorddError
+from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest, ServersRequest
+from coordd.messages.client import Servers as ServerList
+from coordd.types import server_name
+from tests.e2e.agents import coordctl
+from tests.e2e.cluster import wait_for
+from tests.e2e.groups.cluster import GroupCluster
+
+
+def add(cluster: GroupCluster, *names: str, replaces: str = "") -> None:
+    for name in names:
+        server = cluster.join(name)
+        cluster.operate(
+            AddServerRequest(name, server.raft_address, server.client_address, server.public_key, replaces=replaces)
+        )
+
+
+def kill(cluster: GroupCluster, *names: str) -> None:
+    for server in map(cluster.named, names):
+        server.kill()
+        cluster.servers.remove(server)
+
+
+def health(cluster: GroupCluster) -> ClusterHealth | None:
+    with cluster.client(timeout=5) as client, contextlib.suppress(CoorddError):
+        reply = client.request(HealthRequest())
+        assert isinstance(reply, ClusterHealth)
+        return reply
+    return None
+
+
+def group_voters(cluster: GroupCluster) -> set[str]:
+    """Ask the group's own servers."""
+    with cluster.group_client("g", timeout=5) as client, contextlib.suppress(CoorddError):
+        reply = client.request(ServersRequest())
+        assert isinstance(reply, ServerList)
+        return {server_name(server.id) for server in reply.servers if server.voter}
+    return set()
+
+
+def await_voters(cluster: GroupCluster, tolerance: int) -> None:
+    """Wait until all servers vote in the group, and check that a new client can use its keys."""
+    names = {server.name for server in cluster.servers}
+    wait_for(lambda: group_voters(cluster) == names, f"the group's voters to be {sorted(names)}")
+    wait_for(lambda: (report := health(cluster)) and report.failure_tolerance == tolerance, "the failure tolerance")
+    require_keys(cluster)
+
+
+def require_keys(cluster: GroupCluster) -> None:
+    with cluster.client() as client:
+        assert client.kv_put("m/b", "2").ok
+        assert [pair.value for pair in client.kv_list("m/")] == [b"1", b"2"]
+
+
+def survive(cluster: GroupCluster, failures: int) -> None:
+    """Kill the group's leader and other servers, use the group, and restart them."""
+    leader = wait_for(lambda: cluster.group_leader("g"), "the group's leader")
+    victims = sorted(cluster.servers, key=lambda server: server.name != leader)[:failures]
+    for server in victims:
+        server.kill()
+    require_keys(cluster)
+    for server in victims:
+        server.start()
+    await_voters(cluster, failures)
+
+
+def start_with_group(cluster: GroupCluster) -> None:
+    cluster.bootstrap()
+    for command in (("kv", "put", "m/a", "1"), ("group", "add", "g", "--prefix", "m/")):
+        done = coordctl(cluster, *command)
+        assert done.returncode == 0, done.stderr
+    cluster.reached("g")
+
+
+def test_group_follows_growth_replacement_and_shrinking(tmp_path: Path) -> None:
+    with GroupCluster(tmp_path, 1) as cluster:
+        start_with_group(cluster)
+        add(cluster, "s2", "s3")
+        await_voters(cluster, 1)
+        survive(cluster, 1)
+        add(cluster, "s4", "s5")
+        await_voters(cluster, 2)
+        survive(cluster, 2)
+        for number in range(1, 6):
+            old = f"s{number}"
+            add(cluster, f"n{number}", replaces=old)
+            wait_for(lambda: old not in cluster.members(), f"{old} to leave")  # noqa: B023  called at once
+            kill(cluster, old)
+            await_voters(cluster, 2)
+        survive(cluster, 2)
+        cluster.operate(RemoveServersRequest(("n1", "n2")))
+        kill(cluster, "n1", "n2")
+        await_voters(cluster, 1)
+        survive(cluster, 1)
+
+
+def test_only_voter_may_stop_as_soon_as_it_is_removed(tmp_path: Path) -> None:
+    with GroupCluster(tmp_path, 1) as cluster:
+        start_with_group(cluster)
+        add(cluster, "s2")
+        wait_for(lambda: cluster.members()["s2"].voter, "s2 to vote")
+        done = coordctl(cluster, "operator", "raft", "remove-peer", "s1")
+        assert done.returncode == 0, done.stderr
+        kill(cluster, "s1")
+        await_voters(cluster, 0)
+        with cluster.group_client("g") as client:  # the step that earlier versions required still succeeds
+            client.request(RemoveServersRequest(("s1",)))
