@@ -36,7 +36,7 @@ def test_keys_move_there_and_back_while_an_agents_program_writes(tmp_path: Path)
                 run("group", "add", "metrics", "--prefix", "metrics/")
                 (group,) = run("group", "list")
                 assert group["prefixes"] == [{"prefix": "metrics/", "stage": "here"}]
-                assert group["preferred_leader"] not in ("", cluster.leader().name)
+                assert group["preferred_leader"] == ""
                 rows = run("members")
                 assert sorted(row["name"] for row in rows if row["group"] == "metrics") == ["s1", "s2", "s3"]
                 assert [row["role"] for row in rows if row["group"] == "metrics"].count("leader") == 1

@@ -7,13 +7,13 @@ Each command resumes if it is rerun after an interruption (`moves.py`).
 """
 
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from coordd.errors import ConflictError, CoorddError, InvalidError, NotFoundError
-from coordd.messages.client import ServerInfo, Servers
+from coordd.messages.client import Servers
 from coordd.messages.command import Done
 from coordd.messages.groups import AddGroup, GroupInfo, PrefixOwner, RemoveGroup
 from coordd.messages.mirror import ListCopies, MirrorInfo, Mirrors
@@ -103,7 +103,7 @@ def add(
         typer.Option(
             "--leader",
             metavar="SERVER",
-            help="The preferred leader; by default a server that leads no other group.",
+            help="The preferred leader; by default autopilot places the leader.",
             autocompletion=completion.servers,
         ),
     ] = None,
@@ -118,8 +118,7 @@ def add(
     if leader is not None and leader not in [server_name(server.id) for server in voters]:
         raise NotFoundError(f"no voter is named {leader}: see `coordctl members`")
     if name not in clusters.groups:
-        chosen = leader if leader is not None else _free_leader(voters, clusters.groups.values())
-        call.link.write(AddGroup(name, clusters.first.name, secrets.token_hex(32), chosen), Done)
+        call.link.write(AddGroup(name, clusters.first.name, secrets.token_hex(32), leader or ""), Done)
         clusters = Clusters(call)
     elif leader not in (None, clusters.group(name).leader):
         raise ConflictError(f"{name} exists already, and {clusters.group(name).leader or 'any server'} should lead it")
@@ -144,16 +143,6 @@ def _require_apart(prefixes: Sequence[str], homes: Sequence[PrefixOwner]) -> Non
 
 def _overlap(one: str, other: str) -> bool:
     return one.startswith(other) or other.startswith(one)
-
-
-def _free_leader(voters: Sequence[ServerInfo], groups: Iterable[GroupInfo]) -> str:
-    """Choose the leader of a new group: the voter that leads the fewest groups."""
-    preferred = [group.leader for group in groups]
-    return (
-        min((preferred.count(name := server_name(server.id)) + server.leader, name) for server in voters)[1]
-        if voters
-        else ""
-    )
 
 
 def _missing(call: Call, name: str) -> str:

@@ -48,7 +48,7 @@ Force = Annotated[bool, typer.Option("--force", help="Proceed even if the remain
 @app.command("autopilot")
 @command
 def autopilot(call: Call) -> None:
-    """Show the health of the servers, and what autopilot is about to do and why."""
+    """Show the health of the servers and Raft groups, what autopilot is about to do, and why it has moved leaders."""
     health = call.link.request(HealthRequest(), ClusterHealth)
     if call.render.json:
         call.render.one(as_object(health))
@@ -71,6 +71,9 @@ def autopilot(call: Call) -> None:
         for server in health.servers
     ]
     call.render.rows(rows, list(rows[0]))
+    for group in health.groups:
+        state = f"leader {group.leader or 'none'}, voters {', '.join(group.voters) or 'unknown'}"
+        call.render.done(f"Group {group.name}: {state}, failure tolerance {group.failure_tolerance}.")
     call.render.done(f"Voter failures that the cluster can tolerate: {health.failure_tolerance}.")
     for sentence in health.advice or ("Autopilot has no changes planned.",):
         call.render.done(sentence)

@@ -16,6 +16,7 @@ until the groups can do without it.
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from coordd.messages.client import GroupHealth
+from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.reports import ClusterStatus, RootView
 from coordd.raft.events import PromoteServer, RemoveServers, ReplaceVoter
 from coordd.server.leader.autopilot import MIN_SILENCE, Advice, Server, withdraw
@@ -89,11 +90,15 @@ def weakness(group: GroupHealth, root_voters: Collection[str], root_tolerance: i
     return f"group {group.name} can tolerate {group.failure_tolerance} voter failures: {cause}"
 
 
-def removal_obstacle(groups: Iterable[ClusterStatus], removed: Collection[str], remaining: Collection[str]) -> str:
-    """Return why a group still needs the `removed` servers, or "". `remaining` are the reachable
-    voters that stay in the root cluster."""
-    for status in groups:
-        missing = ", ".join(sorted({*remaining} - {*status.voters}))
-        if missing and not {*removed}.isdisjoint(status.voters):
-            return f"group {status.group} is still waiting for {missing} to become a voter: try again, or use --force"
+def removal_obstacle(
+    status: ClusterStatus, listed: Sequence[ServerElsewhere], removed: Collection[str], remaining: Collection[str]
+) -> str:
+    """Return why a group still needs the `removed` servers, or "". `listed` are its servers in the
+    shard map, and `remaining` the reachable voters that stay in the root cluster."""
+    if {*removed}.isdisjoint(status.voters):
+        return ""
+    if missing := ", ".join(sorted({*remaining} - {*status.voters})):
+        return f"group {status.group} is still waiting for {missing} to become a voter"
+    if not {*status.servers} <= {*listed}:
+        return f"the shard map does not list all servers of group {status.group} yet"
     return ""

@@ -272,9 +272,8 @@ class Operator:
         servers = tuple(map(self._find, request.servers))
         staying = [member for member in self._node.members if member.voter and member.id not in servers]
         names = set(map(server_name, servers)) - {member.name for member in staying}
-        reachable = [member.name for member in staying if not self._health.is_down(member.id)]
-        if not request.force and (obstacle := removal_obstacle(self.reports.groups(now), names, reachable)):
-            raise BusyError(obstacle)
+        if not request.force:
+            self._require_groups_ready(names, staying, now)
         self._begin(self._node.change(ChangeRequested(RemoveServers(servers), request.force), now))
 
         def gone() -> bool:
@@ -298,6 +297,14 @@ class Operator:
                 lagging_group,
             )
         )
+
+    def _require_groups_ready(self, removed: set[str], staying: list[Member], now: float) -> None:
+        """Raise BusyError if a Raft group can't do without the removed servers yet."""
+        reachable = [member.name for member in staying if not self._health.is_down(member.id)]
+        listed = {row.name: servers for row, servers in self._node.machine.datacenters()}
+        for group in self.reports.groups(now):
+            if obstacle := removal_obstacle(group, listed[group.group], removed, reachable):
+                raise BusyError(f"{obstacle}: try again, or use --force")
 
     def _has_followed_removal(self, names: tuple[str, ...]) -> bool:
         """Return whether this is a Raft group, and these servers have left both it and the root cluster."""
