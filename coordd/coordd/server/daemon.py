@@ -53,6 +53,7 @@ from coordd.server.peers.links import PeerLinks, own_hosts_in, seeds_in
 from coordd.server.peers.roster import Roster, contacts_in, moved_in, new_keys_in
 from coordd.server.reload import Reload
 from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.runtime.metrics import ServerMetrics, TurnTimer, log_event
 from coordd.server.runtime.small_writes import SmallWrites
@@ -251,6 +252,7 @@ class Daemon:
     def _make_deps(self, identity: Identity) -> Deps:
         settings, log, resolver = self._settings, self._log, Resolver()
         roster = Roster(self._pair.public, contacts_in(settings), moved_in(settings), new_keys_in(settings))
+        answer_cache = AnswerCache()
         return Deps(
             settings=settings,
             hello=introduction(settings, self._me, identity.boot),
@@ -270,7 +272,8 @@ class Daemon:
             roster=roster,
             resolver=resolver,
             requests=self._client_socket,
-            answers=ClientAnswers(self._client_socket, self._observed),
+            answers=ClientAnswers(self._client_socket, self._observed, answer_cache),
+            answer_cache=answer_cache,
             files=self._files,
             reserve=self._reserve,
             worker=self._helper,

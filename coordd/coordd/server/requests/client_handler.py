@@ -12,7 +12,8 @@ import msgspec
 
 from coordd.errors import BusyError, InvalidError
 from coordd.messages.client import Error, ReadResult, Reply, ReplyBody, Request, View
-from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply, encode_value
+from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply
+from coordd.messages.stream import Delta
 from coordd.raft.output import ReadReady, Refusal
 from coordd.server.consensus.node import Node
 from coordd.server.deps import AppliedBatch, Deps
@@ -26,6 +27,7 @@ from coordd.server.requests.proposals import Proposals
 from coordd.server.requests.reads import Reads
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
+from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.time_slices import SLICE_SECONDS
@@ -55,13 +57,10 @@ class ClientAnswers:
     """Sends answers through the client socket. Types are compared with `is`, because `isinstance`
     takes ten times as long for a Struct of another type."""
 
-    def __init__(self, socket: ClientSocket, observed: ServerMetrics) -> None:
+    def __init__(self, socket: ClientSocket, observed: ServerMetrics, cache: AnswerCache | None = None) -> None:
         self._socket = socket
         self._observed = observed
-        self._last: object = None
-        self._encoded: msgspec.Raw | None = None
-        """The encoded value of the last result, once it is sent a second time, as many clients may
-        wait for the same change."""
+        self._cache = cache or AnswerCache()
 
     def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
         if waiter.then is not None:
@@ -71,7 +70,9 @@ class ClientAnswers:
             waiter.audit(body)
         if type(body) is Error and body.code == BusyError.code:
             self._observed.requests_refused += 1
-        known = self._with_known_bytes(body) if type(body) is View or type(body) is ReadResult else body
+        known = body
+        if type(body) is ReadResult or type(body) is Delta or type(body) is View:
+            known = self._with_cached_encoding(body)
         frame = encode_reply(Reply(waiter.request, known))
         if len(frame) > MAX_FRAME_BYTES:
             text = f"the response has {len(frame)} bytes, the limit is {MAX_FRAME_BYTES}: request less data"
@@ -83,13 +84,9 @@ class ClientAnswers:
             self._socket.send(waiter.connection, encode_reply(Reply(waiter.request, error_body(BusyError(text)))))
         return False
 
-    def _with_known_bytes(self, body: View | ReadResult) -> ReplyBody:
-        if self._last is not body.value:
-            self._last, self._encoded = body.value, None
-            return body
-        if self._encoded is None:
-            self._encoded = msgspec.Raw(encode_value(body.value))
-        return msgspec.structs.replace(body, value=self._encoded)
+    def _with_cached_encoding(self, body: ReadResult | Delta | View) -> ReplyBody:
+        encoded = self._cache.encoded(body.value)
+        return body if encoded is None else msgspec.structs.replace(body, value=encoded)
 
 
 class ClientHandler:

@@ -4,22 +4,27 @@ from collections import Counter
 from itertools import count
 from typing import Any
 
+import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.client.subscriptions import Subscription, Subscriptions
 from coordd.messages import command as c
 from coordd.messages.client import Credit, Error, Keepalive, Read, ReadResult, Reply, Subscribe, View, Written
-from coordd.messages.codec import encode_reply
+from coordd.messages.codec import decode_reply, encode_reply, encode_value
 from coordd.messages.query import Health, KvGet, ListNodes, Query, ServiceHealth
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.server.requests import stream
+from coordd.server.requests.client_handler import ClientAnswers
 from coordd.server.rpc import answer_cache
+from coordd.server.rpc.replies import Waiter
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog
 from coordd.state.stream.feeds import Feeds
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.test_api import ROOT, hashed
+from tests.unit.server.requests.test_garbage import Socket
 from tests.unit.server.support import Desk
 
 WEB = ServiceHealth("web")
@@ -193,6 +198,15 @@ def test_whole_view_is_built_once_beside_other_requests(web: Desk, calls: Counte
     register(web, 0, "critical")
     assert expect(Health, expect(ReadResult, web.answer(Read(WEB))).value).entries[0].status == "critical"
     assert calls["query"] == 1 + 4 + 1
+
+
+def test_reply_is_sent_with_the_cached_encoding(web: Desk) -> None:
+    delta, socket = Subscriber(web).read()[0], Socket()
+    answers = ClientAnswers(socket, ServerMetrics(), web.side.reads._cache)  # type: ignore[arg-type]
+    (cached,) = (entry for entry in web.side.reads._cache._entries.values() if entry.item.value is delta.value)
+    cached.encoded = msgspec.Raw(encode_value(Health(())))
+    answers.answer(Waiter(b"c", 1, 1.0), delta)
+    assert decode_reply(socket.frames[0]).body == msgspec.structs.replace(delta, value=Health(()))
 
 
 def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
