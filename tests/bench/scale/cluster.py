@@ -148,6 +148,11 @@ class Cluster(contextlib.ExitStack):
         """Wait for this much simulated time."""
         time.sleep(seconds * self.slowdown)
 
+    def delay_requests(self, seconds: float) -> None:
+        """Make every request block its server for this much simulated time."""
+        for counters in self._counters:
+            counters[Counter.REQUEST_DELAY] = seconds * self.slowdown
+
     def memory(self) -> int:
         """Return the resident bytes of the largest server."""
         return max(psutil.Process(server.pid).memory_info().rss for server in self.running)

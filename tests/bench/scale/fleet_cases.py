@@ -127,6 +127,7 @@ class _Scenarios:
         )
         yield self._run("idle", lambda: None)
         idle_memory = cluster.memory()
+        yield self._run("the servers can handle only a fifth of the heartbeats", self._overload)
         yield self._run("the leader is killed, and restarted", self._kill_leader, elections=1)
         yield self._run("all agents reconnect", self._reconnect)
         yield self._run(f"a service on all hosts with {len(self._watchers)} watchers is deployed", self._deploy)
@@ -150,6 +151,12 @@ class _Scenarios:
             f"0 failed, {elections} elections",
             not healthy and cost.elections == elections,
         )
+
+    def _overload(self) -> None:
+        self._cluster.delay_requests(min(5 * len(self._cluster.servers) / _load(self._fleet.size), 0.02))
+        self._cluster.sleep(self._seconds * 5 / 4)
+        self._cluster.delay_requests(0.0)
+        self._cluster.sleep(self._seconds / 2)
 
     def _kill_leader(self) -> None:
         leader = self._cluster.leader()
@@ -189,6 +196,6 @@ def _describe(cost: Cost) -> str:
 
 
 def scenarios(sizes: Sizes) -> Iterator[Row]:
-    """Kill the leader, reconnect all agents, deploy a service on all hosts, lose a third of them."""
+    """Overload the servers, kill the leader, reconnect all agents, deploy everywhere, lose hosts."""
     with Cluster(3, sizes.slowdown) as cluster:
         yield from _Scenarios(cluster, sizes).rows()

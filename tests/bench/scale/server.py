@@ -21,6 +21,8 @@ class Counter(enum.IntEnum):
     FAILED_DOOMED = 3
     FAILED_OTHERS = 4
     """Nodes marked as failed, by `hosts.is_doomed`."""
+    REQUEST_DELAY = 5
+    """Set by the benchmark: the seconds for which the loop blocks on each request."""
 
 
 def open_counters(path: Path) -> "memoryview[float]":
@@ -45,6 +47,7 @@ def _install_counters(counters: "memoryview[float]") -> None:
     from coordd.server.daemon import Daemon
     from coordd.server.leader.duties import LeaderDuties
     from coordd.server.leader.expiry import HeartbeatTimers
+    from coordd.server.requests.api import Api
     from coordd.transport.clients import ClientSocket
 
     def sent(connection: bytes, frame: bytes) -> None:
@@ -57,6 +60,10 @@ def _install_counters(counters: "memoryview[float]") -> None:
         if not passing and node.startswith("host-"):
             counters[Counter.FAILED_DOOMED if is_doomed(number_of(node)) else Counter.FAILED_OTHERS] += 1
 
+    def delay(*_: object) -> None:
+        if seconds := counters[Counter.REQUEST_DELAY]:
+            time.sleep(seconds)
+
     turn = Daemon._turn
 
     def timed_turn(daemon: Daemon, ready: Collection[object]) -> None:
@@ -68,6 +75,7 @@ def _install_counters(counters: "memoryview[float]") -> None:
     _observe(ClientSocket, "send", sent)
     _observe(LeaderDuties, "_take_office", elected)
     _observe(HeartbeatTimers, "_flip", flipped)
+    _observe(Api, "handle", delay)
     Daemon._turn = timed_turn
 
 
