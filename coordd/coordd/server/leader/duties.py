@@ -53,8 +53,8 @@ _CROWDED_SHARE = 1 / 4
 """Fraction of the client limit above which `_CROWDED_EXPIRY_SECONDS` applies."""
 _CROWDED_EXPIRY_SECONDS = 60.0
 """Six times a client's keepalive interval."""
-_NODES_PER_TICK = 500
-"""Maximum nodes read from the state per tick."""
+_ROWS_PER_TICK = 500
+"""Maximum nodes, and maximum sessions, read from the state per tick."""
 _CRITICAL_SECONDS = 10.0
 """Interval between scans for critical services that no agent will deregister."""
 _CLOCK_NOTED_NS = 5 * 10**9
@@ -84,6 +84,9 @@ class LeaderDuties:
         self._time: StateTime | None = None
         self._calendar = Calendar()
         self._sessions = SessionTimers(0)
+        self._unread_sessions: dict[str, None] = {}
+        """Sessions from before this term that have no timer yet. Their TTL runs from `_led_since`."""
+        self._led_since = 0.0
         self._clients = ClientTimers(0, [], clients.expiry_s, 0.0)
         self._heartbeats = HeartbeatTimers(0, {}, clients.heartbeat_timeout_ms / 1000, clients.reap_after_s, 0.0)
         self._client_shares: Shares[int] = Shares(node.machine.clients.usage[1], "clients")
@@ -181,7 +184,8 @@ class LeaderDuties:
         self._time = StateTime(machine.state_time, now, wall)
         self._calendar = Calendar()
         self._sessions = SessionTimers(term)
-        self._sessions.sync(machine.sessions_alive(), self._clock.read(now))
+        self._unread_sessions, self._led_since = dict.fromkeys(machine.session_ids()), self._clock.read(now)
+        self._read_sessions(islice(self._unread_sessions, _ROWS_PER_TICK))
         self._session_shares.begin(machine.session_owners())
         self._clients = ClientTimers(term, machine.clients_alive(), self._settings.expiry_s, self._clock.read(now))
         timeout, reap_after = self._timeout.seconds(self._settings), self._settings.reap_after_s
@@ -231,6 +235,13 @@ class LeaderDuties:
         if ("acl",) in changes:
             self._tokens_changed = True
 
+    def _read_sessions(self, sessions: Iterable[str]) -> None:
+        """Start the timers of those sessions that are unread."""
+        if unread := self._unread_sessions.keys() & sessions:
+            self._sessions.sync(self._node.machine.sessions_alive(unread), self._led_since, unread)
+            for session in unread:
+                del self._unread_sessions[session]
+
     def _reread_nodes(self) -> None:
         machine = self._node.machine
         self._topic_floor = machine.topic_floor
@@ -239,7 +250,7 @@ class LeaderDuties:
     def _sync_nodes(self, now: float) -> None:
         node_time = self._node_clock.read(now)
         self._changed_nodes |= dict.fromkeys(self._heartbeats.overdue(node_time))
-        if names := list(islice(self._changed_nodes, _NODES_PER_TICK)):
+        if names := list(islice(self._changed_nodes, _ROWS_PER_TICK)):
             self._heartbeats.sync(self._node.machine.nodes_alive(names), node_time, names)
             for name in names:
                 del self._changed_nodes[name]
@@ -247,6 +258,7 @@ class LeaderDuties:
     def _follow_slowly(self, now: float) -> None:
         """Process changes that are expensive to read and not urgent."""
         self._sync_nodes(now)
+        self._read_sessions(islice(self._unread_sessions, _ROWS_PER_TICK))
         registered, maximum = self._node.machine.clients.usage
         crowded = registered > _CROWDED_SHARE * maximum
         self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_SECONDS if crowded else math.inf)
@@ -390,10 +402,14 @@ class LeaderDuties:
         """Renew a session: see `SessionTimers`. Raises: BusyError after `holders_lose_early`."""
         if self._early_losses or self._node.machine.applied < self._renew_from:
             raise BusyError("a restore or forced lock release is in progress: session renewals are suspended")
+        if self._term and session in self._unread_sessions:
+            self._read_sessions((session,))
         return self._sessions.renew(session, self._clock.read(now)) if self._term else None
 
     def left_ms(self, session: str, now: float) -> int | None:
         """Return the time that a session has left: see `SessionTimers.left_ms`."""
+        if self._term and session in self._unread_sessions:
+            self._read_sessions((session,))
         return self._sessions.left_ms(session, self._clock.read(now)) if self._term else None
 
     def holders_lose_early(self) -> None:

@@ -7,6 +7,7 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages.client import AgentBeat, HeartbeatAck, Renewed, RenewSession
 from coordd.messages.peer import AgentHeartbeats
+from coordd.server.leader import duties
 from coordd.server.leader.detection import DetectorClock, HeartbeatTimeout, heartbeat_interval
 from coordd.server.settings import ClientSettings
 from coordd.state.machine import Machine
@@ -175,4 +176,35 @@ def test_new_leader_detects_nodes_that_were_registered_before(desk: Desk) -> Non
     start_agent(desk)
     desk.world.depose()
     desk.lead()
+    until(desk, lambda: passing(desk) is False, 6.0)
+
+
+def test_new_leader_reads_sessions_in_pages_and_renews_unread_ones(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(duties, "_ROWS_PER_TICK", 1)
+    names = [f"s{number:02}" for number in range(30)]
+    for name in names:
+        desk.write(c.CreateSession(name, "", "job", 10_000, 0, node_checks=()))
+    machine, read = desk.world.node.machine, list[int]()
+    sessions_alive = machine.sessions_alive
+    monkeypatch.setattr(machine, "sessions_alive", lambda among: read.append(len(among)) or sessions_alive(among))
+    desk.world.depose()
+    desk.lead()
+    assert 0 < sum(read) < 10
+    desk.pass_time(0.5)
+    assert expect(Renewed, desk.answer(RenewSession(names[-1]))).ttl_ms == 10_000
+    desk.pass_time(9.0)
+    assert len(machine.session_ids()) == 30
+    desk.pass_time(0.8)
+    assert machine.session_ids() == [names[-1]]
+
+
+def test_nodes_are_read_again_when_topics_were_lost_as_in_a_restore(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    turn = desk.duties.turn
+    with monkeypatch.context() as patch:
+        patch.setattr(desk.duties, "turn", lambda changes, now, wall: turn(set(), now, wall))
+        desk.write(c.Register("n1", "10.1.1.1", checks=(c.CheckDefinition("serfHealth", "", "passing"),)))
+    monkeypatch.setattr(Machine, "topic_floor", desk.world.node.machine.applied)
+    turn({("nodes",)}, desk.now, desk.wall)
     until(desk, lambda: passing(desk) is False, 6.0)
