@@ -10,7 +10,7 @@ Each loop iteration
   1. handles messages from other servers,
   2. handles results from other threads,
   3. handles client requests, and proposes their writes as one batch,
-  4. applies committed entries and replies to their clients,
+  4. applies committed entries and replies to their clients (`consensus/apply_schedule.py`),
   5. evaluates reads and watches.
 
 Each step is bounded, so that busy clients can't delay a heartbeat.
@@ -34,6 +34,7 @@ from coordd.raft.output import LogEvent
 from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
 from coordd.server.bootstrap.driver import BootstrapDriver
+from coordd.server.consensus.apply_schedule import ApplySchedule
 from coordd.server.deps import Deps
 from coordd.server.gateway import start_process
 from coordd.server.groups.root_link import Belonging, ParentLink
@@ -206,6 +207,8 @@ class Daemon:
         self._observed.durations["commit_duration_seconds"] = self._clients.proposals.latency
         self._snapshots, self._care, self._log_reader = parts.snapshots, parts.care, parts.log_reader
         self._gateway = parts.clients.gateway
+        self._apply_schedule = ApplySchedule(parts.node, self._is_state_awaited)
+        self._sources_without_requests = frozenset((self._peer_sockets, self._wakeup))
         self._assemble_groups(parts, deps)
         self._discovery = ServerDiscovery(parts.node, deps, self._listeners.context)
         self._handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
@@ -376,10 +379,12 @@ class Daemon:
 
     def _sleep(self) -> float:
         behind = self._node.machine.applied < self._node.committed and self._node.behind
-        if behind or self._clients.awake or self._small_writes.waiting:
-            return 0.0
         now = clock()
+        if (behind and self._apply_schedule.is_due(now)) or self._clients.awake or self._small_writes.waiting:
+            return 0.0
         due = min(self._node.next_deadline, self._often_at, self._care.scrubbing.next_at, now + _LONGEST_SLEEP)
+        if behind:
+            due = min(due, self._apply_schedule.due_at)
         if self._gateway.unsent:
             self._gateway.flush()
             due = min(due, now + _PUSH_SECONDS)
@@ -401,6 +406,8 @@ class Daemon:
             self._peers.take_in(clock)
         if self._wakeup in ready:
             self._take_in_results()
+        if not self._sources_without_requests.issuperset(ready) and self._apply_schedule.end_delay():
+            self._apply(clock())
         if self._client_socket in ready:
             self._clients.take_in(clock)
             if self._client_socket.unsent:
@@ -424,7 +431,7 @@ class Daemon:
             if self._small_writes.write():
                 self._take_completions()
             now = clock()  # The write may have taken long, and `now` must never go back for the core.
-        if self._node.machine.applied < self._node.committed:
+        if self._node.machine.applied < self._node.committed and self._apply_schedule.is_due(now):
             self._apply(now)
         if self._clients.awake:
             self._clients.publish(clock)
@@ -483,6 +490,11 @@ class Daemon:
             if self._client_socket.unsent:
                 self._client_socket.flush()
             self._care.applied(batch, now)
+            self._apply_schedule.applied(now)
+
+    def _is_state_awaited(self) -> bool:
+        """Return whether a watch or a read waits for the state to advance, or the process exits."""
+        return bool(self._clients.watches or self._clients.reads.quota) or self._stopping_since is not None
 
     def _finished(self, since: float) -> bool:
         """Return whether the process may exit: another server leads, none can, or the leadership

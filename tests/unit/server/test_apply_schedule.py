@@ -1,0 +1,87 @@
+"""Followers apply in batches unless a client waits: three real servers on a clock that stands still."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from coordd.messages.client import PROTOCOL_VERSION, Body, Read, ReadResult, ReplyBody, Request, Subscribe, View
+from coordd.messages.codec import decode_reply, encode_request
+from coordd.messages.query import KvList
+from coordd.server.consensus.apply_schedule import DELAY_SECONDS, MAX_DELAYED_ENTRIES
+from coordd.transport.clients import Connection, close_context, open_context
+from coordd.transport.security import generate
+from tests.bench import calls
+from tests.bench.load import Writer
+from tests.unit.transport.support import collect, wait_until
+
+KEYS = KvList("bench/")
+
+
+class World:
+    """A cluster, and a connection to one of its followers."""
+
+    def __init__(self, cluster: calls.Cluster, writers: list[Writer], connection: Connection) -> None:
+        self.cluster, self._writers, self._connection = cluster, writers, connection
+        self.follower = cluster.servers[1]
+        self.node = self.follower.daemon._node
+
+    @property
+    def delayed(self) -> int:
+        return self.node.committed - self.node.machine.applied
+
+    def write(self, count: int) -> None:
+        """Write, and wait until the follower knows that all but the last write are committed."""
+        for _ in range(count):
+            self.cluster.write(self._writers)
+        committed = self.cluster.servers[0].daemon._node.committed
+        wait_until(lambda: self._turn() or self.node.committed >= committed - 1)
+
+    def ask(self, body: Body) -> ReplyBody:
+        """Return the follower's reply, without moving the clock."""
+        wait_until(lambda: self._connection.up)
+        assert self._connection.send(encode_request(Request(PROTOCOL_VERSION, 1, calls.SECRET, 60_000, body)))
+        return decode_reply(collect(lambda: self._turn() or self._connection.receive(1))[0]).body
+
+    def _turn(self) -> list[bytes]:
+        for server in self.cluster.servers:
+            server.turn(0.0)
+        return []
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    context = open_context()
+    with calls.cluster_in_memory(1) as (cluster, writers):
+        follower = cluster.servers[1].daemon
+        address, key = follower._client_socket.address, follower._pair.public
+        with closing(Connection.to_server(context, address, key, generate())) as connection:
+            world = World(cluster, writers, connection)
+            world.write(5)
+            assert world.delayed >= 3
+            yield world
+    close_context(context)
+
+
+def test_follower_applies_after_a_delay_or_when_many_entries_wait(world: World) -> None:
+    assert world.follower.daemon._sleep() <= DELAY_SECONDS + 1e-6
+    world.cluster._clock.next_chunk(DELAY_SECONDS)
+    world.follower.turn(0.0, time_passed=True)
+    assert world.delayed == 0
+    applied = world.node.machine.applied
+    world.write(MAX_DELAYED_ENTRIES + 2)
+    assert world.node.machine.applied >= applied + MAX_DELAYED_ENTRIES
+
+
+def test_reads_and_subscriptions_see_no_delay(world: World) -> None:
+    committed = world.node.committed
+    stale = world.ask(Read(KEYS, "stale"))
+    assert isinstance(stale, ReadResult)
+    assert stale.index >= committed
+    world.write(3)
+    consistent = world.ask(Read(KEYS, "consistent"))
+    assert isinstance(consistent, ReadResult)
+    assert consistent.index == world.cluster.servers[0].daemon._node.committed
+    assert isinstance(world.ask(Subscribe(1, KEYS)), View)
+    world.write(3)
+    assert world.delayed == 0
