@@ -81,6 +81,8 @@ _CONSENSUS = (
 
 _REQUESTS = (
     _former_gauge("commands_applied", "Log entries applied to the state."),
+    _counter("long_entries", "Log entries that were applied over several iterations of the event loop."),
+    _counter("long_queries", "Queries that exceeded their budget, and ran in slices on a snapshot."),
     _former_gauge("reads_lease", "Reads answered under the leader's lease."),
     _former_gauge("reads_index", "Reads answered after a read index round trip."),
     _former_gauge("reads_stale", "Reads answered without a check for staleness."),

@@ -13,7 +13,8 @@ Each loop iteration
   4. applies committed entries and replies to their clients (`consensus/apply_schedule.py`),
   5. evaluates reads and watches.
 
-Each step is bounded, so that busy clients can't delay a heartbeat.
+Each step is bounded, so that busy clients can't delay a heartbeat. A query or entry that exceeds its
+budget continues in later iterations (`runtime/tasks.py`).
 """
 
 import os
@@ -58,6 +59,7 @@ from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.runtime.metrics import ServerMetrics, TurnTimer, log_event
 from coordd.server.runtime.small_writes import SmallWrites
+from coordd.server.runtime.tasks import Budget
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import MIB, ServerSettings, core_settings
 from coordd.server.snapshots.resync import has_other_voter
@@ -78,6 +80,7 @@ _OFTEN_SECONDS = 0.1
 _LONGEST_SLEEP = 0.1
 _PUSH_SECONDS = 0.002
 """Poll interval for a snapshot connection whose send buffer is full."""
+_SLICE_WAIT_SECONDS = 0.015
 _HANDOVER_SECONDS = 1.5
 _GROUPS_SECONDS = 2.0
 """How long the Raft group servers on this host may take to exit before they are killed."""
@@ -193,6 +196,7 @@ class Daemon:
         self._writer = LogWriter(self._store, self._wakeup.wake, clock)
         self._small_writes = SmallWrites(self._writer)
         self._poller = Poller()
+        self._budget = Budget(cpu_clock=time.thread_time, max_wait=_SLICE_WAIT_SECONDS)
         self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
         self._polling_clients = True
         self._often_at = 0.0
@@ -290,6 +294,7 @@ class Daemon:
             watch=lambda thing, begins: (self._poller.register if begins else self._poller.unregister)(thing),
             delegated_acl=self._delegated_acl,
             on_event=self._on_event,
+            budget=self._budget,
             metrics=self._metrics,
         )
 
@@ -328,9 +333,8 @@ class Daemon:
             cluster=self._links.cluster_id,
             pid=os.getpid(),
         )
-        self._node.on_progress = self._manager.alive  # a killed server would apply the same entry again
         self._manager.ready()
-        timer = TurnTimer(self._observed, time.thread_time)
+        timer = TurnTimer(self._observed, lambda: time.thread_time() + self._budget.waited)
         while self._stopping_since is None or not self._finished(self._stopping_since):
             # Under backpressure, queued requests must not wake the loop.
             if self._polling_clients is self._clients.full:
@@ -358,6 +362,7 @@ class Daemon:
         self._bootstrap.close()
         self._clients.api.saving.close()
         self._care.scrubbing.close()
+        self._node.cancel_tasks()
         self._files.pace.stop()
         self._helper.close()
         self._flusher.close()

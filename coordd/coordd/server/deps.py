@@ -18,6 +18,7 @@ from coordd.server.rpc.replies import Answers
 from coordd.server.runtime.child_process import Process
 from coordd.server.runtime.metrics import ServerMetrics, log_event
 from coordd.server.runtime.small_writes import SmallWrites
+from coordd.server.runtime.tasks import Budget
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ServerSettings
 from coordd.state.machine import Applied, Machine
@@ -67,6 +68,7 @@ class Deps:
     """Called with each of the server's lifecycle events."""
     metrics: Callable[[], dict[str, str | int | float | bool]] = dict
     """Returns further values for `coordctl info`."""
+    budget: Budget = field(default_factory=Budget)
     snapshot_idle_seconds: float = 30.0
     """Time without progress after which a snapshot transfer is aborted."""
     snapshot_keep_seconds: float = 60.0

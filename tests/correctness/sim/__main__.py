@@ -38,6 +38,7 @@ def _run_all(seeds: list[int], settings: argparse.Namespace, total: Summary) -> 
             settings.locks,
             settings.founding,
             settings.admit,
+            budgets=settings.budgets,
         )
         for seed in seeds
     ]
@@ -77,6 +78,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--locks", action="store_true", help="clients do little else than take locks")
     parser.add_argument("--founding", action="store_true", help="the servers found their cluster under faults")
     parser.add_argument("--admit", action="store_true", help="disks are emptied, and their servers taken in anew")
+    parser.add_argument("--budgets", action="store_true", help="ordinary queries and entries take several turns")
     parser.add_argument("--trace", type=Path, help="write the whole trace of the (last) run to this file")
     parser.add_argument("--quiet", action="store_true", help="no line for each run that passes")
     parser.add_argument("--no-floors", action="store_true", help="don't fail if too little happened")

@@ -78,7 +78,9 @@ def _where(error: Exception) -> str:
 def replay_line(options: Options) -> str:
     """The command that shows this failure again."""
     flags = "".join(
-        f" --{name}" for name in ("paranoid", "standbys", "locks", "founding", "admit") if getattr(options, name)
+        f" --{name}"
+        for name in ("paranoid", "standbys", "locks", "founding", "admit", "budgets")
+        if getattr(options, name)
     )
     return (
         f"python -m tests.correctness.sim --seeds {options.seed}..{options.seed} --seconds {options.seconds:g}"

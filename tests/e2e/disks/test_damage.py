@@ -238,8 +238,8 @@ def test_scrubbing_and_comparing_find_nothing_where_nothing_is_wrong(tmp_path: P
 
 FAULTY_MEMORY = (
     "import coordd.state.machine as machine; apply = machine.Machine.apply; left = [True]; "
-    "machine.Machine.apply = lambda self, first, entries, held: ("
-    "apply(self, first, entries, held=held), "
+    "machine.Machine.apply = lambda self, first, entries, **options: ("
+    "apply(self, first, entries, **options), "
     "left and self.applied > 100 and (left.clear(), setattr(self._rows.kv, 'digest', self._rows.kv.digest ^ 1)))[0]"
 )
 """For a server's process: a bit of what it keeps in memory of its rows turns over, once."""

@@ -45,6 +45,7 @@ from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Contact, Roster
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
+from coordd.server.runtime.tasks import Budget
 from coordd.server.settings import ClientSettings, LimitSettings
 from coordd.state.machine import Machine
 from coordd.storage.log_store import LogStore
@@ -294,6 +295,7 @@ class World:
         self.wire = Wire()
         self.shelf = Shelf(self.files)
         self.observed = ServerMetrics()
+        self.budget = Budget()
         self.ports = self._ports()
         self.parts = Parts(
             self.ports, Machine.open(str(self.files.path(recovered.base.state_file))), cast(Any, self.shelf)
@@ -325,12 +327,14 @@ class World:
             start_gateway=lambda: self.start_gateway(),
             watch=lambda thing, begins: self.watched.append(begins),
             metrics=lambda: {"extra": 1},
+            budget=self.budget,
         )
 
     def _configured(self) -> None:
         self.wire.cluster_id = "c1" if self.node.configuration else ""
 
     def close(self) -> None:
+        self.node.cancel_tasks()
         self.node.machine.close()
         self.store.close()
 
@@ -359,7 +363,7 @@ class World:
             moved |= self.let_peers_answer()
             while self.apply() is not None:
                 moved = True
-            if not (moved or self.disk.jobs):
+            if not (moved or self.disk.jobs or self.node.behind):
                 self.node.commit_state(self.now)
                 return
         raise AssertionError("it never settles")

@@ -9,8 +9,9 @@ prescribes. An example on a follower:
    to the log writer and holds the response back.
 3. The writer reports completion. `completed` steps the core and sends the response.
 4. Once the core knows that the entries are committed, `apply_some` applies them to the state.
+   An entry that exceeds its budget takes several calls (`long_entry.py`).
 
-`Node` has no sockets, threads or clock of its own, so the daemon and the simulator run the same
+`Node` has no sockets or clock of its own, and its tasks run in lockstep, so the daemon and the simulator run the same
 code. It is single-threaded. Each method takes `now` in monotonic seconds, and finishes all work
 that does not depend on a completion. If a method raises InvariantError or StorageError, the process
 must exit.
@@ -20,21 +21,32 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from coordd.errors import CoorddError, DamagedError, DiskFullError, InvariantError, RequestError, invariant
+from coordd.errors import (
+    CoorddError,
+    DamagedError,
+    DiskFullError,
+    InvariantError,
+    RequestError,
+    StorageError,
+    invariant,
+)
 from coordd.internal_errors import InternalErrors
 from coordd.messages.peer import HeartbeatResponse, InstallSnapshot, RaftMessage
 from coordd.raft import events
 from coordd.raft.output import LogEvent, Output, ProposalAnswer, ReadReady, Refusal
 from coordd.server.consensus.clock_skew import Clocks
 from coordd.server.consensus.disk_space import StateSpace, quorum_has_space, successor, without_space
+from coordd.server.consensus.long_entry import LongEntry
 from coordd.server.consensus.replay import Replay
 from coordd.server.consensus.role import Role, Staleness
 from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.runtime.metrics import SLOW_WRITE_SECONDS
+from coordd.server.runtime.query_runner import QueryRunner
 from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.server.snapshots.resync import Resync, has_other_voter
 from coordd.server.snapshots.transfer import Snapshots
-from coordd.state.machine import Machine
+from coordd.state.file.meter import OverBudgetError
+from coordd.state.machine import Applied, Machine
 from coordd.storage.failures import RESTORE
 from coordd.storage.recovery import Recovered
 from coordd.storage.writer import (
@@ -58,6 +70,16 @@ class Node(Role):
     def __init__(self, deps: Deps, machine: Machine, snapshots: Snapshots) -> None:
         self.raft = raft = deps.raft
         self.machine = machine
+        """The state. While a long entry is applied, it is a read-only snapshot."""
+        self._budget = deps.budget
+        machine.count_steps(self._budget.cpu_clock)
+        self.queries = QueryRunner(self, deps.budget, deps.clock)
+        self._path = deps.files.path
+        self._long_entry: LongEntry | None = None
+        self._long_index: Index = 0
+        """Index of the last entry that exceeded its budget."""
+        self.checkpoint_blocked = False
+        """Whether a reader has kept the pending checkpoint from completing."""
         self.observed = deps.server_metrics
         self.reserve = deps.reserve
         self._clock = deps.clock
@@ -90,9 +112,7 @@ class Node(Role):
         self.on_reads: Callable[[list[ReadReady]], None] = lambda ready: None
         self.on_configuration: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[], None] = lambda: None
-        self.on_progress: Callable[[], None] = lambda: None
-        """Called regularly while one entry takes seconds to apply. It must not use this node."""
-        self.on_fact = deps.on_event
+        self.on_fact: Callable[[LogEvent], None] = deps.on_event
         self.on_machine: Callable[[], None] = lambda: None
         """Called after the state was replaced by a snapshot, or lost."""
 
@@ -269,22 +289,59 @@ class Node(Role):
             self._space.resume_if_due(now)
         if not self.behind:
             return None
+        if self._long_entry is not None:
+            return self._continue_long_entry(self._long_entry, now)
         first = self.machine.applied + 1
         piece = self._replay.entries(first, min(self.committed, first + max_entries - 1))
         if piece is None:
             return None
         entries = list(zip(piece.terms(), piece.entries, strict=True))
+        budget: int | None = self._budget.entry
+        if first <= self._long_index:
+            if self._begin_long_entry(entries[: self._long_index - first + 1], now):
+                return None
+            budget = None
         batch: Iterable[tuple[Term, bytes]] = entries
         if len(entries) > 1:
             batch = until(begin_slice(self._clock), self.machine.read_ahead(first, entries))
-        self.machine.on_progress = self.on_progress
         try:
             # Held changes are written later in one batch. While the disk is full nothing is held,
             # so that each write needs little space.
-            applied = self.machine.apply(first, batch, held=not self.disk_full)
+            applied = self.machine.apply(first, batch, held=not self.disk_full, budget=budget)
+        except OverBudgetError:
+            self._long_index = max(first, self.machine.aborted_at)
+            return None
         except DiskFullError as error:
             self._space.refused(error, now)
             return None
+        return self._applied(applied, entries, now)
+
+    @property
+    def is_applying_long_entry(self) -> bool:
+        return self._long_entry is not None
+
+    def _begin_long_entry(self, entries: list[tuple[Term, bytes]], now: float) -> bool:
+        """Return False if there is no snapshot to serve from, so that the loop has to wait."""
+        before = self.open_snapshot(now)
+        if before is None:
+            return False
+        before.stand_in_for(self.machine)
+        self._long_entry, self.machine = LongEntry(self.machine, before, entries, self._budget), before
+        self.observed.long_entries += 1
+        return True
+
+    def _continue_long_entry(self, long_entry: LongEntry, now: float) -> AppliedBatch | None:
+        if not long_entry.resume():
+            return None
+        self._long_entry, self.machine = None, long_entry.writer
+        try:
+            applied = long_entry.finish()
+        except DiskFullError as error:
+            self._space.refused(error, now)
+            return None
+        return self._applied(applied, long_entry.entries, now)
+
+    def _applied(self, applied: list[Applied], entries: list[tuple[Term, bytes]], now: float) -> AppliedBatch:
         if self.machine.fault is not None:
             self.to_request_error(self.machine.fault)
             self.machine.fault = None
@@ -300,6 +357,27 @@ class Node(Role):
         if self.holding:
             return not self.machine.held
         return self._space.commit(self.machine, now, behind=self.machine.applied < self.committed)
+
+    def open_snapshot(self, now: float) -> Machine | None:
+        """Return a read-only copy of the current state, which the caller must close. Return None
+        without disk space or file descriptors."""
+        if self.resync.lost or (self.machine.held and not self.commit_state(now)):
+            return None
+        try:
+            snapshot = self.machine.snapshot(str(self._path(self.state_file)))
+        except StorageError:  # if the file is damaged, the state's own connection will report it
+            return None
+        if snapshot is not None:
+            snapshot.count_steps(self._budget.cpu_clock)
+        return snapshot
+
+    def cancel_tasks(self) -> None:
+        """Cancel the running queries and the long entry. Call this before closing `machine`."""
+        self.queries.close()
+        if (long_entry := self._long_entry) is not None:
+            long_entry.cancel()
+            self._long_entry, self.machine = None, long_entry.writer
+        self._long_index = 0
 
     def renew_reserve(self, now: float) -> None:
         """Reallocate the disk reserve, unless writes are waiting for space."""
@@ -335,8 +413,10 @@ class Node(Role):
         if snapshot.index < self.machine.applied:
             # The log had lost its tail, so the state reverts to an older index.
             self._staleness = Staleness()
+        self.cancel_tasks()
         self.machine.close()
         self.machine = machine
+        machine.count_steps(self._budget.cpu_clock)
         invariant(self.machine.applied == snapshot.index, "snapshot and state differ", applied=self.machine.applied)
         self.state_file = state_file
         self._replay.forget()
@@ -357,6 +437,7 @@ class Node(Role):
             return
         if not has_other_voter(self.configuration, self.raft.replica.me):
             raise DamagedError(f"the state file {self.state_file} is damaged ({reason}): restore a backup of it")
+        self.cancel_tasks()
         self.machine.close()
         self._snapshots.quarantine(self.state_file)
         self.machine = Machine.open(":memory:")  # an empty placeholder that serves no requests

@@ -118,7 +118,7 @@ class Compaction:
             self._marks.popleft()
 
     def turn(self, now: float) -> None:
-        if self._node.holding:
+        if self._node.holding or self._node.is_applying_long_entry:
             return
         self._follow_state()
         if self._is_much_since(self._flushed_at) and not self._flushing and self._node.has_state:
@@ -212,6 +212,7 @@ class Compaction:
         def moved(whole: bool) -> None:
             self._running = node.holding = False
             if name == node.state_file and node.has_state:
+                node.checkpoint_blocked = not whole or (node.checkpoint_blocked and not last)
                 if whole:
                     self._seen = node.machine.applied - len(node.machine.held)
                 then(whole)

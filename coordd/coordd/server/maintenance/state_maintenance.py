@@ -125,7 +125,8 @@ class StateMaintenance:
     def turn(self, now: float) -> None:
         """Continue scrubbing. Call in every loop iteration. Raises: DamagedError if the state is
         corrupt and no other server can replace it."""
-        self.scrubbing.turn(now)
+        if not self._node.is_applying_long_entry:  # the file may already be ahead of the known digests
+            self.scrubbing.turn(now)
         self._deps.server_metrics.scrubs = self.scrubbing.done
 
     def tick(self, now: float) -> None:

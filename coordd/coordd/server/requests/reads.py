@@ -9,39 +9,49 @@
 A blocking read sleeps in `watches` until something changes after the client's index. It is then
 evaluated again at the same consistency level.
 
+Reads that can proceed, and due watches, are served fairly by token and connection. A query that
+exceeds its budget is deferred (`results.py`). Its watch exists meanwhile, so it misses no change.
+
 Two other kinds of request wait here. Denied requests wait for a state that is sure to include their
 token. Requests that need a leader wait during an election, because clients would back off for
 longer than it takes.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
 from coordd.backoff import time_to_work
 from coordd.errors import BusyError, DeniedError, NoLeaderError, NotLeaderError, RequestError, TimedOutError
 from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
-from coordd.messages.prepared_query import FindPreparedQuery
-from coordd.messages.query import Query, ResolveToken, ServiceHealth
+from coordd.messages.query import Query
 from coordd.quotas import Caller
 from coordd.raft.output import ReadReady
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
+from coordd.server.requests.results import Outcome, Results
 from coordd.server.requests.stream import Stream
-from coordd.server.requests.watches import BlockedRead, Subscription, Watches
+from coordd.server.requests.watches import BlockedRead, Subscription, Watch, Watches
 from coordd.server.rpc.delegated_acl import unresolved_token_error
 from coordd.server.rpc.quotas import RequestQuota, caller_of
 from coordd.server.rpc.replies import Waiter, error_body
-from coordd.server.runtime.time_slices import begin_slice, until
+from coordd.server.runtime.fair_queue import FairQueue, Owner
+from coordd.server.runtime.query_runner import LONGEST_SECONDS
+from coordd.server.runtime.time_slices import SLICE_SECONDS, begin_slice, until
+from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import QueryAnswer
-from coordd.state.queries import is_common, is_restricted
 from coordd.types import Index
 
 _MAX_A_SLICE = 256
 """Maximum watches evaluated per loop iteration."""
+_EXPENSIVE_WORK, _CONTENDED_SECONDS = 2_000, 0.1
+"""After a read that took this much work, new reads are queued for this long instead of being served
+on arrival. Otherwise heartbeats would wait in the socket behind expensive reads."""
 _ELECTION_SECONDS = 0.5
 """How long a request waits for a leader. Clients try another server after one second."""
 DOUBT_SECONDS = 5.0
@@ -56,7 +66,8 @@ class _OpenRead(NamedTuple):
     """When a blocking read times out and returns the current state."""
 
 
-class _Waiting(NamedTuple):
+@dataclass(slots=True, eq=False)
+class _Waiting:
     """A request that resumes once a read index is confirmed or a leader is elected."""
 
     waiter: Waiter
@@ -64,6 +75,7 @@ class _Waiting(NamedTuple):
     """Returns the answer, or None if that follows later."""
     caller: Caller = ()
     """The caller whose quota the waiting request counts against."""
+    owner: Owner = ("", b"")
 
 
 class Reads:
@@ -86,20 +98,34 @@ class Reads:
         """Batches of confirmed reads, each with the index that must be applied first."""
         self._for_a_leader: deque[tuple[float, _Waiting]] = deque()
         """Requests that wait for the end of an election, each with the time at which it is refused."""
-        self._unjudged: list[BlockedRead | Subscription] = []
-        """In a Raft group, woken watches whose tokens are still being resolved. They are retried
-        soon."""
+        self._runnable: FairQueue[_Waiting] = FairQueue()
+        """Requests that wait only for their turn."""
+        self._contended_until = 0.0
+        self._retried: list[Watch] = []
+        """Woken watches that are retried soon: a quota is exhausted, or a Raft group is still
+        resolving the token."""
+        self._deferred: dict[Watch, bool] = {}
+        """Watches whose query is deferred, each with whether it was woken since."""
+        self._steps: deque[Callable[[Callable[[], float]], None]] = deque(
+            (self._serve, self.show, lambda clock: node.queries.turn())
+        )
         self._number = 0
         self._restricted = RestrictedIndexes()
         self._cache = deps.answer_cache
         self._stream = Stream(node, deps, watches, self.authority, self._restricted)
+        self._results = Results(node, self.authority, self._cache, self._restricted)
 
     def ask(self, waiter: Waiter, token: str, read: Read, now: float) -> ReplyBody | None:
         """Return the answer to a read, or None if it follows later. Raises: RequestError."""
         until = now
         if read.index:
             until = now + min(read.wait_ms / 1000, self.longest_wait, time_to_work(waiter.deadline - now))
-        return self._go(_OpenRead(waiter, token, read, until), now)
+        pending = _OpenRead(waiter, token, read, until)
+        if now >= self._contended_until or read.consistency == "consistent":
+            return self._go(pending, now)
+        self.authority.require(token, read.query)  # now, so that the caller can retry a denial
+        self._make_runnable(self._admit(_Waiting(waiter, partial(self._go, pending))))
+        return None
 
     def confirm(self, waiter: Waiter, then: Callable[[float], ReplyBody], now: float) -> ReplyBody | None:
         """Return the result of `then(now)` after confirming that this server leads. Without a valid
@@ -179,12 +205,12 @@ class Reads:
 
     def forget(self) -> None:
         """Drop the cached results."""
-        self._cache.clear()
+        self._results.forget()
 
     @property
     def unfinished(self) -> bool:
         """Return whether the next loop iteration has work that it can do without waiting."""
-        if self._next or self._ready or self._watches.due:
+        if self._next or self._ready or self._runnable or self._watches.due or self._node.queries.is_busy:
             return True
         if self._for_a_leader and self._is_decided:
             return True
@@ -194,7 +220,7 @@ class Reads:
     def turn(self, clock: Callable[[], float]) -> bool:
         """Begin new reads, and answer what can be answered within a time slice. Returns whether
         there is more to do."""
-        if not (self._next or self._ready or self._applying or self._for_a_leader or self._watches.due):
+        if not (self._applying or self._for_a_leader or self.unfinished):
             return False
         over, now = begin_slice(clock), clock()
         while self._for_a_leader and (self._is_decided or self._for_a_leader[0][0] <= now) and not over():
@@ -210,11 +236,23 @@ class Reads:
             ready, self._ready = self._ready, []
             for confirmed in ready:
                 self._confirmed(confirmed, now)
-        for pending in until(over, self._take_applied()):
-            self._resume(pending, clock())
-        # Watches have a time slice of their own, so that clients with many reads can't delay them.
-        self.show(clock)
+        for pending in self._take_applied():
+            self._make_runnable(pending)
+        # Each step has a time slice of its own, so that many reads can't delay watches. If the steps
+        # overrun, the next loop iteration begins with the one that was left out.
+        for step in until(begin_slice(clock, 2 * SLICE_SECONDS), tuple(self._steps)):
+            self._steps.rotate(-1)
+            step(clock)
         return self.unfinished
+
+    def _make_runnable(self, waiting: _Waiting) -> None:
+        self._runnable.push(waiting, waiting.owner)
+
+    def _serve(self, clock: Callable[[], float]) -> None:
+        if self._runnable:
+            for waiting in until(begin_slice(clock), self._runnable.serve(clock)):
+                self.quota.finish(waiting.caller, waiting.waiter.size)
+                self._resume(waiting, clock())
 
     def show(self, clock: Callable[[], float]) -> None:
         """Evaluate the watches that are due, until a time slice is used up."""
@@ -228,11 +266,15 @@ class Reads:
         if self.authority.has_newly_expired():
             self.forget()
             self._watches.wake_all()
-        unjudged, self._unjudged = self._unjudged, []
-        for watch in filter(self._watches.holds, unjudged):
+        retried, self._retried = self._retried, []
+        for watch in filter(self._watches.holds, retried):
             self._watches.make_due(watch)
         self._cache.expire(now)
         self._stream.tick(now)
+        self._node.queries.tick(now)
+        for waiting in [waiting for waiting in self._runnable if waiting.waiter.deadline <= now]:
+            self._runnable.discard(waiting)
+            self._refuse(waiting, TimedOutError("the deadline passed before the read was served"))
         for number, batch in list(self._confirming.items()):
             self._confirming[number] = self._keep_timely(batch, now)
             if not self._confirming[number]:
@@ -285,7 +327,8 @@ class Reads:
         standing = self.authority.standing(waiter.token)
         caller = caller_of(waiter, waiter.token, standing)
         self.quota.admit(caller, waiter.size, trusted=standing == "management")
-        return _Waiting(waiter, waiting.then, caller)
+        waiting.caller, waiting.owner = caller, ("" if standing == "stranger" else waiter.token, waiter.connection)
+        return waiting
 
     def _stale(self, pending: _OpenRead, now: float) -> ReplyBody | None:
         age = self._node.age(now)
@@ -305,15 +348,12 @@ class Reads:
             self._applying.append((ready.index, deque(confirmed)))
 
     def _take_applied(self) -> Iterator[_Waiting]:
-        """Yield the reads whose index is applied. Reads that the caller doesn't consume stay
-        queued."""
-        self._applying = [each for each in self._applying if each[1]]
+        """Remove and yield the reads whose index is applied."""
         applied = self._node.machine.applied
         for index, batch in self._applying:
             while index <= applied and batch:
-                pending = batch.popleft()
-                self.quota.finish(pending.caller, pending.waiter.size)
-                yield pending
+                yield batch.popleft()
+        self._applying = [each for each in self._applying if each[1]]
 
     def _resume(self, waiting: _Waiting, now: float) -> None:
         try:
@@ -331,32 +371,41 @@ class Reads:
         self, pending: _OpenRead, now: float, *, under_lease: bool = False, age: float | None = 0.0
     ) -> ReplyBody | None:
         """Reply from the current state, or block the read until its data changes."""
-        read = pending.read
-        answer: QueryAnswer | str
-        result: QueryAnswer | None = None
+        read, machine = pending.read, self._node.machine
+        blocks = bool(read.index) and pending.until > now and not _is_of_another_cluster(read, machine.applied)
+        answer: QueryAnswer | str | None
+        used = machine.meter.used
         try:
-            machine = self._node.machine
-            if read.index and pending.until > now and not _is_of_another_cluster(read, machine.applied):
-                _, authorizer = self.authority.require(pending.token, read.query)
-                # Blocking on the topics' index would reveal changes that the token may not see.
-                hides = is_restricted(read.query, authorizer) or _leaves_out(read.query)
-                if hides or max(1, machine.topic_index(machine.topics(read.query))) > read.index:
-                    result = self._answer(pending.token, read.query)
-                if result is None or result.index <= read.index:
-                    self._require_news(read)
-                    standing = self.authority.standing(pending.token)
-                    self._watches.block(pending.waiter, pending.token, read, pending.until, standing)
-                    return None
-            answer = result or self._answer(pending.token, read.query)
+            answer = self._results.get(pending.token, read.query, after=read.index if blocks else 0)
+            if blocks and (answer is None or answer.index <= read.index):
+                self._block(pending)
+                return None
+        except OverBudgetError:
+            answer = None
         except DeniedError as error:
             # Keep only the text. The exception refers to this frame, so the two would keep the
             # request in memory until the garbage collector runs.
             answer = error.text
+        finally:
+            if machine.meter.used - used > _EXPENSIVE_WORK:
+                self._contended_until = now + _CONTENDED_SECONDS
         if under_lease and not self._node.lease_still_valid():
             self._by_index(self._wait(pending))
             return None
         if isinstance(answer, str):
             raise DeniedError(answer)
+        if answer is not None:
+            return self._reply(answer, age)
+        watch = self._block(pending) if blocks else None
+        try:
+            self._defer(pending.waiter, pending.token, read.query, watch, partial(self._finish, pending, watch, age))
+        except RequestError:
+            if watch is not None:
+                self._watches.end(watch)
+            raise
+        return None
+
+    def _reply(self, answer: QueryAnswer, age: float | None) -> ReadResult:
         return ReadResult(
             answer.index,
             answer.value,
@@ -364,6 +413,11 @@ class Reads:
             known_leader=self._node.raft.replica.leader is not None,
             filtered=answer.filtered,
         )
+
+    def _block(self, pending: _OpenRead) -> BlockedRead:
+        self._require_news(pending.read)
+        standing = self.authority.standing(pending.token)
+        return self._watches.block(pending.waiter, pending.token, pending.read, pending.until, standing)
 
     def _require_news(self, read: Read) -> None:
         """Raise NotLeaderError or NoLeaderError if no change could wake this read, because
@@ -373,38 +427,77 @@ class Reads:
         if read.consistency == "consistent" and self._node.raft.replica.leader is None:
             raise NoLeaderError("this server has lost its leader")
 
-    def _answer(self, token: str, query: Query) -> QueryAnswer:
-        """Return the answer to a query. Raises: DeniedError."""
-        answer = self._answer_unless(None, token, query)
-        assert answer is not None
-        return answer
+    # --- deferred queries ---------------------------------------------------------------------------------------------
 
-    def _answer_unless(self, shown: tuple[Index, bool] | None, token: str, query: Query) -> QueryAnswer | None:
-        """Return the result of a query, or None if its index shows no change since `shown`. The
-        token is checked each time, since it may have been deleted while the read was blocked.
-        Results are cached, and shared between tokens that may see all of it. Raises:
+    def _defer(
+        self,
+        waiter: Waiter,
+        token: str,
+        query: Query,
+        watch: Watch | None,
+        then: Callable[[Outcome, float], ReplyBody | None],
+    ) -> None:
+        """Run a query on a snapshot, and then reply with `then(outcome, now)`. Raises: BusyError,
         DeniedError."""
-        accessor, authorizer = self.authority.require(token, query)
-        machine = self._node.machine
-        whose = None if is_common(query, authorizer) else (authorizer, accessor)
-        answer = self._cache.answer(machine, query, whose)
-        if answer is None:
-            if shown is not None and shown == (machine.index_of(query, authorizer), False):
+        waiting = self._admit(_Waiting(waiter._replace(deadline=math.inf), lambda now: None))
+
+        def done(outcome: Outcome) -> None:
+            waiting.then = partial(then, outcome)
+            self._make_runnable(waiting)
+
+        try:
+            self._results.defer(token, query, isinstance(watch, BlockedRead), waiting.owner, waiter.deadline, done)
+        except RequestError:
+            self.quota.finish(waiting.caller, waiter.size)
+            raise
+        if watch is not None:
+            self._deferred[watch] = False
+
+    def _resume_watch(self, watch: Watch) -> bool:
+        """Let a watch be evaluated again after its deferred query. Return whether it still exists."""
+        was_woken, exists = self._deferred.pop(watch), self._watches.holds(watch)
+        if was_woken and exists:
+            self._watches.make_due(watch)
+        return exists
+
+    def _finish(
+        self, pending: _OpenRead, watch: BlockedRead | None, age: float | None, outcome: Outcome, now: float
+    ) -> ReplyBody | None:
+        """Reply to a deferred read, or leave it blocked. Raises: RequestError."""
+        if watch is not None and not self._resume_watch(watch):
+            return None
+        try:
+            result = self._results.take(pending.token, pending.read.query, outcome)
+        except RequestError:
+            if watch is not None:
+                self._watches.end(watch)
+            raise
+        if watch is not None:
+            if min(result.answer.index, result.changed or math.inf) <= pending.read.index:
                 return None
-            answer = machine.query(query, authorizer, accessor, self.authority.date())
-            if self.authority.delegated_acl is not None and isinstance(query, ResolveToken):
-                answer = answer._replace(value=self.authority.delegated_acl.rules(token))
-            if answer.filtered or _leaves_out(query):
-                index = self._restricted.index(accessor, query, answer.value, machine.applied)
-                answer = answer._replace(index=index)
-            self._cache.keep(query, whose, answer, machine.applied)
-        return answer
+            self._watches.end(watch)
+        return self._reply(result.answer, age)
+
+    def _finish_view(self, watch: Subscription, outcome: Outcome, now: float) -> None:
+        if not self._resume_watch(watch):
+            return
+        is_outdated, watch.dirty = watch.dirty, True
+        try:
+            result = self._results.take(watch.token, watch.request.query, outcome)
+        except RequestError as error:
+            self._view_failed(watch, error, now)
+            return
+        self._send_view(watch, result.answer, result.applied)
+        watch.dirty |= is_outdated
 
     # --- watches ------------------------------------------------------------------------------------------------------
 
-    def _woken(self, watch: BlockedRead | Subscription, now: float) -> None:
+    def _woken(self, watch: Watch, now: float) -> None:
+        if watch in self._deferred:
+            self._deferred[watch] = True
+            return
         if self.authority.delegated_acl is not None and not self.authority.delegated_acl.knows(watch.token):
-            self._unjudged.append(watch)
+            self._retried.append(watch)
             return
         if isinstance(watch, Subscription):
             self._view(watch, now)
@@ -424,14 +517,32 @@ class Reads:
         try:
             if watch.stream is not None:
                 self._stream.send(watch, watch.stream)
-                return
-            answer = self._answer_unless(watch.shown if watch.sent else None, watch.token, watch.request.query)
-        except DeniedError:
-            self._doubt(watch, now)
-            return
+            else:
+                self._build_view(watch, now)
         except Exception as error:
-            self._end(watch, error_body(self._node.to_request_error(error)))
+            self._view_failed(watch, self._node.to_request_error(error), now)
+
+    def _build_view(self, watch: Subscription, now: float) -> None:
+        query = watch.request.query
+        try:
+            answer = self._results.get(watch.token, query, shown=watch.shown if watch.sent else None)
+        except OverBudgetError:
+            waiter = watch.waiter._replace(deadline=now + LONGEST_SECONDS)
+            self._defer(waiter, watch.token, query, watch, partial(self._finish_view, watch))
+            watch.dirty = False
             return
+        self._send_view(watch, answer, self._node.machine.applied)
+
+    def _view_failed(self, watch: Subscription, error: RequestError, now: float) -> None:
+        if isinstance(error, DeniedError):
+            self._doubt(watch, now)
+        elif isinstance(error, BusyError | TimedOutError):
+            self._retried.append(watch)
+        else:
+            self._end(watch, error_body(error))
+
+    def _send_view(self, watch: Subscription, answer: QueryAnswer | None, applied: Index) -> None:
+        """Send the result that the query had at the index `applied`, if it is new."""
         shown = watch.shown if answer is None else (answer.index, answer.filtered)
         if answer is None or watch.shown == shown:
             # The change is invisible to this token, or it was a change of ACLs that doesn't concern
@@ -440,7 +551,7 @@ class Reads:
             return
         # Each view needs an index of its own, or the client could not notice a missing one. A
         # change of ACLs raises no topic's index, so the applied index is used.
-        index = max(answer.index, self._node.machine.applied)
+        index = max(answer.index, applied)
         if index <= watch.sent:
             # The state was replaced by an older one. The next view is sent once it has passed the
             # last one.
@@ -453,7 +564,7 @@ class Reads:
         else:
             # The client is gone or reads too slowly. The view is resent when the buffer drains, or
             # on the next keepalive.
-            self._watches.found_no_room(connection)
+            self._watches.found_no_room(watch.waiter.connection)
 
     def _doubt(self, watch: Subscription, now: float) -> None:
         """Authorize a denied subscription again once the state has all acknowledged writes."""
@@ -486,9 +597,3 @@ def _is_of_another_cluster(read: Read, applied: Index) -> bool:
     """Return whether the client's index is ahead of this state, and so comes from a lost cluster. A
     `stale` read is exempt, because this server may just be lagging."""
     return read.index > applied and read.consistency != "stale"
-
-
-def _leaves_out(query: Query) -> bool:
-    """Return whether the query's topics cover more than its result for any token, as with prepared
-    queries."""
-    return isinstance(query, FindPreparedQuery) or (isinstance(query, ServiceHealth) and bool(query.prepared))

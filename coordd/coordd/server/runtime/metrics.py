@@ -33,6 +33,10 @@ class ServerMetrics:
     elections_begun: int = 0
     elections_won: int = 0
     commands_applied: int = 0
+    long_entries: int = 0
+    """Log entries that were applied over several loop iterations."""
+    long_queries: int = 0
+    """Queries that exceeded their budget, and ran on a snapshot."""
     reads_lease: int = 0
     reads_index: int = 0
     reads_stale: int = 0

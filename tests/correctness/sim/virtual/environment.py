@@ -34,6 +34,8 @@ class Options:
     """Disks are emptied, and their servers taken in anew (`emptied.py`)."""
     reports: bool = False
     """Servers exchange status reports, so that leaders are placed by health and latency too."""
+    budgets: bool = False
+    """Budgets are tiny, so that ordinary queries and entries take several turns."""
 
 
 @dataclass(frozen=True)

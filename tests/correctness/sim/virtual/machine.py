@@ -1,7 +1,7 @@
 """The replicated state, watched: the shipped one on a real file."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Self
+from typing import Any, Self
 
 from coordd.state.machine import Applied, Machine
 from coordd.types import Index, Term
@@ -19,6 +19,7 @@ class WatchedMachine(Machine):
     on_apply: OnApply
     on_sync: Callable[[Index], None]
     condition: Condition
+    _unpublished: tuple[list[tuple[Term, bytes]], list[Applied]] | None = None
 
     def watched(self, on_apply: OnApply, on_sync: Callable[[Index], None], condition: Condition) -> Self:
         """To be called once, when it was opened."""
@@ -40,7 +41,7 @@ class WatchedMachine(Machine):
         with self.condition.writing():
             super().commit()
 
-    def apply(self, first: Index, entries: Iterable[tuple[Term, bytes]], *, held: bool = False) -> list[Applied]:
+    def apply(self, first: Index, entries: Iterable[tuple[Term, bytes]], **options: Any) -> list[Applied]:
         taken = list[tuple[Term, bytes]]()
 
         def noted() -> Iterator[tuple[Term, bytes]]:
@@ -48,7 +49,17 @@ class WatchedMachine(Machine):
                 taken.append(entry)
                 yield entry
 
+        if options.get("pause"):  # other servers run during its pauses, so the caller limits the disk
+            applied = super().apply(first, noted(), **options)
+            self._unpublished = taken, applied
+            return applied
         with self.condition.writing():
-            applied = super().apply(first, noted(), held=held)
+            applied = super().apply(first, noted(), **options)
         self.on_apply(first, taken, applied, self.digest)
         return applied
+
+    def publish(self, first: Index) -> None:
+        super().publish(first)
+        if self._unpublished is not None:
+            (taken, applied), self._unpublished = self._unpublished, None
+            self.on_apply(first, taken, applied, self.digest)

@@ -6,6 +6,7 @@ has a latency of its own, takes it up. A crash takes everything in a life but th
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -32,6 +33,7 @@ from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Roster
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
+from coordd.server.runtime.tasks import Budget
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ClientSettings, LimitSettings, ServerSettings, StorageSettings
 from coordd.server.settings import RaftSettings as LogSettings
@@ -60,6 +62,7 @@ ALL = 1 << 40
 """More bytes than any log here has."""
 ROUNDING = 1e-7
 """Seconds added to a deadline, so that the server's own clock, whose rate is not 1, has certainly passed it."""
+_SLICE_SECONDS = 0.002
 OFTEN = 0.25
 
 
@@ -282,6 +285,8 @@ class Server:
             }.items()
         )
         self.writer.space_changed()
+        self._continues = False
+        """Whether a turn is scheduled for unfinished reads."""
         parts = Parts(self._ports(), machine)
         self.node, self.snapshots, self.care, self._duties = parts.node, parts.snapshots, parts.care, parts.duties
         # No server greets others here, and all run this version.
@@ -326,8 +331,17 @@ class Server:
             start_gateway=cast(Any, None),  # nothing lies elsewhere
             watch=lambda thing, begins: None,
             on_event=self._told,
+            budget=self._budget(),
             snapshot_idle_seconds=tuning.idle_seconds,
             snapshot_keep_seconds=tuning.keep_seconds,
+        )
+
+    def _budget(self) -> Budget:
+        if not self.around.options.budgets:
+            return Budget()
+        chance = self._chance.branch(f"budget-{self.life}")
+        return Budget(
+            query=chance.choice([0, 10, 60]), entry=chance.choice([20, 40, 80]), slice=chance.choice([15, 50])
         )
 
     def _core_settings(self) -> RaftSettings:
@@ -398,6 +412,7 @@ class Server:
         self.writer.end()
         self.worker.end()
         self.flusher.end()
+        self.node.cancel_tasks()
         failed = False
         try:
             with self.disk.condition.writing():
@@ -434,6 +449,9 @@ class Server:
         counts["digests compared"] += observed.digests_compared
         counts["digests differed"] += observed.digests_differed
         counts["states lost"] += observed.states_lost
+        counts["long entries"] += observed.long_entries
+        counts["long queries"] += observed.long_queries
+        self.node.cancel_tasks()
         self.care.scrubbing.close()
         self.snapshots.close()
         self.node.machine.close()
@@ -538,7 +556,13 @@ class Server:
         self.care.turn(now)
         if now >= self._often_at:
             self._tick(now)
+        if self.around.options.budgets and self._reads.unfinished and not self._continues:
+            self._continues = True
+            self.later(self._chance.expovariate(1.0) * _SLICE_SECONDS, self._continue)
         self._set_timer()
+
+    def _continue(self) -> None:
+        self._continues = False
 
     def _propose(self, now: float) -> None:
         entries = self._proposals.take_batch(now)
@@ -550,7 +574,11 @@ class Server:
         schedule, tuning = self.around.schedule, self.around.tuning
         if schedule.now < self._apply_at:
             return
-        batch = self.node.apply_some(self.care.entries_at_once(tuning.apply_entries), now)
+        is_long = self.node.is_applying_long_entry
+        with self.disk.condition.writing() if is_long else nullcontext():
+            batch = self.node.apply_some(self.care.entries_at_once(tuning.apply_entries), now)
+        if is_long and isinstance(self.node.machine, WatchedMachine):  # the disk may have changed meanwhile
+            self.node.machine.space_changed()
         if batch is not None:
             self._changes |= self.node.machine.changes
             self.care.applied(batch, now)
@@ -712,7 +740,7 @@ class Server:
 
     def spoil_digest(self) -> bool:
         """A bit of the state's digest turns round in memory. Its rows stay right, so clients may notice nothing."""
-        if not self.up or not self.node.has_state:
+        if not self.up or not self.node.has_state or self.node.is_applying_long_entry:
             return False
         table = self._chance.choice(self.node.machine._rows.tables)
         table.digest ^= 1 << self._chance.randrange(128)

@@ -337,7 +337,7 @@ def test_full_state_disk_pauses_applying_until_space_returns(world: World) -> No
     real = machine.apply
     attempts = 0
 
-    def full(*arguments: object, held: bool) -> object:
+    def full(*arguments: object, **options: object) -> object:
         nonlocal attempts
         attempts += 1
         raise DiskFullError("no space")

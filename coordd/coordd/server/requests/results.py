@@ -1,0 +1,168 @@
+"""Builds the results of clients' queries: authorized, cached, and within a budget.
+
+`get` is tried first. If the query is too large for it, `defer` runs it on a snapshot
+(`runtime/query_runner.py`), once for all clients that wait for the same result.
+"""
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import BusyError, RequestError
+from coordd.messages.prepared_query import FindPreparedQuery
+from coordd.messages.query import Query, ResolveToken, ServiceHealth
+from coordd.server.consensus.node import Node
+from coordd.server.requests.authorization import Authority
+from coordd.server.requests.filtered_index import RestrictedIndexes
+from coordd.server.rpc.answer_cache import AnswerCache, encode_query
+from coordd.server.runtime.fair_queue import Owner
+from coordd.server.runtime.query_runner import Job
+from coordd.state.file.meter import OverBudgetError
+from coordd.state.machine import Machine, QueryAnswer
+from coordd.state.queries import is_common, is_restricted
+from coordd.types import Index
+
+
+class _Authorized(NamedTuple):
+    token: str
+    query: Query
+    accessor: str
+    authorizer: Authorizer
+    whose: Hashable
+    """Identifies the permissions. None for all tokens that may see the whole result."""
+
+
+@dataclass(slots=True)
+class Result:
+    """The result of a deferred query."""
+
+    request: _Authorized
+    answer: QueryAnswer
+    applied: Index
+    """The index of the snapshot."""
+    changed: Index | None
+    """The index of the query's topics, if a blocking read asked for it and may know it."""
+    is_final: bool = False
+
+
+Outcome: TypeAlias = Result | RequestError
+
+
+class Results:
+    def __init__(self, node: Node, authority: Authority, cache: AnswerCache, restricted: RestrictedIndexes) -> None:
+        self._node = node
+        self._authority = authority
+        self._cache = cache
+        self._restricted = restricted
+        self._generation = 0
+
+    def forget(self) -> None:
+        """Drop the cached results, and share no pending one with later requests."""
+        self._cache.clear()
+        self._generation += 1
+
+    def get(
+        self, token: str, query: Query, *, after: Index = 0, shown: tuple[Index, bool] | None = None
+    ) -> QueryAnswer | None:
+        """Return the result of a query. Return None if indexes alone show that it has not changed
+        `after` a blocking read's index, or since a subscriber was `shown` it.
+
+        The token is checked each time, since it may have been deleted while the read was blocked.
+        Raises: DeniedError, OverBudgetError.
+        """
+        request = self._authorize(token, query)
+        answer, is_new = self._node.queries.attempt(partial(self._look_up, request, after, shown))
+        if answer is not None and is_new:
+            answer = self._final(request, answer, self._node.machine.applied)
+            self._cache.keep(query, request.whose, answer, self._node.machine.applied)
+        return answer
+
+    def defer(
+        self, token: str, query: Query, blocks: bool, owner: Owner, deadline: float, then: Callable[[Outcome], None]
+    ) -> None:
+        """Run a query on a snapshot. Pass the outcome to `take` before using it. Raises:
+        DeniedError."""
+        request = self._authorize(token, query)
+        finish = partial(self._finish, self._generation, then)
+        job = Job(partial(self._prepare, request, blocks), finish, owner, deadline, self._key(request, blocks))
+        self._node.queries.defer(job)
+
+    def take(self, token: str, query: Query, outcome: Outcome) -> Result:
+        """Return the result of a deferred query, if the token may still see it. Raises:
+        RequestError."""
+        if isinstance(outcome, RequestError):
+            raise outcome.with_traceback(None)
+        if self._authorize(token, query).whose is not None and outcome.request.whose is None:
+            raise BusyError("the token's permissions changed during the query: try again")
+        return outcome
+
+    def _authorize(self, token: str, query: Query) -> _Authorized:
+        accessor, authorizer = self._authority.require(token, query)
+        whose = None if is_common(query, authorizer) else (authorizer, accessor)
+        return _Authorized(token, query, accessor, authorizer, whose)
+
+    def _key(self, request: _Authorized, blocks: bool) -> Hashable:
+        return encode_query(request.query), None if request.whose is None else request.token, blocks, self._generation
+
+    def _look_up(
+        self, request: _Authorized, after: Index, shown: tuple[Index, bool] | None, machine: Machine
+    ) -> tuple[QueryAnswer | None, bool]:
+        """Return the result as `get` does, and whether it is not from the cache."""
+        _, query, accessor, authorizer, whose = request
+        if after and (changed := _changed(request, machine)) is not None and changed <= after:
+            return None, False
+        if (answer := self._cache.answer(machine, query, whose)) is not None:
+            return answer, False
+        if shown is not None and shown == (machine.index_of(query, authorizer), False):
+            return None, False
+        queries = self._node.queries
+        if queries.has_jobs and queries.has(self._key(request, bool(after))):
+            raise OverBudgetError
+        return machine.query(query, authorizer, accessor, self._authority.date()), True
+
+    def _prepare(self, request: _Authorized, blocks: bool) -> Callable[[Machine], Result]:
+        if request.whose is not None:  # the permissions must be as new as the snapshot
+            request = self._authorize(request.token, request.query)
+        return partial(_build, request, blocks, self._authority.date())
+
+    def _finish(self, generation: int, then: Callable[[Outcome], None], outcome: Outcome) -> None:
+        if isinstance(outcome, Result) and not outcome.is_final:
+            request = outcome.request
+            try:
+                outcome.answer, outcome.is_final = self._final(request, outcome.answer, outcome.applied), True
+            except Exception as error:
+                then(self._node.to_request_error(error))
+                return
+            if generation == self._generation:
+                self._cache.keep(request.query, request.whose, outcome.answer, outcome.applied)
+        then(outcome)
+
+    def _final(self, request: _Authorized, answer: QueryAnswer, applied: Index) -> QueryAnswer:
+        """Return the answer as the client may see it."""
+        query, delegated = request.query, self._authority.delegated_acl
+        if delegated is not None and isinstance(query, ResolveToken):
+            answer = answer._replace(value=delegated.rules(request.token))
+        if answer.filtered or _leaves_out(query):
+            answer = answer._replace(index=self._restricted.index(request.accessor, query, answer.value, applied))
+        return answer
+
+
+def _build(request: _Authorized, blocks: bool, date: int, snapshot: Machine) -> Result:
+    answer = snapshot.query(request.query, request.authorizer, request.accessor, date)
+    return Result(request, answer, snapshot.applied, _changed(request, snapshot) if blocks else None)
+
+
+def _changed(request: _Authorized, machine: Machine) -> Index | None:
+    """Return the index of the query's topics, or None if it would reveal changes that the token may
+    not see."""
+    if is_restricted(request.query, request.authorizer) or _leaves_out(request.query):
+        return None
+    return max(1, machine.topic_index(machine.topics(request.query)))
+
+
+def _leaves_out(query: Query) -> bool:
+    """Return whether the query's topics cover more than its result for any token, as with prepared
+    queries."""
+    return isinstance(query, FindPreparedQuery) or (isinstance(query, ServiceHealth) and bool(query.prepared))

@@ -1,0 +1,27 @@
+"""Counts the metered work of each turn, on all connections."""
+
+from typing import Any
+
+import pytest
+
+from coordd.state.file.meter import Meter
+from tests.unit.server.support import Desk
+
+
+class WorkPerTurn:
+    def __init__(self, desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.maximum = self.total = 0
+        meters, turn, create = [desk.world.node.machine.meter], desk.turn, Meter.__init__
+
+        def created(meter: Meter, *arguments: Any) -> None:
+            create(meter, *arguments)
+            meters.append(meter)
+
+        def counted() -> None:
+            before = sum(meter.used for meter in meters)
+            turn()
+            used = sum(meter.used for meter in meters) - before
+            self.maximum, self.total = max(self.maximum, used), self.total + used
+
+        monkeypatch.setattr(Meter, "__init__", created)
+        monkeypatch.setattr(desk, "turn", counted)
