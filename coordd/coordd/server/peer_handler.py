@@ -144,6 +144,7 @@ class PeerHandler:
             self._store.join(self._links.cluster_id)
             removed = was_removed(self._me, [known for at, known in replica.configurations if at <= committed])
             if removed and not self._logged_removal:
-                self._log.warning("removed", cluster=self._links.cluster_id, advice="stop this server")
+                when = " once `coordctl group list` no longer shows it" if self._node.machine.has_groups else ""
+                self._log.warning("removed", cluster=self._links.cluster_id, advice=f"stop this server{when}")
             self._logged_removal = removed
         self._links.follow_roster()

@@ -241,7 +241,7 @@ class Heard:
 def side(room: Room) -> tuple[PeerHandler, Heard]:
     heard = cast(Any, Heard())
     around = ports(me=ONE, links=room.links, roster=room.roster, server_metrics=room.observed, log=heard)
-    parts = cast(Any, SimpleNamespace(node=heard, snapshots=heard, care=heard, heartbeats=heard))
+    parts = cast(Any, SimpleNamespace(node=heard, snapshots=heard, care=heard, heartbeats=heard, operator=heard))
     return PeerHandler(parts, around, heard, heard, heard), heard
 
 

@@ -1,0 +1,41 @@
+"""Autopilot spreads the leaders of busy groups over real servers."""
+
+import json
+from pathlib import Path
+
+from tests.e2e.agents import coordctl
+from tests.e2e.cluster import wait_for
+from tests.e2e.groups.cluster import Chains, GroupCluster
+
+IMPATIENT = [
+    "from coordd.server.leader import placement as p",
+    "p.LASTING_SECONDS = p.INTERVAL_SECONDS = 3.0",
+    "p.BUSY_WRITES_PER_SECOND = 1.0",
+]
+
+
+def test_two_busy_groups_get_different_leaders(tmp_path: Path) -> None:
+    with GroupCluster(tmp_path) as cluster:
+        cluster.bootstrap(preload=IMPATIENT)
+
+        def run(*arguments: str) -> str:
+            done = coordctl(cluster, *arguments)
+            assert done.returncode == 0, done.stderr
+            return done.stdout
+
+        def move_to_s1(name: str) -> bool:
+            address = next(row for row in json.loads(run("group", "list", "-o", "json")) if row["name"] == name)
+            coordctl(cluster, "operator", "raft", "transfer-leader", "s1", "--server", address["addresses"][0])
+            return cluster.group_leader(name) == "s1"
+
+        for name in "ab":
+            run("group", "add", name, "--prefix", f"{name}/")
+            cluster.reached(name)
+        wait_for(lambda: all(map(move_to_s1, "ab")), "s1 to lead both groups")
+        with cluster.client() as client:
+            writers = [Chains(client, f"{name}/") for name in "ab"]
+            for writer in writers:
+                writer.start()
+            wait_for(lambda: len({cluster.group_leader(name) for name in "ab"} - {""}) == 2, "different leaders")
+            expected = {key: value for writer in writers for key, value in writer.finish().items()}
+            assert {pair.key: pair.value.decode() for pair in client.kv_list("")} == expected
