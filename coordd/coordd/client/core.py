@@ -669,6 +669,8 @@ class ClientCore:
                     self.taken(subscription, now)
             case Error(code=code, text=text) if code in _RETRY_CODES:
                 self.servers.suspect(subscription.server, now)
+                if code == "no-leader" and not subscription.raw:  # the view may stem from a damaged state
+                    subscription.checkpoint = None
                 pause = doubled(_MIN_SUBSCRIBE_BACKOFF, _MAX_SUBSCRIBE_BACKOFF, subscription.refusals)
                 subscription.refusals += 1
                 if subscription.refusals == _REFUSALS_BEFORE_WARNING:

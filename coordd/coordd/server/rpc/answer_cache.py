@@ -10,7 +10,16 @@ import msgspec
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.codec import encode_value
-from coordd.messages.query import KvList, ListChecks, ListNodes, NodeCatalog, Query, QueryResult, ServiceHealth
+from coordd.messages.query import (
+    KvList,
+    ListChecks,
+    ListNodes,
+    ListServices,
+    NodeCatalog,
+    Query,
+    QueryResult,
+    ServiceHealth,
+)
 from coordd.state.machine import Machine, QueryAnswer
 from coordd.types import Index
 
@@ -19,7 +28,6 @@ MAX_BYTES = 16 << 20
 IDLE_SECONDS = 2.0
 _MAX_QUERY_BYTES = 1024
 _OVERHEAD_BYTES = 512
-_BY_TOPIC = frozenset((ServiceHealth, ListNodes, NodeCatalog, ListChecks))
 
 encode_query = msgspec.msgpack.Encoder().encode
 
@@ -57,9 +65,13 @@ class AnswerCache:
         answer: QueryAnswer = cached.item
         if cached.applied == machine.applied:
             return answer
-        if whose is None and _follows_topics(query) and machine.index_of(query, ALLOW_ALL) == answer.index:
-            return answer
-        return None
+        if not _follows_topics(query):
+            return None
+        if whose is None:
+            return answer if machine.index_of(query, ALLOW_ALL) == answer.index else None
+        # The index of a prefix would take a scan of hidden keys.
+        is_current = not isinstance(query, KvList) and machine.topic_index(machine.topics(query)) <= cached.applied
+        return answer if is_current else None
 
     def keep(self, query: Query, whose: Hashable, answer: QueryAnswer, applied: Index) -> None:
         """Add the answer that a query had at the index `applied`."""
@@ -112,8 +124,13 @@ class AnswerCache:
 def _follows_topics(query: Query) -> bool:
     """Return whether a result is sure to stay the same while the index of its topics does. Others
     contain times, versions or health that change without waking anybody."""
-    if isinstance(query, ServiceHealth | ListChecks) and query.times:
-        return False
-    if isinstance(query, KvList):
-        return query.keys_only
-    return type(query) in _BY_TOPIC and not (isinstance(query, ServiceHealth) and query.address)
+    match query:
+        case ServiceHealth():
+            return not (query.times or query.address or query.prepared)
+        case ListChecks():
+            return not query.times
+        case ListServices():
+            return not (query.troubles or query.instances)
+        case KvList():
+            return query.keys_only
+    return isinstance(query, ListNodes | NodeCatalog)

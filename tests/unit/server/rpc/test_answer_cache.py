@@ -1,0 +1,46 @@
+"""A cached answer is never outdated, whatever was written since."""
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.errors import RequestError
+from coordd.messages import command as c
+from coordd.messages import query as q
+from coordd.server.rpc.answer_cache import AnswerCache, _follows_topics
+from coordd.state.machine import Machine
+from tests.unit.state.every_write import describe, every_command, field_changes
+from tests.unit.state.test_wakeups import QUERIES
+from tests.unit.state.world import World
+
+NARROW = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}, "key": {"a": "read"}}')])
+
+
+def test_cached_answer_equals_the_query_after_every_write() -> None:
+    queries = [q.ServiceHealth("web"), q.ListChecks(), *filter(_follows_topics, QUERIES)]
+    hits = 0
+    for log in (field_changes(), every_command()):
+        machine, cache = Machine.open(":memory:"), AnswerCache()
+        for batch in log:
+            machine.apply(machine.applied + 1, batch)
+            for query, whose in ((query, whose) for query in queries for whose in (None, NARROW)):
+                cached = cache.answer(machine, query, whose)
+                try:
+                    answer = machine.query(query, whose or ALLOW_ALL)
+                except RequestError:
+                    assert cached is None, (query, describe(batch))
+                    continue
+                if cached is None:
+                    cache.keep(query, whose, answer, machine.applied)
+                else:
+                    hits += 1
+                    assert cached.value == answer.value, (query, describe(batch))
+        machine.close()
+    assert hits
+
+
+def test_filtered_answer_outlasts_unrelated_writes() -> None:
+    world, cache, query = World(), AnswerCache(), q.ListNodes()
+    world.node()
+    cache.keep(query, NARROW, answer := world.ask(query, NARROW), world.index)
+    world.done(c.KvPut("a", b""))
+    assert cache.answer(world.machine, query, NARROW) is answer
+    assert cache.answer(world.machine, query, None) is None
