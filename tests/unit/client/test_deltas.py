@@ -69,7 +69,9 @@ def test_view_of_a_server_that_has_lost_its_state_does_not_resume() -> None:
     world, server, request = subscribed()
     world.reply(server, request, Error("no-leader", "this server's state is damaged"))
     world.wait(0.5)
-    assert expect(Subscribe, world.one()[1].body).resume is None
+    _, again = world.sent[-1]
+    assert again.id != request.id
+    assert expect(Subscribe, again.body).resume is None
 
 
 def test_older_server_sends_views_and_a_newer_one_a_snapshot_again() -> None:
