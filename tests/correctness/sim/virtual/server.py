@@ -689,6 +689,7 @@ class Server:
         self._was_leading, self._was_led = leading, led
 
     def _machine_replaced(self) -> None:
+        self._reads.forget()
         self._watches.wake_all()
         self._changes.clear()
         machine, judge = self.node.machine, self.around.invariants
