@@ -1,0 +1,1 @@
+"""An exhaustive search of two-phase commit across Raft groups."""
