@@ -2,13 +2,17 @@
 
 The replay runs in a temporary directory, with the same state machine as on a server. The result is
 restored like any other archive, through the cluster's log.
+
+Each Raft group is replayed to the same time by its own log. `RootCommits` corrects that cut, so that
+a group has exactly those transactions across groups that the root cluster had committed.
 """
 
+import struct
 from collections.abc import Iterator
-from contextlib import closing
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -17,8 +21,10 @@ from coordd.backups.archive_file import Archive, ArchiveWriter, GroupArchive, Me
 from coordd.backups.log_file import LoggedEntry, log_of, read_entries
 from coordd.errors import InvalidError, NotFoundError, UnsupportedError
 from coordd.messages import levels
-from coordd.messages.entry import decode_command
+from coordd.messages.command import Command, DecideTransaction, command_decoder, encode
+from coordd.messages.entry import COMMAND, UNREADABLE, CommandHeader, decode_command, encode_command
 from coordd.messages.groups import Groups, ListGroups
+from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from coordd.processes.file_access import exists
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
@@ -170,10 +176,79 @@ def _leads_to(later: Path, moment: Moment, index: Index, log: Path) -> bool:
     return index == end
 
 
-def state_at(moment: Moment, backup: Path, archive: Archive, directory: Path, spool: IO[bytes]) -> Archive:
+@dataclass
+class RootCommits:
+    """The transactions across Raft groups that the root cluster had decided at a moment. `state_at`
+    collects them from the root's log, and then applies them to each group."""
+
+    index: Index = 0
+    """The root's last entry."""
+    prepared: dict[str, Index] = field(default_factory=dict)
+    """By group, the last entry with an intent that the root had decided on."""
+    committed: set[str] = field(default_factory=set)
+
+    def replay_root(self, machine: Machine, entries: Iterator[LoggedEntry]) -> None:
+        _apply(machine, map(self._noted, entries))
+        self.index = machine.applied
+        self.committed.update(*machine.two_phase.commit_ids().values())
+
+    def _noted(self, entry: LoggedEntry) -> LoggedEntry:
+        match _command_in(entry):
+            case DecideTransaction(prepared=prepared):
+                self.prepared |= {group: max(index, self.prepared.get(group, 0)) for group, index in prepared}
+            case ForgetCommits(ids=ids):
+                self.committed.update(ids)
+        return entry
+
+    def replay_group(self, group: str, machine: Machine, entries: Iterator[LoggedEntry], log: Path) -> None:
+        """Apply `entries`, but go on to the last decided intent, and stop before any later commit.
+        An intent precedes its decision in real time, so these two never contradict each other.
+        Raises: InvalidError if the log is too short."""
+        needed = self.prepared.get(group, 0)
+        _apply(machine, takewhile(self._is_early, entries))
+        if machine.applied < needed and exists(log):
+            _apply(machine, (entry for entry in read_entries(log) if machine.applied < entry.index <= needed))
+        if machine.applied < needed:
+            raise InvalidError(
+                f"the log of the group {group} ends at index {machine.applied}, before its part of a transaction"
+                " across groups; choose an earlier moment"
+            )
+        for transaction, prepared in machine.two_phase.intents():
+            resolve = ResolveIntent(transaction, prepared if transaction in self.committed else 0)
+            entry = encode_command(CommandHeader(machine.state_time, 0, 0, 0), encode(resolve))
+            machine.apply(machine.applied + 1, [(machine.applied_term, entry)])
+
+    def _is_early(self, entry: LoggedEntry) -> bool:
+        command = _command_in(entry)
+        return not isinstance(command, ResolveIntent) or command.decided <= self.index
+
+
+def _command_in(entry: LoggedEntry) -> Command | None:
+    """Return an entry's command. The state machine reports one that can't be read."""
+    with suppress(struct.error, *UNREADABLE):
+        if entry.entry[:1] == bytes([COMMAND]):
+            command: Command = command_decoder.decode(decode_command(entry.entry)[1])
+            return command
+    return None
+
+
+def _apply(machine: Machine, entries: Iterator[LoggedEntry]) -> None:
+    while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
+        machine.apply(batch[0].index, [(entry.term, entry.entry) for entry in batch])
+
+
+def state_at(
+    moment: Moment,
+    backup: Path,
+    archive: Archive,
+    directory: Path,
+    spool: IO[bytes],
+    commits: RootCommits | None = None,
+    group: str = "",
+) -> Archive:
     """Return the state at a moment as an archive. `archive` is the content of the file `backup`.
-    `directory` and `spool` must be empty. Raises: InvalidError, NotFoundError, UnsupportedError,
-    StorageError, OSError."""
+    `directory` and `spool` must be empty. Pass the same `commits` for the root cluster and then for
+    each `group`. Raises: InvalidError, NotFoundError, UnsupportedError, StorageError, OSError."""
     meta = archive.meta
     if meta.feature_level > levels.SUPPORTED:
         raise UnsupportedError(
@@ -186,8 +261,12 @@ def state_at(moment: Moment, backup: Path, archive: Archive, directory: Path, sp
         log = log_of(backup)
         steps = ClockSteps() if moment.index else _clock_steps(moment, meta, machine.state_time, log)
         entries = _until(moment, meta, log, steps)
-        while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
-            machine.apply(batch[0].index, [(entry.term, entry.entry) for entry in batch])
+        if commits is None:
+            _apply(machine, entries)
+        elif group:
+            commits.replay_group(group, machine, entries, log)
+        else:
+            commits.replay_root(machine, entries)
         writer = ArchiveWriter(spool)
         writer.groups = _groups(machine)
     with closing(Export(path, meta.cluster, whole=True)) as export:

@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from coordd.errors import MovedError, RequestError
+from coordd.errors import ConflictError, InvalidError, MovedError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write, Written
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import Command, Failure, command_decoder
@@ -31,7 +31,7 @@ from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import GroupInfo, Groups
 from coordd.messages.keyspace import ListKvEvents, prefix_end
 from coordd.messages.query import Keys, KvList, KvPairs, Query
-from coordd.messages.shard_map import ShardMap
+from coordd.messages.shard_map import ShardMap, may_span
 from coordd.types import Index
 
 R = TypeVar("R")
@@ -79,20 +79,28 @@ class KeyRouter:
 
     def route(self, body: Body) -> Route:
         """Return the route of a request. `Route.body` is the same object if it goes unchanged to
-        the root cluster. Raises: ConflictError if it spans clusters, MovedError if the owner of its
-        keys is unknown."""
+        the root cluster. Raises: ConflictError if it spans clusters and is no transaction,
+        MovedError if the owner of its keys is unknown."""
         if isinstance(body, Elsewhere):
             return self._by_name(body)
         following = ""
         if isinstance(body, Read) and isinstance(body.query, KvList) and not body.index:
             body, following = self._page(body, body.query)
-        operation = _about(body)
-        cluster = "" if operation is None else self._homes.of(operation)
-        if not cluster:
+        if not (cluster := self._owner(body)):
             return Route(None, _with_index_of(body, 0), following)
         if (group := self.groups.get(cluster)) is None:
             raise MovedError(f"these keys live in {cluster[:64]!a}: ask the servers of that cluster")
         return Route(group, _with_index_of(body, group.number), following)
+
+    def _owner(self, body: Body) -> str:
+        if (operation := _about(body)) is None:
+            return ""
+        try:
+            return self._homes.of(operation)
+        except (ConflictError, InvalidError):
+            if self.groups and may_span(operation) and not (isinstance(body, Read) and body.index):
+                return ""  # the root's leader coordinates it, or refuses it below feature level 12
+            raise
 
     def _by_name(self, body: Elsewhere) -> Route:
         group, inner = self.groups.get(body.datacenter), unwrap_forwarded(body)

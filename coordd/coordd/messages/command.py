@@ -16,7 +16,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from coordd.messages import acl, archive, datacenter, groups, keyspace, mirror
+from coordd.messages import acl, archive, datacenter, groups, keyspace, mirror, two_phase
 from coordd.messages import prepared_query as prepared
 from coordd.messages.autopilot import SetAutopilot
 from coordd.messages.coordinate import UpdateCoordinates as UpdateCoordinates
@@ -37,7 +37,7 @@ from coordd.messages.lock import LockCancel as LockCancel
 from coordd.messages.lock import LockGrant as LockGrant
 from coordd.messages.lock import LockRelease as LockRelease
 from coordd.messages.lock import ReleaseLocks as ReleaseLocks
-from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel2
+from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel2, CommandOfLevel12
 from coordd.messages.shapes import RecordShape as _Record
 from coordd.messages.timeline import BringPast as BringPast
 from coordd.messages.timeline import NoteLeader as NoteLeader
@@ -306,6 +306,36 @@ class Transaction(CommandOfLevel2, frozen=True, tag="tr"):
     leader sets this from the sender's token."""
 
 
+class PrepareTransaction(CommandOfLevel12, frozen=True, tag="xp"):
+    """Check a Raft group's part of a transaction, and store it as a write intent (`two_phase.py`).
+    Result: `query.Transacted`. If that has errors, there is no intent."""
+
+    id: str
+    steps: tuple[Step, ...]
+    readable: tuple[tuple[str, str], ...] | None = None
+
+
+class DecideTransaction(CommandOfLevel12, frozen=True, tag="xd"):
+    """Commit a transaction across Raft groups, if the root cluster's steps succeed too
+    (`two_phase.py`). The root's leader proposes this. Result: `query.Transacted`."""
+
+    id: str
+    began_in: Term
+    """The decision is refused in another term, whose leader may have aborted the intents."""
+    shard_map: Index
+    """The index of the shard map by which the steps were split."""
+    prepared: tuple[tuple[str, Index], ...]
+    """Each group's name, and the index of its intent."""
+    steps: tuple[Step, ...] = ()
+    numbers: tuple[int, ...] = ()
+    """For each step, its number in the client's transaction, which errors refer to."""
+    readable: tuple[tuple[str, str], ...] | None = None
+    errors: tuple[tuple[int, str, str], ...] = ()
+    """The steps that have failed in groups, as number, code and text. Any of them aborts."""
+    single_write: bool = False
+    """The client sent a fenced `KvPut` or `KvDelete`, and gets the result of such a command."""
+
+
 # --- the cluster -----------------------------------------------------------------------------------------------------
 
 
@@ -373,6 +403,12 @@ Command: TypeAlias = (
     | groups.BelongTo
     | groups.EndMove
     | BringPast
+    | PrepareTransaction
+    | DecideTransaction
+    | two_phase.ResolveIntent
+    | two_phase.ForgetCommits
+    | two_phase.PauseCommits
+    | two_phase.ResumeCommits
 )
 
 

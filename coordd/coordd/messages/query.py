@@ -17,6 +17,7 @@ from coordd.messages.results import *  # noqa: F403  # programs import them from
 from coordd.messages.shapes import Row as Row
 from coordd.messages.shapes import Wire as Wire
 from coordd.messages.timeline import ListTimeline
+from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage
 
 
@@ -178,6 +179,14 @@ class ReadTransaction(Wire, frozen=True, tag="qx"):
     steps: tuple[Step, ...]
 
 
+class ReadPart(Wire, frozen=True, tag="qxp"):
+    """Run a Raft group's part of a `ReadTransaction` that spans clusters (`two_phase.py`). Result:
+    Transacted."""
+
+    steps: tuple[Step, ...]
+    readable: tuple[tuple[str, str], ...] | None = None
+
+
 Query: TypeAlias = (
     KvGet
     | KvList
@@ -209,4 +218,6 @@ Query: TypeAlias = (
     | mirror.ListAside
     | ListTimeline
     | ListGroups
+    | ListIntents
+    | ReadPart
 )

@@ -12,13 +12,17 @@ services, belongs to the owner of the key "": the root cluster.
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from coordd.errors import ConflictError, InvalidError
+from coordd.errors import ConflictError, InvalidError, RequestError
 from coordd.messages.command import Command, Expect, KvDelete, KvDeleteTree, KvPut, Look, Step, Transaction
 from coordd.messages.key_bytes import ByteRange, byte_range, bytes_of
 from coordd.messages.keyspace import Compare, KvChange, KvRead, ListKvEvents, Operation, Put, parts, prefix_end
 from coordd.messages.query import KvGet, KvList, Query, ReadTransaction
 
 _NON_KEY_STATE = ByteRange(b"", b"\0")
+_ONE_REVISION = (
+    "etcd's API has one revision counter, but each Raft group has its own."
+    " Send separate requests, or use coordctl txn or /v1/txn"
+)
 
 
 class _Shard(NamedTuple):
@@ -38,10 +42,10 @@ class ShardMap:
     def __bool__(self) -> bool:
         return bool(self._homes)
 
-    def of(self, item: Command | Query) -> str:
+    def of(self, item: Command | Query, *, explain: bool = True) -> str:
         """Return the name of the cluster that owns a request's keys. Raises: ConflictError if they
         span clusters; InvalidError instead for a fenced write, where a conflict would mean that the
-        lock is lost."""
+        lock is lost. Without `explain`, errors have the texts of feature levels 8 to 11."""
         owner: _Shard | None = None
         has_others = False
         for keys in reach(item):
@@ -58,9 +62,27 @@ class ShardMap:
                     raise InvalidError(f"{live}, where no write can depend on a lock")
                 if has_others:
                     raise ConflictError(f"{live}, where there are no sessions, leases, locks or services")
+                if explain and isinstance(item, KvRead | KvChange):
+                    raise ConflictError(f"{live}, and other requested keys don't: {_ONE_REVISION}")
                 raise ConflictError(f"{live}, and not all that is asked for does: ask for it apart")
             owner = home
         return owner.cluster if owner is not None else ""
+
+    def refusal(self, item: Command | Query) -> RequestError | None:
+        """Return the error that `of` raises for a request that spans clusters, or None."""
+        try:
+            self.of(item)
+        except (ConflictError, InvalidError) as error:
+            return error.with_traceback(None)
+        return None
+
+    def owners(self, prefix: str) -> list[tuple[str, str]]:
+        """Return the clusters that own keys with a prefix, each with the prefix of those keys. The
+        first one owns all keys that the others don't."""
+        keys = byte_range(prefix, prefix_end(prefix))
+        outer = next((shard for shard in self._homes if shard.keys.holds(keys)), _HERE)
+        inner = (shard for shard in self._homes if shard.cluster != outer.cluster and _cuts(shard.keys, keys))
+        return [(outer.cluster, prefix), *sorted((shard.cluster, shard.prefix) for shard in inner)]
 
 
 _HERE = _Shard(ByteRange(b"", b""), "", "")
@@ -69,6 +91,19 @@ _HERE = _Shard(ByteRange(b"", b""), "", "")
 def _cuts(home: ByteRange, keys: ByteRange) -> bool:
     """Return whether the shard covers some but not all of the keys."""
     return home.meets(keys) and not home.holds(keys)
+
+
+def may_span(item: Command | Query) -> bool:
+    """Return whether the root cluster runs this kind of request even if it spans clusters
+    (`two_phase.py`)."""
+    if isinstance(item, KvPut | KvDelete):
+        return item.fence is not None
+    return isinstance(item, Transaction | ReadTransaction)
+
+
+def key_ranges(item: Command | Query) -> Iterator[ByteRange]:
+    """Yield the ranges of `reach` that stand for keys."""
+    return (keys for keys in reach(item) if keys is not _NON_KEY_STATE)
 
 
 def reach(item: Command | Query) -> Iterator[ByteRange]:

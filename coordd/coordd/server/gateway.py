@@ -165,7 +165,7 @@ class GatewayProcess:
             self._forget(earlier)
 
     def ask_itself(
-        self, datacenter: str, body: Read, then: Callable[[ReplyBody], None], deadline: float, now: float
+        self, datacenter: str, body: Read | Write, then: Callable[[ReplyBody], None], deadline: float, now: float
     ) -> None:
         """Send a request to a remote datacenter with this cluster's own token. Raises: as `ask`."""
         if datacenter not in self._joined:

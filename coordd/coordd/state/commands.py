@@ -12,7 +12,7 @@ import msgspec
 
 from coordd.errors import invariant
 from coordd.messages import acl as access
-from coordd.messages import archive, autopilot, datacenter, event, keyspace, lock, prepared_query
+from coordd.messages import archive, autopilot, datacenter, event, keyspace, lock, prepared_query, two_phase
 from coordd.messages import command as c
 from coordd.messages import groups as group_messages
 from coordd.messages import mirror as copy_messages
@@ -26,7 +26,7 @@ from coordd.state.backups import restore
 from coordd.state.datacenters import datacenters, mirror
 from coordd.state.dedup import Clients
 from coordd.state.events import events, timeline
-from coordd.state.keys import etcd_operations, kv, mvcc, transactions
+from coordd.state.keys import commits, etcd_operations, intents, kv, mvcc, transactions
 from coordd.state.limits import Refused
 from coordd.state.locks import forced_release, locks, sessions
 from coordd.state.rows import Rows
@@ -125,6 +125,12 @@ _ROWS = (
     Kind(group_messages.MoveKeys, groups.move, mirror.operates_prefix),
     Kind(group_messages.BelongTo, groups.belong, INTERNAL),
     Kind(group_messages.EndMove, groups.end_move, INTERNAL),
+    Kind(c.PrepareTransaction, intents.prepare, INTERNAL),  # a group accepts these two from its root cluster
+    Kind(two_phase.ResolveIntent, intents.resolve, INTERNAL, frees_space=True),  # or keys would stay locked
+    Kind(c.DecideTransaction, commits.decide, INTERNAL),
+    Kind(two_phase.ForgetCommits, commits.forget, INTERNAL, frees_space=True),
+    Kind(two_phase.PauseCommits, commits.pause, ACL_WRITE, frees_space=True),  # a full disk must not prevent a backup
+    Kind(two_phase.ResumeCommits, commits.resume, ACL_WRITE, frees_space=True),
 )
 _KINDS = {kind.command: kind for kind in _ROWS}
 _OF_ONE_TERM = frozenset(kind.command for kind in _ROWS if "term" in kind.command.__struct_fields__)
@@ -152,10 +158,14 @@ class Commands:
         for kind in (c.RegisterClient, c.ExpireClients):  # `clients` caches the results of their writes
             self._apply[kind] = partial(self._apply[kind], clients)
         self._apply[c.Transaction] = partial(transactions.apply, run=self._part)
+        for two_phase_kind in (c.PrepareTransaction, c.DecideTransaction):
+            self._apply[two_phase_kind] = partial(self._apply[two_phase_kind], run=self._checked_part)
 
     def run(self, command: Command) -> Result:
         """Apply a command. Raises: Refused, before anything was changed; UnsupportedError."""
         groups.require_here(self._rows, command)
+        if self._rows.intents.count:
+            intents.require_unlocked(self._rows, command)
         if type(command) in _OF_ONE_TERM and command.term != self._rows.term:  # type: ignore[union-attr]
             return Done(self._rows.index, ok=False)
         return self._apply[type(command)](self._rows, command)
@@ -174,6 +184,10 @@ class Commands:
         except Refused as refused:
             return refused
         return None
+
+    def _checked_part(self, command: Command) -> CommandResult:
+        """Apply a step of a transaction across groups, whose keys were checked as a whole."""
+        return self._apply[type(command)](self._rows, command)  # type: ignore[return-value]  # steps are not nested
 
     def _part(self, command: Command) -> CommandResult:
         result = self.run(command)

@@ -25,7 +25,8 @@ from coordd.messages.groups import (
 )
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.mirror import YieldKeys
-from coordd.messages.query import KvList, Query
+from coordd.messages.query import KvList, Query, ReadTransaction
+from coordd.messages.shard_map import may_span
 from coordd.state.access.permissions import OPERATOR_WRITE, Permission, Permissions
 from coordd.state.datacenters.mirror_rules import overlapping
 from coordd.state.keys.mvcc import position as history_position
@@ -56,12 +57,19 @@ def require_here(rows: Rows, item: Command | Query) -> None:
     if not rows.homes.count:
         return
     try:
-        cluster = rows.places.of(item)
+        cluster = rows.places.of(item, explain=rows.feature_level >= 12)
     except (ConflictError, InvalidError) as error:
         in_pages = isinstance(item, KvList) and item.after is not None  # clients merge such pages
-        raise Refused("moved" if in_pages else error.code, error.text) from error
+        is_redirected = in_pages or (rows.feature_level >= 12 and _goes_to_coordinator(rows, item))
+        raise Refused("moved" if is_redirected else error.code, error.text) from error
     if cluster:
         raise Refused("moved", f"these keys live in {cluster[:64]!a}, which clients of this version find by themselves")
+
+
+def _goes_to_coordinator(rows: Rows, item: Command | Query) -> bool:
+    """Return whether a request that spans clusters should be sent again, to the root's leader.
+    That leader runs such requests by two-phase commit, but never a blocking query or a watch."""
+    return may_span(item) and (rows.homes.get("") is not None or not isinstance(item, ReadTransaction))
 
 
 def check_cluster_name(what: str, text: str) -> None:

@@ -20,6 +20,7 @@ from coordd.state.access.queries import resolve_token
 from coordd.state.backups import restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
+from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.limits import MAX_TIME
 from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
@@ -176,6 +177,15 @@ class LeaderQueries:
     @property
     def has_groups(self) -> bool:
         return self._rows.groups.count > 0
+
+    @property
+    def has_shard_map(self) -> bool:
+        """Whether this cluster is a Raft group, or has moved keys to one."""
+        return self._rows.homes.count > 0
+
+    @property
+    def two_phase(self) -> TwoPhaseQueries:
+        return TwoPhaseQueries(self._rows)
 
     def groups(self) -> list[GroupRow]:
         return self._rows.groups.select("ORDER BY name")

@@ -43,7 +43,14 @@ from coordd.access.authorizer import Authorizer
 from coordd.access.token_changes import RecentChanges
 from coordd.errors import DamagedError, DiskFullError, InternalError, InvariantError, StorageError, invariant
 from coordd.messages.archive import FinishRestore
-from coordd.messages.command import Command, Failure, Transaction, command_decoder
+from coordd.messages.command import (
+    Command,
+    DecideTransaction,
+    Failure,
+    PrepareTransaction,
+    Transaction,
+    command_decoder,
+)
 from coordd.messages.entry import (
     COMMAND,
     CONFIGURATION,
@@ -99,6 +106,7 @@ _HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
 """A transaction that reaches one of these limits is committed. A rollback has to repeat its work."""
 _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
+_UNDO_THEMSELVES = (Transaction, PrepareTransaction, DecideTransaction, FinishRestore)
 
 
 class _CommandBugError(Exception):
@@ -355,7 +363,7 @@ class Machine(LeaderQueries):
 
     def _run(self, command: Command) -> Result:
         try:
-            if not self._undoable or isinstance(command, Transaction | FinishRestore):  # they undo themselves
+            if not self._undoable or isinstance(command, _UNDO_THEMSELVES):
                 return self._commands.run(command)
             with self._rows.all_or_nothing():
                 try:

@@ -22,17 +22,18 @@ from coordd.messages.mirror import ListAside, ListCopies, ReadCopy
 from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries, PreparedQueries
 from coordd.messages.results import Troubles
 from coordd.messages.timeline import ListTimeline
+from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage, Usage
 from coordd.state import groups, pages, settings, views
 from coordd.state.access import permissions, scopes, visible
 from coordd.state.access import queries as acl_queries
-from coordd.state.access.permissions import ACL_READ, OPERATOR_READ, Needs, Permission, Permissions, nothing
+from coordd.state.access.permissions import ACL_READ, INTERNAL, OPERATOR_READ, Needs, Permission, Permissions, nothing
 from coordd.state.access.scopes import Scope, narrowed, see, whole
 from coordd.state.datacenters import mirror
 from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import NOT_PASSING, OWNER
-from coordd.state.keys import etcd_operations, kv, mvcc, transactions
+from coordd.state.keys import etcd_operations, intents, kv, mvcc, transactions
 from coordd.state.limits import Refused
 from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import views as lock_views
@@ -522,6 +523,8 @@ _KINDS: dict[type, _Kind] = {
     ),
     ListTimeline: _Kind(timeline.listed, _timeline_topics, scopes.timeline, permissions.timeline_read),
     ListGroups: _Kind(groups.listed, _on("groups"), whole),
+    ListIntents: _Kind(intents.listed, _on(intents.TOPIC), whole, INTERNAL),
+    q.ReadPart: _Kind(intents.read_part, lambda query: transactions.topics(query.steps), whole, INTERNAL),
     GetUsage: _Kind(_get_usage, lambda query: (("nodes",), ("services",), (KV_PREFIX, "")), whole, OPERATOR_READ),
     GetAutopilot: _Kind(settings.autopilot, _on("settings"), whole, OPERATOR_READ),
     q.ReadTransaction: _Kind(_read_transaction, lambda query: transactions.topics(query.steps), scopes.transaction),

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from coordd.access.token_changes import RecentChanges
+from coordd.messages.footprint import Footprint
 from coordd.messages.levels import FIRST
 from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
@@ -29,6 +30,7 @@ from coordd.types import Configuration, Index, Term
 
 _encoder = msgspec.json.Encoder(order="deterministic")
 from_json = msgspec.json.decode
+_decode_footprint = msgspec.msgpack.Decoder(Footprint).decode
 NEVER = MAX_TIME
 
 
@@ -199,8 +201,14 @@ class Rows(Tables):
         """The shard map. Use only if `homes` has rows."""
         return ShardMap((row.prefix, row.cluster) for row in self.homes.select("ORDER BY prefix"))
 
+    @cached_property
+    def intent_footprints(self) -> tuple[Footprint, ...]:
+        """The keys that each write intent has locked."""
+        return tuple(_decode_footprint(encoded) for (encoded,) in self.look("SELECT footprint FROM intents", ()))
+
     def invalidate_prefix_caches(self) -> None:
-        """Invalidate the cached `copied` and `places`."""
+        """Invalidate the cached `copied`, `places` and `intent_footprints`."""
+        self.__dict__.pop("intent_footprints", None)
         self.__dict__.pop("copied", None)
         self.__dict__.pop("places", None)
 

@@ -16,7 +16,7 @@ from coordd.messages.levels import FIRST
 from coordd.state.access import schema as access
 from coordd.state.datacenters.schema import ConflictRow, CopyDoubtRow, CopyRow
 from coordd.state.file.tables import Table
-from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvDelayRow, KvRow
+from coordd.state.keys.schema import CommitPauseRow, CommitRow, IntentRow, KeyEventRow, KeyHistoryRow, KvDelayRow, KvRow
 
 SCHEMA_VERSION = 3
 
@@ -467,6 +467,9 @@ class Tables:
     homes: Annotated[Table[HomeRow], Facts(since=8)]
     offers: Annotated[Table[OfferRow], Facts(since=9)]
     datacenter_tokens: Annotated[Table[DatacenterTokenRow], Facts(since=9)]
+    intents: Annotated[Table[IntentRow], Facts(since=12)]
+    commits: Annotated[Table[CommitRow], Facts(key=2, since=12)]
+    commit_pauses: Annotated[Table[CommitPauseRow], Facts(since=12)]
 
 
 class Declared(NamedTuple):

@@ -105,8 +105,9 @@ def field_changes() -> list[Batch]:
 
 def every_command() -> list[Batch]:
     """Return the recorded story, which has every kind of command. Its bulk writes come in batches."""
-    log = list(recording.log())
+    log = list(recording.log_as_root())
     log = log[: 3 + len(recording.STORY)] + log[-len(recording.LAST) :]
+    log += recording.as_a_group(log)
     batches: list[Batch] = []
     for is_bulk, entries in groupby(log, lambda one: command_of(one[1]) in recording.MANY[:-1]):
         run = list(entries)

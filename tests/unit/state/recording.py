@@ -21,7 +21,7 @@ from coordd.errors import UnsupportedError
 from coordd.messages import acl as a
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
-from coordd.messages import levels
+from coordd.messages import levels, two_phase
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
 from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.coordinate import Coordinate
@@ -709,12 +709,48 @@ STORY += [
     c.NoteLeaderMove("metrics", "beta", "alpha leads 2 busy clusters, beta leads 0"),
     c.NoteLeaderMove("", "", "without a target"),
 ]
+STORY += [G8, RenewDatacenter("metrics", "c8", THERE), MoveKeys("far/", "metrics")]
+DECIDED = c.DecideTransaction(
+    "t12", 2, len(STORY) + 3, (("metrics", 7),), (c.Step(change=c.KvPut("near", b"1")),), (1,)
+)
+STORY += [  # from level 12 on, transactions span groups
+    c.Transaction((c.Step(change=c.KvPut("far/1", b"")), c.Step(change=c.KvPut("near", b"")))),
+    two_phase.PauseCommits("backup", 60_000),
+    DECIDED,
+    two_phase.ResumeCommits("backup"),
+    two_phase.ResumeCommits("backup"),
+    two_phase.PauseCommits("backup", 1, renew=True),
+    msgspec.structs.replace(DECIDED, errors=((0, "conflict", "failed in the group"),)),
+    msgspec.structs.replace(DECIDED, began_in=1),
+    DECIDED,
+    two_phase.ForgetCommits("metrics", ("t12",)),
+    RemoveGroup("metrics", lost=True),
+]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),
     c.KvPut("elsewhere", b"refused"),
 ]
 """These stand at the end, because no key lives here after them."""
+
+
+def as_a_group(before: list[tuple[Term, bytes]]) -> list[tuple[Term, bytes]]:
+    """Return entries that follow `LAST`: they take over a prefix, and prepare transactions in it."""
+    index, time = len(before) + 1, decode_command(before[-1][1])[0].state_time
+    start = CopiedTo(stamp=index, upto="own/")
+    write = c.Step(change=c.KvPut("own/1", b"1"), look=c.Look("key", "own/1"))
+    commands: list[c.Command] = [
+        FollowKeys("own/", "first", deletions=True),
+        CopyKeys("own/", "first", CopyPart(start, END, 1, "c1", (), page=True, anew=True)),
+        c.PrepareTransaction("committed", (write,)),
+        c.PrepareTransaction("refused", (write,)),
+        c.KvPut("own/1", b"refused"),
+        two_phase.ResolveIntent("committed", index + 2, 70),
+        c.PrepareTransaction("aborted", (c.Step(change=c.KvDeleteTree("own/")),)),
+        two_phase.ResolveIntent("aborted"),
+        two_phase.ResolveIntent("aborted"),
+    ]
+    return [(3, entry(command, time)) for command in commands]
 
 
 class Line(msgspec.Struct, frozen=True):
@@ -729,6 +765,12 @@ class Line(msgspec.Struct, frozen=True):
 
 
 def log() -> Iterator[tuple[Term, bytes]]:
+    entries = list(log_as_root())
+    yield from entries
+    yield from as_a_group(entries)
+
+
+def log_as_root() -> Iterator[tuple[Term, bytes]]:
     """The story, then chance."""
     yield 1, encode_configuration(Configuration("c1", "recorded", SERVERS))
     yield 1, NOOP_ENTRY

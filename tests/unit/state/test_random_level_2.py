@@ -33,6 +33,7 @@ from coordd.messages.prepared_query import (
     PutPreparedQuery,
 )
 from coordd.messages.timeline import ListTimeline
+from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
@@ -195,7 +196,7 @@ QUERIES: list[q.Query] = [
 ]
 LATER = {
     *(ListSessionLocks, GetLockGraph, KvRead, ListKvEvents, GetHistory),
-    *(ReadCopy, ListCopies, ListAside, ListTimeline, ListGroups),
+    *(ReadCopy, ListCopies, ListAside, ListTimeline, ListGroups, ListIntents, q.ReadPart),
 }
 """Queries about what came with later feature levels. Their own tests have logs of those levels."""
 

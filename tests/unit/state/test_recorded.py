@@ -55,6 +55,7 @@ def test_every_kind_of_command_is_in_it_with_and_without_success(level: int) -> 
     assert set(ends) == kinds
     always_done = {"KvDeleteTree", "DestroySession", "AclDeleteToken", "AclConfigure"}
     always_done |= {"AclRemovePolicy", "AclRemoveRole", "AclRemoveMethod", "AclRemoveBindingRule", "ForgetAside"}
+    always_done.add("ForgetCommits")
     if level == levels.FIRST:
         always_done.add("RaiseFeatureLevel")  # there is no level above
     assert {kind for kind, of in ends.items() if len(of) < 2} <= always_done

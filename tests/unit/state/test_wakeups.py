@@ -19,6 +19,7 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, SessionLocks
 from coordd.messages.mirror import CopiedTo, CopyPart, ListAside, ListCopies, ReadCopy
 from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries
 from coordd.messages.timeline import ListTimeline, Timeline
+from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage
 from coordd.server.requests.watches import Watches
 from coordd.server.rpc.replies import Waiter
@@ -103,6 +104,8 @@ QUERIES: list[q.Query] = [
     ListCopies(),
     ListAside("copied/"),
     ListGroups(),
+    ListIntents(),
+    q.ReadPart((c.Step(look=c.Look("key", "own/1", optional=True)),)),
     ListTimeline(limit=5),
     ListTimeline(service="web", limit=5),
     ListTimeline(node="n1", limit=5),

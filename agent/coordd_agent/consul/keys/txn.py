@@ -4,10 +4,13 @@ import re
 from contextlib import suppress
 
 from coordd.client import request_types
+from coordd.client.routing import cluster_of
 from coordd.errors import CoorddError, request_error
 from coordd.messages.client import Read, ReadResult, Written
 from coordd.messages.command import Done, Failure, Step, Transaction
+from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
+from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
 from coordd_agent.cluster.client import send_with_downgrade
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
@@ -63,11 +66,21 @@ async def _recover(request: Request, steps: tuple[Step, ...], committed: Index) 
     results = None
     with suppress(CoorddError):  # the client must learn that the transaction took effect
         read = request_types.expect(await request.cluster.request(Read(txn_recovery.query(steps))), ReadResult)
-        changed = committed + 1 if read.filtered else read.index  # the index of a filtered read proves nothing
-        results = txn_recovery.results(steps, committed, request_types.expect(read.value, Transacted), changed)
+        current = request_types.expect(read.value, Transacted)
+        if (current.index or cluster_of(read.index)) and await _spans_groups(request, steps):
+            again = await request.cluster.read(txn_recovery.query(steps, values=True))
+            results = txn_recovery.results_by_value(steps, committed, request_types.expect(again.value, Transacted))
+        else:
+            changed = committed + 1 if read.filtered else read.index  # the index of a filtered read proves nothing
+            results = txn_recovery.results(steps, committed, current, changed)
     if results is None:
         raise HttpError(500, "the transaction took effect, but what it showed was lost")
     return results
+
+
+async def _spans_groups(request: Request, steps: tuple[Step, ...]) -> bool:
+    groups = request_types.expect((await request.cluster.read(ListGroups())).value, Groups)
+    return ShardMap((home.prefix, home.cluster) for home in groups.homes).refusal(Transaction(steps)) is not None
 
 
 def _operations(request: Request) -> list[Operation]:

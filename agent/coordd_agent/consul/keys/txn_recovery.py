@@ -12,9 +12,25 @@ from coordd.messages.query import KvPair, ReadTransaction, Transacted
 from coordd.types import Index
 
 
-def query(steps: tuple[Step, ...]) -> ReadTransaction:
-    """Return a query that repeats the reads of the steps, under the same step numbers."""
-    return ReadTransaction(tuple(Step(look=step.look and replace(step.look, optional=True)) for step in steps))
+def query(steps: tuple[Step, ...], *, values: bool = False) -> ReadTransaction:
+    """Return a query that repeats the reads of the steps, under the same step numbers. With
+    `values`, all of them return values."""
+    looks = (step.look and replace(step.look, optional=True, value=values or step.look.value) for step in steps)
+    return ReadTransaction(tuple(Step(look=look) for look in looks))
+
+
+def results_by_value(steps: tuple[Step, ...], committed: Index, current: Transacted) -> Transacted | None:
+    """Return the results of a transaction across Raft groups, whose indexes can't be compared. They
+    are known only if each step that returns a key has set it, and the key still has that value."""
+    pairs, keys = dict(current.keys), []
+    for number, step in enumerate(steps):
+        if step.look is None:
+            continue
+        pair, put = pairs.get(number), step.change
+        if pair is None or not isinstance(put, KvPut) or (pair.value, pair.flags) != (put.value, put.flags):
+            return None
+        keys.append((number, pair if step.look.value else replace(pair, value=b"")))
+    return Transacted(committed, (), tuple(keys))
 
 
 def results(steps: tuple[Step, ...], committed: Index, current: Transacted, changed: Index) -> Transacted | None:

@@ -31,8 +31,9 @@ from coordd.messages.command import (
     DestroySession,
 )
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
+from coordd.messages.footprint import ALL_KEYS, Footprint
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import ListSessions, ServiceHealth, Sessions, TokenRules
+from coordd.messages.query import ListSessions, ReadTransaction, ServiceHealth, Sessions, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd.server.consensus.node import Node
@@ -252,6 +253,9 @@ class Api:
         self._authority.require_state()  # the token is checked when the read is evaluated
         if self._authority.delegated_acl is not None:  # Authorize now, so that `_answer` can retry a denial.
             self._authority.require(request.token, body.query)
+        if type(body.query) is ReadTransaction and not body.index and self._writes.coordinator.spans(body.query):
+            self._must_lead()
+            return self._writes.coordinator.read(body.query, waiter, self._authority.of(request.token)[1])
         return self._reads.ask(waiter, request.token, body, now)
 
     def _subscribe(self, request: wire.Request, body: wire.Subscribe, waiter: Waiter, now: float) -> None:
@@ -426,7 +430,12 @@ class Api:
             return self.saving.begin(now, whole=body.whole, stale=True)
         self._must_lead()
         lag = self._duties.clock_lag(now, self._wall())
-        return self._reads.confirm(waiter, partial(self.saving.begin, lag=lag, whole=body.whole), now)
+        begin = partial(self.saving.begin, lag=lag, whole=body.whole)
+        if self._authority.delegated_acl is None:
+            return self._reads.confirm(waiter, begin, now)
+        # The root cluster may have committed an intent of this group, so the archive must have its writes.
+        self._reads.after_read_index(waiter, partial(self._reads.intents.run, Footprint(ALL_KEYS), waiter, begin))
+        return None
 
     def _operate(self, request: wire.Request, body: Any, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         deadline = now + time_to_work(

@@ -14,10 +14,12 @@ from coordd.messages.command import Command, Transaction
 from coordd.messages.event import FireEvent
 from coordd.messages.lock import AcquireLocks
 from coordd.messages.prepared_query import PutPreparedQuery
-from coordd.messages.query import Query, StepError
+from coordd.messages.query import Query, ReadPart, StepError
+from coordd.messages.two_phase import ListIntents, ResolveIntent
 from coordd.server.consensus.node import Node
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.quotas import Standing
+from coordd.state.access.authorizers import GROUP_AUTHORIZER
 from coordd.state.access.permissions import refused_steps
 
 _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
@@ -43,6 +45,9 @@ _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
     )
 )
 """Commands that create objects which exist only in the root cluster."""
+_FROM_ROOT_CLUSTER: frozenset[type] = frozenset((command.PrepareTransaction, ResolveIntent, ListIntents, ReadPart))
+"""The requests of two-phase commit. A Raft group accepts them only with the secret that it shares
+with the root cluster, even if ACLs are disabled."""
 
 
 class Authority:
@@ -109,6 +114,8 @@ class Authority:
         if self.delegated_acl is not None:
             if not self._node.machine.has_datacenters:
                 raise BusyError("this group is bootstrapping: try again")
+            if type(item) in _FROM_ROOT_CLUSTER and self._node.machine.two_phase.is_root_secret(token):
+                return GROUP_AUTHORIZER.accessor, GROUP_AUTHORIZER
             if type(item) in _ROOT_CLUSTER_ONLY:
                 raise MovedError("services, sessions, locks and tokens exist only in the root cluster: use its servers")
         accessor, authorizer = self.of(token)

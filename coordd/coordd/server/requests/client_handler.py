@@ -11,7 +11,7 @@ from typing import ParamSpec
 import msgspec
 
 from coordd.errors import BusyError, InvalidError
-from coordd.messages.client import Error, ReadResult, Reply, ReplyBody, Request, View
+from coordd.messages.client import Error, ReadResult, Reply, ReplyBody, Request, View, Written
 from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply
 from coordd.messages.stream import Delta
 from coordd.raft.output import ReadReady, Refusal
@@ -25,6 +25,7 @@ from coordd.server.requests.api import Api
 from coordd.server.requests.operator import Operator
 from coordd.server.requests.proposals import Proposals
 from coordd.server.requests.reads import Reads
+from coordd.server.requests.two_phase.coordinator import Coordinator
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.answer_cache import AnswerCache
@@ -77,7 +78,9 @@ class ClientAnswers:
         if len(frame) > MAX_FRAME_BYTES:
             text = f"the response has {len(frame)} bytes, the limit is {MAX_FRAME_BYTES}: request less data"
             frame = encode_reply(Reply(waiter.request, error_body(InvalidError(text))))
-        if self._socket.send(waiter.connection, frame):
+        # A client repeats a request whose reply is lost. The sender of a pushed message must know.
+        send = self._socket.send_soon if type(body) is Written or type(body) is ReadResult else self._socket.send
+        if send(waiter.connection, frame):
             return True
         if isinstance(body, ReadResult):  # a read can be retried; a view is resent once the buffer drains
             text = "this connection's send buffer is full: try again"
@@ -127,7 +130,10 @@ class ClientHandler:
         self.gateway = GatewayProcess(
             node, deps, lambda *args: self.writes.propose_for(*args), operator.overview.servers
         )
-        self.writes = Writes(node, deps, self.proposals, self.reads, duties, levels, self.gateway)
+        self.coordinator = Coordinator(
+            node, deps, self.reads, duties, self.gateway, lambda *args: self.writes.propose_for(*args), self._wake
+        )
+        self.writes = Writes(node, deps, self.proposals, self.reads, duties, levels, self.gateway, self.coordinator)
         self.api = Api(node, deps, self.writes, self.reads, self.watches, duties, operator, heartbeats, self.gateway)
         node.on_reads = self.reads_ready
         node.on_leadership = self.leadership_changed
@@ -171,6 +177,9 @@ class ClientHandler:
         self.api.send_permissions(request, then, now)
         self.awake = True
 
+    def _wake(self) -> None:
+        self.awake = True
+
     def reads_ready(self, ready: list[ReadReady]) -> None:
         """Queue confirmed read indexes. The node calls this in the middle of a step."""
         self.awake = True
@@ -201,6 +210,10 @@ class ClientHandler:
         now = clock()
         self._attempt(self._duties.turn, self._changes, now, self._wall())
         self._changes = set()
+        if self.reads.intents.waiting and self.reads.intents.turn():
+            self.awake = True
+        if self.coordinator.admitted:
+            self._attempt(self.coordinator.turn, clock())
         if self.reads.turn(clock):
             self.awake = True
         if self.proposals.batch:  # writes that were denied at first, and allowed once the state had caught up
@@ -215,6 +228,8 @@ class ClientHandler:
         self._stuck = now - self._moved_on[1] >= _HOLD_UP_SECONDS
         caught_up, self.caught_up = self.caught_up, False
         self._attempt(self._duties.tick, now, self._wall(), caught_up=caught_up)
+        self._attempt(self.coordinator.tick, now)
+        self.reads.intents.expire(now)
         self._propose(now)
         self._operator.turn(now)
         self.proposals.expire(now)

@@ -27,6 +27,7 @@ from typing import NamedTuple
 from coordd.backoff import time_to_work
 from coordd.errors import BusyError, DeniedError, NoLeaderError, NotLeaderError, RequestError, TimedOutError
 from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
+from coordd.messages.footprint import footprint
 from coordd.messages.query import Query
 from coordd.quotas import Caller
 from coordd.raft.output import ReadReady
@@ -36,6 +37,7 @@ from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.server.requests.results import Outcome, Results
 from coordd.server.requests.stream import Stream
+from coordd.server.requests.two_phase.waits import IntentWaits
 from coordd.server.requests.watches import BlockedRead, Subscription, Watch, Watches
 from coordd.server.rpc.delegated_acl import unresolved_token_error
 from coordd.server.rpc.quotas import RequestQuota, caller_of
@@ -84,6 +86,7 @@ class Reads:
     def __init__(self, node: Node, deps: Deps, watches: Watches) -> None:
         self._node = node
         self.authority = Authority(node, deps.delegated_acl, deps.wall)
+        self.intents = IntentWaits(node, deps, self.authority)
         self._answers = deps.answers
         self._watches = watches
         self.quota = RequestQuota(deps.settings.limits.pending_reads, "waiting reads")
@@ -372,6 +375,10 @@ class Reads:
     ) -> ReplyBody | None:
         """Reply from the current state, or block the read until its data changes."""
         read, machine = pending.read, self._node.machine
+        if read.consistency != "stale" and self.intents.blocks(read.query):
+            resume = partial(self._evaluate, pending, under_lease=under_lease)
+            self.intents.hold(footprint(read.query), pending.waiter, resume)
+            return None
         blocks = bool(read.index) and pending.until > now and not _is_of_another_cluster(read, machine.applied)
         answer: QueryAnswer | str | None
         used = machine.meter.used

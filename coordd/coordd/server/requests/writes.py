@@ -25,11 +25,14 @@ from coordd.messages.command import (
     AclBootstrap,
     Command,
     CreateSession,
+    DecideTransaction,
     DestroySession,
     Done,
+    Failure,
     ForceLockRelease,
     KvDelete,
     KvPut,
+    PrepareTransaction,
     Register,
     RegisterClient,
     Transaction,
@@ -39,6 +42,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.datacenter import JoinDatacenter
 from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command
+from coordd.messages.footprint import footprint
 from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import KvChange
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
@@ -56,6 +60,7 @@ from coordd.server.requests.logins import login_command
 from coordd.server.requests.mirror_check import ask_source
 from coordd.server.requests.proposals import Proposals, refusal_error
 from coordd.server.requests.reads import Reads
+from coordd.server.requests.two_phase.coordinator import Coordinator
 from coordd.server.rpc import validation
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.settings import MIB
@@ -99,6 +104,7 @@ class Writes:
         duties: LeaderDuties,
         levels: Levels,
         gateway: GatewayProcess,
+        coordinator: Coordinator,
     ) -> None:
         self._node = node
         self._directory = deps.settings.data_dir
@@ -110,6 +116,8 @@ class Writes:
         self._duties = duties
         self._levels = levels
         self._gateway = gateway
+        self.coordinator = coordinator
+        self._clock = deps.clock
         self._begun: dict[tuple[int, int], float] = {}
         """Deadlines of writes that need preceding commands, by client and sequence number. An entry
         is kept until its deadline."""
@@ -122,6 +130,10 @@ class Writes:
             command = command_decoder.decode(raw)
         except UNREADABLE as error:
             raise InvalidError(f"unreadable command: {error}") from error
+        if self._node.machine.has_shard_map and (
+            self._reads.intents.blocks(command) or self.coordinator.spans(command)
+        ):
+            return self._take_special(token, body, command, waiter, now)
         known = self._node.machine.feature_level >= features.SUPPORTED
         if known and type(command) in _ORDINARY and not self._node.lacks_space():
             self._authority.require(token, command)
@@ -159,6 +171,13 @@ class Writes:
                 return answer
             self._reads.after_read_index(waiter, partial(self._take_confirmed, token, body, command, waiter))
             return None
+        if machine.has_shard_map and not self._is_over(body):
+            if isinstance(command, PrepareTransaction) and self._reads.intents.would_starve(footprint(command), now):
+                return wire.Written(Failure(machine.applied, BusyError.code, "other requests wait for these keys"))
+            if self._reads.intents.blocks(command):
+                retry = partial(self._take_confirmed, token, body, command, waiter)
+                self._reads.intents.hold(footprint(command), waiter, retry)
+                return None
         self._require_space(command)
         special = _SPECIAL.get(type(command), _DEFAULT)
         if body.client and not special.allows_client:
@@ -168,8 +187,22 @@ class Writes:
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)
-        special.propose(self, _Checked(body, command, raw, waiter, now, before))
+        propose = Writes._propose_across_groups if self.coordinator.spans(command) else special.propose
+        propose(self, _Checked(body, command, raw, waiter, now, before))
         return None
+
+    def _propose_across_groups(self, write: _Checked) -> None:
+        def decide(decision: DecideTransaction, waiter: Waiter) -> None:
+            self._propose_plain(write._replace(raw=encode(decision), waiter=waiter, now=self._clock()))
+
+        def replay() -> bool:
+            """Propose a duplicate as it is, which gives it the stored result."""
+            if is_duplicate := self._is_over(write.body):
+                self._add(write.body, write.raw, write.waiter, self._clock())
+            return is_duplicate
+
+        assert isinstance(write.command, Transaction | KvPut | KvDelete)
+        self.coordinator.write(write.command, write.waiter, decide, replay)
 
     def _propose_plain(self, write: _Checked) -> None:
         self._add(write.body, write.raw, write.waiter, write.now, write.before)

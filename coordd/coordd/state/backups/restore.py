@@ -117,6 +117,8 @@ def finish(rows: Rows, command: FinishRestore) -> Done:
             _exchange(rows, bool(under_way.access_control))
         mvcc.reset(rows)
         mirror.after_restore(rows)
+        if rows.commit_pauses.count:  # the root is restored last, and the client's token may be gone now
+            rows.commit_pauses.clear()
         if rows.feature_level >= 4:
             sessions.end_archived(rows)
             lock_keys.keep_closed(rows)

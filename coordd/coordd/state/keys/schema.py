@@ -61,3 +61,33 @@ class KeyHistoryRow(NamedTuple):
     bytes: int
     keep_ms: int
     keep_bytes: int
+
+
+class IntentRow(NamedTuple):
+    """A prepared transaction in a Raft group (`intents.py`)."""
+
+    id: str
+    prepared: int
+    """Index of the entry that stored the intent."""
+    footprint: bytes
+    """The locked keys: msgpack of `messages.footprint.Footprint`."""
+    changes: bytes
+    """The writes, as a msgpack list of commands."""
+
+
+class CommitRow(NamedTuple):
+    """A committed transaction that a Raft group may not have resolved yet (`commits.py`)."""
+
+    cluster: str
+    id: str
+    prepared: int
+    """Index of the intent in the group's log."""
+    decided: int
+    """Index of the commit in the root cluster's log."""
+
+
+class CommitPauseRow(NamedTuple):
+    """A backup or restore that holds back transactions across Raft groups."""
+
+    id: str
+    until: int

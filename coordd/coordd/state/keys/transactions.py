@@ -6,7 +6,7 @@ read budget is the last to run. A read-only transaction is a query and bypasses 
 are first restricted to what the token may read (`scopes.narrowed`).
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
@@ -17,6 +17,7 @@ from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import CheckInfo, KvPair, NodeInfo, ServiceInfo, StepError, Transacted
 from coordd.state import views
+from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Refused
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, NodeRow, ServiceRow
@@ -46,8 +47,11 @@ class _Reads:
         return Transacted(index, (), tuple(self.keys), tuple(self.nodes), tuple(self.services), tuple(self.checks))
 
 
-def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.CommandResult]) -> Transacted:
-    """Apply a transaction. `run` applies one command. Raises: Refused if there are too many steps."""
+def apply(
+    rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.CommandResult], *, dry_run: bool = False
+) -> Transacted:
+    """Apply a transaction. `run` applies one command. With `dry_run`, return the same result but
+    roll everything back. Raises: Refused if there are too many steps."""
     try:
         check_length(transaction.steps)
     except InvalidError as error:
@@ -63,10 +67,11 @@ def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.C
                 _run_step(rows, number, step, run, shown, errors, ALLOW_ALL)
                 if shown.over_budget and rows.feature_level >= 11:
                     break
-            if errors:
-                raise Refused(errors[0].code, errors[0].text)
+            if errors or dry_run:
+                raise Refused("conflict", "rolled back")
     except Refused:
-        return Transacted(rows.index, tuple(errors))
+        if errors:
+            return Transacted(rows.index, tuple(errors))
     finally:
         rows.limits = limits
     return shown.result(rows.index)
@@ -92,6 +97,14 @@ def visible(result: Transacted, authorizer: Authorizer) -> Transacted:
         services=tuple(item for item in result.services if authorizer.sees(item[1].node, item[1].service.name)),
         checks=tuple(item for item in result.checks if authorizer.sees(item[1].node, item[1].service_name)),
     )
+
+
+def first_errors(errors: Iterable[StepError]) -> tuple[StepError, ...]:
+    """Return the first error of each step, in the order of the steps."""
+    by_step: dict[int, StepError] = {}
+    for error in errors:
+        by_step.setdefault(error.step, error)
+    return tuple(by_step[step] for step in sorted(by_step))
 
 
 def topics(steps: tuple[c.Step, ...]) -> tuple[Topic, ...]:
@@ -223,13 +236,18 @@ def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
         matches = [] if row is None else [row]
     if not look.value:
         matches = [row._replace(value=b"") for row in matches]
-    shown.size += sum(len(row.key) * 4 + len(row.value) + _ROW_BYTES for row in matches)
+    shown.size += sum(map(size_of, matches))
     if shown.size > _MAX_BYTES:
         shown.over_budget = True
         raise Refused(
             "invalid", f"the transaction shows more than {_MAX_BYTES >> 20} MiB of keys: ask for fewer at once"
         )
     shown.keys += [(number, pair) for pair in views.pairs(matches).pairs]
+
+
+def size_of(pair: KvRow | KvPair) -> int:
+    """Return how many bytes a key takes in a result at most."""
+    return len(pair.key) * 4 + len(pair.value) + _ROW_BYTES
 
 
 def _within(prefix: str, ranges: tuple[Span, ...]) -> Iterator[Span]:

@@ -7,7 +7,7 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from coordd.messages import acl, acl_query, archive, groups, keyspace, levels, mirror
+from coordd.messages import acl, acl_query, archive, groups, keyspace, levels, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
@@ -215,6 +215,12 @@ COMMANDS: dict[type, c.Command] = {
         groups.MoveKeys("other/", "metrics"),
         groups.BelongTo("main", "c1", REMOTE, "metrics", "token"),
         groups.EndMove("other/"),
+        c.PrepareTransaction("t", ()),
+        c.DecideTransaction("t", 1, 1, ()),
+        two_phase.ResolveIntent("t"),
+        two_phase.ForgetCommits("metrics", ("t",)),
+        two_phase.PauseCommits("backup", 1),
+        two_phase.ResumeCommits("backup"),
     )
 }
 FREE_COMMANDS = {c.AclBootstrap, acl.AclStart, acl.AclEnrol}
@@ -230,6 +236,10 @@ INTERNAL = {
     NoteLeaderMove,
     groups.BelongTo,
     groups.EndMove,
+    c.PrepareTransaction,
+    c.DecideTransaction,
+    two_phase.ResolveIntent,
+    two_phase.ForgetCommits,
 }
 
 QUERIES: dict[type, q.Query] = {
@@ -269,8 +279,11 @@ QUERIES: dict[type, q.Query] = {
         mirror.ListAside("other/"),
         ListTimeline(),
         groups.ListGroups(),
+        two_phase.ListIntents(),
+        q.ReadPart(()),
     )
 }
+INTERNAL_QUERIES = {two_phase.ListIntents, q.ReadPart}
 ACL_QUERIES = {acl_query.ExplainTokens, acl_query.ListRoles, acl_query.ListAuthMethods, acl_query.ListBindingRules}
 KEYSPACE_QUERIES = {keyspace.KvRead, keyspace.ListKvEvents, keyspace.GetHistory, mirror.ReadCopy, mirror.ListAside}
 ASKING = {q.KvGet, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens} | KEYSPACE_QUERIES | ACL_QUERIES
@@ -349,7 +362,7 @@ def test_a_management_token_may_do_the_rest(guarded: Desk, kind: type) -> None:
 def test_no_query_shows_what_a_token_may_not_see(refusing: Desk, kind: type, consistency: Any) -> None:
     asked = Subscribe(1, QUERIES[kind]) if consistency == "subscription" else Read(QUERIES[kind], consistency)
     body = refusing.answer(asked, token=NOBODY, connection=SUBSCRIBER)
-    if kind in ASKING:
+    if kind in ASKING | INTERNAL_QUERIES:
         assert code(body) == "denied"
     elif kind not in OPEN:
         assert isinstance(body, ReadResult | View)
@@ -361,6 +374,9 @@ def test_no_query_shows_what_a_token_may_not_see(refusing: Desk, kind: type, con
             assert not any(more)
     asked = Subscribe(2, QUERIES[kind]) if consistency == "subscription" else asked
     whole = refusing.answer(asked, token=ROOT, connection=SUBSCRIBER)
+    if kind in INTERNAL_QUERIES:
+        assert code(whole) == "denied"
+        return
     assert isinstance(whole, ReadResult | View)
     if (
         kind

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, get_args
 
 import pytest
 
-from coordd.messages import acl_query, groups, keyspace, mirror
+from coordd.messages import acl_query, groups, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
@@ -124,6 +124,8 @@ QUERIES: tuple[q.Query, ...] = (
     GetAutopilot(),
     GetUsage(),
     groups.ListGroups(),
+    two_phase.ListIntents(),
+    q.ReadPart(STEPS[0]),
     *(q.ReadTransaction(steps) for steps in (*STEPS, *BY_ID)),
 )
 TOTALS = {keyspace.GetHistory}

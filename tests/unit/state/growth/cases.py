@@ -12,7 +12,7 @@ import msgspec
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import acl as a
 from coordd.messages import acl_query as aq
-from coordd.messages import archive, client, datacenter, groups, lock, mirror
+from coordd.messages import archive, client, datacenter, groups, lock, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
@@ -75,6 +75,29 @@ def _first_page(machine: Machine) -> mirror.CopyKeys:
     start, end = mirror.CopiedTo(stamp=machine.applied, upto="keys/7/"), mirror.CopiedTo("x:0", 71, 0, 8, "", True)
     part = mirror.CopyPart(start, end, 0, "x", (mirror.CopiedKey("keys/7/new", b""),), page=True, anew=True)
     return mirror.CopyKeys("keys/7/", "dc2", part)
+
+
+def _own_prefix(machine: Machine) -> mirror.CopyKeys:
+    start, end = mirror.CopiedTo(stamp=machine.applied, upto="own/"), mirror.CopiedTo("x:0", 71, 0, 8, "", True)
+    part = mirror.CopyPart(start, end, 1, machine._rows.cluster_id(), (), page=True, anew=True)
+    return mirror.CopyKeys("own/", "root", part)
+
+
+def _decision(machine: Machine) -> c.DecideTransaction:
+    steps = (c.Step(change=c.KvPut("keys/7/new", b"")),)
+    return c.DecideTransaction(
+        "t", machine.applied_term, machine.two_phase.shard_map_index, (("group", 1),), steps, (0,)
+    )
+
+
+_AS_GROUP = (
+    groups.RemoveGroup("group"),
+    groups.BelongTo("root", "c0", SERVERS, "dc1", "secret"),
+    mirror.FollowKeys("own/", "root", deletions=True),
+    _own_prefix,
+)
+_PREPARE = c.PrepareTransaction("t", (c.Step(change=c.KvPut("own/a", b"")),))
+_PAUSE = two_phase.PauseCommits("backup", 1000)
 
 
 def _created(table: str, key: str) -> Callable[[Machine], tuple[tuple[str, int], ...]]:
@@ -177,6 +200,8 @@ QUERIES: list[q.Query | Case] = [
     Case(mirror.ListCopies(), after=(_FOLLOW,)),
     Case(mirror.ListAside("keys/7/"), after=(_FOLLOW, _first_page)),
     groups.ListGroups(),
+    two_phase.ListIntents(),
+    Case(q.ReadPart((c.Step(look=c.Look("key", "own/a", optional=True)),)), after=_AS_GROUP),
     Case(ListTimeline(limit=5), _TIMELINE),
     Case(ListTimeline(service="service-7", limit=5), _TIMELINE),
     Case(ListTimeline(node="node-7", limit=5), _TIMELINE),
@@ -266,6 +291,12 @@ COMMANDS: list[c.Command | Case] = [
     groups.AddGroup("new", "dc1", "the secret of the new group", "a"),
     groups.RemoveGroup("group"),
     _MOVE,
+    Case(_PREPARE, after=_AS_GROUP),
+    Case(lambda machine: two_phase.ResolveIntent("t", machine.applied), after=(*_AS_GROUP, _PREPARE)),
+    Case(_decision),
+    Case(two_phase.ForgetCommits("group", ("t",)), after=(_decision,)),
+    _PAUSE,
+    Case(two_phase.ResumeCommits("backup"), after=(_PAUSE,)),
     Case(groups.EndMove("keys/7/plain"), after=(_MOVE,)),
     Case(groups.BelongTo("root", "c0", SERVERS, "dc1", "secret"), after=(groups.RemoveGroup("group"),)),
 ]

@@ -1,0 +1,212 @@
+"""The coordinator of two-phase commit: admits requests that span Raft groups, and starts them.
+
+It runs on the root cluster's leader, which has authorized each request as a whole. Clients take no
+part in the protocol, so they can't keep keys locked, and their failure leaves nothing behind.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import BusyError, InternalError, NotLeaderError, RequestError, TimedOutError
+from coordd.messages.client import ReadResult, ReplyBody, Written
+from coordd.messages.command import Command, DecideTransaction, KvDelete, KvPut, Transaction
+from coordd.messages.footprint import of_steps
+from coordd.messages.query import Query, ReadTransaction, Transacted
+from coordd.messages.shard_map import may_span
+from coordd.quotas import Caller
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Deps
+from coordd.server.gateway import GatewayProcess
+from coordd.server.leader.duties import LeaderDuties
+from coordd.server.requests.reads import Reads
+from coordd.server.requests.two_phase.commit import Commit, Propose, Run
+from coordd.server.requests.two_phase.participants import Participants
+from coordd.server.requests.two_phase.queue import ConflictQueue, Ticket
+from coordd.server.requests.two_phase.snapshot_read import SnapshotRead
+from coordd.server.requests.two_phase.split import as_transaction, split
+from coordd.server.requests.two_phase.sweep import Sweep
+from coordd.server.rpc.quotas import RequestQuota, caller_of
+from coordd.server.rpc.replies import Waiter, error_body
+from coordd.state.access.scopes import narrowed
+from coordd.state.keys import transactions
+from coordd.state.queries import is_restricted
+
+MAX_ADMITTED = 512
+_READ_TURN_SECONDS = 0.25
+"""How long a read keeps later transactions waiting. A slower read goes on without that advantage."""
+
+
+class _Admitted(NamedTuple):
+    waiter: Waiter
+    caller: Caller
+
+
+class Coordinator:
+    def __init__(
+        self,
+        node: Node,
+        deps: Deps,
+        reads: Reads,
+        duties: LeaderDuties,
+        gateway: GatewayProcess,
+        propose: Callable[[Command, Waiter, float], None],
+        wake: Callable[[], None],
+    ) -> None:
+        """`propose` proposes a command on the leader's own behalf. `wake` makes the loop call `turn`."""
+        self._node = node
+        self._answers = deps.answers
+        self._clock = deps.clock
+        self._wall = deps.wall
+        self._reads = reads
+        self._duties = duties
+        self._wake = wake
+        self._participants = Participants(gateway, deps.clock, self._guarded)
+        self._quota = RequestQuota(MAX_ADMITTED, "transactions across groups")
+        self._queue = ConflictQueue()
+        self.admitted: dict[Ticket, _Admitted] = {}
+        self._undecided: set[str] = set()
+        self._sweep = Sweep(node, self._participants, reads, propose, deps.clock, self._undecided)
+
+    def spans(self, item: Command | Query) -> bool:
+        """Return whether a request needs this coordinator."""
+        return self._is_enabled and may_span(item) and self._node.machine.two_phase.shard_map.refusal(item) is not None
+
+    @property
+    def _is_enabled(self) -> bool:
+        machine = self._node.machine
+        return machine.has_groups and machine.feature_level >= DecideTransaction.introduced
+
+    def write(
+        self, command: Transaction | KvPut | KvDelete, waiter: Waiter, propose: Propose, replay: Callable[[], bool]
+    ) -> None:
+        """Commit an authorized write that `spans` groups. If the write is a duplicate, `replay`
+        answers it and returns True. Raises: RequestError."""
+        transaction = command if isinstance(command, Transaction) else as_transaction(command)
+
+        def start(run: Run) -> None:
+            if replay():
+                run.finish()
+            else:
+                Commit(run, propose, self._undecided, single_write=transaction is not command).prepare()
+
+        self._admit(command, transaction, waiter, start, locks=True)
+
+    def read(self, query: ReadTransaction, waiter: Waiter, authorizer: Authorizer) -> ReadResult | None:
+        """Run a read-only transaction that `spans` groups. Return None if the reply follows later.
+        Raises: RequestError."""
+        machine = self._node.machine
+        transactions.check_read_only(query.steps)
+        transaction = machine.known_ids(narrowed(query.steps, authorizer))
+        assert isinstance(transaction, Transaction)
+        filtered = is_restricted(query, authorizer)
+        if denied := machine.two_phase.denied_reads(transaction.steps, authorizer):
+            return ReadResult(max(1, machine.applied), Transacted(0, denied), filtered=filtered)
+
+        def start(run: Run) -> None:
+            SnapshotRead(run, authorizer, partial(self._after_read_index, waiter), filtered=filtered).read_groups()
+
+        self._admit(query, transaction, waiter, start, locks=False)
+        return None
+
+    def _after_read_index(
+        self, waiter: Waiter, then: Callable[[float], None], failed: Callable[[ReplyBody], None]
+    ) -> None:
+        def confirmed(now: float) -> None:
+            if not self._node.ready:
+                raise NotLeaderError("this server does not lead")
+            if self._is_paused():  # a restore may have reached only some of the groups
+                raise BusyError("a backup or restore has paused transactions across groups: try again")
+            then(now)
+
+        if self._reads.is_current():
+            confirmed(self._clock())
+        else:
+            self._reads.after_read_index(waiter._replace(then=failed), confirmed)
+
+    def _admit(
+        self,
+        request: Command | Query,
+        transaction: Transaction,
+        waiter: Waiter,
+        start: Callable[[Run], None],
+        *,
+        locks: bool,
+    ) -> None:
+        state = self._node.machine.two_phase
+        plan = split(transaction, state.shard_map)
+        for part in (plan.root, *plan.groups.values()):
+            transactions.check_length(part.steps)
+        standing = self._reads.authority.standing(waiter.token)
+        caller = caller_of(waiter, waiter.token, standing)
+        self._quota.admit(caller, waiter.size, trusted=standing == "management")
+        ticket = Ticket(of_steps(plan.group_steps), tuple(plan.groups) if locks else (), lambda: start(run))
+        run = Run(
+            self._node,
+            self._participants,
+            self._clock,
+            plan,
+            state.shard_map_index,
+            waiter.deadline,
+            state.shard_map.refusal(request) or InternalError(),
+            partial(self._answer, waiter),
+            partial(self._finish, ticket),
+        )
+        self.admitted[ticket] = _Admitted(waiter, caller)
+        self._queue.add(ticket)
+        self._wake()
+
+    def _answer(self, waiter: Waiter, reply: ReplyBody) -> None:
+        if waiter.authorizer is not None and isinstance(reply, Written) and isinstance(reply.result, Transacted):
+            reply = Written(transactions.visible(reply.result, waiter.authorizer))
+        self._answers.answer(waiter, reply)
+
+    def _finish(self, ticket: Ticket) -> None:
+        self._queue.remove(ticket)
+        waiter, caller = self.admitted.pop(ticket)
+        self._quota.finish(caller, waiter.size)
+        self._wake()
+
+    def _fail(self, ticket: Ticket, error: RequestError) -> None:
+        self._answers.answer(self.admitted[ticket].waiter, error_body(error))
+        self._finish(ticket)
+
+    def _guarded(self, step: Callable[[], None]) -> None:
+        self._wake()
+        try:
+            step()
+        except Exception as error:
+            self._node.to_request_error(error)
+
+    def _is_paused(self) -> bool:
+        """Return whether a backup or restore is in progress. Only for a ready leader."""
+        until = self._node.machine.two_phase.paused_until
+        return until > 0 and until > self._duties.state_time(self._clock(), self._wall())
+
+    def turn(self, now: float) -> None:
+        """Start the requests that no earlier one conflicts with."""
+        if not self._node.ready:
+            for ticket in self._queue:
+                if ticket.started_at is None:
+                    self._fail(ticket, NotLeaderError("this server does not lead"))
+            return
+        if self._is_paused():
+            return
+        while (next_ticket := self._queue.take_next(now)) is not None:
+            try:
+                next_ticket.start()
+            except RequestError as error:
+                self._fail(next_ticket, error)
+
+    def tick(self, now: float) -> None:
+        """Time out waiting requests, and sweep the groups."""
+        for ticket in self._queue:
+            if ticket.started_at is None:
+                if self.admitted[ticket].waiter.deadline <= now:
+                    text = "the deadline passed while the transaction waited for a backup or for conflicting ones"
+                    self._fail(ticket, TimedOutError(text))
+            elif not ticket.groups and now - ticket.started_at >= _READ_TURN_SECONDS:
+                self._queue.remove(ticket)
+        if self._node.ready and (self._is_enabled or self._node.machine.two_phase.has_commits):
+            self._sweep.tick(now)

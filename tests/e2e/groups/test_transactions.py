@@ -1,0 +1,206 @@
+"""Transactions and fenced writes across Raft groups, with real servers and ACLs enabled."""
+
+import json
+import tomllib
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordd.client import Client, request_types
+from coordd.client import transactions as txn
+from coordd.errors import ConflictError, DeniedError
+from coordd.messages import command as c
+from coordd.messages.groups import Groups, ListGroups
+from coordd.messages.query import Keys, KvGet, KvPairs, ReadPart, ReadTransaction, Transacted
+from coordd.messages.two_phase import ListIntents, PauseCommits, ResolveIntent, ResumeCommits
+from coordd.testing import Cluster
+from tests.e2e.cluster import PATIENCE
+from tests.e2e.groups import bank
+
+RULES = {"key_prefix": {"": "read", "a/mine": "write", "b/mine": "write", "b/secret": "deny"}}
+
+
+class World:
+    """One server with the groups a and b, and an agent."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.cluster = stack.enter_context(Cluster(1))
+        self.agent = stack.enter_context(self.cluster.agent())
+        self.admin = ""
+        self.admin = json.loads(self.run("acl", "bootstrap", "-o", "json"))["secret"]
+        self.run("acl", "policy", "put", "app", json.dumps(RULES))
+        self.app = json.loads(self.run("acl", "token", "create", "--policy", "app", "-o", "json"))["secret"]
+        for group in "ab":
+            self.run("group", "add", group, "--prefix", f"{group}/")
+        self.client = stack.enter_context(self.cluster.client(token=self.admin, timeout=PATIENCE))
+
+    def run(self, *arguments: str | Path) -> str:
+        output = bank.coordctl(self.cluster, self.admin, *arguments)
+        assert output is not None
+        return output
+
+    def value(self, key: str) -> bytes | None:
+        pair = self.client.kv_get(key)
+        return None if pair is None else pair.value
+
+    def in_group(self, name: str, token: str) -> Client:
+        groups = self.client.read(ListGroups()).value
+        assert isinstance(groups, Groups)
+        (group,) = (group for group in groups.groups if group.name == name)
+        return Client(
+            [f"{server.address}@{server.public_key}" for server in group.servers], token=token, timeout=PATIENCE
+        )
+
+    def secret(self, name: str) -> str:
+        """Return the secret that a group shares with the root cluster, from its server's settings."""
+        (config,) = self.cluster.servers[0].data.glob(f"groups/{name}-*/server.toml")
+        return str(tomllib.loads(config.read_text())["first_cluster"]["token"])
+
+    def consul(self, *operations: dict[str, Any]) -> tuple[int, Any]:
+        body = json.dumps([{"KV": operation} for operation in operations]).encode()
+        url = f"http://{self.agent.host}:{self.agent.http_port}/v1/txn"
+        request = urllib.request.Request(url, body, {"X-Consul-Token": self.admin}, method="PUT")
+        try:
+            with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+                return response.status, json.load(response)
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code, json.load(error)
+
+
+@pytest.fixture(scope="module")
+def world() -> Iterator[World]:
+    with ExitStack() as stack:
+        yield World(stack)
+
+
+def transacted(client: Client, *steps: c.Step) -> Transacted:
+    """Run an idempotent transaction, and repeat it if a slow reply has lost its results."""
+    results = (client.transact(steps) for _ in range(5))
+    return next(result for result in results if isinstance(result, Transacted))
+
+
+def test_all_steps_take_effect_or_none(world: World) -> None:
+    keys = ("a/all", "b/all", "all")
+    world.run("txn", *(f"put {key} 1" for key in keys))
+    for condition in keys:
+        result = transacted(world.client, *(txn.put(key, "2") for key in keys), txn.if_key(condition, exists=False))
+        assert [(error.step, error.code) for error in result.errors] == [(3, "conflict")]
+    assert [world.value(key) for key in keys] == [b"1"] * 3
+
+
+def test_consul_results_have_indexes_for_compare_and_swap(world: World) -> None:
+    keys = ("b/consul", "consul", "a/consul")
+    status, body = world.consul(*({"Verb": "set", "Key": key, "Value": "MQ=="} for key in keys))
+    assert (status, [row["KV"]["Key"] for row in body["Results"]]) == (200, [*keys])
+    swaps = [
+        {"Verb": "cas", "Key": row["KV"]["Key"], "Value": "Mg==", "Index": row["KV"]["ModifyIndex"]}
+        for row in body["Results"]
+    ]
+    assert world.consul(*swaps)[0] == 200
+    status, body = world.consul(*swaps)
+    assert (status, [error["OpIndex"] for error in body["Errors"]]) == (409, [0, 1, 2])
+    status, body = world.consul(*({"Verb": "get", "Key": key} for key in keys))
+    assert (status, [row["KV"]["Value"] for row in body["Results"]]) == (200, ["Mg=="] * 3)
+    assert world.consul({"Verb": "delete-tree", "Key": ""})[0] == 200
+    status, body = world.consul({"Verb": "get-tree", "Key": "a"})
+    assert (status, body["Results"]) == (200, [])
+
+
+def test_fenced_writes(world: World) -> None:
+    client = world.client
+    with client.lock("fence") as lock:
+        fence = lock.fence
+        done = client.kv_put("a/fenced", "1", fence=fence)
+        assert not client.kv_put("a/fenced", "2", cas=0, fence=fence).ok
+        client.kv_put("b/fenced", "1", fence=fence)
+        client.kv_delete("b/fenced", fence=fence)
+    with world.cluster.client(token=world.admin, timeout=PATIENCE) as late:
+        with pytest.raises(ConflictError, match="is not held"):
+            late.kv_put("a/fenced", "3", fence=fence)
+        assert transacted(late, txn.delete("a/fenced", fence=fence)).errors
+    assert (done.ok, world.value("a/fenced"), world.value("b/fenced")) == (True, b"1", None)
+
+
+def test_sessions_still_cannot_hold_keys_in_a_group(world: World) -> None:
+    with pytest.raises(ConflictError, match="no session can hold"):
+        world.client.transact((c.Step(change=c.KvPut("a/held", b"", acquire="session")),))
+
+
+def test_permissions_cover_every_part(world: World) -> None:
+    transacted(world.client, txn.put("a/open", "1"), txn.put("b/secret", "1"))
+    looks = (txn.get("a/open"), c.Step(look=c.Look("key", "b/s", prefix=True)))
+    with world.cluster.client(token=world.app, timeout=PATIENCE) as app:
+        denied = transacted(app, txn.put("a/mine", "1"), txn.put("b/other", "1"))
+        assert ([(error.step, error.code) for error in denied.errors], world.value("a/mine")) == ([(1, "denied")], None)
+        for result in (transacted(app, txn.put("b/mine", "1"), *looks), app.read(ReadTransaction(looks)).value):
+            assert isinstance(result, Transacted)
+            assert [pair.key for _, pair in result.keys] == ["a/open"]
+        probe = app.read(ReadTransaction((txn.get("a/open"), txn.if_key("b/secret", exists=True)))).value
+        assert isinstance(probe, Transacted)
+        assert [error.code for error in probe.errors] == ["denied"]
+        with pytest.raises(DeniedError):
+            app.write(PauseCommits("mine", 1000))
+
+
+def test_not_even_a_management_token_takes_part_in_the_protocol(world: World) -> None:
+    with world.in_group("a", world.admin) as group:
+        for command in (c.PrepareTransaction("t", (txn.put("a/x", ""),)), ResolveIntent("t", 1)):
+            with pytest.raises(DeniedError):
+                group.write(command)
+        for query in (ListIntents(), ReadPart((txn.get("a/x"),))):
+            with pytest.raises(DeniedError):
+                group.read(query)
+    with pytest.raises(DeniedError):
+        world.client.write(c.DecideTransaction("t", 1, 1, (("a", 1),)))
+
+
+def test_orphaned_intent_is_aborted_and_only_stale_reads_pass_it(world: World) -> None:
+    world.client.kv_put("a/orphan", "old")
+    prepare = c.PrepareTransaction("orphan", (txn.put("a/orphan", "new"),))
+    with world.in_group("a", world.secret("a")) as coordinator, world.in_group("a", world.admin) as group:
+        coordinator.request(request_types.write_body(prepare))  # as a leader that dies after preparing
+        stale = group.read(KvGet("a/orphan"), consistency="stale").value
+        assert isinstance(stale, KvPairs)
+        assert stale.pairs[0].value == b"old"
+        assert world.value("a/orphan") == b"old"
+        assert coordinator.read(ListIntents()).value == Keys(())
+        coordinator.request(request_types.write_body(prepare))
+        assert world.client.kv_put("a/orphan", "later").ok
+        assert coordinator.read(ListIntents()).value == Keys(())
+    assert world.value("a/orphan") == b"later"
+
+
+def test_pause_holds_back_only_what_spans_groups(world: World) -> None:
+    world.client.write(PauseCommits("backup", 60_000))
+    with ThreadPoolExecutor(1) as pool:
+        held = pool.submit(world.client.transact, (txn.put("a/paused", "1"), txn.put("b/paused", "1")))
+        transacted(world.client, txn.put("a/paused", "0"), txn.put("a/local", "0"))
+        assert (world.value("a/paused"), held.done()) == (b"0", False)
+        assert world.client.write(ResumeCommits("backup")).ok
+        held.result()
+    assert [world.value(key) for key in ("a/paused", "b/paused")] == [b"1", b"1"]
+
+
+def test_conflicting_transactions_all_commit_in_one_order(world: World) -> None:
+    def write(number: int) -> None:
+        keys = ("a/hot", "b/hot") if number % 2 else ("b/hot", "a/hot")
+        world.client.transact(tuple(txn.put(key, str(number)) for key in keys))
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(write, range(24)))
+    first, second = (world.client.kv_get(key) for key in ("a/hot", "b/hot"))
+    assert first is not None
+    assert second is not None
+    assert (first.value, first.version, second.version) == (second.value, 24, 24)
+
+
+def test_transfers_keep_their_sum_under_faults(tmp_path: Path) -> None:
+    counts = bank.run(rounds=1, seed=0, directory=tmp_path)
+    assert min(counts[outcome] for outcome in ("transferred", "audited", "fenced")) > 0
