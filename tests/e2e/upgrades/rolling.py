@@ -1,0 +1,161 @@
+"""Upgrade three servers one by one under load: `python -m tests.e2e.upgrades.rolling --old d2d2f475`.
+
+An old and a new agent run throughout, so both meet old and new leaders and followers. Several writers
+use each agent's Consul API, etcd API and local socket at once, so that requests travel in batches
+where both sides support that. Each writer has its own key, and checks after every acknowledged put
+that the other agent shows its value, and a version that counts each put exactly once.
+"""
+
+import argparse
+import base64
+import json
+import tempfile
+import threading
+import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from coordd.client import Client
+from coordd.errors import RequestError
+from coordd.messages.levels import SUPPORTED
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.matrix.__main__ import unpacked
+from tests.e2e.members.test_servers import lead
+from tests.support.ports import own_ports
+
+WRITERS_PER_API = 3
+PUTS_PER_STAGE = 10
+_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def _http(method: str, url: str, body: bytes) -> Any:
+    with _opener.open(urllib.request.Request(url, body, method=method), timeout=PATIENCE) as response:
+        return json.load(response)
+
+
+def _base64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+class Agent:
+    """An agent of one version, with a way to put a key through each of its APIs."""
+
+    def __init__(self, stack: ExitStack, cluster: ServerCluster, name: str, source: str = "") -> None:
+        self.name, self._etcd = name, f"127.0.0.1:{own_ports(1)[0]}"
+        self._process = process = AgentProcess(cluster, name)
+        process.configure(f'[etcd]\naddress = "{self._etcd}"')
+        process.wrapper = ["env", f"PYTHONPATH={source}"] if source else ["env"]
+        process.start()
+        stack.callback(process.kill)
+        self._client = stack.enter_context(Client(agent=str(process.socket), timeout=PATIENCE))
+        self.apis: dict[str, Callable[[str, str], object]] = {
+            "consul": lambda key, value: _http("PUT", f"{process.http}/v1/kv/{key}", value.encode()),
+            "etcd": lambda key, value: self._call("put", key=_base64(key), value=_base64(value)),
+            "native": self._client.kv_put,
+        }
+
+    def get(self, key: str) -> tuple[str, int]:
+        """Return a key's value and version, by a linearizable read."""
+        (pair,) = self._call("range", key=_base64(key))["kvs"]
+        return base64.b64decode(pair["value"]).decode(), int(pair["version"])
+
+    def _call(self, method: str, **request: str) -> Any:
+        return _http("POST", f"http://{self._etcd}/v3/kv/{method}", json.dumps(request).encode())
+
+
+class Writer:
+    def __init__(self, key: str, put: Callable[[str, str], object], reader: Agent) -> None:
+        self.key, self._put, self._reader = key, put, reader
+        self.acknowledged = self.failed = self.verified = 0
+
+    def run(self, stop: threading.Event) -> None:
+        while not stop.is_set():
+            value = str(self.acknowledged + self.failed)
+            try:
+                self._put(self.key, value)
+            except (OSError, RequestError):
+                self.failed += 1
+                continue
+            self.acknowledged += 1
+            with suppress(OSError):
+                self._verify(value)
+
+    def _verify(self, written: str) -> None:
+        value, version = self._reader.get(self.key)
+        assert value == written or self.failed, f"{self.key} is {value} after {written} was acknowledged"
+        assert 0 <= version - self.acknowledged <= self.failed, f"{self.key}: version {version} after {written}"
+        self.verified += 1
+
+
+@contextmanager
+def _load(agents: tuple[Agent, Agent]) -> Iterator[Callable[[str], None]]:
+    """Run the writers. Yield a function that waits until each of them has made progress."""
+    writers = [
+        Writer(f"{agent.name}/{api}/{number}", put, other)
+        for agent, other in (agents, agents[::-1])
+        for api, put in agent.apis.items()
+        for number in range(WRITERS_PER_API)
+    ]
+    stop = threading.Event()
+
+    def has_reached(writer: Writer, run: Future[None], goal: int) -> bool:
+        if run.done():
+            run.result()
+        return writer.verified >= goal
+
+    def progress(stage: str) -> None:
+        for writer, run, goal in zip(writers, runs, [each.verified + PUTS_PER_STAGE for each in writers], strict=True):
+            wait_for(partial(has_reached, writer, run, goal), f"puts of {writer.key} with {stage}")
+        verified, failed = sum(each.verified for each in writers), sum(each.failed for each in writers)
+        print(f"{stage}: {verified} puts verified so far, {failed} failed", flush=True)
+
+    with ThreadPoolExecutor(len(writers)) as pool:
+        runs = [pool.submit(writer.run, stop) for writer in writers]
+        try:
+            yield progress
+        finally:
+            stop.set()
+    for run in runs:
+        run.result()
+
+
+def upgrade_under_load(directory: Path, old_source: str) -> None:
+    with ExitStack() as stack:
+        cluster = stack.enter_context(ServerCluster(directory))
+        for server in cluster.servers:
+            server.environment["PYTHONPATH"] = old_source
+        cluster.bootstrap()
+        agents = Agent(stack, cluster, "old", old_source), Agent(stack, cluster, "new")
+        with _load(agents) as progress:
+            old = wait_for(partial(cluster.info, cluster.leader()), "the leader's metrics")
+            progress(f"old servers that support level {old['feature_level_supported']}")
+            for server in cluster.servers:
+                lead(cluster, server)
+                progress(f"old leader {server.name}")
+                assert server.stop() == 0
+                server.environment.clear()
+                server.start()
+                wait_for(partial(cluster.info, server), f"{server.name} to start")
+                lead(cluster, server)
+                progress(f"new leader {server.name}")
+            wait_for(lambda: (cluster.info(server) or {}).get("feature_level") == SUPPORTED, "the new feature level")
+            progress(f"feature level {SUPPORTED}")
+        metrics = cluster.converged()
+        assert len({each["state_digest"] for each in metrics}) == 1, "the servers' states differ"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.e2e.upgrades.rolling", description=__doc__)
+    parser.add_argument("--old", required=True, metavar="REVISION", help="the version to upgrade from")
+    revision = parser.parse_args().old
+    with tempfile.TemporaryDirectory() as source, tempfile.TemporaryDirectory() as directory:
+        upgrade_under_load(Path(directory), unpacked(revision, Path(source)))
+
+
+if __name__ == "__main__":
+    main()
