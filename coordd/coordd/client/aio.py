@@ -28,6 +28,7 @@ from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.client import Body, Keepalive, Read, ReplyBody, View, Write
 from coordd.messages.query import Query
+from coordd.messages.stream import Delta
 from coordd.transport.clients import Connection, Context, close_context, open_context
 from coordd.transport.security import generate
 
@@ -162,6 +163,8 @@ class AsyncClient(AsyncRequests):
             for subscription in subscriptions:
                 if isinstance(subscription.context, asyncio.Queue):
                     subscription.context.put_nowait(TransportError("this client was closed"))
+                else:
+                    self._end(subscription.context, TransportError("this client was closed"))
         if self._links is not None and self._context is not None and self._if_forgotten is not None:
             self._if_forgotten.detach()
             self._links.close()
@@ -258,6 +261,25 @@ class AsyncClient(AsyncRequests):
             if not self._closed:
                 self._turn_soon()
 
+    def listen(
+        self, query: Query, then: Callable[[Delta | View | CoorddError], None], *, token: str
+    ) -> Callable[[], None]:
+        """Subscribe to a query's deltas at the leader, and return a function that unsubscribes.
+
+        `then` gets each delta, before the replies that arrive with it, or the error that ends the
+        subscription. A server without deltas sends views. Raises: BusyError, TransportError.
+        """
+        self._begin()
+        subscription = self._core.subscribe(query, settings.clock(), token=token, context=then, raw=True)
+        self._turn_soon()
+
+        def unsubscribe() -> None:
+            subscription.context = None
+            self._core.unsubscribe(subscription, settings.clock())
+            self._turn_soon()
+
+        return unsubscribe
+
     # --- on the loop -------------------------------------------------------------------------------------------------
 
     def _begin(self) -> asyncio.AbstractEventLoop:
@@ -312,11 +334,16 @@ class AsyncClient(AsyncRequests):
             return
         woken, self._woken = self._woken, []
         more = self._links.turn(settings.clock(), woken)
-        for call, result in self._core.take_completed():
-            self._end(call.context, result)
-        for subscription, view in self._core.take_views():
+        for subscription, view in self._core.take_views():  # first: a write's changes precede its reply
             if isinstance(subscription.context, asyncio.Queue):
                 subscription.context.put_nowait(view)
+            elif subscription.context is not None:
+                self._end(subscription.context, view)
+                if not isinstance(view, CoorddError):
+                    self._core.taken(subscription, settings.clock())
+                    more = more or self._core.first.has_unsent or bool(self._core.groups)
+        for call, result in self._core.take_completed():
+            self._end(call.context, result)
         self._report_servers()
         if more:
             self._turn_soon()

@@ -163,6 +163,7 @@ class ClientCore:
         self._doubt = Doubt()
         self._heard_at: dict[str, float] = {}
         """When each connected server last sent a frame."""
+        self._followed_leader = ""
         self._probing: set[str] = set()
         self._probe_at = math.inf
         self._probe_idle = _PROBE_IDLE_SECONDS
@@ -365,6 +366,8 @@ class ClientCore:
             for end in unsent:
                 self._end(end, now)
         if self.servers.up:
+            if self.servers.leader != self._followed_leader:
+                self._follow_leader(now)
             if self._exchange.list_wanted and not self.servers.agent:
                 self._exchange.list_wanted = False
                 self._list_at = min(self._list_at, max(now, self._listed_at + _LIST_HURRY_SECONDS))
@@ -563,6 +566,7 @@ class ClientCore:
     def _keep_alive(self, now: float) -> None:
         """Renew the registration at the leader, and the subscriptions at each server that has some."""
         self._keepalive_at = now + min(_KEEPALIVE_SECONDS * self.fleet.slowdown, _MAX_KEEPALIVE_SECONDS)
+        self._followed_leader = ""  # subscriptions may have left a leader that was only slow
         servers = {each.server for each in self._subscriptions.placed()}
         if client := self._numbering.client:
             # If the registration has expired, the next write finds out.
@@ -633,7 +637,7 @@ class ClientCore:
     # --- subscriptions -----------------------------------------------------------------------------------------------
 
     def _place(self, subscription: Subscription, now: float, avoid: str = "") -> None:
-        server = self.servers.choose(now, leading=False, avoid=avoid)
+        server = self.servers.choose(now, leading=subscription.at_leader, avoid=avoid)
         if server is None:
             self._subscriptions.unplace(subscription, now + _MIN_SUBSCRIBE_BACKOFF if self.servers.up else 0.0)
             return
@@ -650,9 +654,18 @@ class ClientCore:
         if self.fleet.should_leave(local_agents, len(self.servers.up)):
             self.servers.switch(now)
         for subscription in self._subscriptions.placed():
-            if subscription.server != self.servers.preferred:
+            if subscription.server != self.servers.preferred and not subscription.at_leader:
                 self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
                 self._place(subscription, now)
+
+    def _follow_leader(self, now: float) -> None:
+        """Move the subscriptions that belong at the leader, once it is known and connected."""
+        if (leader := self.servers.leader) in self.servers.up:
+            self._followed_leader = leader
+            for subscription in self._subscriptions.placed():
+                if subscription.at_leader and subscription.server != leader:
+                    self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
+                    self._place_at(leader, subscription, now)
 
     def _leave(self, server: str, now: float) -> None:
         for subscription in self._subscriptions.at(server):

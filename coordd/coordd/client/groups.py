@@ -238,9 +238,13 @@ class CoreWithGroups:
 
     # --- subscriptions -----------------------------------------------------------------------------------------------
 
-    def subscribe(self, query: Query, now: float, *, token: str | None = None, context: object = None) -> Subscription:
-        """Subscribe as `ClientCore.follow` does. Raises: BusyError if there are too many."""
+    def subscribe(
+        self, query: Query, now: float, *, token: str | None = None, context: object = None, raw: bool = False
+    ) -> Subscription:
+        """Subscribe as `ClientCore.follow` does; with `raw`, to the leader's deltas. Raises:
+        BusyError if there are too many."""
         subscription = self.first.new_subscription(query, token, context)
+        subscription.raw = subscription.at_leader = raw
         if self._homes.groups and not self.first.servers.agent:
             self._settle_in(subscription, now)
         else:

@@ -68,6 +68,8 @@ class Subscription:
     """Whether to ask for deltas where the query has them. Set it before the subscription starts."""
     raw: bool = False
     """Whether to ask for deltas of any query, and deliver each `Delta` in place of a `View`."""
+    at_leader: bool = False
+    """Whether to subscribe at the leader, which sends a write's changes before its reply."""
     sequence: int = 0
     """Number of the last delta from this server."""
     checkpoint: Checkpoint | None = None
