@@ -53,6 +53,7 @@ from coordd_agent.httpserver.server import bind as bind_http
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.info import Metrics
 from coordd_agent.internal_errors import log_exceptions
+from coordd_agent.keys.replicas import Replicas
 from coordd_agent.log_monitor import RecentLog
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.control import Control
@@ -210,8 +211,9 @@ class Agent:
         self._audit = (
             Audit(file.write, self._authorizers.of, lambda: self._tokens.default, reads=reads) if file else None
         )
+        self._replicas = Replicas(self._client)
         self._requests = Requests(
-            self._client, self._subscriptions, self._authorizers, self._local_requests, self._spawn
+            self._client, self._subscriptions, self._authorizers, self._local_requests, self._spawn, self._replicas
         )
         self._datacenters = Datacenters(self._settings.dns.datacenter, self._client, self._spawn)
         self._metrics = Metrics(
@@ -225,6 +227,7 @@ class Agent:
             cache=self._cache,
             resolver=self._resolver,
             requests=self._requests,
+            replicas=self._replicas,
             subscriptions=self._subscriptions,
         )
         if self._etcd_socket is not None:
@@ -440,6 +443,7 @@ class Agent:
         api = Api(
             self._settings,
             self._requests,
+            self._replicas,
             self._authorizers,
             self._tokens,
             self._client,

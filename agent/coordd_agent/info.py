@@ -20,6 +20,7 @@ from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import REFUSALS
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.services.registry import Registry
@@ -43,6 +44,7 @@ class Metrics:
     resolver: Resolver
     requests: Requests
     subscriptions: Subscriptions
+    replicas: Replicas
     dns_servers: list[DnsServer] = field(default_factory=list)
     http_servers: list[Sized] = field(default_factory=list)
     certificates: Certificates | None = None
@@ -81,6 +83,9 @@ class Metrics:
             "http_connections": sum(map(len, self.http_servers)),
             "waiting_reads": self.requests.waiting,
             "subscriptions": len(self.subscriptions),
+            "key_feeds": len(self.replicas.feeds),
+            "key_replica_bytes": self.replicas.size,
+            "key_replica_reads": self.replicas.hits,
             "requests_failed": INTERNAL_ERRORS.count,
             **REFUSALS.metrics(),
             "memory_bytes": memory_bytes(),

@@ -11,6 +11,7 @@ from coordd.messages import levels
 from coordd.messages.client import Body, ReadResult, ReplyBody, View
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import Query
+from coordd.messages.stream import Delta
 from coordd.messages.versioned_fields import without_dispensable
 from coordd.processes.file_access import exposure
 from coordd.settings.config import split_seed
@@ -51,6 +52,18 @@ class ClusterClient(Protocol):
     async def keepalive(self, timeout: float) -> None: ...  # noqa: ASYNC109
 
     def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]: ...
+
+
+class StreamClient(Protocol):
+    """The calls of `AsyncClient` that need no task."""
+
+    def post(
+        self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float
+    ) -> None: ...
+
+    def listen(
+        self, query: Query, then: Callable[[Delta | View | CoorddError], None], *, token: str
+    ) -> Callable[[], None]: ...
 
 
 def first_servers(settings: AgentSettings) -> dict[str, str]:

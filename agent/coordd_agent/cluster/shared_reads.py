@@ -3,6 +3,7 @@
 A read that is sent after a request arrived is a correct response to it at any consistency level,
 because it reflects every earlier acknowledged write. So while a read is in flight, later callers
 share the next one. If 100 clients query the same service at once, the servers get only a few reads.
+Linearizable reads of keys are answered from a replica if there is one (`keys/replicas.py`).
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from coordd.messages.query import Query
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
+from coordd_agent.keys.replicas import Replicas
 
 COALESCE_WAIT_S = 0.001
 """How long a read waits for the previous one before it is sent anyway. On a busy machine, most of
@@ -31,6 +33,8 @@ MAX_WOKEN = 256
 connection's requests in order, so these reads would block all others."""
 
 _MIN_S = 0.001
+_MIN_REPLICA_BUDGET_S = 4.0
+"""If a replica's sync fails, enough time must be left to ask the servers."""
 
 
 class _Key(NamedTuple):
@@ -54,7 +58,8 @@ class _SharedRead:
 
 
 class SharedReads:
-    def __init__(self, cluster: ClusterClient) -> None:
+    def __init__(self, cluster: ClusterClient, replicas: Replicas | None = None) -> None:
+        self._replicas = replicas
         self._cluster = cluster
         self._next: dict[_Key, _SharedRead] = {}
         """Reads that are not sent yet."""
@@ -99,7 +104,21 @@ class SharedReads:
         self._sent[read.key] = read
         self._in_flight[read.key] += 1
         self._all += 1
-        self._ask(read)
+        key = read.key
+        if (
+            self._replicas is None
+            or key.consistency != "default"
+            or read.budget_s < _MIN_REPLICA_BUDGET_S
+            or not self._replicas.read(key.query, key.token, partial(self._on_replica_result, read))
+        ):
+            self._ask(read)
+
+    def _on_replica_result(self, read: _SharedRead, result: ReadResult | None) -> None:
+        if result is None:
+            read.budget_s = max(_MIN_S, read.budget_s - (time.monotonic() - read.begun))
+            self._ask(read)
+        else:
+            self._end(read, result)
 
     def _ask(self, read: _SharedRead) -> None:
         """Ask for the result, or for its next page."""

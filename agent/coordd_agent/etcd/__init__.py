@@ -6,7 +6,9 @@
 | `method.py` | defines a method for both gRPC and the gateway: a handler and a table row |
 | `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the services |
 | `passwords.py` | derives token secrets from passwords, and policy names from role names |
-| `pages.py` | shares encoded events between watches at the same position |
+| `event_buffers.py` | keeps the events that the change stream delivers, for watches |
+| `pages.py` | reads events from the history, once for all watches at the same position |
+| `replica_reads.py` | answers ranges from the agent's replicas |
 | `ranges.py`, `chunks.py` | read a large range page by page, and send it with bounded memory |
 | `keys.py` | converts keys, ranges and leases between etcd and coordd |
 | `caller.py` | sends cluster requests with the caller's token and deadline, and builds response headers |

@@ -61,10 +61,12 @@ from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.endpoints import Endpoints
 from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, status_of
+from coordd_agent.etcd.event_buffers import EventBuffers
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
 from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
+from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import LoggedQuota
 from coordd_agent.requests.dispatch import Requests, time_left
 
@@ -77,7 +79,7 @@ LEADER_CACHE_TTL_S = 5.0
 MAX_HELD_BYTES = 256 * 1024 * 1024
 """Memory for incomplete or waiting requests, and for unsent replies, over all connections."""
 _EVENT_LOOP_ITERATIONS = 5
-"""Loop iterations that an event needs from its arrival to the client's connection. Write responses
+"""Loop iterations that an event from the history needs to reach the client. Write responses
 are delayed equally, to preserve the order of the servers and of etcd: events first."""
 
 R = TypeVar("R")
@@ -104,6 +106,7 @@ class Backend:
         audit: Audit | None = None,
         token_of: Callable[[str], str] = lambda user: "",
         progress_s: float = 600.0,
+        replicas: Replicas | None = None,
     ) -> None:
         """Create the backend from the agent's components.
 
@@ -111,7 +114,7 @@ class Backend:
         one. `endpoint` returns this agent's etcd endpoint. `connected` returns whether a server is
         reachable. `token_of` returns the token of a user authenticated by certificate.
         `requests_per_s` and `progress_s` are the settings `http.requests_per_s` and
-        `etcd.progress_s`.
+        `etcd.progress_s`. Without `replicas`, all reads and watches go to the servers.
         """
         self.rates = RateLimiter(requests_per_s, authorizers.is_known_management)
         self.connected = connected
@@ -129,6 +132,8 @@ class Backend:
         """Requests wait for this after the agent's start (`history.py`)."""
         self.prepared.set()
         self.pages = Pages(requests)
+        self.replicas = replicas
+        self.events = EventBuffers(replicas.feeds if replicas is not None else None)
         self.health = Health(requests)
         self.revision: Index = 0
         """The highest revision in any response to this agent."""
@@ -319,6 +324,8 @@ class Caller:
                 effect = "took effect" if result.ok else "found that its comparisons fail"
                 raise OutcomeUnknownError(f"the request {effect}, but what it showed was lost")
             result = KvOutcome(result.index, result.index, inferred)
+        if (delivered := self.cluster.events.delivered) is not None:
+            await delivered
         if self.cluster.pages.awaited:
             for _ in range(_EVENT_LOOP_ITERATIONS):
                 await asyncio.sleep(0)

@@ -2,7 +2,7 @@
 
 The cluster executes each request as one operation (`coordd/messages/keyspace.py`). A large range is
 read in pages (`ranges.py`), and sent in chunks (`chunks.py`) unless it must be sorted or is part of
-a transaction.
+a transaction. Ranges that are read often are answered from a replica (`replica_reads.py`).
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -41,6 +41,7 @@ from coordd_agent.etcd.keys import key_of, key_value, range_of, session_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
+from coordd_agent.etcd.replica_reads import encode_range, find_replica
 from coordd_agent.etcd.responses import encode_body
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
@@ -69,7 +70,12 @@ _ATTRIBUTES: tuple[Literal["version", "create", "modify", "value", "lease"], ...
 _OPERATORS: tuple[Operator, ...] = ("=", ">", "<", "!=")
 
 
-async def _range(caller: Caller, request: Message) -> Message | Chunk:
+async def _range(caller: Caller, request: Message) -> Message | bytes | Chunk:
+    if (replica := find_replica(caller, request)) is not None:
+        if not caller.cluster.is_fresh:
+            await caller.cluster.refresh()
+        if await replica.sync() and (response := encode_range(caller, replica, request)) is not None:
+            return response
     chunk = await _first_chunk(caller, request)
     return chunk.message if chunk.read_next is None else chunk
 

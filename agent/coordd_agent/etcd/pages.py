@@ -1,4 +1,5 @@
-"""Reads key changes for watches. Watches with the same position and token share one read, whose
+"""Reads key changes from the history: for watches that are behind or that the change stream can't
+serve (`event_buffers.py`), and for locks. Watches with the same position and token share one read, whose
 events are encoded only once.
 
 Blocking reads have quotas, but etcd does not limit watches. So a watch that is over the quota polls
@@ -95,7 +96,7 @@ class Pages:
             reply = await self._poll(body, token, budget_s)
         result = expect(reply, ReadResult)
         changes = expect(result.value, KvEvents)
-        return Page(changes, tuple(map(_event, changes.events)), cluster_of(result.index))
+        return Page(changes, tuple(map(encode_event, changes.events)), cluster_of(result.index))
 
     async def _poll(self, body: Read, token: str, budget_s: float) -> ReplyBody:
         """Read without blocking, after all polls that are already scheduled. Raises: CoorddError."""
@@ -126,7 +127,7 @@ class Pages:
         del self._shared[key]
 
 
-def _event(event: KvEvent) -> Event:
+def encode_event(event: KvEvent) -> Event:
     if event.deleted:
         fields = {"type": _DELETE, "kv": {"key": bytes_of(event.pair.key), "mod_revision": event.revision}}
     else:

@@ -1,7 +1,8 @@
 """etcd's Watch service: streams the changes to key ranges in order, from any uncompacted revision.
 
 A watch stores only its position. It reads the changes after that position, sends them, and reads
-again once the client has consumed them. So a slow client delays only its own stream.
+again once the client has consumed them. So a slow client delays only its own stream. Recent changes
+are pushed by the leader (`event_buffers.py`), and older ones come from the history (`pages.py`).
 
 A progress response with the revision R applies to all watches of its stream: clients resume each of
 them at R + 1. So every event up to R must precede the response, and no later event may. Watches
@@ -15,6 +16,7 @@ import math
 import time
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import repeat
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -41,6 +43,7 @@ from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EtcdError
+from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.etcd.keys import ALL, range_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event, Page
@@ -60,8 +63,13 @@ _STATUS_NAMES = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticat
 T = TypeVar("T")
 
 
-async def follow(caller: Caller, query: ListKvEvents, wait_ms: int = WAIT_MS) -> AsyncGenerator[Page]:
-    """Yield every page of changes after the query's position.
+async def follow(
+    caller: Caller,
+    query: ListKvEvents,
+    wait_ms: int = WAIT_MS,
+    next_page: Callable[[Read], Awaitable[Page]] | None = None,
+) -> AsyncGenerator[Page]:
+    """Yield every page of changes after the query's position, by default from the history.
 
     An empty page reports the cluster's revision at least every `wait_ms`. Leader changes and server
     restarts do not stop the iteration. Raises: CompactedError, including when the keys move to
@@ -72,7 +80,7 @@ async def follow(caller: Caller, query: ListKvEvents, wait_ms: int = WAIT_MS) ->
     cluster_id = ""
     while True:
         try:
-            page = await caller.next_page(Read(query, index=index, wait_ms=wait_ms))
+            page = await (next_page or caller.next_page)(Read(query, index=index, wait_ms=wait_ms))
         except (CompactedError, DeniedError):
             raise
         except CoorddError:
@@ -113,8 +121,10 @@ class _Timeline:
 
     def includes(self, result: ReadResult) -> bool:
         """Return whether a page of events comes from this cluster."""
-        page = expect(result.value, KvEvents)
-        return cluster_of(result.index) == self._group and not page.is_of_another(self._cluster_id)
+        return self.is_source(cluster_of(result.index), expect(result.value, KvEvents))
+
+    def is_source(self, group: int, page: KvEvents) -> bool:
+        return group == self._group and not page.is_of_another(self._cluster_id)
 
     @contextlib.contextmanager
     def barrier_at(self, revision: Index) -> Iterator[None]:
@@ -140,9 +150,11 @@ class _Watch:
         query: ListKvEvents,
         timeline: _Timeline,
         compacted: Index,
+        reader: EventReader,
     ) -> None:
         """Watch from the query's position. The watch fails if it meets an event older than
-        `compacted`, the compaction revision when it started."""
+        `compacted`, the compaction revision when it started. It closes `reader` when it ends."""
+        self.reader = reader
         self.watch_id = watch_id
         self.query = query
         self.timeline = timeline
@@ -157,12 +169,14 @@ class _Watch:
         self._advanced = asyncio.Event()
         self.task = stream.start(self._run)
         self.task.add_done_callback(lambda _: self._advanced.set())
+        self.task.add_done_callback(lambda _: reader.close())
 
     async def _run(self) -> None:
         pending: list[Event] = []
         try:
             wait_ms = min(WAIT_MS, int(self._progress_s * 1000)) if self._progress_s < math.inf else WAIT_MS
-            async for page in follow(self._stream.caller, self.query, wait_ms):
+            next_page = partial(self.reader.next_page, reports_progress=self._request.progress_notify)
+            async for page in follow(self._stream.caller, self.query, wait_ms, next_page):
                 if page.events and page.events[0].revision < self._compacted:
                     raise CompactedError("the watch begins before the compaction", str(self._compacted))
                 if page.changes.revision < self.query.revision:
@@ -206,11 +220,18 @@ class _Watch:
         self.position = max(self.position, revision)
         self._advanced.set()
 
+    def skip_idle_revisions(self) -> None:
+        """Advance up to the next buffered event, or to the revision of the buffer if it has none."""
+        page = self.reader.peek(self.position)
+        if page is not None and self.timeline.is_source(page.cluster, page.changes):
+            self._advance(page.events[0].revision - 1 if page.events else page.changes.revision)
+
     async def reach(self, revision: Index, consistency: Consistency) -> bool:
         """Wait until all events up to `revision` are queued, or the watch is closed. Return False if
         that is not possible now.
 
-        An idle watch sleeps in a blocking read, so a second read has to show that it misses nothing.
+        An idle watch without a buffer sleeps in a blocking read, so a second read has to show that it
+        misses nothing.
         """
         query = replace(self.query, revision=self.position, previous=False)
         while self.position < revision and self._stream.has(self):
@@ -382,12 +403,22 @@ class _Stream:
                     await self._request_progress()
 
     async def _create(self, request: Message) -> None:
+        with contextlib.ExitStack() as cleanup:
+            await self._create_with(request, cleanup)
+
+    async def _create_with(self, request: Message, cleanup: contextlib.ExitStack) -> None:
+        """Create a watch. `cleanup` closes its reader unless the watch starts."""
+        caller = self.caller
         try:
             watch_id = self._allocate_id(request.watch_id)
             if request.range_end and request.range_end != ALL and request.range_end <= request.key:
                 raise EtcdError(0, "mvcc: watcher range is empty")
             key, end = range_of(request.key or ALL, request.range_end)
-            result = await self._retry(lambda: self.caller.find(ListKvEvents(key, end, AFTER_ALL_REVISIONS)))
+            query = ListKvEvents(key, end, previous=request.prev_kv)
+            reader = EventReader(caller.cluster.events, caller.token, query, caller.next_page)
+            cleanup.callback(reader.close)
+            await reader.start()  # first, so that the buffer has every event after `current`
+            result = await self._retry(lambda: caller.find(ListKvEvents(key, end, AFTER_ALL_REVISIONS)))
             current = expect(result.value, KvEvents)
         except (CoorddError, EtcdError) as error:
             reason = await self.refusal(request, error)
@@ -411,8 +442,9 @@ class _Stream:
         await timeline.wait_for_no_barrier()
         timeline.sent = max(timeline.sent, current.revision)
         position = request.start_revision - 1 if request.start_revision > 0 else current.revision
-        query = ListKvEvents(key, end, position, previous=request.prev_kv)
-        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, current.compacted)
+        query = replace(query, revision=position)
+        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, current.compacted, reader)
+        cleanup.pop_all()
         await self.enqueue([created])
 
     def _allocate_id(self, requested_id: int) -> int:
@@ -499,6 +531,8 @@ class _Stream:
         """Wait until all watches of one cluster are at `revision`, including those created meanwhile.
         Return False if that is not possible now."""
         while lagging := [watch for watch in self._watches_on(timeline) if watch.position < revision]:
+            await _skip_idle_revisions(lagging, revision, may_sync=consistency != "stale")
+            lagging = [watch for watch in lagging if watch.position < revision]
             for first in range(0, len(lagging), _PARALLEL_READS):
                 batch = lagging[first : first + _PARALLEL_READS]
                 if not all(await asyncio.gather(*(watch.reach(revision, consistency) for watch in batch))):
@@ -507,6 +541,15 @@ class _Stream:
 
     def _watches_on(self, timeline: _Timeline) -> list[_Watch]:
         return [watch for watch in self._watches.values() if watch.timeline is timeline]
+
+
+async def _skip_idle_revisions(watches: Sequence[_Watch], revision: Index, *, may_sync: bool) -> None:
+    """Advance idle watches to `revision`, with one request for each feed and none for a watch."""
+    feeds = {watch.reader.buffer.feed for watch in watches if watch.reader.buffer is not None}
+    for synced in [feed.sync() for feed in feeds if may_sync and feed.state and feed.state.revision < revision]:
+        await synced
+    for watch in watches:
+        watch.skip_idle_revisions()
 
 
 def _reason(error: EtcdError) -> str:

@@ -35,6 +35,7 @@ from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscriptions, encoded_size
 from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
+from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.local_requests import LocalRequests
 
 MAX_REQUESTS = 1024
@@ -102,6 +103,7 @@ class Requests:
         authorizers: Authorizers,
         local: LocalRequests | None,
         start_task: StartTask,
+        replicas: Replicas | None = None,
     ) -> None:
         """`local` handles requests about this host, and is None for a remote datacenter."""
         maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Remote) else MAX_REQUESTS
@@ -110,7 +112,7 @@ class Requests:
         self._queues = False
         self._cluster = cluster
         self._subscriptions = subscriptions
-        self._reads = SharedReads(cluster)
+        self._reads = SharedReads(cluster, replicas)
         self._authorizers = authorizers
         self._local = local
         self._start_task = start_task

@@ -19,6 +19,7 @@ from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.server import HttpServer, for_etcd
 from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings
 
@@ -38,6 +39,7 @@ class Api:
         self,
         settings: AgentSettings,
         requests: Requests,
+        replicas: Replicas,
         authorizers: Authorizers,
         tokens: Tokens,
         client: AsyncClient,
@@ -57,6 +59,7 @@ class Api:
             audit=audit,
             token_of=tokens.of_certificate,
             progress_s=settings.etcd.progress_s,
+            replicas=replicas,
         )
         self._cluster.prepared.clear()
         self._cluster.health.is_starting = True

@@ -23,6 +23,8 @@ READ, LATER = 5, 9
 class _Busy:
     """An agent that has told somebody of a later change before the answer to this read arrives."""
 
+    cluster = Backend(cast(Any, None), cast(Any, NoAuthorizers()))
+
     async def read_kv(self, operation: Operation, consistency: str) -> KvOutcome:
         return KvOutcome(0, READ, Range((KvPair("a", b"1", 0, 1, 1, 0, 1),), 1))
 

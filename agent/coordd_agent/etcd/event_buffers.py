@@ -1,0 +1,242 @@
+"""Recent events of the watched key ranges, which the change stream delivers (`keys/feeds.py`).
+
+Watches with the same token and range share one buffer, in which each event is encoded once. A watch
+stores only its position. If it is behind its buffer, or has none, it reads the history (`pages.py`).
+So a slow client holds no memory here.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import takewhile
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from coordd.messages.client import Read
+from coordd.messages.keyspace import KeyChange, KvEvents, ListKvEvents
+from coordd.types import Index
+from coordd_agent.etcd.pages import Event, Page, encode_event
+from coordd_agent.future import Future
+from coordd_agent.keys.feeds import Feed, Feeds, KeyRange
+
+MAX_BYTES = 8 << 20
+"""Memory for the events of all buffers."""
+KEEP_S = 5.0
+PAGE_BYTES = 1 << 20
+_RECENT_S = 1.0
+"""A progress notification needs no sync of its own if the feed has had one within this time."""
+_EVENT_BYTES = 200
+"""Memory of an event without its encoding."""
+_DELIVERY_ITERATIONS = 3
+"""Loop iterations that an event needs from its buffer to the client's connection."""
+
+_Name: TypeAlias = tuple[str, KeyRange, bool]
+"""The token, the range, and whether events have previous values."""
+
+
+class EventBuffer:
+    def __init__(self, owner: "EventBuffers", name: _Name, feed: Feed) -> None:
+        self.name, self.feed = name, feed
+        self.events: deque[Event] = deque()
+        self.floor: Index | None = None
+        """All events after this revision are in `events`. None until the feed has started."""
+        self.users = 0
+        self.waiters: set[asyncio.Future[None]] = set()
+        self._owner = owner
+        feed.add(self, name[1])
+        feed.started.then(self._on_started)
+
+    def _on_started(self, _: bool) -> None:
+        if (state := self.feed.state) is not None:
+            self.floor = state.revision or state.index
+
+    @property
+    def is_live(self) -> bool:
+        """Whether new events will arrive. Without the history, keys have no revisions to report."""
+        return not self.feed.is_closed and self.feed.state is not None and self.feed.state.revision > 0
+
+    def changed(self, changes: Sequence[KeyChange]) -> None:
+        with_previous = self.name[2]
+        events = [
+            encode_event(change if with_previous or change.previous is None else replace(change, previous=None))
+            for change in changes
+            if not change.is_identical
+        ]
+        if events:
+            self._wake()
+            self._owner.append(self, events)
+
+    def feed_closed(self) -> None:
+        self._owner.forget(self)
+        self._wake()
+
+    def _wake(self) -> None:
+        for waiter in self.waiters:
+            _resolve(waiter)
+
+    async def wait(self, seconds: float | None) -> None:
+        """Wait until there are new events, the feed closes, or the time is over."""
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        timer = None if seconds is None else loop.call_later(seconds, _resolve, waiter)
+        self.waiters.add(waiter)
+        try:
+            await waiter
+        finally:
+            self.waiters.discard(waiter)
+            if timer is not None:
+                timer.cancel()
+
+    def page_after(self, revision: Index) -> Page | None:
+        """Return the next events after a revision, or None if the buffer does not reach back to it.
+        A page ends with a whole revision. A closed feed still has its events up to the end."""
+        state = self.feed.state
+        if state is None or not state.revision or self.floor is None or revision < self.floor:
+            return None
+        events = list(takewhile(lambda event: event.revision > revision, reversed(self.events)))[::-1]
+        size, end = 0, state.revision
+        for count, event in enumerate(events):
+            if size >= PAGE_BYTES and event.revision > events[count - 1].revision:
+                events, end = events[:count], events[count - 1].revision
+                break
+            size += len(event.encoded)
+        return Page(KvEvents((), end, more=end < state.revision, cluster=state.cluster), tuple(events), self.feed.group)
+
+
+def _resolve(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
+
+
+class EventBuffers:
+    def __init__(self, feeds: Feeds | None) -> None:
+        """Without `feeds`, all watches read the history."""
+        self._feeds = feeds
+        self._buffers: dict[_Name, EventBuffer] = {}
+        self._order: deque[tuple[float, EventBuffer]] = deque()
+        """The arrival time and the buffer of each event, oldest first."""
+        self._bytes = 0
+        self._is_expiry_due = False
+        self.delivered: Future[None] | None = None
+        """While events are on their way to clients, a future for their arrival. Responses to writes
+        wait for it: as with etcd, a client sees the event of its write first."""
+
+    def acquire(self, token: str, query: ListKvEvents) -> EventBuffer | None:
+        """Return the buffer for a watch, or None if there can be none now. Call `release` later."""
+        name = token, KeyRange(query.key, query.end), query.previous
+        if (buffer := self._buffers.get(name)) is None:
+            if self._feeds is None or (feed := self._feeds.open(token, name[1], previous=query.previous)) is None:
+                return None
+            buffer = self._buffers[name] = EventBuffer(self, name, feed)
+        buffer.users += 1
+        return buffer
+
+    def release(self, buffer: EventBuffer) -> None:
+        buffer.users -= 1
+        if not buffer.users:
+            self.forget(buffer)
+            buffer.feed.remove(buffer)
+
+    def forget(self, buffer: EventBuffer) -> None:
+        if self._buffers.get(buffer.name) is buffer:
+            del self._buffers[buffer.name]
+
+    def append(self, buffer: EventBuffer, events: Sequence[Event]) -> None:
+        loop, entry = asyncio.get_running_loop(), (time.monotonic(), buffer)
+        for event in events:
+            buffer.events.append(event)
+            self._order.append(entry)
+            self._bytes += _EVENT_BYTES + len(event.encoded)
+        while self._bytes > MAX_BYTES:
+            self._evict()
+        if not self._is_expiry_due:
+            self._is_expiry_due = True
+            loop.call_later(KEEP_S, self._expire)
+        self.delivered = Future()
+        loop.call_soon(self._count_down, self.delivered, _DELIVERY_ITERATIONS)
+
+    def _count_down(self, delivered: Future[None], iterations: int) -> None:
+        if iterations > 1:
+            asyncio.get_running_loop().call_soon(self._count_down, delivered, iterations - 1)
+            return
+        if self.delivered is delivered:
+            self.delivered = None
+        delivered.set_result(None)
+
+    def _evict(self) -> None:
+        _, buffer = self._order.popleft()
+        event = buffer.events.popleft()
+        buffer.floor = event.revision
+        self._bytes -= _EVENT_BYTES + len(event.encoded)
+
+    def _expire(self) -> None:
+        too_old = time.monotonic() - KEEP_S
+        while self._order and self._order[0][0] <= too_old:
+            self._evict()
+        self._is_expiry_due = bool(self._order)
+        if self._order:
+            asyncio.get_running_loop().call_later(KEEP_S, self._expire)
+
+
+class EventReader:
+    """Reads one watch's events from its buffer, or else from the history. It must be closed."""
+
+    def __init__(
+        self, buffers: EventBuffers, token: str, query: ListKvEvents, history: Callable[[Read], Awaitable[Page]]
+    ) -> None:
+        self._buffers, self._token, self._query, self._history = buffers, token, query, history
+        self.buffer = buffers.acquire(token, query)
+
+    def close(self) -> None:
+        if self.buffer is not None:
+            self._buffers.release(self.buffer)
+            self.buffer = None
+
+    async def start(self) -> None:
+        """Wait until the buffer receives events, or it is clear that there can be none now."""
+        while self.buffer is not None:
+            await self.buffer.feed.started
+            if not self.buffer.feed.is_closed:
+                return
+            self._reopen()
+
+    def _reopen(self) -> None:
+        self.close()
+        self.buffer = self._buffers.acquire(self._token, self._query)
+
+    def peek(self, revision: Index) -> Page | None:
+        """Return the next events after a revision, or None if only the history has them."""
+        return None if self.buffer is None else self.buffer.page_after(revision)
+
+    async def next_page(self, read: Read, *, reports_progress: bool) -> Page:
+        """Answer a blocking read of events. Only with `reports_progress` does its timeout apply to
+        a buffer. Raises: CoorddError."""
+        query = read.query
+        assert isinstance(query, ListKvEvents)
+        deadline = time.monotonic() + read.wait_ms / 1000
+        while True:
+            page = None if query.place else self.peek(query.revision)
+            if page is not None and page.events:
+                return page
+            if self.buffer is None or self.buffer.feed.is_closed:
+                if page is not None and page.changes.revision > query.revision:
+                    return page
+                self._reopen()
+                await self.start()
+                page = None
+            if (buffer := self.buffer) is None or not buffer.is_live:
+                return await self._history(read)
+            if page is None:
+                return await self._history(Read(query))
+            if not reports_progress:
+                await buffer.wait(None)
+            elif (left := deadline - time.monotonic()) > 0:
+                await buffer.wait(left)
+            elif time.monotonic() - buffer.feed.synced_at < min(_RECENT_S, read.wait_ms / 1000):
+                return page
+            elif not await buffer.feed.sync():
+                await buffer.wait(_RECENT_S)
+            elif (page := self.peek(query.revision)) is not None:
+                return page

@@ -1,0 +1,244 @@
+"""Reads from an agent's replicas give exactly what the servers give."""
+
+import asyncio
+import hashlib
+import json
+import random
+from typing import Any
+
+import pytest
+
+from coordd.errors import NoLeaderError
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
+from coordd.messages.client import Read
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, KvDelete, KvDeleteTree, KvPut
+from coordd.messages.key_bytes import text_of
+from coordd.messages.keyspace import CompactHistory, DeleteRange, KvChange, Put, SetHistory
+from coordd.messages.query import KvGet, KvList, Query
+from coordd.state import pages
+from coordd_agent.etcd import replica_reads
+from coordd_agent.etcd.errors import EtcdError
+from coordd_agent.keys import replicas
+from tests.unit.agent.etcd.streamed import Streamed
+
+KEYS = (b"a/", b"a/1", b"a/2", b"a/2/x", b"a/\x00", b"a/\xc3\xa4", b"a/\xc3", b"a/\xff", b"a0", b"b/1")
+
+
+async def load(etcd: Streamed, token: str = "", key: bytes = b"a/1") -> None:
+    """Read a key until a replica answers."""
+    hits = etcd.replicas.hits
+    for _ in range(10 * replicas.READS_PER_PAGE):
+        await etcd.call("Range", token, key=key)
+        if etcd.replicas.hits > hits:
+            return
+    pytest.fail("no replica answers")
+
+
+async def value(etcd: Streamed, token: str = "") -> bytes | None:
+    return next((pair.value for pair in (await etcd.call("Range", token, key=b"a/1")).kvs), None)
+
+
+def write_randomly(etcd: Streamed, rng: random.Random) -> None:
+    key, data = text_of(rng.choice(KEYS)), rng.choice((b"", b"1"))
+    revision = etcd.state.world.index - 3
+    commands = {
+        KvPut(key, data): 8,
+        KvPut(key, data, flags=7): 1,
+        KvChange(Put(key, data)): 8,
+        KvDelete(key): 3,
+        KvChange(DeleteRange(key, "a/3")): 1,
+        KvDeleteTree("a/2"): 1,
+        CompactHistory(max(0, revision)): 1,
+    }
+    etcd.is_pushing = rng.random() < 0.7
+    etcd.state.run(rng.choices(list(commands), list(commands.values()))[0])
+
+
+def random_range(rng: random.Random) -> dict[str, Any]:
+    fields = {"key": rng.choice(KEYS), "range_end": rng.choice((b"", b"", b"a0", b"a0", b"\0", *KEYS))}
+    options = {"limit": rng.randint(-1, 3), "count_only": True, "serializable": True, "sort_order": rng.randint(1, 2)}
+    return fields | {name: option for name, option in options.items() if rng.random() < 0.2}
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_replica_agrees_with_the_server(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pages are small, so that writes arrive during loading. Some pushes are lost."""
+    monkeypatch.setattr(pages, "MAX_ROWS", 2)
+    monkeypatch.setattr(replicas, "READS_PER_PAGE", 2)
+    etcd, rng = Streamed(), random.Random(seed)
+    hits = {"etcd": 0, "consul": 0}
+    for step in range(400):
+        write_randomly(etcd, rng)
+        if step % 100 == 99:
+            etcd.replicas.sweep()
+            etcd.replicas.sweep()
+        fields, before = random_range(rng), etcd.replicas.hits
+        assert await etcd.call("Range", **fields) == await etcd.direct.call("Range", **fields), fields
+        hits["etcd"] += etcd.replicas.hits - before
+        queries: list[Query] = [KvGet(text_of(rng.choice(KEYS))), KvList(rng.choice(("a/", "a/2")), rng.random() < 0.3)]
+        read, before = Read(rng.choice(queries)), etcd.replicas.hits
+        assert await etcd.requests.ask(read, "", 10) == await etcd.direct.requests.ask(read, "", 10), read
+        hits["consul"] += etcd.replicas.hits - before
+    assert min(hits.values()) > 100
+
+
+async def test_page_does_not_undo_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    etcd = Streamed()
+    for key in ("a/1", "a/2"):
+        etcd.state.run(KvPut(key, b"old"))
+    on_page = replicas.Replica._on_page
+
+    def write_first(replica: replicas.Replica, reply: Any) -> None:
+        etcd.state.run(KvPut("a/1", b"new"))
+        etcd.state.run(KvDelete("a/2"))
+        on_page(replica, reply)
+
+    monkeypatch.setattr(replicas.Replica, "_on_page", write_first)
+    await load(etcd)
+    assert [pair.value for pair in (await etcd.call("Range", key=b"a/", range_end=b"a0")).kvs] == [b"new"]
+
+
+async def test_waiting_reads_share_one_round_trip() -> None:
+    etcd = Streamed()
+    await load(etcd)
+    etcd.state.bodies.clear()
+    await asyncio.gather(*(etcd.call("Range", key=b"a/%d" % number) for number in range(64)))
+    assert len(etcd.state.bodies) == 1
+
+
+async def test_read_does_not_use_a_sync_that_was_sent_before_it() -> None:
+    etcd = Streamed()
+    await load(etcd)
+    etcd.is_pushing, replies, post = False, list[Any](), etcd.post
+    etcd.post = lambda body, then, **options: replies.append((then, etcd.state.answer(body)))  # type: ignore[method-assign]
+    first = asyncio.ensure_future(value(etcd))
+    while not replies:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    etcd.post = post  # type: ignore[method-assign]
+    etcd.state.run(KvPut("a/1", b"new"))
+    second = asyncio.ensure_future(value(etcd))
+    await asyncio.sleep(0)
+    ((then, reply),) = replies
+    then(reply)
+    assert await second == b"new"
+    await first
+
+
+async def test_identical_put_raises_the_version() -> None:
+    etcd = Streamed()
+    etcd.state.run(KvPut("a/1", b"1"))
+    await load(etcd)
+    etcd.state.run(KvPut("a/1", b"1"))
+    hits = etcd.replicas.hits
+    assert (await etcd.call("Range", key=b"a/1")).kvs[0].version == 2
+    assert etcd.replicas.hits == hits + 1
+
+
+async def test_revoked_token_is_denied_although_no_push_has_arrived() -> None:
+    etcd = Streamed()
+
+    def allow(access: str) -> None:
+        etcd.state.world.done(AclPutPolicy("p", json.dumps({"key_prefix": {"a/": access}})))
+
+    etcd.state.run(KvPut("a/1", b"1"))
+    await value(etcd)
+    etcd.state.run(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    allow("read")
+    etcd.state.run(AclPutToken("t", hashlib.sha256(b"t").digest(), ("p",)))
+    await load(etcd, "t")
+    with pytest.raises(EtcdError):
+        await value(etcd, "another")
+    allow("deny")
+    with pytest.raises(EtcdError, match="permission denied"):
+        await value(etcd, "t")
+    assert (etcd.replicas.size, etcd.subscriptions) == (0, {})
+
+
+async def test_restore_drops_the_replica() -> None:
+    etcd = Streamed()
+    etcd.state.run(KvPut("a/1", b"1"))
+    await load(etcd)
+    etcd.is_pushing = False
+    etcd.state.run(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    etcd.state.run(FinishRestore("r", 0))
+    assert await value(etcd) is None
+
+
+async def test_consul_reads_need_no_history_but_etcd_reads_do() -> None:
+    etcd = Streamed()
+    etcd.state.run(KvPut("a/1", b"1"))
+    await load(etcd)
+    etcd.state.run(SetHistory(enabled=False))
+    hits, read = etcd.replicas.hits, Read(KvGet("a/1"))
+    assert await etcd.requests.ask(read, "", 10) == etcd.state.answer(read)
+    with pytest.raises(EtcdError):
+        await value(etcd)
+    assert etcd.replicas.hits == hits + 1
+
+
+async def test_reads_fail_without_a_leader_and_bypass_the_replica() -> None:
+    etcd = Streamed()
+    await load(etcd)
+    etcd.state.fault = NoLeaderError("no leader")
+    with pytest.raises(EtcdError):
+        await value(etcd)
+    assert etcd.replicas.find("", b"a/1") is None
+
+
+@pytest.mark.parametrize("limit", ["MAX_BYTES", "MAX_REPLICA_BYTES"])
+async def test_replica_that_outgrows_its_memory_is_dropped(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    monkeypatch.setattr(replicas, limit, 10_000)
+    etcd = Streamed()
+    await load(etcd)
+    etcd.state.run(KvPut("a/1", bytes(10_000)))
+    for _ in range(3 * replicas.READS_PER_PAGE):
+        assert await value(etcd) == bytes(10_000)
+    assert (etcd.replicas.size, etcd.subscriptions) == (0, {})
+
+
+async def test_large_response_comes_from_the_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica_reads, "MAX_BYTES", 100)
+    etcd = Streamed()
+    await load(etcd)
+    etcd.state.run(KvPut("a/1", bytes(200)))
+    hits = etcd.replicas.hits
+    assert (await value(etcd), etcd.replicas.hits) == (bytes(200), hits)
+
+
+@pytest.mark.parametrize(("reads", "writes", "is_kept"), [(0, 0, False), (10, 0, True), (10, 100, False)])
+async def test_only_a_replica_that_pays_off_is_kept(reads: int, writes: int, is_kept: bool) -> None:
+    etcd = Streamed()
+    await load(etcd)
+    etcd.replicas.sweep()
+    for _ in range(reads):
+        await value(etcd)
+    for _ in range(writes):
+        etcd.state.run(KvPut("a/1", b""))
+    etcd.replicas.sweep()
+    assert len(etcd.replicas.feeds) == len(etcd.subscriptions) == is_kept
+
+
+async def test_old_server_is_asked_for_a_feed_only_once() -> None:
+    etcd = Streamed()
+    etcd.is_old = True
+    await value(etcd)
+    etcd.state.bodies.clear()
+    for _ in range(200):
+        await value(etcd)
+    assert (etcd.replicas.hits, len(etcd.state.bodies), etcd.subscriptions) == (0, 201, {})
+
+
+@pytest.mark.parametrize(
+    ("key", "end", "prefix"),
+    [
+        (b"a/b/c", None, "a/b/"),
+        (b"a", None, ""),
+        (b"a/b/", b"a/b0", "a/b/"),
+        (b"ab", b"ac", "ab"),
+        (b"a/b/c", b"a/c", "a/"),
+        (b"a/b", b"", ""),
+        (b"a/\xff/b", None, "a/"),
+    ],
+)
+def test_directory_of_a_read(key: bytes, end: bytes | None, prefix: str) -> None:
+    assert replicas._directory(key, end) == prefix
