@@ -12,6 +12,7 @@ linearizable  Puts, ranges, deletions and transactions take effect one at a time
               that existed.
 monotonic     An endpoint never answers at a revision below one that it returned before the request
               began, even for a serializable range or after a restart.
+authorized    A read that begins after its permission was revoked fails. Only coordd is checked.
 ordered       The revisions of a watch's events never decrease.
 unique        No event appears twice on a watch.
 reliable      A watch gets exactly the changes of its range, without gaps, and finally all of them.
@@ -31,7 +32,11 @@ A run also fails if it did too little to show anything (`activity.py`). On a slo
 longer until it has done enough. The seed fixes each client's choices and the faults, but not the
 timing, so a failed run keeps its history and logs.
 
-Not checked: leases, locks, access control, Raft groups, and network partitions.
+On coordd, writes also bypass the agents, and the faults include partitions, restores and permission
+changes. Both agents must answer reads from their replicas. `--skip-read-index` plants a bug there,
+which the run must find.
+
+Not checked: leases, locks and Raft groups.
 
 history.py   what clients saw, as plain data
 model.py     the sequential specification of the key-value store
@@ -39,5 +44,7 @@ checks.py    one pure function for each guarantee
 activity.py  the minimum that a run must have done
 client.py    gRPC calls that record the history
 workload.py  clients and faults
+admin.py     requests in coordd's own protocol
+network.py   proxies that partition the processes
 targets.py   the processes of coordd and of etcd
 """

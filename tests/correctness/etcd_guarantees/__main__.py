@@ -27,13 +27,16 @@ def main() -> int:
     parser.add_argument("--programs", type=Path, help="directory with the target's programs, such as OTHER/.venv/bin")
     parser.add_argument("--seconds", type=float, default=30, help="minimum duration")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument(
+        "--skip-read-index", action="store_true", help="plant this bug, and exit with 0 only if it is found"
+    )
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="coordd-guarantees-"))
     try:
         target = (
             Etcd(directory, options.programs)
             if options.target == "etcd"
-            else Coordd(directory, options.programs or Path(sys.executable).parent)
+            else Coordd(directory, options.programs, skip_read_index=options.skip_read_index)
         )
     except LeftOutError as error:
         shutil.rmtree(directory)
@@ -41,9 +44,15 @@ def main() -> int:
         return LEFT_OUT
     history = History()
     errors = asyncio.run(_run(target, history, options.seed, options.seconds))
-    print(", ".join(f"{name}: {count}" for name, count in activity(history).items()))
+    print(", ".join(f"{name}: {count}" for name, count in activity(history, target.minimum).items()))
     # An aborted run has an incomplete change log, so its history cannot be checked.
-    failures = {"run": errors} if errors else violations(history) | {"too little activity": shortfalls(history)}
+    missing = {"too little activity": shortfalls(history, target.minimum)}
+    failures = {"run": errors} if errors else violations(history) | missing
+    if options.skip_read_index:
+        shutil.rmtree(directory)
+        stale = [message for message in failures.get("linearizable", ()) if "stale" in message]
+        print(f"the planted bug caused {len(stale)} stale reads", *errors, *stale[:1], sep="\n  ")
+        return 0 if stale else 1
     if not any(failures.values()):
         shutil.rmtree(directory)
         print(f"{options.target}, seed {options.seed}: all guarantees hold")

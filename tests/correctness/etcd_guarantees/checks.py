@@ -18,7 +18,7 @@ RETRYABLE = ("UNAVAILABLE", "INTERNAL")
 def violations(history: History) -> dict[str, list[str]]:
     """Return the violations by the name of their guarantee. The result is empty for a correct history."""
     log = ChangeLog(history.changes)
-    checks = linearizable, monotonic, ordered, unique, reliable, atomic, resumable, bookmarkable
+    checks = linearizable, monotonic, authorized, ordered, unique, reliable, atomic, resumable, bookmarkable
     return {check.__name__: messages for check in checks if (messages := list(check(history, log)))}
 
 
@@ -107,6 +107,14 @@ def monotonic(history: History, log: ChangeLog) -> Iterator[str]:
             returned = returned_before(watch.requested_at)
             if watch.created_revision is not None and watch.created_revision < returned:
                 yield f"{_name(watch)}: created at {watch.created_revision}, after the endpoint returned {returned}"
+
+
+def authorized(history: History, log: ChangeLog) -> Iterator[str]:
+    for operation, _ in _answered(history.operations):
+        if operation.by_reader and any(
+            start < operation.start and operation.end < end for start, end in history.revocations
+        ):
+            yield f"{operation}: the permission was revoked"
 
 
 def _answered(operations: Iterable[Operation]) -> Iterator[tuple[Operation, Response]]:

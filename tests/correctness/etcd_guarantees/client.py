@@ -49,8 +49,9 @@ _OPTIONS = (
 
 
 class Client:
-    def __init__(self, addresses: Sequence[str], history: History) -> None:
+    def __init__(self, addresses: Sequence[str], history: History, token: str = "") -> None:
         self.history = history
+        self._token = token
         self.endpoints = range(len(addresses))
         self._channels = [grpc.aio.insecure_channel(address, _OPTIONS) for address in addresses]
         self._epoch = time.monotonic()
@@ -62,17 +63,22 @@ class Client:
         for channel in self._channels:
             await channel.close()
 
-    async def execute(self, endpoint: int, request: Request, seconds: float = TIMEOUT_S) -> Response | Failure:
+    async def execute(
+        self, endpoint: int, request: Request, seconds: float = TIMEOUT_S, reader_token: str = ""
+    ) -> Response | Failure:
         kind, message = _encode_request(request)
         start = self.now()
         outcome: Response | Failure
         try:
-            reply = await self._call(endpoint, _METHODS[kind], message, f"{_METHODS[kind]}Response", seconds)
+            reply = await self._call(
+                endpoint, _METHODS[kind], message, f"{_METHODS[kind]}Response", seconds, reader_token
+            )
             outcome = _decode_response(kind, reply)
         except grpc.aio.AioRpcError as error:
             details = error.details() or ""
             outcome = "compacted" if "compacted" in details else "future" if "future revision" in details else "unknown"
-        self.history.operations.append(Operation(endpoint, start, self.now(), request, outcome))
+            outcome = "denied" if error.code() == grpc.StatusCode.PERMISSION_DENIED else outcome
+        self.history.operations.append(Operation(endpoint, start, self.now(), request, outcome, bool(reader_token)))
         return outcome
 
     async def compact(self, endpoint: int, revision: int) -> None:
@@ -85,11 +91,14 @@ class Client:
 
     def open_stream(self, endpoint: int) -> "WatchStream":
         self.history.streams.append(record := Stream(endpoint))
-        return WatchStream(self._channels[endpoint], record, self.now)
+        return WatchStream(self._channels[endpoint], record, self.now, self._token)
 
-    async def _call(self, endpoint: int, method: str, request: Message, reply: str, seconds: float = TIMEOUT_S) -> Any:
+    async def _call(
+        self, endpoint: int, method: str, request: Message, reply: str, seconds: float = TIMEOUT_S, token: str = ""
+    ) -> Any:
         call = self._channels[endpoint].unary_unary(f"/etcdserverpb.KV/{method}")
-        return wire.message_class(reply).FromString(await call(request.SerializeToString(), timeout=seconds))
+        data = await call(request.SerializeToString(), timeout=seconds, metadata=_metadata(token or self._token))
+        return wire.message_class(reply).FromString(data)
 
 
 class Dispatcher:
@@ -132,12 +141,14 @@ class Dispatcher:
 
 
 class WatchStream(Dispatcher):
-    def __init__(self, channel: grpc.aio.Channel, record: Stream, clock: Callable[[], float]) -> None:
+    def __init__(self, channel: grpc.aio.Channel, record: Stream, clock: Callable[[], float], token: str) -> None:
         super().__init__()
         self._record = record
         self._clock = clock
         self._requests: asyncio.Queue[Message | None] = asyncio.Queue()
-        self._call = channel.stream_stream("/etcdserverpb.Watch/Watch")(self._serialized_requests())
+        self._call = channel.stream_stream("/etcdserverpb.Watch/Watch")(
+            self._serialized_requests(), metadata=_metadata(token)
+        )
 
     @property
     def watches(self) -> list[Watch]:
@@ -183,6 +194,10 @@ class WatchStream(Dispatcher):
     async def _serialized_requests(self) -> AsyncIterator[bytes]:
         while (request := await self._requests.get()) is not None:
             yield request.SerializeToString()
+
+
+def _metadata(token: str) -> tuple[tuple[str, str], ...]:
+    return (("token", token),) if token else ()
 
 
 def _encode_request(request: Request) -> tuple[str, Message]:

@@ -8,6 +8,8 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
+NO_ENDPOINT = -1
+
 
 class KeyValue(Struct, frozen=True):
     key: str
@@ -61,16 +63,19 @@ class Response(Struct, frozen=True):
     succeeded: bool = True
 
 
-Failure: TypeAlias = Literal["compacted", "future", "unknown"]
+Failure: TypeAlias = Literal["compacted", "future", "denied", "unknown"]
 
 
 class Operation(Struct, frozen=True):
     endpoint: int
+    """`NO_ENDPOINT` for a write that went straight to coordd's servers."""
     start: float
     end: float
     request: Request
     outcome: Response | Failure
     """After "unknown", a write may take effect at any later time, or never."""
+    by_reader: bool = False
+    """Whether it used the token whose permission is revoked at times."""
 
     def __str__(self) -> str:
         outcome = f"revision {self.outcome.revision}" if isinstance(self.outcome, Response) else self.outcome
@@ -158,6 +163,10 @@ class History(Struct):
     changes: list[Event] = []
     """The change log: all events of all keys, from an empty store to the end of the run."""
     faults: list[tuple[float, str]] = []
+    revocations: list[tuple[float, float]] = []
+    """The periods from an acknowledged revocation until the request to grant the permission again."""
+    replica_reads: dict[int, int] = {}
+    """How many reads each endpoint has answered from its replicas."""
     stalled_watchers: int = 0
     """Number of clients whose watches had not caught up at the final deadline."""
 

@@ -1,24 +1,39 @@
 """The clusters under test, as processes on loopback."""
 
 import signal
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import grpc
+import psutil
 
 from coordd.messages.client import Info, InfoRequest
 from coordd.processes.children import Daemon, clean_environment
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_agent.etcd.connection import wire
 from tests.compat.clients.packages import debian_program
+from tests.correctness.etcd_guarantees.activity import COORDD_MINIMUM, MINIMUM, REPLICA_MINIMUM
+from tests.correctness.etcd_guarantees.admin import ADMIN_TOKEN, Admin
+from tests.correctness.etcd_guarantees.network import Network
 from tests.e2e.cluster import ask_once
 from tests.support.ports import own_ports
 
 ETCD_RELEASE = "trixie"
 """The Debian release with etcd 3.5. etcd 3.4.23 answers progress requests ahead of events."""
 _STATUS_TIMEOUT_S = 2.0
+_AGENT_WITHOUT_READ_INDEX = """
+from coordd_agent.future import Future
+from coordd_agent.keys.replicas import Replica
+from coordd_agent.main import main
+
+done = Future()
+done.set_result(True)
+Replica.sync = lambda self: done
+main()
+"""
 
 
 class Process:
@@ -50,6 +65,10 @@ class Process:
         if self._daemon is not None:
             self._daemon.check_alive()
 
+    def local_ports(self) -> set[int]:
+        assert self._daemon is not None
+        return {socket.laddr.port for socket in psutil.Process(self._daemon.process.pid).net_connections("tcp4")}
+
     def _signal(self, number: int) -> None:
         assert self._daemon is not None
         self._daemon.process.send_signal(number)
@@ -62,6 +81,8 @@ class Target(ABC):
     addresses: list[str]
     orders_creation_and_progress = True
     """Whether a watch may be created while a progress request of its stream is unanswered."""
+    minimum: Mapping[str, int] = MINIMUM
+    """The activity that a run must reach."""
 
     @property
     def processes(self) -> list[Process]:
@@ -75,27 +96,44 @@ class Target(ABC):
 
 
 class Coordd(Target):
-    """Three servers and two agents."""
+    """Three servers, which all others reach through `network`, and two agents."""
 
-    def __init__(self, directory: Path, programs: Path) -> None:
-        """`programs` is the directory with `coordd` and `coordd-agent`."""
+    def __init__(self, directory: Path, programs: Path | None, *, skip_read_index: bool = False) -> None:
+        """`programs` is a directory with `coordd` and `coordd-agent`, which need not have replicas,
+        or None for this checkout. `skip_read_index` plants that bug in the agents."""
+        self.minimum = COORDD_MINIMUM if programs else REPLICA_MINIMUM
+        programs = programs or Path(sys.executable).parent
         self._servers = [LocalServer(directory / f"s{number}", f"s{number}", _two_ports()) for number in range(3)]
-        entries = [server.entry for server in self._servers]
-        for server in self._servers:
-            server.configure("test", {"servers": entries, "bootstrap": server is self._servers[0]})
+        self._proxies = [LocalServer(server.directory, server.name, _two_ports()) for server in self._servers]
+        entries = [proxy.entry for proxy in self._proxies]
+        for server, proxy in zip(self._servers, self._proxies, strict=True):
+            advertised = {"raft_advertise": proxy.raft_address, "client_advertise": proxy.client_address}
+            server.configure("test", {"servers": entries, "bootstrap": server is self._servers[0]} | advertised)
+        (token_file := directory / "token").touch(0o600)
+        token_file.write_text(ADMIN_TOKEN)
         self.addresses = [f"127.0.0.1:{port}" for port in own_ports(2)]
         agents = [LocalAgent(directory / f"a{number}", f"a{number}", _two_ports()) for number in range(2)]
         for agent, address in zip(agents, self.addresses, strict=True):
-            agent.configure(self._servers, {"etcd": {"address": address, "progress_s": 1}})
+            agent.configure(self._proxies, {"token_file": token_file, "etcd": {"address": address, "progress_s": 1}})
 
         def process(program: LocalProgram) -> Process:
-            return Process(program.name, [programs / program.command, "--config", program.config], directory)
+            is_planted = skip_read_index and program in agents
+            command = [sys.executable, "-c", _AGENT_WITHOUT_READ_INDEX] if is_planted else [programs / program.command]
+            return Process(program.name, [*command, "--config", program.config], directory)
 
         self.servers = [process(server) for server in self._servers]
         self.endpoints = [process(agent) for agent in agents]
+        self.network = Network()
+        self.admin = Admin([proxy.address for proxy in self._proxies], [f"ipc://{agent.socket}" for agent in agents])
+
+    async def prepare(self) -> None:
+        for server, proxy in zip(self._servers, self._proxies, strict=True):
+            for port, target_port in zip(proxy.ports, server.ports, strict=True):
+                await self.network.forward(port, server.name, target_port)
+        await self.admin.prepare()
 
     def _is_leader(self, index: int) -> bool:
-        reply = ask_once(self._servers[index], InfoRequest(), "", _STATUS_TIMEOUT_S)
+        reply = ask_once(self._servers[index], InfoRequest(), ADMIN_TOKEN, _STATUS_TIMEOUT_S)
         return isinstance(reply, Info) and reply.figures["role"] == "leader"
 
 

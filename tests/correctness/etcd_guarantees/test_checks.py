@@ -203,3 +203,9 @@ def test_activity_counts_only_answered_requests() -> None:
         "comparisons that held": 1,
         "unknown outcomes that took effect": 1,
     }
+
+
+@pytest.mark.parametrize(("start", "is_violation"), [(3.8, False), (4.1, True), (4.7, False)])
+def test_read_within_a_revocation_must_fail(start: float, is_violation: bool) -> None:
+    answered = replace(read(start, 30, A2), by_reader=True)
+    assert ("authorized" in violations(history(answered, revocations=[(4, 5)]))) == is_violation

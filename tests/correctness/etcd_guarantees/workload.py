@@ -10,19 +10,26 @@ from random import Random
 from msgspec.structs import replace
 
 from tests.correctness.etcd_guarantees.activity import shortfalls
+from tests.correctness.etcd_guarantees.admin import ADMIN_TOKEN, READER_TOKEN
 from tests.correctness.etcd_guarantees.client import LARGE, TIMEOUT_S, Client, WatchStream
 from tests.correctness.etcd_guarantees.history import (
+    NO_ENDPOINT,
     Action,
+    Compaction,
     Compare,
     Delete,
+    Event,
+    Failure,
     Get,
     History,
+    Operation,
     Put,
     Request,
     Response,
     WatchRequest,
 )
-from tests.correctness.etcd_guarantees.targets import Process, Target
+from tests.correctness.etcd_guarantees.model import ChangeLog
+from tests.correctness.etcd_guarantees.targets import Coordd, Process, Target
 
 CLIENTS = 6
 STREAM_LIFETIMES_S = (1.0, 4.0, math.inf)
@@ -52,7 +59,11 @@ class Workload:
         self._target = target
         self._history = history
         self._seed = seed
-        self._client = Client(target.addresses, history)
+        self._client = Client(target.addresses, history, ADMIN_TOKEN if isinstance(target, Coordd) else "")
+        self._writes_allowed = asyncio.Event()
+        self._writes_allowed.set()
+        self._writes_in_flight = 0
+        self._recorder: asyncio.Task[None] | None = None
         self._values = map(str, itertools.count())
         self._stopping = False
         self._last_revision = math.inf
@@ -63,18 +74,28 @@ class Workload:
         with StalledError or ProcessError."""
         try:
             async with asyncio.TaskGroup() as tasks:
+                self._tasks = tasks
+                if isinstance(self._target, Coordd):
+                    async with _deadline("the cluster to start"):
+                        await self._target.prepare()
                 first = await self._until_answered(0, Get(*ALL_KEYS)) + 1
-                recorder = tasks.create_task(self._record_changes(first))
+                self._recorder = tasks.create_task(self._record_changes(first))
                 await self._recover()
                 watchers = [tasks.create_task(self._watch(lifetime)) for lifetime in STREAM_LIFETIMES_S]
                 writers = [self._use_keys(number) for number in range(CLIENTS)]
+                if isinstance(target := self._target, Coordd):
+                    writers += [self._write_past_agents(target), self._count_replica_reads(target)]
+                    writers += [self._read_as_reader(endpoint) for endpoint in self._client.endpoints]
                 clients = [tasks.create_task(work) for work in (*writers, self._write_large_values(), self._compact())]
                 await self._inject_faults(seconds)
                 self._stopping = True
                 await asyncio.wait(clients)
                 await self._finish(watchers)
-                recorder.cancel()
+                self._recorder.cancel()
         finally:
+            if isinstance(self._target, Coordd):
+                self._target.admin.close()
+                self._target.network.close()
             await self._client.close()
 
     def _random(self, name: str) -> Random:
@@ -92,6 +113,9 @@ class Workload:
                     await asyncio.wait(watchers, timeout=0.5)
         self._history.stalled_watchers = sum(watcher.cancel() for watcher in watchers)
         await asyncio.wait(watchers)
+        await self._wait_for_change_log()
+
+    async def _wait_for_change_log(self) -> None:
         last, changes = await self._recover(), self._history.changes
         async with _deadline("the change log to catch up"):
             while not changes or changes[-1].revision < last:  # noqa: ASYNC110
@@ -121,7 +145,8 @@ class Workload:
             request = self._draw_request(random, mod_revisions, revision)
             # The shortest timeout leaves outcomes unknown. The middle one keeps new requests coming during a fault.
             (timeout,) = random.choices((random.uniform(0.001, 0.01), 0.3, TIMEOUT_S), (5, 80, 15))
-            outcome = await self._client.execute(random.choice(self._client.endpoints), request, timeout)
+            async with self._writing():
+                outcome = await self._client.execute(random.choice(self._client.endpoints), request, timeout)
             if isinstance(outcome, Response):
                 revision = outcome.revision
                 mod_revisions |= {pair.key: pair.mod_revision for result in outcome.results for pair in result}
@@ -156,8 +181,43 @@ class Workload:
         while not self._stopping:
             puts = [Put(key, next(self._values) + LARGE) for key in LARGE_KEYS]
             for action in (*puts, Delete(*LARGE_RANGE)):
-                await self._client.execute(random.choice(self._client.endpoints), Request((action,)), 0.5)
+                async with self._writing():
+                    await self._client.execute(random.choice(self._client.endpoints), Request((action,)), 0.5)
             await asyncio.sleep(1)
+
+    @asynccontextmanager
+    async def _writing(self) -> AsyncIterator[None]:
+        await self._writes_allowed.wait()
+        self._writes_in_flight += 1
+        try:
+            yield
+        finally:
+            self._writes_in_flight -= 1
+
+    async def _write_past_agents(self, target: Coordd) -> None:
+        random = self._random("writes past the agents")
+        while not self._stopping:
+            put = Put(random.choice(KEYS[:3]), next(self._values), prev_kv=False)
+            async with self._writing():
+                start, revision = self._client.now(), await target.admin.put(put.key, put.value)
+            outcome: Response | Failure = Response(revision, ((),)) if revision else "unknown"
+            self._history.operations.append(Operation(NO_ENDPOINT, start, self._client.now(), Request((put,)), outcome))
+            await asyncio.sleep(0.05)
+
+    async def _read_as_reader(self, endpoint: int) -> None:
+        """Read often enough for the endpoint to keep replicas, with the token that is revoked at times."""
+        random = self._random(f"reader {endpoint}")
+        while not self._stopping:
+            keys = random.choice([(random.choice(KEYS), ""), *RANGES[:2]])
+            await self._client.execute(endpoint, Request((Get(*keys),)), 0.3, READER_TOKEN)
+            await asyncio.sleep(0.005)
+
+    async def _count_replica_reads(self, target: Coordd) -> None:
+        counts = self._history.replica_reads
+        while not self._stopping:
+            for endpoint in self._client.endpoints:
+                counts[endpoint] = counts.get(endpoint, 0) + await target.admin.new_replica_reads(endpoint)
+            await asyncio.sleep(0.5)
 
     async def _compact(self) -> None:
         """Compact at a revision that the change log already has."""
@@ -254,15 +314,63 @@ class Workload:
         random = self._random("faults")
         end = self._client.now() + seconds
         kinds = ["kill_leader", "restart_endpoint", "pause_leader", "pause_endpoint", "lag_replicas"]
+        if isinstance(self._target, Coordd):
+            kinds += ["isolate_endpoint", "isolate_leader", "revoke_permission", "restore"]
         rounds = (random.sample(kinds, len(kinds)) + ["lose_quorum"] * (turn % 3 == 0) for turn in itertools.count())
         for kind in itertools.chain.from_iterable(rounds):
             await asyncio.sleep(random.uniform(1.5, 2.5))
             overtime = self._client.now() - end
-            if overtime > MAX_OVERTIME_S or (overtime > 0 and not shortfalls(self._history)):
+            if overtime > MAX_OVERTIME_S or (overtime > 0 and not shortfalls(self._history, self._target.minimum)):
                 return
             self._history.faults.append((self._client.now(), kind))
-            await (self._lag_replicas() if kind == "lag_replicas" else self._interrupt(kind, random))
+            await self._inject(kind, random)
             await self._recover()
+
+    async def _inject(self, kind: str, random: Random) -> None:
+        match kind, self._target:
+            case "lag_replicas", _:
+                await self._lag_replicas()
+            case "isolate_endpoint" | "isolate_leader", Coordd() as target:
+                # An agent stays with the isolated leader, which must not confirm its reads.
+                isolated = [random.choice(target.endpoints), *([await self._leader()] if "leader" in kind else [])]
+                ports = {port for process in isolated for port in await asyncio.to_thread(process.local_ports)}
+                target.network.isolate([process.name for process in isolated], ports)
+                await asyncio.sleep(random.uniform(2, 4))
+                target.network.heal()
+            case "revoke_permission", Coordd() as target:
+                await target.admin.set_reader_access("deny")
+                revoked_at = self._client.now()
+                await asyncio.sleep(1)
+                self._history.revocations.append((revoked_at, self._client.now()))
+                await target.admin.set_reader_access("read")
+            case "restore", Coordd() as target:
+                await self._restore(target)
+            case _:
+                await self._interrupt(kind, random)
+
+    async def _restore(self, target: Coordd) -> None:
+        """Restore an archive without keys while reads and watches go on. The history records that
+        as a deletion of all keys and a compaction. Writes pause, because a restore discards the
+        events that the change log has not received yet."""
+        self._writes_allowed.clear()
+        while self._writes_in_flight:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(1)  # the deadlines of writes with unknown outcomes pass
+        await self._wait_for_change_log()
+        assert self._recorder is not None
+        self._recorder.cancel()
+        history, start = self._history, self._client.now()
+        revision = await target.admin.restore()
+        state = ChangeLog(history.changes).state_at(revision)
+        history.changes += [Event(revision, key, None) for key in sorted(state)]
+        deleted = Response(revision, (tuple(state[key] for key in sorted(state)),))
+        history.operations.append(
+            Operation(NO_ENDPOINT, start, self._client.now(), Request((Delete(*ALL_KEYS),)), deleted)
+        )
+        history.compactions.append(Compaction(start, revision + 1, acknowledged=False))
+        self._recorder = self._tasks.create_task(self._record_changes(revision + 1))
+        await asyncio.sleep(0.3)
+        self._writes_allowed.set()
 
     async def _interrupt(self, kind: str, random: Random) -> None:
         """Kill or pause processes, and bring them back after some time."""
