@@ -77,6 +77,7 @@ _CONSENSUS = (
     ),
     _gauge("feature_level", "", "Active feature level of the cluster."),
     _gauge("feature_level_supported", "", "Highest feature level that the server's version supports."),
+    _gauge("upgrade_held", "boolean", "Whether the server keeps the feature level from rising."),
 )
 
 _REQUESTS = (

@@ -186,6 +186,13 @@ class MoveServerRequest(Wire, frozen=True, tag="om"):
     force: bool = False
 
 
+class UpgradeRequest(Wire, frozen=True, tag="ou"):
+    """Make the server that receives this hold the feature level, or end its hold. Permission:
+    operator:write. The reply is Ok once that is on its disk."""
+
+    hold: bool
+
+
 class ChangeKeyRequest(Wire, frozen=True, tag="ok"):
     """Accept another public key of a member. Permission: operator:write. As soon as the member uses
     the new key, the old one is no longer accepted. To cancel an earlier request, give the present
@@ -231,6 +238,7 @@ Body: TypeAlias = (
     | RemoveServersRequest
     | MoveServerRequest
     | ChangeKeyRequest
+    | UpgradeRequest
     | TransferRequest
     | LogRequest
     | HealthRequest

@@ -203,6 +203,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     """The sender's client address; "" if not reported. With 0.0.0.0 only the port counts."""
     reached_at: str = ""
     """The numeric address at which the sender has reached the receiver for a second, or ""."""
+    holds_upgrade: bool = False
+    """Whether the sender keeps the feature level from rising."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="sc"):

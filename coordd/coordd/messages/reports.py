@@ -46,6 +46,8 @@ class RootView(Wire, frozen=True, tag="rv"):
     """The server to which the group's leadership is to be transferred now, if any."""
     servers: tuple[ServerElsewhere, ...] = ()
     """The root cluster's client addresses."""
+    feature_level: int = 0
+    """The root cluster's active level. A group does not rise above it."""
 
 
 class LeaderMove(Row, frozen=True):

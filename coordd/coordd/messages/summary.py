@@ -37,8 +37,9 @@ MEMBER_CHANGES = (
     wire.MoveServerRequest,
     wire.ChangeKeyRequest,
     wire.TransferRequest,
+    wire.UpgradeRequest,
 )
-"""Operator requests that change cluster membership or leadership."""
+"""Operator requests that change cluster membership, leadership or the hold of an upgrade."""
 _CHANGES = (
     wire.Write,
     Login,

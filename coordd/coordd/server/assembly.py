@@ -12,6 +12,7 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay
 from coordd.server.maintenance.state_maintenance import StateMaintenance
 from coordd.server.members.feature_levels import Levels
+from coordd.server.members.upgrade_hold import UpgradeHold
 from coordd.server.requests.client_handler import ClientHandler
 from coordd.server.requests.log_reader import LogReader
 from coordd.server.requests.operator import Operator
@@ -35,7 +36,11 @@ class Parts:
             doubt=lambda: self.care.scrubbing.now(),
         )
         self.node = node = Node(deps, machine, snapshots or self.snapshots)
-        self.levels = Levels(node, deps.hello)
+        is_new = deps.raft.replica.configuration is None
+        hold = UpgradeHold(deps.settings.data_dir, by_default=deps.settings.upgrade_hold, is_new=is_new)
+        self.levels = Levels(node, deps.hello, hold)
+        if deps.delegated_acl is not None:
+            self.levels.root_level = 0
         self.duties = LeaderDuties(
             node,
             self.levels,

@@ -350,6 +350,11 @@ class ServerSettings(JoinPortSettings):
         "/v1/operator/autopilot/configuration; anyone with the secret can then get a copy of all data",
         default=False,
     )
+    upgrade_hold: bool = setting(
+        "after an upgrade, keep the feature level until `coordctl operator upgrade finalize`, so that servers can return to"
+        " the previous version",
+        default=False,
+    )
     log_format: str = setting("format of log lines", default="text", choices=("text", "json"))
     log_level: str = setting("minimum level to log", default="info", choices=("debug", "info", "warning", "error"))
     raft: RaftSettings = setting("timing and flow of consensus", default=RaftSettings())

@@ -27,6 +27,7 @@ from coordd.messages.command import Done
 from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
 from coordd.types import ServerId, server_name
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.commands.members import upgrade
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
@@ -39,6 +40,7 @@ _CONFIG = Path("/etc/coordd/server.toml")
 app = noun("Manage the servers of the cluster.")
 raft = noun("List, add and remove servers, transfer leadership, and inspect the Raft log.")
 app.add_typer(raft, name="raft")
+app.add_typer(upgrade.app, name="upgrade")
 
 
 Name = Annotated[str, typer.Argument(help="The server's name.", autocompletion=completion.servers)]

@@ -318,6 +318,7 @@ class Groups:
             -math.inf if age is None else now - age,
             transfer_to,
             tuple(ServerElsewhere(member.client_address, member.public_key) for member in configuration.members),
+            feature_level=self._node.machine.feature_level,
         )
         server.child.pipe.send(encode_report(view))
 

@@ -9,6 +9,9 @@ Servers advertise their supported level in hellos. The leader uses only the hell
 current boot, since an earlier boot may have run another version, and requests missing hellos. Once
 it has proposed a level, it adds no server that supports less. So no member of the latest
 configuration is ever below the active level.
+
+The level stays while any member holds the upgrade (`upgrade_hold.py`). A Raft group never rises
+above its root cluster, so a hold covers the groups too.
 """
 
 from collections.abc import Sequence
@@ -19,6 +22,7 @@ from coordd.messages.command import Command, RaiseFeatureLevel
 from coordd.messages.peer import Hello
 from coordd.server.consensus.node import Node
 from coordd.server.members.bootstrap_advice import has_other_data
+from coordd.server.members.upgrade_hold import UpgradeHold
 from coordd.server.peers.key_rotation import keys_of
 from coordd.settings.formats import ADDRESS
 from coordd.types import Member, Term, server_name
@@ -40,8 +44,11 @@ def next_level(active: int, supported: Sequence[int | None]) -> int | None:
 class Levels:
     """The feature levels that servers have advertised to this one. Used only while it is leader."""
 
-    def __init__(self, node: Node, me: Hello | None = None) -> None:
+    def __init__(self, node: Node, me: Hello | None = None, hold: UpgradeHold | None = None) -> None:
         """`me` is this server's own hello."""
+        self.hold = hold
+        self.root_level: int | None = None
+        """In a Raft group, the root cluster's active level, or 0 until it is known."""
         self._node = node
         self._me = me
         self._hellos: dict[str, Hello] = {}
@@ -67,6 +74,17 @@ class Levels:
             return levels.SUPPORTED
         hello = self.hello_of(member)
         return hello.level if hello else None
+
+    @property
+    def holds_upgrade(self) -> bool:
+        """Whether this server keeps the level from rising."""
+        return self.hold is not None and self.hold.applies(self._node.machine.feature_level)
+
+    def _is_holding(self, member: Member) -> bool:
+        if member.id == self._node.raft.replica.me:
+            return self.holds_upgrade
+        hello = self.hello_of(member)
+        return hello is not None and hello.holds_upgrade
 
     def hello_of(self, member: Member) -> Hello | None:
         """Return the hello of a member's current boot, or None if this leader has not received
@@ -94,7 +112,7 @@ class Levels:
 
     def to_ask(self) -> list[str]:
         """Return the keys of members that have not yet reported their level, or the address at
-        which they reach this leader."""
+        which they reach this leader, or whose hold may have ended."""
         if not self._node.leading:
             return []
         return [key for member in self._node.members if self._needs_hello(member) for key in keys_of(member)]
@@ -103,6 +121,8 @@ class Levels:
         level = self.supported_by(member)
         if level is None or member.id == self._node.raft.replica.me:
             return level is None
+        if level > self._node.machine.feature_level and self._is_holding(member):
+            return True
         in_settings = self._me is None or self._me.raft_address != ""
         return (
             not in_settings
@@ -116,7 +136,9 @@ class Levels:
         level = next_level(
             self._node.machine.feature_level, [self.supported_by(member) for member in self._node.members]
         )
-        if level is None or self._proposed == (term, level):
+        if level is not None and self.root_level is not None:
+            level = next_level(self._node.machine.feature_level, [level, self.root_level])
+        if level is None or self._proposed == (term, level) or any(map(self._is_holding, self._node.members)):
             return None
         self._proposed = (term, level)
         return RaiseFeatureLevel(term, level)
@@ -145,6 +167,10 @@ class Levels:
         ]
         behind += [f"{name} is not reached" for name, level in supported if level is None]
         what = f"{what} needs feature level {needed}, the cluster is at {active}"
+        if not behind and any(map(self._is_holding, self._node.members)):
+            raise ConflictError(f"{what}: not until `coordctl operator upgrade finalize` has ended the upgrade's hold")
+        if not behind and 0 < (self.root_level or 0) < needed:
+            raise ConflictError(f"{what}: not until the root cluster has reached it")
         if not behind:
             raise BusyError(f"{what} and is about to be raised: try again")
         raise ConflictError(f"{what}: not until every server has been upgraded: {', '.join(behind)}")

@@ -8,7 +8,10 @@ them to:
 - members that have not yet reported, in their current boot, their feature level or the address at
   which they reach this server,
 - unresponsive members. They may be responding to this leader's old address, and the hello gives
-  them the new one (rule 78).
+  them the new one (rule 78),
+- members that hold an upgrade, to learn when the hold ends.
+
+A server whose own hold begins or ends sends a hello to all others.
 """
 
 import msgspec
@@ -61,6 +64,7 @@ class Handshake:
         self._discovery = discovery
         self._log = deps.log
         self._now = self._greet_at = 0.0
+        self._announced_hold = False
         self._logged_foreign: set[str] = set()
         """Keys of servers of another cluster, each logged once. Only accepted keys get this far."""
 
@@ -76,7 +80,8 @@ class Handshake:
     def _to_greet(self, now: float) -> list[str]:
         known = list(self._roster.contacts())
         replica = self._node.raft.replica
-        if not self._roster.configured or misses_leader(replica, now):
+        announced, self._announced_hold = self._announced_hold, self._levels.holds_upgrade
+        if announced != self._announced_hold or not self._roster.configured or misses_leader(replica, now):
             return known
         silent_keys = [key for server in silent(replica, now) for key in self._roster.keys_of(server)]
         wanted = {*self._levels.to_ask(), *silent_keys}
@@ -88,6 +93,7 @@ class Handshake:
             cluster_id=self._links.cluster_id,
             last_index=self._node.raft.replica.log.last,
             answer=answer,
+            holds_upgrade=self._levels.holds_upgrade,
             reached_at=self._links.address_of_key(key, self._now),
         )
 

@@ -24,6 +24,7 @@ from coordd.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     RequestError,
+    StorageError,
 )
 from coordd.messages import client as wire
 from coordd.messages import levels as features
@@ -136,6 +137,8 @@ class Operator:
                 self._change_key(body, waiter, now)
             case wire.TransferRequest():
                 self._transfer(body, waiter, now)
+            case wire.UpgradeRequest():
+                return self._hold_upgrade(body)
             case wire.LogRequest():
                 self._log.ask(body, waiter)
             case FollowLog():
@@ -165,7 +168,7 @@ class Operator:
 
     def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
         """In a Raft group, take the root cluster's membership and return the group's status."""
-        self._health.root_view = view
+        self._health.root_view, self._levels.root_level = view, view.feature_level
         status = self._sampler.sample(self._deps.settings.cluster_name, now)
         return msgspec.structs.replace(status, servers=self.overview.servers().for_remote() if self._node.ready else ())
 
@@ -174,6 +177,16 @@ class Operator:
         if (root := self._health.current_root(now)) is not None:
             return root.servers
         return next((status.servers for status in self.reports.groups(now) if status.group == cluster), ())
+
+    def _hold_upgrade(self, request: wire.UpgradeRequest) -> wire.Ok:
+        if self._levels.hold is None or self._levels.root_level is not None:
+            raise ConflictError("a Raft group follows its root cluster's feature level: hold the upgrade there")
+        try:
+            self._levels.hold.set(held=request.hold)
+        except StorageError as error:
+            raise ConflictError(f"cannot store the hold: {error}") from error
+        self._node.on_fact(LogEvent("upgrade held" if request.hold else "upgrade hold ended", {}))
+        return wire.Ok()
 
     def _bootstrap(self, waiter: Waiter) -> None:
         if self._node.configuration is not None:

@@ -168,6 +168,7 @@ class Overview:
             "acl_enabled": node.machine.acl_enabled,
             "feature_level": node.machine.feature_level,
             "feature_level_supported": features.SUPPORTED,
+            "upgrade_held": self._levels.holds_upgrade,
             "state_digest": f"{node.machine.digest:032x}",
         }
         metrics |= self._deps.server_metrics.values()

@@ -135,8 +135,8 @@ def test_versions_read_each_others_hellos() -> None:
         hello(sid("s2")), level=NEW, raft_address="10.0.0.2:8310", zone="z", client_address="c"
     )
     envelope = msgspec.msgpack.decode(encode_peer("", said))
-    assert envelope[2][-5:] == [NEW, "10.0.0.2:8310", "z", "c", ""]
-    older = [*envelope[:2], envelope[2][:-5]]
+    assert envelope[2][-6:] == [NEW, "10.0.0.2:8310", "z", "c", "", False]
+    older = [*envelope[:2], envelope[2][:-6]]
     assert decode_peer(msgspec.msgpack.encode(older)).message == msgspec.structs.replace(
         hello(sid("s2")), level=levels.FIRST
     )

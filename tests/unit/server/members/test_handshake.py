@@ -57,6 +57,8 @@ class Around:
 
 
 class _Levels:
+    holds_upgrade = False
+
     """Of members: who has not told."""
 
     def __init__(self) -> None:

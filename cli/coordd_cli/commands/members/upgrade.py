@@ -1,0 +1,109 @@
+"""`coordctl operator upgrade`: hold an upgrade open, so that it can be rolled back."""
+
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from coordd.client import request_types
+from coordd.errors import ConflictError, TimedOutError
+from coordd.messages.client import ServerInfo, Servers, ServersRequest, UpgradeRequest
+from coordd.types import server_name
+from coordd_cli.call import Call, command
+from coordd_cli.parsing.command_groups import noun
+
+app = noun("Hold an upgrade open so that it can be rolled back, and finalize it.")
+
+_RISE_SECONDS, _POLL_SECONDS = 30.0, 0.1
+_LEVEL_KEYS = ("feature_level", "feature_level_supported")
+
+
+class Status(NamedTuple):
+    """One server. All but the name are None if it is unreachable or does not report the value."""
+
+    name: str
+    version: object
+    level: int | None
+    supported: int | None
+    holds: bool | None
+
+
+def _statuses(call: Call, servers: Sequence[ServerInfo]) -> list[Status]:
+    answers = call.link.ask_servers(servers)
+    statuses = []
+    for server in servers:
+        values = answers[server.public_key].figures if server.public_key in answers else {}
+        level, supported = (int(values.get(key, 1)) if values else None for key in _LEVEL_KEYS)
+        holds = bool(values["upgrade_held"]) if "upgrade_held" in values else None
+        statuses.append(Status(server_name(server.id), values.get("version"), level, supported, holds))
+    return statuses
+
+
+def summary(statuses: Sequence[Status]) -> str:
+    """Describe the state of the upgrade in one or two sentences."""
+    level = max((status.level or 0 for status in statuses), default=0)
+    newest = max((status.supported or 0 for status in statuses), default=0)
+    is_held = any(status.holds for status in statuses)
+    if unreachable := _names([status for status in statuses if status.level is None]):
+        return f"Unreachable: {unreachable}. The feature level does not rise without them."
+    if newest <= level:
+        then = "The next upgrade will be held." if is_held else "The next upgrade will become final by itself."
+        return f"The cluster is at feature level {level}, the highest that its servers support. {then}"
+    then = "It is held until you finalize it." if is_held else "It becomes final once all servers are upgraded."
+    return f"The upgrade from feature level {level} to {newest} can be rolled back. {then}"
+
+
+def _names(statuses: Sequence[Status]) -> str:
+    return ", ".join(status.name for status in statuses)
+
+
+def _send(call: Call, servers: Sequence[ServerInfo], *, hold: bool) -> None:
+    for server in servers:
+        call.link.client.ask(request_types.request(UpgradeRequest(hold), None, server.client_address))
+
+
+@app.command("status")
+@command
+def status(call: Call) -> None:
+    """Show each server's version, and whether the upgrade can be rolled back."""
+    statuses = _statuses(call, call.link.request(ServersRequest(), Servers).servers)
+    call.render.rows([row._asdict() for row in statuses], list(Status._fields))
+    if not call.render.json:
+        call.render.done(summary(statuses))
+
+
+@app.command("hold")
+@command
+def hold(call: Call) -> None:
+    """Keep the feature level where it is, so that servers can return to the previous version."""
+    servers = call.link.request(ServersRequest(), Servers).servers
+    statuses = _statuses(call, servers)
+    able = [server for server, status in zip(servers, statuses, strict=True) if status.holds is not None]
+    if not able:
+        raise ConflictError(
+            "no reachable server can hold an upgrade: start the upgraded ones with the setting upgrade_hold = true"
+        )
+    _send(call, able, hold=True)
+    held_by = [server_name(server.id) for server in able]
+    call.render.done(f"The feature level is held by {', '.join(held_by)}.", held_by=held_by)
+
+
+@app.command("finalize")
+@command
+def finalize(call: Call) -> None:
+    """End the hold and raise the feature level. After this, no server can return to the previous version."""
+    servers = call.link.request(ServersRequest(), Servers).servers
+    statuses = _statuses(call, servers)
+    if unreachable := _names([status for status in statuses if status.level is None]):
+        raise ConflictError(f"cannot finalize while servers are unreachable: {unreachable}")
+    target = max(status.supported or 0 for status in statuses)
+    if behind := _names([status for status in statuses if status.supported != target]):
+        raise ConflictError(f"cannot finalize before all servers support feature level {target}: upgrade {behind}")
+    _send(call, [one for one, status in zip(servers, statuses, strict=True) if status.holds is not None], hold=False)
+    deadline = time.monotonic() + _RISE_SECONDS
+    while any(status.level != target for status in _statuses(call, servers)):
+        if time.monotonic() > deadline:
+            raise TimedOutError(
+                "the hold has ended, but the level has not risen yet: see `coordctl operator upgrade status`"
+            )
+        time.sleep(_POLL_SECONDS)
+    call.render.done(f"The cluster is at feature level {target}.", feature_level=target)

@@ -1,0 +1,112 @@
+"""An upgrade from the last release is held, rolled back and finalized while clients write."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordd.messages import levels
+from coordd.messages.client import InfoRequest
+from tests.e2e.agents import coordctl
+from tests.e2e.cluster import ServerProcess, wait_for
+from tests.e2e.groups.cluster import GroupCluster
+from tests.e2e.writers import Writers, violations
+from tests.support.released import is_in_history, unpack
+
+pytestmark = pytest.mark.skipif(not is_in_history(), reason="needs the last release in the git history")
+OLD_LEVEL = 10
+
+
+class Upgrade:
+    """A cluster of the last release with a Raft group, and writers in both."""
+
+    def __init__(self, cluster: GroupCluster, old_path: str) -> None:
+        self.cluster = cluster
+        self._old = {"PYTHONPATH": old_path}
+        for server in cluster.servers:
+            server.environment = self._old
+        cluster.bootstrap()
+        wait_for(lambda: self.levels() == {OLD_LEVEL}, "the old version's level")
+        cluster.add_group("metrics")
+        cluster.reached("metrics")
+        self.run("group", "move", "metrics/", "--to", "metrics")
+        addresses = [(server.client_address, server.public_key) for server in cluster.servers]
+        self.writers = {prefix: Writers(addresses, each=1, prefix=prefix) for prefix in ("root/", "metrics/")}
+        for writers in self.writers.values():
+            writers.start()
+
+    def run(self, *arguments: str) -> str:
+        done = coordctl(self.cluster, *arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def levels(self) -> set[object]:
+        return {(self.cluster.info(server) or {}).get("feature_level") for server in self.cluster.servers}
+
+    def group_level(self) -> object:
+        leader = wait_for(lambda: self.cluster.group_leader("metrics"), "the group's leader")
+        with self.cluster.group_client("metrics", leader) as client:
+            return client.request(InfoRequest()).figures["feature_level"]  # type: ignore[union-attr]
+
+    def restart(self, server: ServerProcess, *, old: bool, **environment: str) -> None:
+        assert server.stop() == 0
+        server.environment = self._old if old else environment
+        server.start()
+        supported = OLD_LEVEL if old else levels.SUPPORTED
+        wait_for(lambda: (self.cluster.info(server) or {}).get("feature_level_supported") == supported, "the restart")
+        self.await_writes()
+
+    def await_writes(self, count: int = 20) -> None:
+        for writers in self.writers.values():
+            target = writers.count + count
+            wait_for(lambda: writers.count >= target, "more writes")  # noqa: B023
+
+    def assert_nothing_lost(self) -> None:
+        books = {prefix: writers.finish() for prefix, writers in self.writers.items()}
+        with self.cluster.client() as client:
+            for prefix in books:
+                assert violations(books[prefix], client.kv_list(prefix)) == []
+        self.cluster.converged()
+
+
+@pytest.fixture
+def upgrade(tmp_path: Path) -> Iterator[Upgrade]:
+    (tmp_path / "old").mkdir()
+    with GroupCluster(tmp_path / "cluster") as cluster:
+        upgrade = Upgrade(cluster, unpack(tmp_path / "old"))
+        try:
+            yield upgrade
+        finally:
+            for writers in upgrade.writers.values():
+                writers.stop()
+
+
+def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade) -> None:
+    for server in upgrade.cluster.servers:
+        upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="true")
+    upgrade.await_writes(200)
+    assert (upgrade.levels(), upgrade.group_level()) == ({OLD_LEVEL}, OLD_LEVEL)
+    assert "can be rolled back. It is held" in upgrade.run("operator", "upgrade", "status")
+    for server in upgrade.cluster.servers:
+        upgrade.restart(server, old=True)
+    upgrade.assert_nothing_lost()
+
+
+def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade: Upgrade) -> None:
+    first, *others = upgrade.cluster.servers
+    refused = coordctl(upgrade.cluster, "operator", "upgrade", "hold")
+    assert refused.returncode != 0
+    assert "upgrade_hold = true" in refused.stderr
+    upgrade.restart(first, old=False)
+    assert "held by s1." in upgrade.run("operator", "upgrade", "hold")
+    assert "upgrade s2, s3" in coordctl(upgrade.cluster, "operator", "upgrade", "finalize").stderr
+    for server in (*others, first):  # the only holder restarts last, so another server leads
+        upgrade.restart(server, old=False)
+    rows = json.loads(upgrade.run("--output", "json", "operator", "upgrade", "status"))
+    assert [(row["level"], row["holds"]) for row in rows] == [(OLD_LEVEL, True), (OLD_LEVEL, False), (OLD_LEVEL, False)]
+    upgrade.run("operator", "upgrade", "finalize")
+    assert upgrade.levels() == {levels.SUPPORTED}
+    wait_for(lambda: upgrade.group_level() == levels.SUPPORTED, "the group's level")
+    upgrade.await_writes()
+    upgrade.assert_nothing_lost()

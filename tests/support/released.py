@@ -1,0 +1,25 @@
+"""Unpacks released versions from the repository's history, for tests that run them."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+LAST_RELEASE = "d2d2f475"
+
+
+def is_in_history(revision: str = LAST_RELEASE) -> bool:
+    """Return whether the commit is available. It is not in a shallow clone or a source archive."""
+    try:
+        return not subprocess.run(["git", "cat-file", "-e", revision], cwd=ROOT, capture_output=True).returncode
+    except FileNotFoundError:
+        return False
+
+
+def unpack(directory: Path, revision: str = LAST_RELEASE) -> str:
+    """Unpack a version into an empty directory, and return its PYTHONPATH."""
+    archive = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
+    subprocess.run(["tar", "x"], cwd=directory, input=archive, check=True)
+    if (hook := directory / "build_hook.py").exists():
+        subprocess.run([sys.executable, str(hook)], check=True)
+    return ":".join(str(directory / part) for part in ("coordd", "agent", "cli"))

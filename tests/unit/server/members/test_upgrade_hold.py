@@ -1,0 +1,38 @@
+"""When a server holds an upgrade."""
+
+from pathlib import Path
+
+import pytest
+
+from coordd.messages import levels
+from coordd.server.members.upgrade_hold import FILE, UpgradeHold
+
+OLD = levels.SUPPORTED - 1
+
+
+def test_setting_holds_each_upgrade_until_it_is_finalized(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def restart() -> UpgradeHold:
+        return UpgradeHold(tmp_path, by_default=True, is_new=False)
+
+    assert restart().applies(OLD)
+    restart().set(held=False)
+    assert not restart().applies(OLD)
+    monkeypatch.setattr(levels, "SUPPORTED", levels.SUPPORTED + 1)
+    assert restart().applies(OLD + 1)
+
+
+def test_setting_does_not_hold_a_new_cluster_but_holds_after_joining_an_old_one(tmp_path: Path) -> None:
+    new = UpgradeHold(tmp_path, by_default=True, is_new=True)
+    assert (new.applies(levels.FIRST), new.applies(OLD)) == (False, True)
+    assert UpgradeHold(tmp_path, by_default=True, is_new=False).applies(levels.FIRST)
+
+
+def test_nothing_is_held_or_stored_by_default(tmp_path: Path) -> None:
+    assert not UpgradeHold(tmp_path, by_default=False, is_new=False).applies(OLD)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff\0", b"finalized", b"finalized x"])
+def test_damaged_file_holds(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / FILE).write_bytes(content)
+    assert UpgradeHold(tmp_path, by_default=False, is_new=False).applies(OLD)
