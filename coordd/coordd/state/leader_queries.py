@@ -33,6 +33,7 @@ from coordd.state.topics import prefix_range
 from coordd.types import Index, Term
 
 _NEEDS = commands.NEEDS | queries.NEEDS | REQUEST_PERMISSIONS
+_MAX_COUNTED = 32_768
 _MAX_PARTS = 1000
 """Beyond this many chunks, clients must delete in chunks themselves (`KvDeleteTree.in_parts`)."""
 
@@ -125,8 +126,7 @@ class LeaderQueries:
             case FinishRestore():
                 return [*restore.preceding_expirations(rows, command, term)]
             case KvDeleteTree(in_parts=False) if rows.feature_level >= 4 and not has_mirrors(rows, command.prefix):
-                where, bounds = prefix_range("key", command.prefix)
-                chunks = rows.kv.scalar("count(*)", f"WHERE {where}", bounds) // rows.chunk
+                chunks = _estimate_keys(rows, command.prefix) // rows.chunk
                 return [msgspec.structs.replace(command, in_parts=True)] * min(chunks, _MAX_PARTS)
             case AclRemoveMethod():
                 return _logouts(rows, command, term)
@@ -201,6 +201,14 @@ class LeaderQueries:
     def feature_level(self) -> int:
         """The cluster's active level. Commands of a higher level are not proposed (rule 95)."""
         return self._rows.feature_level
+
+
+def _estimate_keys(rows: Rows, prefix: str) -> int:
+    """Return the number of keys under a prefix, or an upper bound if counting would take long."""
+    where, bounds = prefix_range("key", prefix)
+    sql = f"SELECT count(*) FROM (SELECT 1 FROM kv WHERE {where} LIMIT {_MAX_COUNTED})"  # noqa: S608  no input
+    ((count,),) = rows.look(sql, bounds)
+    return int(count) if count < _MAX_COUNTED else rows.kv.count
 
 
 def _logouts(rows: Rows, command: AclRemoveMethod, term: Term) -> list[Command]:

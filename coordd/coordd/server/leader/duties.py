@@ -9,9 +9,10 @@ timeout. Those timeouts pause while the server is behind on its requests (`detec
 import math
 from collections.abc import Callable, Iterable
 from itertools import islice
+from typing import TypeVar
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.errors import BusyError, InvalidError
+from coordd.errors import BusyError, InvalidError, RequestError
 from coordd.messages.acl import AclExpireTokens
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.command import (
@@ -43,9 +44,14 @@ from coordd.server.leader.expiry import (
 from coordd.server.leader.state_time import Calendar, StateTime
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.server.members.feature_levels import Levels
+from coordd.server.runtime.query_runner import SERVER
 from coordd.server.settings import ClientSettings, ServerSettings
+from coordd.state.machine import Machine
+from coordd.state.services.health import CriticalService
 from coordd.state.topics import Topic, fold
 from coordd.types import Index, Term, server_name
+
+T = TypeVar("T")
 
 _CLIENT_LOOKS = 8
 """How many times per expiry period the registered clients are scanned."""
@@ -104,6 +110,7 @@ class LeaderDuties:
         """Lower-case names of the nodes to read from the state."""
         self._topic_floor: Index = 0
         self._clients_read_at = self._critical_read_at = self._ticked_at = 0.0
+        self._scanning: set[object] = set()
         self._lock_tick_at = _NO_TICK
         """Due time and applied index at the last entry that was proposed to grant locks."""
         self._tokens_changed = False
@@ -164,7 +171,6 @@ class LeaderDuties:
             self._first_admission(),
             self._announcement(now, wall),
             *self._heartbeats.reap(node_time),
-            *self._critical.due(now),
         ):
             if command is not None:
                 self._propose(command, now)
@@ -264,14 +270,34 @@ class LeaderDuties:
         self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_SECONDS if crowded else math.inf)
         if now - self._clients_read_at >= self._clients.expiry / _CLIENT_LOOKS:
             self._clients_read_at = now
-            clients = self._node.machine.clients_alive()
-            self._clients.sync(clients, self._clock.read(now))
-            self._client_shares.sync(clients)
-            # The state may have refused some sessions.
-            self._session_shares.sync(self._node.machine.session_ids())
+            self._scan(Machine.clients_alive, self._sync_clients)
+            self._scan(Machine.session_ids, self._session_shares.sync)  # the state may have refused some
         if now - self._critical_read_at >= _CRITICAL_SECONDS or self._critical.is_due(now):
             self._critical_read_at = now
-            self._critical.sync(self._node.machine.critical_services(), now)
+            self._scan(Machine.critical_services, self._sync_critical)
+
+    def _scan(self, read: Callable[[Machine], T], then: Callable[[T], None]) -> None:
+        """Call `then` with the result of a scan, which may take several loop iterations. A failed
+        scan is repeated at its next regular time."""
+        term = self._term
+
+        def scanned(outcome: T | RequestError) -> None:
+            self._scanning.remove(read)
+            if not isinstance(outcome, RequestError) and self._term == term and self._node.ready:
+                then(outcome)
+
+        if read not in self._scanning:
+            self._scanning.add(read)
+            self._node.queries.run(read, SERVER, scanned)
+
+    def _sync_clients(self, clients: list[int]) -> None:
+        self._clients.sync(clients, self._clock.read(self._ticked_at))
+        self._client_shares.sync(clients)
+
+    def _sync_critical(self, critical: list[CriticalService]) -> None:
+        self._critical.sync(critical, self._ticked_at)
+        for command in self._critical.due(self._ticked_at):
+            self._propose(command, self._ticked_at)
 
     def refused(self, command: Command) -> None:
         """Record that the Raft core rejected one of the leader's commands, so that it is

@@ -3,20 +3,29 @@ DESIGN.md).
 
 A subscription has a cursor while its snapshot is being sent, and a position in the feed. Both advance
 only when a delta was sent, so nothing is queued for a subscriber that is slow or has no credit.
+
+Feeds run within the query budget. Changes that exceed it restart the snapshot. A page that exceeds it
+is built in slices and cached, and its subscribers are throttled meanwhile.
 """
 
 from collections.abc import Hashable
+from functools import partial
 from typing import NamedTuple
 
 from coordd.access.authorizer import Authorizer
+from coordd.errors import RequestError
 from coordd.messages.query import Query, QueryResult
 from coordd.messages.stream import Delta
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
-from coordd.server.requests.watches import StreamState, Subscription, Watches
+from coordd.server.requests.watches import StreamState, Subscription, Watches, owner_of
 from coordd.server.rpc.answer_cache import Cached, encode_query
+from coordd.server.runtime.fair_queue import Owner
+from coordd.server.runtime.query_runner import LONGEST_SECONDS, Job
+from coordd.state.file.meter import OverBudgetError
+from coordd.state.machine import Machine
 from coordd.state.queries import is_common
 from coordd.state.stream.changelog import Position
 from coordd.state.stream.feed import Changes, Page
@@ -58,6 +67,7 @@ class Stream:
     ) -> None:
         self._node = node
         self._answers = deps.answers
+        self._clock = deps.clock
         self._cache = deps.answer_cache
         self._watches = watches
         self._authority = authority
@@ -65,6 +75,8 @@ class Stream:
         self._allowance = float(SNAPSHOT_BURST_BYTES)
         """How many bytes of snapshots may be sent now."""
         self._refilled_at = 0.0
+        self._building: set[Owner] = set()
+        """The owners for which a page is being built in slices, at most one each."""
 
     def tick(self, now: float) -> None:
         """Resume the snapshots that wait for the rate limit."""
@@ -88,10 +100,9 @@ class Stream:
             state.restart(whose, machine.applied)
         step = self._next_changes(reader, state) if state.cursor is None else None
         if step is None:
-            if self._allowance <= 0:
+            if self._allowance <= 0 or (step := self._next_page(reader, state, watch)) is None:
                 self._watches.throttle(watch)
                 return
-            step = self._next_page(reader, state)
         elif not (step.more or state.more or step.changed > state.changed):  # nothing that this token may see
             state.position, watch.dirty = step.position, False
             return
@@ -109,7 +120,7 @@ class Stream:
         cached = self._cache.get(key)
         if cached is not None and cached.version == reader.version:
             changes: Changes = cached.item
-        elif (read := machine.feeds.changes(reader.query, reader.authorizer, state.position)) is not None:
+        elif (read := self._read_changes(reader, state.position)) is not None:
             changes = self._cache.put(key, read, reader.version, machine.applied).item
         else:
             state.restart(reader.whose, machine.applied)
@@ -117,13 +128,24 @@ class Stream:
         changed = max(state.changed, changes.changed)
         return _Step(changes.value, changes.removed, changes.more, changed, None, changes.position)
 
-    def _next_page(self, reader: _Reader, state: StreamState) -> _Step:
+    def _read_changes(self, reader: _Reader, position: Position) -> Changes | None:
+        try:
+            return self._node.queries.attempt(
+                lambda machine: machine.feeds.changes(reader.query, reader.authorizer, position)
+            )
+        except OverBudgetError:
+            return None
+
+    def _next_page(self, reader: _Reader, state: StreamState, watch: Subscription) -> _Step | None:
+        """Return the next page of the snapshot, or None if it is still being built."""
         machine, cursor = self._node.machine, state.cursor or ""
         key: tuple[bytes, Hashable, str] = state.query, reader.whose, cursor
         cached = self._cache.get(key)
         if cached is None or not (cached.version == reader.version or self._is_recent(cached, state)):
-            read = machine.feeds.page(reader.query, reader.authorizer, cursor)
-            cached = self._cache.put(key, read, reader.version, machine.applied)
+            self._build_page(key, reader, watch)
+            if (built := self._cache.get(key)) is None or built is cached:
+                return None
+            cached = built
         state.page_bytes = cached.size
         self._allowance -= max(MIN_PAGE_BYTES, cached.size)
         page: Page = cached.item
@@ -135,6 +157,24 @@ class Stream:
             if not (cursor or more):
                 changed = self._restricted.index(reader.accessor, reader.query, page.value, machine.applied)
         return _Step(page.value, (), more, changed, page.cursor or None, position)
+
+    def _build_page(self, key: tuple[bytes, Hashable, str], reader: _Reader, watch: Subscription) -> None:
+        """Put a page into the cache: now, or later if it exceeds the budget."""
+        queries, owner = self._node.queries, owner_of(watch)
+        if queries.has(key) or owner in self._building:
+            return
+        read = partial(_read_page, reader, key[2])
+
+        def built(outcome: tuple[Page, Index, Index] | RequestError) -> None:
+            self._building.discard(owner)
+            if not isinstance(outcome, RequestError):  # after an error, the next attempt starts over
+                self._cache.put(key, *outcome)
+
+        try:
+            built(queries.attempt(read))
+        except OverBudgetError:
+            self._building.add(owner)
+            queries.defer(Job(lambda: read, built, owner, self._clock() + LONGEST_SECONDS, key))
 
     def _is_recent(self, page: Cached, state: StreamState) -> bool:
         return page.applied >= state.restarted_at and self._cache.now - page.built_at < _PAGE_REUSE_SECONDS
@@ -162,3 +202,9 @@ class Stream:
         watch.dirty = False
         if step.more:
             self._watches.wake(watch)
+
+
+def _read_page(reader: _Reader, cursor: str, machine: Machine) -> tuple[Page, Index, Index]:
+    """Return a page, with the feed's version and the applied index."""
+    version = machine.feeds.version(reader.query)
+    return machine.feeds.page(reader.query, reader.authorizer, cursor), version, machine.applied

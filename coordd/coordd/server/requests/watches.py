@@ -327,10 +327,10 @@ class Watches:
             self.make_due(blocked)
 
     def make_due(self, watch: Watch) -> None:
-        self.due.push(watch, _owner(watch))
+        self.due.push(watch, owner_of(watch))
 
     def throttle(self, subscription: Subscription) -> None:
-        self.throttled.push(subscription, _owner(subscription))
+        self.throttled.push(subscription, owner_of(subscription))
 
     def wake(self, watch: Watch) -> None:
         """Make a watch due, unless it is a subscription without credit."""
@@ -363,7 +363,7 @@ def _is_seldom(request: Read | Subscribe) -> bool:
     return isinstance(request.query, ListTimeline)
 
 
-def _owner(watch: Watch) -> Owner:
+def owner_of(watch: Watch) -> Owner:
     return "" if watch.standing == "stranger" else watch.token, watch.waiter.connection
 
 

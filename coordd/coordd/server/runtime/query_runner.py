@@ -99,8 +99,8 @@ class QueryRunner:
         except OverBudgetError:
             self.defer(Job(lambda: work, then, owner, self._clock() + LONGEST_SECONDS))
             return
-        except RequestError as error:
-            result = error
+        except Exception as error:
+            result = self._state.to_request_error(error)
         then(result)
 
     def defer(self, job: Job[T]) -> None:

@@ -1,0 +1,45 @@
+"""The change stream and the leader's own scans run within the query budget too."""
+
+import pytest
+
+from coordd.messages import command as c
+from coordd.state import leader_queries
+from tests.unit.server.requests.test_stream import Subscriber, register, run
+from tests.unit.server.support import Desk, until
+from tests.unit.server.work import WorkPerTurn
+
+
+def test_instance_with_very_many_checks_is_streamed_in_slices(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    desk = upgraded
+    register(desk, 1)
+    run(desk, c.Register("n1", "10.0.0.1", checks=tuple(c.CheckDefinition(f"c{n}", "c") for n in range(400))))
+    desk.world.budget.query, desk.world.budget.slice = 400, 300
+    work, subscribers = WorkPerTurn(desk, monkeypatch), [Subscriber(desk), Subscriber(desk)]
+    for _ in range(2):
+        desk.pass_time(0.2)
+        for subscriber in subscribers:
+            subscriber.read()
+            assert subscriber.is_current()
+        register(desk, 1, "critical")
+    assert desk.world.observed.long_queries == 2
+    assert work.maximum < 1_500 < 5_000 < work.total
+
+
+def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: Desk) -> None:
+    desk = upgraded
+    desk.world.budget.query = 0
+    details = (c.CheckDetails("c", '{"DeregisterCriticalServiceAfter":"65s"}'),)
+    checks, services = (c.CheckDefinition("c", "c", "critical", "web"),), (c.ServiceDefinition("web", "web"),)
+    run(desk, c.Register("n1", "10.1.1.1", services=services, checks=checks, check_details=details))
+    until(desk, lambda: desk.world.node.machine.row_counts["services"] == 0, 80.0)
+    assert desk.world.observed.long_queries > 6
+
+
+def test_recursive_deletion_does_not_count_a_large_prefix(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    desk, machine = upgraded, upgraded.world.node.machine
+    monkeypatch.setattr(leader_queries, "_MAX_COUNTED", 16)
+    for first in range(0, 640, 64):
+        desk.write(c.Transaction(tuple(c.Step(change=c.KvPut(f"k{first + n}", b"")) for n in range(64))))
+    before = machine.meter.used
+    assert len(machine.preceding(c.KvDeleteTree("k"), 1)) == 2
+    assert machine.meter.used - before < 30
