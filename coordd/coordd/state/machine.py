@@ -172,8 +172,6 @@ class Machine(LeaderQueries):
         """Index of the last entry that a rolled back batch had begun."""
         self.changes: set[Topic] = set()
         """Topics that the last `apply` has touched."""
-        self.on_progress: Callable[[], None] = lambda: None
-        """Called regularly during a command that takes seconds. It must not use the state."""
 
     @classmethod
     def open(
@@ -236,7 +234,7 @@ class Machine(LeaderQueries):
         """
         if first != self.applied + 1:
             invariant(False, "the log is applied in order", first=first, applied=self.applied)
-        self._rows.changes, self._rows.on_progress = set(), self.on_progress
+        self._rows.changes = set()
         if budget is None:
             applied = self._attempt(first, entries, held)
         else:
@@ -503,7 +501,9 @@ class Machine(LeaderQueries):
         return snapshot
 
     def stand_in_for(self, writer: "Machine") -> None:
-        """Share the change logs of the state that this snapshot replaces until its next `publish`."""
+        """Share the authorizers and change logs of the state that this snapshot replaces until its
+        next `publish`."""
+        self._authorizers.share(writer._authorizers)
         rows, shared = self._rows, writer._rows
         rows.changelog, rows.token_changes = shared.changelog, shared.token_changes
         rows.key_log = shared.key_log
@@ -560,7 +560,6 @@ class Machine(LeaderQueries):
         rows.load(self._counts)
         self._note_digests()
         self.clients.forget()
-        self._authorizers.forget()
         rows.prefix_indexes.forget()
         rows.unsettled.clear()
         meta = rows.meta.get(_META) or MetaRow(_META, 0, 0, 0, 0, 0, FIRST, 0, "")
@@ -571,7 +570,7 @@ class Machine(LeaderQueries):
         rows.topic_floor, rows.acl_enabled, rows.feature_level = meta.topic_floor, meta.acl_enabled, meta.feature_level
         rows.now, rows.index = meta.state_time, meta.applied
         rows.next_due = locks.first_due(rows)
-        if not self._is_loaded:  # a rollback reapplies what it has undone, so the change logs stay valid
+        if not self._is_loaded:  # a rollback reapplies what it has undone, so caches and change logs stay valid
             rows.token_changes = RecentChanges(meta.applied)
             self._is_loaded, rows.changelog = True, Changelog(meta.applied, meta.applied_term)
 

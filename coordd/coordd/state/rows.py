@@ -5,7 +5,7 @@ watchers with calls such as `rows.touch("nodes")`.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
@@ -100,8 +100,6 @@ class Rows(Tables):
         """The cluster's servers, as the log has them so far."""
         self.next_due = NEVER
         """A lower bound on the state time of the next deadline."""
-        self.on_progress: Callable[[], None] = lambda: None
-        """See `Machine.on_progress`."""
 
     def cluster_id(self) -> str:
         return self.configuration.cluster_id if self.configuration is not None else ""

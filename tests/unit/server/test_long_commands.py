@@ -7,6 +7,7 @@ import pytest
 from coordd.errors import DiskFullError, StorageError
 from coordd.messages.client import Read, ReadResult, Renewed, RenewSession, Subscribe, View, Written
 from coordd.messages.command import (
+    AclBootstrap,
     CheckDefinition,
     Command,
     CreateSession,
@@ -25,7 +26,7 @@ from coordd.messages.query import KvList, KvPairs
 from coordd.state.machine import Machine
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import raise_level
+from tests.unit.server.requests.test_api import ROOT, hashed, raise_level
 from tests.unit.server.support import Desk
 from tests.unit.server.work import WorkPerTurn
 
@@ -167,3 +168,16 @@ def test_entries_after_a_long_one_are_applied_as_usual(desk: Desk) -> None:
     desk.run()
     assert [type(body) for number in numbers for body in desk.told.to(number)] == [Written] * 3
     assert (keys_in(desk.answer(Read(LIST))), desk.world.observed.long_entries) == (1, 1)
+
+
+def test_authorizers_outlive_a_long_entry(desk: Desk) -> None:
+    desk.write(AclBootstrap("root", hashed(ROOT)))
+    node, seen = desk.world.node, []
+    desk.put_in(write(DELETE), token=ROOT)
+    while node.machine.row_counts["kv"]:
+        seen.append(node.machine.authorizer(ROOT))
+        desk.turn()
+        desk.world.persist()
+        desk.world.let_peers_answer()
+    assert desk.world.observed.long_entries == 1
+    assert len({id(identity[1]) for identity in seen if identity}) == 1

@@ -129,6 +129,10 @@ class Authorizers:
                 if topic[0] == TOKEN:
                     self._cache.remove(topic[1])
 
+    def share(self, other: "Authorizers") -> None:
+        """Use the cache of another connection that is at the same index."""
+        self._cache = other._cache
+
     def forget(self) -> None:
         self._cache.clear()
 

@@ -25,7 +25,7 @@ _MAX_FLAGS = (1 << 64) - 1
 _SIGN = 1 << 63
 _LAST_INDEX = _SIGN - 1
 _FLUSH_KEYS = 1_024
-"""A large deletion flushes its rows and reports progress after this many keys."""
+"""A large deletion flushes its rows after this many keys."""
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 """How Consul's clients mark the keys of semaphores."""
 
@@ -196,7 +196,6 @@ def remove(rows: Rows, key: str, *, moved: bool = False) -> None:
     rows.changes.add((KV, key))
     if len(rows.kv.changed) >= _FLUSH_KEYS:
         rows.flush()
-        rows.on_progress()
 
 
 def release_session(rows: Rows, session: str, behavior: str, until: int, *, early: bool = False) -> int:

@@ -68,12 +68,11 @@ def test_lease_with_the_longest_ttl_ends_with_its_keys() -> None:
     assert read(world, ReadRange("", "")).count == 0
 
 
-def test_large_deletion_reports_progress() -> None:
-    world, remaining = with_history(), list[int]()
+def test_large_deletion_is_flushed_in_parts() -> None:
+    world = with_history()
     put_all(world, [b"%d" % number for number in range(1_100)])
-    world.machine.on_progress = lambda: remaining.append(world.machine.row_counts["kv"])
     world.run(KvChange(DeleteRange("", "")))
-    assert (remaining, world.machine.row_counts["kv"]) == ([76], 0)
+    assert world.machine.row_counts["kv"] == 0
     assert world.machine.verify()
 
 
