@@ -217,3 +217,26 @@ def test_levels_are_among_the_metrics(desk: Desk) -> None:
     info = expect(Info, desk.answer(InfoRequest()))
     assert (info.figures["feature_level"], info.figures["feature_level_supported"]) == (OLD, NEW)
     assert {peer.id.partition("#")[0]: peer.level for peer in info.peers} == {"s1": NEW, "s2": OLD, "s3": 0}
+
+
+def test_one_holding_member_keeps_the_level_until_its_hold_ends(desk: Desk) -> None:
+    say(desk, 2, NEW)
+    holding = msgspec.structs.replace(hello(desk.world.peers[1]), level=NEW, boot=1, holds_upgrade=True)
+    desk.levels.heard(key("s3"), holding)
+    wait(desk)
+    assert level(desk) == OLD
+    assert desk.levels.to_ask() == [key("s3")]
+    with pytest.raises(ConflictError, match="operator upgrade finalize"):
+        desk.levels.require_level(NEW, "this")
+    say(desk, 3, NEW)
+    wait(desk)
+    assert level(desk) == NEW
+
+
+@pytest.mark.parametrize(("root_level", "reached"), [(0, OLD), (OLD, OLD), (NEW, NEW), (NEW + 1, NEW)])
+def test_group_does_not_rise_above_its_root_cluster(desk: Desk, root_level: int, reached: int) -> None:
+    desk.levels.root_level = root_level
+    say(desk, 2, NEW)
+    say(desk, 3, NEW)
+    wait(desk)
+    assert level(desk) == reached
