@@ -36,7 +36,8 @@ from coordd.types import Index
 from coordd_agent.cluster.client import StreamClient
 from coordd_agent.future import Future
 
-MAX_FEEDS, MAX_FEEDS_PER_TOKEN = 2048, 256
+MAX_FEEDS, MAX_FEEDS_PER_TOKEN = 1024, 256
+"""Feeds share the connection's limit of subscriptions with DNS and blocking queries."""
 WIDEN_FROM = 32
 """A token with this many feeds follows a common prefix instead of yet another range."""
 SYNC_S = 1.0

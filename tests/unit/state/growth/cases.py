@@ -126,6 +126,7 @@ QUERIES: list[q.Query | Case] = [
     k.ListKvEvents("keys/7/plain", revision=300),
     Case(lambda machine: k.ListKvEvents("keys/7/", "keys/70", _revision(machine) - 1)),
     k.ListKvEvents("keys/7/", "keys/70", 300),
+    k.ListKvEvents("keys/7/", "keys/70", after_index=300),
     Case(k.GetHistory(), _PREFIX_INDEX),
     q.ListNodes(),
     q.ListNodes(uuid(7)),
