@@ -117,9 +117,9 @@ class LeaderQueries:
         """Return the commands that the leader of `term` proposes, one at a time, before this
         command.
 
-        Applying a command blocks all requests. So a deletion of 100,000 keys is split into several
-        hundred chunks, and the original command deletes the rest. On a timeout the client gets an
-        error, and the deleted keys stay deleted.
+        A long command delays later writes and linearizable reads. So a deletion of 100,000 keys is
+        split into several hundred chunks, and the original command deletes the rest. On a timeout
+        the client gets an error, and the deleted keys stay deleted.
         """
         rows = self._rows
         match command:

@@ -27,7 +27,7 @@ class Limits(msgspec.Struct, frozen=True):
     rows_for_one_command: int = 10_000
     keys_deleted_at_once: int = 100_000
     """How many keys one etcd operation may delete, and a lease may have, from feature level 11 on.
-    The deletion is atomic, so it blocks a server for several seconds."""
+    The deletion is atomic, so later writes and linearizable reads wait for several seconds."""
     portion: int = 256
     """Keys that one command deletes or releases from feature level 4 on, if later commands can
     continue the work. That takes about 20 ms."""

@@ -5,7 +5,8 @@ pauses again. So the two don't compete for the interpreter's lock, and a simulat
 
 A slice can't end inside a commit or a read from a slow disk. The daemon therefore waits only for
 `Budget.max_wait`, and the slice then ends concurrently. The work must share no mutable object with
-the loop.
+the loop. If a slice hangs, the loop eventually blocks too, so that the server is replaced as leader
+and restarted by its watchdog.
 """
 
 import threading
@@ -16,6 +17,8 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
+
+HUNG_SECONDS = 10.0
 
 
 @dataclass(kw_only=True)
@@ -30,8 +33,8 @@ class Budget:
     slice: int = 5_000
     cpu_clock: Callable[[], float] | None = None
     """Returns the calling thread's CPU time."""
-    max_wait: float = -1
-    """Seconds for which the loop waits for a slice, or -1 for no limit."""
+    max_wait: float | None = None
+    """Seconds for which the loop waits for a slice, or None for no limit."""
     waited: float = 0.0
     """CPU seconds of all slices so far, as far as the loop has waited for them."""
 
@@ -46,15 +49,16 @@ class Task(Generic[T]):
         self._thread: threading.Thread | None = None
         self._resumed, self._paused = threading.Semaphore(0), threading.Semaphore(0)
         self._in_slice = self._cancelled = self._done = False
-        self._cpu = self._cpu_seen = 0.0
+        self._cpu = self._cpu_seen = self._slice_began = 0.0
 
     def resume(self) -> bool:
         """Run the next slice. Return whether the work has ended."""
         began = time.monotonic()
         if not self._in_slice:
-            self._in_slice = True
+            self._in_slice, self._slice_began = True, began
             self._begin_slice()
-        if self._paused.acquire(timeout=self._budget.max_wait if self._budget.max_wait >= 0 else None):
+        hangs = began - self._slice_began >= HUNG_SECONDS
+        if self._paused.acquire(timeout=None if hangs else self._budget.max_wait):
             self._in_slice, self._done = False, self._outcome.done()
             self._budget.waited += min(self._cpu - self._cpu_seen, time.monotonic() - began)
             self._cpu_seen = self._cpu
