@@ -12,15 +12,17 @@ from coordd.messages import acl, command
 from coordd.messages.client import Body
 from coordd.messages.command import Command, Transaction
 from coordd.messages.event import FireEvent
-from coordd.messages.lock import AcquireLocks
+from coordd.messages.keyspace import KvChange
+from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.prepared_query import PutPreparedQuery
-from coordd.messages.query import Query, ReadPart, StepError
+from coordd.messages.query import KvGet, Query, ReadPart, StepError
 from coordd.messages.two_phase import ListIntents, ResolveIntent
 from coordd.server.consensus.node import Node
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.quotas import Standing
 from coordd.state.access.authorizers import GROUP_AUTHORIZER
 from coordd.state.access.permissions import refused_steps
+from coordd.state.limits import MAX_TIME
 
 _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
     (
@@ -48,6 +50,9 @@ _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
 _FROM_ROOT_CLUSTER: frozenset[type] = frozenset((command.PrepareTransaction, ResolveIntent, ListIntents, ReadPart))
 """The requests of two-phase commit. A Raft group accepts them only with the secret that it shares
 with the root cluster, even if ACLs are disabled."""
+_FREQUENT: frozenset[type] = frozenset((command.KvPut, command.KvDelete, KvChange, AcquireLocks, ReleaseLocks, KvGet))
+"""Requests that an unrestricted token may always send, so that their permissions need not be listed."""
+_MAX_RESOLVED = 256
 
 
 class Authority:
@@ -59,6 +64,10 @@ class Authority:
         self._wall = wall
         self._checked_until = 0
         """The date at the last call of `has_newly_expired`."""
+        self._resolved: dict[str, tuple[tuple[str, Authorizer], bool]] = {}
+        """The tokens that were resolved since the last entry was applied, each with its identity and
+        whether it has an expiry. So a batch of requests resolves each token once."""
+        self._resolved_in = 0, 0
 
     def date(self) -> int:
         """Return the time on the majority of the servers' clocks, in Unix nanoseconds. Tokens
@@ -77,10 +86,18 @@ class Authority:
         if self.delegated_acl is not None:
             return self.delegated_acl.of(token)
         machine = self._node.machine
-        identity = machine.authorizer(token)
-        return (
-            None if identity is not None and identity[0] and machine.has_expired(identity[0], self.date()) else identity
-        )
+        state = id(machine), machine.applied
+        if state != self._resolved_in or len(self._resolved) > _MAX_RESOLVED:
+            self._resolved_in, self._resolved = state, {}
+        if (resolved := self._resolved.get(token)) is None:
+            if (identity := machine.authorizer(token)) is None:
+                return None
+            resolved = self._resolved[token] = (
+                identity,
+                bool(identity[0]) and machine.has_expired(identity[0], MAX_TIME),
+            )
+        identity, expires = resolved
+        return None if expires and machine.has_expired(identity[0], self.date()) else identity
 
     def of(self, token: str) -> tuple[str, Authorizer]:
         """Return the accessor and the authorizer of a token. Raises: DeniedError if there is no
@@ -119,8 +136,9 @@ class Authority:
             if type(item) in _ROOT_CLUSTER_ONLY:
                 raise MovedError("services, sessions, locks and tokens exist only in the root cluster: use its servers")
         accessor, authorizer = self.of(token)
-        for permission in self._node.machine.required(item):
-            permission.require(authorizer)
+        if not (authorizer.unrestricted and type(item) in _FREQUENT):
+            for permission in self._node.machine.required(item):
+                permission.require(authorizer)
         return accessor, authorizer
 
     def refused_steps(self, token: str, transaction: Transaction) -> tuple[StepError, ...]:
