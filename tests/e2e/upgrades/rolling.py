@@ -1,4 +1,4 @@
-"""Upgrade three servers one by one under load: `python -m tests.e2e.upgrades.rolling --old d2d2f475`.
+"""Upgrade three servers one by one under load: `python -m tests.e2e.upgrades.rolling`.
 
 An old and a new agent run throughout, so both meet old and new leaders and followers. Several writers
 use each agent's Consul API, etcd API and local socket at once, so that requests travel in batches
@@ -24,9 +24,9 @@ from coordd.errors import RequestError
 from coordd.messages.levels import SUPPORTED
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
-from tests.e2e.matrix.__main__ import unpacked
 from tests.e2e.members.test_servers import lead
 from tests.support.ports import own_ports
+from tests.support.released import LAST_RELEASE, unpack
 
 WRITERS_PER_API = 3
 PUTS_PER_STAGE = 10
@@ -151,10 +151,10 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.upgrades.rolling", description=__doc__)
-    parser.add_argument("--old", required=True, metavar="REVISION", help="the version to upgrade from")
+    parser.add_argument("--old", default=LAST_RELEASE, metavar="REVISION", help="the version to upgrade from")
     revision = parser.parse_args().old
     with tempfile.TemporaryDirectory() as source, tempfile.TemporaryDirectory() as directory:
-        upgrade_under_load(Path(directory), unpacked(revision, Path(source)))
+        upgrade_under_load(Path(directory), unpack(Path(source), revision))
 
 
 if __name__ == "__main__":
