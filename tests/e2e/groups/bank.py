@@ -35,6 +35,7 @@ from coordd.errors import (
 from coordd.messages.command import CreateSession, Fence, LockAcquire, LockGrant, LockRelease, Look, Step
 from coordd.messages.query import ReadTransaction, Transacted
 from coordd.testing import Cluster
+from coordd.testing.cluster import Server
 from tests.e2e.cluster import PATIENCE, wait_for
 from tests.support import fork_server
 
@@ -179,8 +180,16 @@ class Bank:
             return "raced"
         return "fenced off"
 
+    def _leader(self) -> Server | None:
+        with self.cluster.client(token=self.admin) as client:
+            for server in self.cluster.servers:
+                with suppress(*UNAVAILABLE):
+                    if client.info(server.client_address).figures["role"] == "leader":
+                        return server
+        return None
+
     def inject(self, fault: str, *, at_leader: bool) -> None:
-        server = self.cluster.leader(PATIENCE) if at_leader else self.rng.choice(self.cluster.servers)
+        server = wait_for(self._leader, "a leader") if at_leader else self.rng.choice(self.cluster.servers)
         getattr(server, fault)()
         time.sleep(FAULT_SECONDS)
         server.heal()

@@ -479,6 +479,10 @@ class Reads:
             if watch is not None:
                 self._watches.end(watch)
             raise
+        if result.is_locked and pending.read.consistency != "stale":  # it may show writes that followed that commit
+            if watch is not None:
+                self._watches.end(watch)
+            return self._evaluate(pending, now)
         if watch is not None:
             if min(result.answer.index, result.changed or math.inf) <= pending.read.index:
                 return None

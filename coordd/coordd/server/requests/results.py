@@ -44,6 +44,8 @@ class Result:
     """The index of the snapshot."""
     changed: Index | None
     """The index of the query's topics, if a blocking read asked for it and may know it."""
+    is_locked: bool
+    """Whether a write intent in the snapshot conflicts with the query."""
     is_final: bool = False
 
 
@@ -151,7 +153,8 @@ class Results:
 
 def _build(request: _Authorized, blocks: bool, date: int, snapshot: Machine) -> Result:
     answer = snapshot.query(request.query, request.authorizer, request.accessor, date)
-    return Result(request, answer, snapshot.applied, _changed(request, snapshot) if blocks else None)
+    changed = _changed(request, snapshot) if blocks else None
+    return Result(request, answer, snapshot.applied, changed, snapshot.two_phase.blocks(request.query))
 
 
 def _changed(request: _Authorized, machine: Machine) -> Index | None:

@@ -3,9 +3,10 @@
 import hmac
 
 from coordd.access.authorizer import Authorizer
-from coordd.messages.command import Step, Transaction
-from coordd.messages.footprint import Footprint
-from coordd.messages.query import StepError, Transacted
+from coordd.messages.command import Command, Step, Transaction
+from coordd.messages.footprint import Footprint, footprint
+from coordd.messages.keyspace import ListKvEvents
+from coordd.messages.query import Query, StepError, Transacted
 from coordd.messages.shard_map import ShardMap
 from coordd.state.access import permissions
 from coordd.state.keys import commits, intents, transactions
@@ -30,6 +31,11 @@ class TwoPhaseQueries:
 
     def is_locked(self, keys: Footprint) -> bool:
         return self.has_intents and intents.is_locked(self._rows, keys)
+
+    def blocks(self, item: Command | Query) -> bool:
+        """Return whether a request must wait for an intent. A read of the history need not, because
+        resolving an intent adds a later revision."""
+        return self.has_intents and not isinstance(item, ListKvEvents) and self.is_locked(footprint(item))
 
     def is_root_secret(self, token: str) -> bool:
         """Return whether this cluster is a group, and shares this secret with its root cluster."""

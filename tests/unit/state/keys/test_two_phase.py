@@ -132,7 +132,7 @@ def test_reads_share_a_lock(group: World) -> None:
     prepare(group, "first", get(A), put(B, ""))
     prepare(group, "second", get(A))
     state = group.machine.two_phase
-    assert [state.is_locked(footprint(query)) for query in (KvGet(A), KvGet(B), KvList(""))] == [False, True, True]
+    assert [state.blocks(query) for query in (KvGet(A), KvGet(B), KvList(""))] == [False, True, True]
 
 
 def test_only_a_group_prepares_and_only_its_own_keys(root: World, group: World) -> None:

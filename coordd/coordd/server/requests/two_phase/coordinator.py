@@ -105,7 +105,8 @@ class Coordinator:
             return ReadResult(max(1, machine.applied), Transacted(0, denied), filtered=filtered)
 
         def start(run: Run) -> None:
-            SnapshotRead(run, authorizer, partial(self._after_read_index, waiter), filtered=filtered).read_groups()
+            owner, confirm = (waiter.token, waiter.connection), partial(self._after_read_index, waiter)
+            SnapshotRead(run, authorizer, owner, confirm, filtered=filtered).read_groups()
 
         self._admit(query, transaction, waiter, start, locks=False)
         return None

@@ -18,7 +18,9 @@ from coordd.server.requests.two_phase import split
 from coordd.server.requests.two_phase.commit import Run
 from coordd.server.requests.two_phase.participants import Replies, failure_of, require_small
 from coordd.server.rpc.replies import error_body
+from coordd.server.runtime.fair_queue import Owner
 from coordd.state.keys import transactions
+from coordd.state.machine import Machine
 
 _ROUNDS = 4
 
@@ -27,9 +29,12 @@ AfterReadIndex = Callable[[Callable[[float], None], Callable[[ReplyBody], None]]
 
 
 class SnapshotRead:
-    def __init__(self, run: Run, authorizer: Authorizer, after_read_index: AfterReadIndex, *, filtered: bool) -> None:
+    def __init__(
+        self, run: Run, authorizer: Authorizer, owner: Owner, after_read_index: AfterReadIndex, *, filtered: bool
+    ) -> None:
         self._run = run
         self._authorizer = authorizer
+        self._owner = owner
         self._after_read_index = after_read_index
         self._filtered = filtered
         self._rounds = 0
@@ -59,12 +64,21 @@ class SnapshotRead:
             self._answer(error_body(error))
 
     def _read_root(self, now: float) -> None:
-        state, plan = self._run.node.machine.two_phase, self._run.plan
+        self._run.node.queries.run(self._root_part, self._owner, self._root_is_read)
+
+    def _root_part(self, machine: Machine) -> Transacted:
+        state, plan = machine.two_phase, self._run.plan
         if state.shard_map_index != self._run.shard_map:
             raise BusyError("the shard map changed during the read: try again")
         result = state.read(Transaction(plan.root.steps, plan.readable), self._authorizer)
-        self._root = replace(result, index=self._run.node.machine.applied)
-        self.read_groups()
+        return replace(result, index=machine.applied)
+
+    def _root_is_read(self, result: Transacted | RequestError) -> None:
+        if isinstance(result, RequestError):
+            self._answer(error_body(result))
+        else:
+            self._root = result
+            self.read_groups()
 
     def _result(self) -> ReadResult:
         """Raises: InvalidError if the result is too large."""

@@ -12,8 +12,7 @@ from typing import NamedTuple
 from coordd.errors import TimedOutError
 from coordd.messages.client import ReplyBody
 from coordd.messages.command import Command
-from coordd.messages.footprint import Footprint, footprint
-from coordd.messages.keyspace import ListKvEvents
+from coordd.messages.footprint import Footprint
 from coordd.messages.query import Query
 from coordd.quotas import Caller
 from coordd.server.consensus.node import Node
@@ -51,12 +50,7 @@ class IntentWaits:
         self._checked_at = 0
 
     def blocks(self, item: Command | Query) -> bool:
-        """Return whether the request must wait. A read of the history need not: resolving an intent
-        adds a later revision."""
-        machine = self._node.machine
-        if not (machine.has_shard_map and machine.two_phase.has_intents) or isinstance(item, ListKvEvents):
-            return False
-        return machine.two_phase.is_locked(footprint(item))
+        return self._node.machine.has_shard_map and self._node.machine.two_phase.blocks(item)
 
     def run(self, keys: Footprint, waiter: Waiter, resume: Resume, now: float) -> ReplyBody | None:
         """Return the result of `resume` now if the keys are free, and otherwise `hold` the request."""

@@ -1,0 +1,75 @@
+"""A point-in-time restore keeps whole transactions across groups, wherever each log is cut."""
+
+import io
+from pathlib import Path
+from tempfile import mkdtemp
+
+import pytest
+
+from coordd.backups.archive_file import read
+from coordd.backups.log_file import BackupLog, Start, log_of
+from coordd.backups.point_in_time import Moment, RootCommits, state_at
+from coordd.client.transactions import put
+from coordd.errors import InvalidError
+from coordd.messages.command import DecideTransaction, PrepareTransaction
+from coordd.messages.two_phase import ForgetCommits, ResolveIntent
+from tests.unit.backups.test_point_in_time import saved
+from tests.unit.state.keys.test_two_phase import clusters
+from tests.unit.state.world import World
+
+
+class Backup:
+    """A cluster's backup, and its log from then on."""
+
+    def __init__(self, world: World, file: Path) -> None:
+        self.world, self.file, self.first, self._logged = world, file, world.index, len(world.log)
+        saved(world.machine, file)
+
+    def write_log(self, entries: int | None = None) -> None:
+        log = BackupLog(log_of(self.file), Start(self.first, 1, "c1"))
+        log.append(self.world.log[self._logged :][:entries], 0)
+        log.close()
+
+    def names_at(self, index: int, commits: RootCommits, group: str = "") -> set[str]:
+        archive = read(io.BytesIO(self.file.read_bytes()), io.BytesIO())
+        work = Path(mkdtemp(dir=self.file.parent))
+        state = state_at(Moment(index=index), self.file, archive, work, io.BytesIO(), commits, group)
+        return {key.removeprefix("metrics/") for key, _ in state.values()}
+
+
+@pytest.fixture
+def backups(tmp_path: Path) -> tuple[Backup, Backup]:
+    """Return backups after which a and b commit, but are resolved in reverse order, and c aborts."""
+    root, group = clusters()
+    both = Backup(root, tmp_path / "root.snap"), Backup(group, tmp_path / "group.snap")
+    resolutions = [ResolveIntent("c")]
+    group.run(PrepareTransaction("c", (put("metrics/c", ""),)))
+    for name in "ab":
+        prepared = group.run(PrepareTransaction(name, (put(f"metrics/{name}", ""),))).index
+        shard_map = root.machine.two_phase.shard_map_index
+        decided = root.run(DecideTransaction(name, 1, shard_map, (("metrics", prepared),), (put(name, ""),), (0,)))
+        resolutions.append(ResolveIntent(name, prepared, decided.index))
+    for resolution in reversed(resolutions):
+        group.done(resolution)
+    root.done(ForgetCommits("metrics", ("a", "b")))
+    both[0].write_log()
+    return both
+
+
+def test_group_has_exactly_the_commits_of_the_root(backups: tuple[Backup, Backup]) -> None:
+    root, group = backups
+    group.write_log()
+    for root_index, expected in enumerate((set(), {"a"}, {"a", "b"}, {"a", "b"}), root.first):
+        commits = RootCommits()
+        assert root.names_at(root_index, commits) == expected
+        for group_index in range(group.first, group.world.index + 1):
+            assert group.names_at(group_index, commits, "metrics") == expected, (root_index, group_index)
+
+
+def test_group_log_that_lacks_a_committed_intent_is_refused(backups: tuple[Backup, Backup]) -> None:
+    root, group = backups
+    group.write_log(entries=2)
+    commits = RootCommits()
+    root.names_at(root.world.index, commits)
+    with pytest.raises(InvalidError, match="choose an earlier moment"):
+        group.names_at(group.first + 2, commits, "metrics")

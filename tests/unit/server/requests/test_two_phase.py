@@ -1,0 +1,391 @@
+"""The coordinator and a Raft group's server, with a link that a test controls message by message."""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from typing import NamedTuple
+from unittest.mock import Mock
+
+import pytest
+
+from coordd.client.transactions import get, if_key, put
+from coordd.errors import OutcomeUnknownError
+from coordd.messages import command as c
+from coordd.messages.archive import SaveRequest, StateChunk
+from coordd.messages.client import Error, Read, ReadResult, ReplyBody, Write, Written
+from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
+from coordd.messages.groups import AddGroup, BelongTo, MoveKeys
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.mirror import CopiedTo, CopyKeys, CopyPart, FollowKeys
+from coordd.messages.query import KvGet, KvList, KvPairs, ReadPart, ReadTransaction, Transacted
+from coordd.messages.two_phase import ListIntents, PauseCommits, ResolveIntent, ResumeCommits
+from coordd.server.requests.two_phase import coordinator, participants
+from coordd.server.rpc.replies import Waiter, error_body
+from coordd.state.file.meter import OverBudgetError
+from tests.unit.server.builders import write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.rpc.test_delegated_acl import Host
+from tests.unit.server.support import Desk, upgrade
+
+SECRET = "s" * 64
+SERVERS = (ServerElsewhere("10.0.0.1:8311", "k" * 40),)
+BOTH = c.Transaction((put("m/a", "new"), put("root", "new")))
+READ_BOTH = Read(ReadTransaction((get("m/a"), get("root"))))
+LOST = error_body(OutcomeUnknownError("no response"))
+
+
+class Sent(NamedTuple):
+    body: Read | Write
+    then: Callable[[ReplyBody], None]
+
+    @property
+    def kind(self) -> type:
+        return type(self.body.query if isinstance(self.body, Read) else c.command_decoder.decode(self.body.command))
+
+
+def apply(desk: Desk, command: c.Command) -> None:
+    replies: list[ReplyBody] = []
+    desk.side.writes.propose_for(command, Waiter(b"", 0, desk.now + 10, then=replies.append), desk.now)
+    desk.run()
+    desk.run()
+    assert replies == [Written(c.Done(desk.world.node.machine.applied))]
+
+
+class Clusters:
+    """A root cluster, and a group that owns `m/`. Requests to the group wait in `sent`."""
+
+    def __init__(self, root: Desk, group: Desk) -> None:
+        self.root, self.group, self.host = root, group, Host(root, group)
+        self.sent: list[Sent] = []
+        root.side.gateway.ask_itself = lambda name, body, then, *times: self.sent.append(Sent(body, then))  # type: ignore[method-assign,assignment,misc]
+        for command in (SetHistory(), AddGroup("metrics", "main", SECRET), RenewDatacenter("metrics", "c3", SERVERS)):
+            apply(root, command)
+        apply(root, MoveKeys("m/", "metrics"))
+        apply(group, BelongTo("main", "root-id", SERVERS, "metrics", SECRET))
+        apply(group, FollowKeys("m/", "main", deletions=True))
+        machine = group.world.node.machine
+        start, end = CopiedTo(stamp=machine.applied, upto="m/"), CopiedTo("x:0", 71, 0, 8, "", True)
+        apply(
+            group, CopyKeys("m/", "main", CopyPart(start, end, 1, machine._rows.cluster_id(), (), page=True, anew=True))
+        )
+        self.in_group(write(c.KvPut("m/a", b"old")))
+
+    def in_group(self, body: Read | Write, token: str = "") -> ReplyBody:
+        (reply,) = self.group.told.to(self.host.ask(body, token))
+        return reply
+
+    def take(self, kind: type) -> Sent:
+        sent = next(sent for sent in self.sent if sent.kind is kind)
+        self.sent.remove(sent)
+        return sent
+
+    def deliver(self, kind: type, *, reply_is_lost: bool = False) -> None:
+        sent = self.take(kind)
+        reply = self.in_group(sent.body, SECRET)
+        self.reply(sent, LOST if reply_is_lost else reply)
+
+    def reply(self, sent: Sent, reply: ReplyBody) -> None:
+        sent.then(reply)
+        self.root.run()
+        self.root.run()
+
+    def sweep(self) -> None:
+        self.host.pass_time(1.1)
+        self.deliver(ListIntents)
+
+    def pending(self) -> list[type]:
+        return [sent.kind for sent in self.sent if sent.kind is not ListIntents]
+
+    def values(self) -> list[bytes | None]:
+        """Return `m/a` and `root`, without waiting for intents."""
+        rows = (self.group.world.node.machine._rows.kv.get("m/a"), self.root.world.node.machine._rows.kv.get("root"))
+        return [row and row.value for row in rows]
+
+    def codes(self, request: int) -> list[str]:
+        return [
+            reply.code if isinstance(reply, Error) else type(reply).__name__ for reply in self.root.told.to(request)
+        ]
+
+    def result(self, request: int) -> object:
+        (reply,) = self.root.told.to(request)
+        assert isinstance(reply, Written | ReadResult), reply
+        return reply.result if isinstance(reply, Written) else reply.value
+
+
+AddsGroup = Callable[[Desk], Clusters]
+
+
+@pytest.fixture
+def add_group(make_desk: MakeDesk) -> Iterator[AddsGroup]:
+    with ExitStack() as stack:
+
+        def add(root: Desk) -> Clusters:
+            clusters = Clusters(root, make_desk(3))
+            for pipe in (clusters.host.pipe, clusters.host.told.pipe):
+                stack.callback(pipe.close)
+            return clusters
+
+        yield add
+
+
+@pytest.fixture
+def clusters(make_desk: MakeDesk, add_group: AddsGroup) -> Clusters:
+    root = make_desk(3)
+    upgrade(root)
+    return add_group(root)
+
+
+def test_client_is_acknowledged_at_the_commit(clusters: Clusters) -> None:
+    request = clusters.root.write(BOTH)
+    clusters.deliver(c.PrepareTransaction)
+    assert (clusters.codes(request), clusters.values()) == (["Written"], [b"old", b"new"])
+    clusters.deliver(ResolveIntent)
+    assert clusters.values() == [b"new", b"new"]
+
+
+def test_transaction_in_one_cluster_is_one_entry_there(clusters: Clusters) -> None:
+    machines = clusters.root.world.node.machine, clusters.group.world.node.machine
+    before = [machine.applied for machine in machines]
+    clusters.root.write(c.Transaction((put("root", "1"), put("other", "1"))))
+    clusters.in_group(write(c.Transaction((put("m/a", "1"), put("m/b", "1")))))
+    assert [machine.applied - 1 for machine in machines] == before
+    assert (clusters.pending(), clusters.values()) == ([], [b"1", b"1"])
+
+
+def test_sweep_delivers_a_lost_commit_and_then_forgets_it(clusters: Clusters) -> None:
+    state = clusters.root.world.node.machine.two_phase
+    clusters.root.write(BOTH)
+    clusters.deliver(c.PrepareTransaction)
+    clusters.reply(clusters.take(ResolveIntent), LOST)
+    clusters.sweep()
+    assert state.has_commits
+    clusters.deliver(ResolveIntent)
+    assert clusters.values() == [b"new", b"new"]
+    clusters.sweep()
+    assert not state.has_commits
+
+
+def test_sweep_keeps_a_commit_that_is_newer_than_its_list(clusters: Clusters) -> None:
+    clusters.host.pass_time(1.1)
+    listing = clusters.take(ListIntents)
+    empty = clusters.in_group(listing.body, SECRET)
+    clusters.root.write(BOTH)
+    clusters.deliver(c.PrepareTransaction)
+    clusters.reply(listing, empty)
+    assert clusters.root.world.node.machine.two_phase.has_commits
+
+
+def test_sweep_leaves_a_running_transaction_alone(clusters: Clusters) -> None:
+    clusters.root.write(BOTH)
+    prepare = clusters.take(c.PrepareTransaction)
+    vote = clusters.in_group(prepare.body, SECRET)
+    clusters.sweep()
+    assert clusters.pending() == []
+    clusters.reply(prepare, vote)
+    clusters.deliver(ResolveIntent)
+    assert clusters.values() == [b"new", b"new"]
+
+
+def test_intent_that_arrives_after_its_abort_is_swept(clusters: Clusters) -> None:
+    request = clusters.root.write(BOTH)
+    late = clusters.take(c.PrepareTransaction)
+    clusters.reply(late, LOST)
+    clusters.deliver(ResolveIntent)
+    clusters.in_group(late.body, SECRET)
+    clusters.sweep()
+    clusters.deliver(ResolveIntent)
+    assert (clusters.codes(request), clusters.values()) == (["busy"], [b"old", None])
+    assert not clusters.group.world.node.machine.two_phase.has_intents
+
+
+def test_deposed_leader_neither_commits_nor_sweeps(clusters: Clusters) -> None:
+    running, queued = clusters.root.write(BOTH), clusters.root.write(BOTH)
+    clusters.host.pass_time(1.1)
+    clusters.root.world.depose()
+    clusters.deliver(c.PrepareTransaction)
+    clusters.deliver(ResolveIntent)
+    clusters.in_group(write(c.PrepareTransaction("of-the-next-leader", (put("m/a", ""),))), SECRET)
+    clusters.deliver(ListIntents)
+    assert clusters.codes(running) == clusters.codes(queued) == ["not-leader"]
+    assert (clusters.pending(), clusters.values()) == ([], [b"old", None])
+
+
+def test_proposed_commit_is_not_aborted_when_leadership_is_lost(clusters: Clusters) -> None:
+    request = clusters.root.write(BOTH)
+    prepare = clusters.take(c.PrepareTransaction)
+    prepare.then(clusters.in_group(prepare.body, SECRET))
+    clusters.root.turn()
+    clusters.root.world.depose()
+    clusters.root.run()
+    assert (clusters.codes(request), clusters.pending()) == (["outcome-unknown"], [])
+
+
+@pytest.mark.parametrize("holds", [True, False])
+def test_duplicate_gets_the_first_outcome(clusters: Clusters, holds: bool) -> None:
+    registered = clusters.result(clusters.root.write(c.RegisterClient()))
+    assert isinstance(registered, c.Done)
+    command = c.Transaction((if_key("m/a", exists=holds), *BOTH.steps))
+    first, second = (clusters.root.write(command, client=registered.index, number=1, lowest=1) for _ in range(2))
+    clusters.deliver(c.PrepareTransaction)
+    if holds:
+        clusters.deliver(ResolveIntent)
+    result = clusters.result(first)
+    assert isinstance(result, Transacted)
+    assert (clusters.result(second), clusters.pending()) == (c.Done(result.index, ok=holds), [])
+
+
+def test_results_without_a_final_index_are_withheld(clusters: Clusters) -> None:
+    request = clusters.root.write(c.Transaction((*BOTH.steps, get("m/a"))))
+    clusters.deliver(c.PrepareTransaction)
+    assert clusters.codes(request) == []
+    clusters.deliver(ResolveIntent, reply_is_lost=True)
+    assert clusters.result(request) == c.Done(clusters.root.world.node.machine.applied)
+
+
+def test_fence_is_checked_at_the_commit(clusters: Clusters) -> None:
+    apply(clusters.root, c.CreateSession("s", "", ttl_ms=60_000, node_checks=()))
+    grant = clusters.result(clusters.root.write(c.LockAcquire("lock", "s")))
+    assert isinstance(grant, c.LockGrant)
+    fenced = c.KvPut("m/a", b"fenced", fence=c.Fence("lock", grant.token))
+    request = clusters.root.write(fenced)
+    clusters.deliver(c.PrepareTransaction)
+    clusters.deliver(ResolveIntent)
+    assert clusters.result(request) == c.Done(clusters.group.world.node.machine.applied, version=2)
+    request = clusters.root.write(c.KvDelete("m/a", fence=fenced.fence))
+    apply(clusters.root, c.LockRelease("lock", grant.token))
+    clusters.deliver(c.PrepareTransaction)
+    clusters.deliver(ResolveIntent)
+    failure = clusters.result(request)
+    assert isinstance(failure, c.Failure)
+    assert (failure.code, clusters.values()[0]) == ("conflict", b"fenced")
+
+
+def test_only_conflicting_transactions_wait_for_each_other(clusters: Clusters) -> None:
+    for command in (BOTH, BOTH, c.Transaction((put("m/b", ""), put("root", "")))):
+        clusters.root.write(command)
+    assert clusters.pending() == [c.PrepareTransaction] * 2
+
+
+def test_waiting_transactions_are_bounded_and_time_out(
+    make_desk: MakeDesk, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "MAX_ADMITTED", 8)
+    root = make_desk(1)
+    upgrade(root)
+    clusters = add_group(root)
+    apply(root, PauseCommits("backup", 60_000))
+    requests = [root.ask(write(BOTH), budget_ms=200) for _ in range(9)]
+    root.pass_time(0.3)
+    assert (clusters.codes(requests[0]), clusters.codes(requests[-1])) == (["timed-out"], ["busy"])
+    root.write(BOTH)
+    assert clusters.pending() == []
+    apply(root, ResumeCommits("backup"))
+    assert clusters.pending() == [c.PrepareTransaction]
+
+
+def test_oversized_results_abort_the_transaction(clusters: Clusters, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(participants, "_MAX_RESULT_BYTES", 10)
+    request = clusters.root.write(c.Transaction((get("m/a"), *BOTH.steps)))
+    clusters.deliver(c.PrepareTransaction)
+    clusters.deliver(ResolveIntent)
+    assert (clusters.codes(request), clusters.values()) == (["invalid"], [b"old", None])
+
+
+@pytest.mark.parametrize("is_root_upgraded", [False, True])
+def test_refusals_stay_below_level_12(
+    make_desk: MakeDesk, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch, is_root_upgraded: bool
+) -> None:
+    root = make_desk(3)
+    upgrade(root, 12 if is_root_upgraded else 11)
+    monkeypatch.setattr("tests.unit.server.rpc.test_delegated_acl.raise_level", partial(upgrade, level=11))
+    clusters = add_group(root)
+    for body, code in (
+        (write(BOTH), "conflict"),
+        (write(c.KvDelete("m/a", fence=c.Fence("lock", 1))), "invalid"),
+        (READ_BOTH, "conflict"),
+    ):
+        request = root.ask(body)
+        while pending := clusters.pending():
+            clusters.deliver(pending[0])
+        (reply,) = root.told.to(request)
+        refusal = reply.result if isinstance(reply, Written) else reply
+        assert isinstance(refusal, Error | c.Failure)
+        assert (refusal.code, "live in metrics" in refusal.text) == (code, True)
+
+
+# --- reads --------------------------------------------------------------------------------------------------------------
+
+
+def test_read_across_groups_starts_over_if_a_key_changes(clusters: Clusters) -> None:
+    before = clusters.group.world.node.machine.applied
+    request = clusters.root.ask(READ_BOTH)
+    clusters.deliver(ReadPart)
+    clusters.root.write(c.KvPut("root", b"first"))
+    clusters.in_group(write(c.KvPut("m/a", b"second")))
+    for _ in range(2):
+        clusters.deliver(ReadPart)
+    result = clusters.result(request)
+    assert isinstance(result, Transacted)
+    assert [pair.value for _, pair in result.keys] == [b"second", b"first"]
+    assert clusters.group.world.node.machine.applied == before + 1, "reads are not logged"
+
+
+def test_slow_read_does_not_block_transactions(clusters: Clusters) -> None:
+    clusters.root.ask(READ_BOTH)
+    clusters.root.write(BOTH)
+    assert clusters.pending() == [ReadPart]
+    clusters.host.pass_time(0.4)
+    assert clusters.pending() == [ReadPart, c.PrepareTransaction]
+
+
+def test_read_does_not_finish_during_a_restore(clusters: Clusters) -> None:
+    request = clusters.root.ask(READ_BOTH)
+    apply(clusters.root, PauseCommits("restore", 60_000))
+    clusters.deliver(ReadPart)
+    assert clusters.codes(request) == ["busy"]
+
+
+def test_requests_in_the_group_wait_for_an_intent(clusters: Clusters) -> None:
+    clusters.root.write(BOTH)
+    clusters.deliver(c.PrepareTransaction)
+    bodies = (Read(KvGet("m/a")), Read(KvList("m/"), "consistent"), SaveRequest(), write(c.KvPut("m/a", b"later")))
+    requests = [clusters.host.ask(body) for body in bodies]
+    assert [clusters.host.codes(request) for request in requests] == [[]] * 4
+    for passing in (Read(KvGet("m/a"), "stale"), Read(KvGet("m/b")), write(c.KvPut("m/b", b""))):
+        assert not isinstance(clusters.in_group(passing), Error)
+    clusters.deliver(ResolveIntent)
+    (single,), (listing,), (chunk,), _ = map(clusters.group.told.to, requests)
+    for reply in (single, listing):
+        assert isinstance(reply, ReadResult)
+        assert isinstance(reply.value, KvPairs)
+        assert reply.value.pairs[0].value == b"new"
+    assert isinstance(chunk, StateChunk)
+    assert clusters.values()[0] == b"later"
+
+
+def test_deferred_read_waits_for_an_intent_in_its_snapshot(clusters: Clusters, monkeypatch: pytest.MonkeyPatch) -> None:
+    queries, jobs = clusters.group.world.node.queries, []
+    with monkeypatch.context() as patch:
+        patch.setattr(queries, "attempt", Mock(side_effect=OverBudgetError))
+        patch.setattr(queries, "defer", jobs.append)
+        listing = clusters.host.ask(Read(KvList("m/")))
+    clusters.root.write(BOTH)
+    clusters.deliver(c.PrepareTransaction)
+    clusters.in_group(write(c.KvPut("m/b", b"after the commit")))
+    queries.defer(*jobs)
+    clusters.host.run()
+    assert clusters.host.codes(listing) == []
+    clusters.deliver(ResolveIntent)
+    assert clusters.host.codes(listing) == ["ReadResult"]
+
+
+def test_waiting_request_keeps_new_intents_off_its_keys(clusters: Clusters) -> None:
+    clusters.root.write(BOTH)
+    clusters.deliver(c.PrepareTransaction)
+    listing = clusters.group.ask(Read(KvList("m/")), budget_ms=500)
+    clusters.host.pass_time(0.2)
+    request = clusters.root.write(c.Transaction((put("m/b", ""), put("root", ""))))
+    clusters.deliver(c.PrepareTransaction)
+    assert clusters.codes(request) == ["busy"]
+    clusters.host.pass_time(0.5)
+    assert clusters.host.codes(listing) == ["timed-out"]
