@@ -172,7 +172,7 @@ async def _auth_response(caller: Caller) -> Message:
 
 
 async def _users(caller: Caller) -> dict[str, TokenInfo]:
-    tokens = (await caller.read(ListTokens(), Tokens)).tokens
+    tokens = (await caller.read(ListTokens(method=USER), Tokens)).tokens
     users = [token for token in tokens if token.details.method == USER]
     return {user.description: user for user in sorted(users, key=lambda user: user.create_index)}
 
@@ -276,7 +276,7 @@ async def _delete_user(caller: Caller, request: Message) -> Message:
 async def _delete_tokens(caller: Caller, name: str, keep: str = "") -> None:
     """Delete the tokens of a user, except the accessor `keep`. A user has several tokens only if an
     older version was interrupted during a password change."""
-    for token in (await caller.read(ListTokens(), Tokens)).tokens:
+    for token in (await caller.read(ListTokens(method=USER), Tokens)).tokens:
         if token.details.method == USER and token.description == name and token.accessor != keep:
             await caller.write(AclDeleteToken(token.accessor))
 

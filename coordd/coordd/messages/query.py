@@ -162,6 +162,8 @@ class ListTokens(Wire, frozen=True, tag="qt"):
     accessor: str = ""
     matching: tuple[str, ...] = ()
     """Only tokens with one of these accessors, in any case. See `ListPolicies`."""
+    method: str = ""
+    """Only tokens of this auth method. An older server ignores this too."""
 
 
 class ResolveToken(Wire, frozen=True, tag="qr"):

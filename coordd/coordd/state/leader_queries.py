@@ -4,24 +4,22 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from coordd.access.authorizer import DENY_ALL
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod
 from coordd.messages.archive import FinishRestore
 from coordd.messages.client import Body
 from coordd.messages.command import Command, CreateSession, KvDeleteTree, Register, Step
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.lock import LostLock
-from coordd.messages.query import Query, ResolveToken, TokenRules
+from coordd.messages.query import Query, TokenRules
 from coordd.state import commands, groups, queries
+from coordd.state.access import invalidation
 from coordd.state.access.acl import next_expiry
-from coordd.state.access.authorizers import has_expired
+from coordd.state.access.authorizers import has_expired, rules_of
 from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
-from coordd.state.access.queries import resolve_token
 from coordd.state.backups import restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
-from coordd.state.limits import MAX_TIME
 from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
 from coordd.state.locks.sessions import SessionAlive
@@ -29,7 +27,7 @@ from coordd.state.rows import Rows
 from coordd.state.schema import DatacenterRow, GroupRow
 from coordd.state.services import catalog, health, ownership
 from coordd.state.services.case_folding import known_ids
-from coordd.state.topics import prefix_range
+from coordd.state.topics import Topic, prefix_range
 from coordd.types import Index, Term
 
 _NEEDS = commands.NEEDS | queries.NEEDS | REQUEST_PERMISSIONS
@@ -155,17 +153,14 @@ class LeaderQueries:
     def has_expired(self, accessor: str, date: int) -> bool:
         return has_expired(self._rows, accessor, date)
 
-    def has_token_expiring(self, after: int, until: int) -> bool:
-        """Return whether a token's expiry is in this period, given in Unix nanoseconds."""
-        period = min(after, MAX_TIME), min(until, MAX_TIME)
-        return (
-            self._rows.token_details.scalar("count(*)", "WHERE expires > 0 AND expires > ? AND expires <= ?", period)
-            > 0
-        )
+    def expiring_tokens(self, after: int, until: int) -> set[Topic]:
+        """Return the topics to wake for the tokens whose expiry is in this period, given in Unix
+        nanoseconds."""
+        return invalidation.expiring(self._rows, after, until)
 
     def rules_of(self, accessor: str) -> TokenRules:
         """Return the rules of a token; "" stands for the anonymous token."""
-        return resolve_token(self._rows, ResolveToken(), DENY_ALL, accessor)
+        return rules_of(self._rows, accessor)
 
     @property
     def has_datacenters(self) -> bool:

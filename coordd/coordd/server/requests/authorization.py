@@ -23,6 +23,7 @@ from coordd.server.rpc.quotas import Standing
 from coordd.state.access.authorizers import GROUP_AUTHORIZER
 from coordd.state.access.permissions import refused_steps
 from coordd.state.limits import MAX_TIME
+from coordd.state.topics import Topic
 
 _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
     (
@@ -63,7 +64,7 @@ class Authority:
         self.delegated_acl = delegated_acl
         self._wall = wall
         self._checked_until = 0
-        """The date at the last call of `has_newly_expired`."""
+        """The date at the last call of `newly_expired`."""
         self._resolved: dict[str, tuple[tuple[str, Authorizer], bool]] = {}
         """The tokens that were resolved since the last entry was applied, each with its identity and
         whether it has an expiry. So a batch of requests resolves each token once."""
@@ -75,10 +76,10 @@ class Authority:
         clocks."""
         return int((self._wall() - self._node.observed.clock_ahead_seconds) * 1e9)
 
-    def has_newly_expired(self) -> bool:
-        """Return whether a token has expired since the last call."""
+    def newly_expired(self) -> set[Topic]:
+        """Return the topics to wake for the tokens that have expired since the last call."""
         since, self._checked_until = self._checked_until, self.date()
-        return self._node.machine.has_token_expiring(since, self._checked_until)
+        return self._node.machine.expiring_tokens(since, self._checked_until)
 
     def find(self, token: str) -> tuple[str, Authorizer] | None:
         """Return a token's accessor and authorizer, or None if it is unknown or expired. Raises:

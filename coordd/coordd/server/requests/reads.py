@@ -264,11 +264,11 @@ class Reads:
                 self._woken(watch, clock())
 
     def expire(self, now: float) -> None:
-        """Drop reads whose clients have stopped waiting, and wake the watches if a token has
+        """Drop reads whose clients have stopped waiting, and wake the watches of tokens that have
         expired. To be called regularly."""
-        if self.authority.has_newly_expired():
+        if expired := self.authority.newly_expired():
             self.forget()
-            self._watches.wake_all()
+            self._watches.changed(expired)
         retried, self._retried = self._retried, []
         for watch in filter(self._watches.holds, retried):
             self._watches.make_due(watch)

@@ -62,10 +62,11 @@ def record(rows: Rows) -> None:
 
 
 def expiring(rows: Rows, after: int, until: int) -> set[Topic]:
-    """Return the topics of the tokens whose expiry is in this period, given in Unix nanoseconds."""
+    """Return the topics of the tokens whose expiry is in this period, given in Unix nanoseconds.
+    Agents are notified later, when the leader deletes the tokens."""
     tail = "WHERE expires > 0 AND expires > ? AND expires <= ? LIMIT ?"
     values = min(after, MAX_TIME), min(until, MAX_TIME), _MAX_TOKENS + 1
-    return _topics_of_all(rows, map(str, rows.token_details.column("accessor", tail, values)))
+    return _topics_of_all(rows, map(str, rows.token_details.column("accessor", tail, values))) - {PERMISSIONS}
 
 
 def _topics_of_all(rows: Rows, accessors: Iterable[str]) -> set[Topic]:

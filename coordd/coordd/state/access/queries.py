@@ -41,6 +41,9 @@ def policies(rows: Rows, query: q.ListPolicies, authorizer: Authorizer, accessor
 def tokens(rows: Rows, query: q.ListTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     if not query.accessor and 0 < len(query.matching) <= _MAX_MATCHING:
         matches = sorted(_in_any_case(rows.tokens, "accessor", query.matching))
+    elif not query.accessor and query.method:
+        of_method = rows.token_details.column("accessor", "WHERE method = ? ORDER BY accessor", (query.method,))
+        matches = list(rows.tokens.need_each(of_method))
     else:
         matches = _selected(rows.tokens, "accessor", query.accessor, "accessor")
     may_open, clock = authorizer.allows("acl", "", "write"), WallClock(rows)

@@ -196,4 +196,6 @@ def test_lists_select_by_id_and_by_name_in_any_case(world: World) -> None:
     assert world.value(ListRoles(matching=("TEAM",))) == world.value(ListRoles("r1"))
     assert world.value(ListRoles(matching=("r2", "r1", "r3"))) == world.value(ListRoles())
     assert [each.accessor for each in world.get(Tokens, ListTokens(matching=("B", "x"))).tokens] == ["b"]
+    world.done(a.AclSetToken("d", hashed("d"), method="n"))
+    assert world.value(ListTokens(method="n")) == world.value(ListTokens("d"))
     assert world.value(ListBindingRules(method="n")) == world.value(ListBindingRules("of-n"))

@@ -59,8 +59,8 @@ def test_token_counts_as_deleted_from_its_expiry_on(world: World) -> None:
     assert machine.failing_over(asked, "dc2", EXPIRES - 1) == QUERY
     assert machine.has_expired("lent", EXPIRES)
     assert machine.failing_over(asked, "dc2", EXPIRES) is None
-    assert machine.has_token_expiring(0, EXPIRES)
-    assert not machine.has_token_expiring(EXPIRES, 1 << 64)
+    assert machine.expiring_tokens(0, EXPIRES)
+    assert not machine.expiring_tokens(EXPIRES, 1 << 64)
 
 
 def test_rules_of_a_token_are_found_by_its_accessor(world: World) -> None:

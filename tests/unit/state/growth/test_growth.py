@@ -7,6 +7,7 @@ command is the rows that it changes. `pytest -s` prints the counts.
 import inspect
 from collections.abc import Callable, Iterator
 from functools import partial
+from operator import attrgetter
 from typing import Any, NamedTuple, get_args
 
 import msgspec
@@ -177,6 +178,11 @@ def test_lookup_cost(machines: Machines, name: str | type) -> None:
     check(outgrows_result(machines, partial(lookup_cost, lookup=lookup)), lookup.reason)
 
 
+@pytest.mark.parametrize("name", [name for name, member in vars(LeaderQueries).items() if isinstance(member, property)])
+def test_property_cost(machines: Machines, name: str) -> None:
+    check(outgrows_result(machines, partial(lookup_cost, lookup=Lookup(attrgetter(name)))), "")
+
+
 def test_later_page_does_not_recount(machines: Machines) -> None:
     def second_page(machine: Machine) -> Cost:
         reset(machine)
@@ -192,7 +198,8 @@ def test_every_request_type_has_a_row(machines: Machines) -> None:
     covered = {type(prepare(machines[0], case)) for case in cases([*QUERIES, *COMMANDS])}
     missing = {*get_args(Query), *get_args(Command), *get_args(Body)} - covered - set(REQUESTS)
     methods = {name for name, _ in inspect.getmembers(LeaderQueries, inspect.isfunction) if not name.startswith("_")}
-    assert not missing | (methods - set(LEADER)), "add a row to tests/unit/state/growth/cases.py"
+    names = sorted({kind.__name__ for kind in missing} | (methods - set(LEADER)))
+    assert not names, f"add rows for {names} to tests/unit/state/growth/cases.py"
 
 
 def test_scan_is_detected(machines: Machines) -> None:

@@ -1,0 +1,69 @@
+"""An ACL change wakes only the watches of the tokens that it affects."""
+
+import pytest
+
+from coordd.messages import command as c
+from coordd.messages.acl import AclSetToken, Grants
+from coordd.messages.client import Subscribe
+from coordd.messages.query import KvGet, ResolveToken
+from coordd.server.requests.watches import Watch
+from tests.unit.server.builders import write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_api import ROOT, code, hashed, secured
+from tests.unit.server.support import Desk
+
+
+class Watchers:
+    """Subscriptions of the tokens "first" and "second", and an agent's subscription to changes."""
+
+    def __init__(self, desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.desk = desk
+        self.requests: dict[str, int] = {}
+        for number, name in enumerate(("first", "second"), 1):
+            self.write(c.AclPutPolicy(name, '{"key": {"a": "read"}}'))
+            expires = int((desk.wall + 100 * number) * 1e9)
+            self.write(AclSetToken(name, hashed(name), grants=Grants((name,)), expires=expires))
+            self.requests[name] = desk.ask(Subscribe(number, KvGet("a")), token=name)
+        desk.ask(Subscribe(3, ResolveToken(with_changes=True)))
+        desk.pass_time(0.2)
+        self.woken: set[str] = set()
+        wake = desk.side.watches.wake
+
+        def record(watch: Watch) -> None:
+            self.woken.add(watch.token or "agent")
+            wake(watch)
+
+        monkeypatch.setattr(desk.side.watches, "wake", record)
+
+    def write(self, command: c.Command) -> None:
+        assert code(self.desk.answer(write(command), token=ROOT)) == "Written"
+
+    def denied(self) -> set[str]:
+        return {name for name, request in self.requests.items() if code(self.desk.told.to(request)[-1]) == "denied"}
+
+
+@pytest.fixture
+def watchers(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> Watchers:
+    return Watchers(secured(make_desk), monkeypatch)
+
+
+def test_new_token_wakes_nobody(watchers: Watchers) -> None:
+    watchers.write(c.AclPutPolicy("new", "{}"))
+    watchers.write(AclSetToken("new", hashed("new"), grants=Grants(("first",))))
+    assert not watchers.woken
+
+
+@pytest.mark.parametrize(
+    "command", [c.AclDeleteToken("first"), c.AclPutPolicy("first", "{}"), c.AclPutToken("first", hashed("rotated"))]
+)
+def test_revocation_wakes_only_its_token_and_agents(watchers: Watchers, command: c.Command) -> None:
+    watchers.write(command)
+    assert watchers.woken == {"first", "agent"}
+    assert watchers.denied() == {"first"}
+
+
+def test_expiry_wakes_only_its_token(watchers: Watchers) -> None:
+    watchers.desk.wall += 150
+    watchers.desk.pass_time(0.2)
+    assert watchers.woken == {"first"}
+    assert watchers.denied() == {"first"}
