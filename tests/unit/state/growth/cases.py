@@ -362,6 +362,7 @@ REQUESTS: dict[type, Lookup] = {
     client.TransferRequest: _TOKEN_ONLY,
     client.LogRequest: _TOKEN_ONLY,
     client.HealthRequest: _TOKEN_ONLY,
+    client.UpgradeRequest: _TOKEN_ONLY,
     archive.SaveRequest: _TOKEN_ONLY,  # it reads one chunk for each request, on a connection of its own
     archive.FollowLog: _TOKEN_ONLY,
     aq.Login: Lookup(_login),
