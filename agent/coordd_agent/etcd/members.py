@@ -6,19 +6,17 @@ import tempfile
 import zlib
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import IO, Any
+from typing import IO
 
 import msgspec
 
-from coordd.backups.archive_file import ArchiveWriter, pad
-from coordd.client._async.run import follow_async
-from coordd.client.archives import save
-from coordd.client.request_types import ClientRequest, expect
+from coordd.backups.archive_file import pad
+from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError, HistoryOffError
-from coordd.messages.archive import ArchiveInfo
-from coordd.messages.client import Info, InfoRequest, Ok, ServerInfo, TransferRequest
+from coordd.messages.client import Body, Info, InfoRequest, Ok, ReplyBody, ServerInfo, TransferRequest
 from coordd.messages.keyspace import GetHistory, HistoryInfo, ReadRange
 from coordd.types import server_name
+from coordd_agent.cluster import backups
 from coordd_agent.etcd.caller import Backend, Caller, numeric_id
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
@@ -194,15 +192,14 @@ checksum."""
 async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
     """Send the state as an archive for `coordctl backup restore`."""
 
-    async def ask(request: ClientRequest[Any]) -> Any:
-        caller.reset_deadline()
-        return request.result(await caller.ask(request.body))
+    async def send(body: Body, budget_s: float) -> ReplyBody:
+        return await caller.cluster.requests.ask(body, caller.token, budget_s)
 
-    with tempfile.TemporaryFile() as spool, tempfile.TemporaryFile() as packed:
-        writer = ArchiveWriter(spool)
-        info = await follow_async(save(writer), ask)
+    with tempfile.TemporaryFile() as packed:
+        await backups.save(send, packed)
+        caller.reset_deadline()
         await caller.audit()
-        remaining = await asyncio.to_thread(_pack, writer, info, packed)
+        remaining = await asyncio.to_thread(_pad, packed)
         # Send at least two chunks, because clients keep reading only while `remaining_bytes` is
         # above 0.
         size = min(_CHUNK_BYTES, remaining // 2)
@@ -211,9 +208,8 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
             yield wire.SnapshotResponse(remaining_bytes=remaining, blob=chunk)
 
 
-def _pack(writer: ArchiveWriter, info: ArchiveInfo, packed: IO[bytes]) -> int:
-    """Write the archive, and return its size."""
-    writer.finish(info, packed)
+def _pad(packed: IO[bytes]) -> int:
+    """Pad and rewind the archive, and return its size."""
     pad(packed, _BLOCK_BYTES, _CHECKSUM_BYTES)
     packed.flush()
     size = packed.seek(0, 2)

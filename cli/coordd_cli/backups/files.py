@@ -16,15 +16,16 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
-from coordd.backups.archive_file import Archive, GroupArchive, Meta, archive_of, read, read_meta
+from coordd.backups.archive_file import Archive, GroupArchive, Meta, read_meta
 from coordd.backups.log_file import log_of, read_entries
-from coordd.backups.point_in_time import Moment, newest_before, state_at, time_of
+from coordd.backups.point_in_time import Moment, RootCommits, newest_before, state_at, time_of
+from coordd.backups.with_groups import Backup, missing_groups, read_archive, read_backup, save
 from coordd.errors import CoorddError, InvalidError, NotFoundError
 from coordd.processes.file_access import exists, is_directory, is_replaceable
 from coordd_cli.backups.clusters import Origin, cluster_of, group_in, of_one_cluster
-from coordd_cli.backups.groups import Backup, missing_groups, save
+from coordd_cli.backups.groups import connected
 from coordd_cli.call import Call, UsageError
 from coordd_cli.connect import Link
 from coordd_cli.files import replace_with, temporary_for
@@ -99,21 +100,17 @@ def opened(file: Path) -> Iterator[Backup]:
     if is_directory(file):
         raise UsageError(f"{file} is a directory: name a file in it, or a point in time with --at")
     with _wrap_os_errors(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
-        first = _archive(stack, file, source)
-        groups = [one.name for one in first.meta.groups if one.size]
-        yield Backup(first, {name: _archive(stack, file, source, name) for name in groups})
+        with _name_invalid(file):
+            backup = read_backup(source, stack)
+        yield backup
 
 
-def _archive(stack: ExitStack, file: Path, source: IO[bytes], group: str = "") -> Archive:
-    """Read one archive of a backup, and keep it open. Raises: InvalidError."""
-    packed = archive_of(source, group)
+@contextmanager
+def _name_invalid(file: Path) -> Iterator[None]:
     try:
-        return read(packed, stack.enter_context(tempfile.TemporaryFile()))
+        yield
     except InvalidError as error:
         raise InvalidError(f"{file} is not a valid backup: {error.text}") from error
-    finally:
-        if packed is not source:
-            packed.close()
 
 
 @contextmanager
@@ -128,20 +125,25 @@ def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iter
         except NotFoundError as error:
             others = "; there are others of other clusters: name one with --cluster" if len(own) < len(every) else ""
             raise NotFoundError(error.text + others) from error
+        commits = RootCommits()
         with opened(backup) as begun:
-            first = _state_at(stack, moment, backup, begun.first)
+            first = _state_at(stack, moment, backup, begun.first, commits)
         at = Moment(time=time_of(moment, backup))
-        groups = {one.name: _group_at(stack, at, own, one) for one in first.meta.groups}
+        groups = {one.name: _group_at(stack, at, own, one, commits) for one in first.meta.groups}
         yield Backup(first, groups)
 
 
-def _state_at(stack: ExitStack, moment: Moment, backup: Path, archive: Archive) -> Archive:
+def _state_at(
+    stack: ExitStack, moment: Moment, backup: Path, archive: Archive, commits: RootCommits, group: str = ""
+) -> Archive:
     spool = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
     with tempfile.TemporaryDirectory() as work:
-        return state_at(moment, backup, archive, Path(work), spool)
+        return state_at(moment, backup, archive, Path(work), spool, commits, group)
 
 
-def _group_at(stack: ExitStack, moment: Moment, backups: list[Path], group: GroupArchive) -> Archive:
+def _group_at(
+    stack: ExitStack, moment: Moment, backups: list[Path], group: GroupArchive, commits: RootCommits
+) -> Archive:
     """Return the state of a group at a moment. If its log ends before that, nothing was written
     since. Raises: CoorddError."""
     candidates = ((backup, meta) for backup in reversed(backups) if (meta := group_in(backup, group.name)) is not None)
@@ -151,20 +153,23 @@ def _group_at(stack: ExitStack, moment: Moment, backups: list[Path], group: Grou
         raise NotFoundError(f"there is no backup of the group {group.name} from before that moment")
     log = log_of(backup, group.name)
     with backup.open("rb") as source, ExitStack() as files:
-        archive = _archive(files, backup, source, group.name)
+        with _name_invalid(backup):
+            archive = read_archive(source, files, group.name)
         try:
-            return _state_at(stack, moment, log.with_suffix(".snap"), archive)
+            return _state_at(stack, moment, log.with_suffix(".snap"), archive, commits, group.name)
         except NotFoundError:
             last = max((one.index for one in read_entries(log)), default=0) if exists(log) else 0
-            return _state_at(stack, Moment(index=max(last, meta.index)), log.with_suffix(".snap"), archive)
+            return _state_at(
+                stack, Moment(index=max(last, meta.index)), log.with_suffix(".snap"), archive, commits, group.name
+            )
 
 
 def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> _Saved:
     """Save the state to a temporary file, check it, and give it the name that `name` returns.
     Raises: CoorddError."""
     with _wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
-        with temporary.open("w+b") as out:
-            errors = save(link, out, temporary.parent, stale=stale)
+        with temporary.open("w+b") as out, connected(link) as ask:
+            errors = save(ask, out, temporary.parent, stale=stale, whole=True).errors
             out.flush()
             os.fsync(out.fileno())
         with opened(temporary) as backup:

@@ -18,7 +18,7 @@ from coordd_cli.render import shortened
 if TYPE_CHECKING:
     from coordd.backups.archive_file import Meta
     from coordd.backups.point_in_time import Moment
-    from coordd_cli.backups.groups import Backup
+    from coordd.backups.with_groups import Backup
 
 backup = noun("Back up and restore the cluster's state.")
 snapshot = noun("The same as `backup`, under Consul's names.")
@@ -109,8 +109,9 @@ def restore(
 
     With --prefix, only keys are written: locks are kept, and so are keys created after the backup.
     """
-    from coordd_cli.backups import groups as backup_groups
+    from coordd.backups import with_groups
     from coordd_cli.backups.files import opened, opened_at
+    from coordd_cli.backups.groups import connected
 
     if dry_run and prefix is None:
         raise UsageError("--dry-run requires --prefix; use '' for all keys")
@@ -120,7 +121,8 @@ def restore(
         if prefix is not None:
             _restore_keys(call, archive, prefix, dry_run=dry_run)
             return
-        index, left = backup_groups.restore(call.link, archive)
+        with connected(call.link) as ask:
+            index, left = with_groups.restore(ask, archive)
     call.render.done(f"{file}: restored, index {index}", file=str(file), index=index)
     if left:
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
@@ -180,14 +182,14 @@ def show(
     cluster: Of = "",
 ) -> None:
     """Print a key's value from a backup, byte for byte. Exit code 3 if the key does not exist."""
+    from coordd.backups.with_groups import owners
     from coordd_cli.backups.files import opened, opened_at
-    from coordd_cli.backups.groups import homes
 
     *kinds, key = words
     if kinds not in ([], ["kv"]):
         raise UsageError(f"one key can be shown, not {' '.join(words)!r}")
     with opened_at(call, file, _moment(at), cluster) if at else opened(file) as archive:
-        if (owner := homes(archive.first.meta.groups)(key)) in archive.missing():
+        if (owner := owners(archive.first.meta.groups)(key)) in archive.missing():
             raise CoorddError(_partial_message(file, [owner]))
         value = next((pair.value for pair in archive.all_keys() if pair.key == key), None)
     if value is None:

@@ -8,13 +8,16 @@ tools can verify such a file and read its index, but only coordd understands its
 at the end, as the comment of an empty gzip member. It also covers padding bits, because a disk that
 flips those can't be trusted either.
 
-**Raft groups.** Each group has its own archive. They follow the root cluster's archive in the same
-file, and `Meta.groups` has their lengths. `archive_of` extracts one.
+**Raft groups.** Each group has its own archive. They follow the root cluster's chunks in
+`state.bin`, because Consul's tools accept no other file and nothing after the tar. `Meta.groups`
+has their lengths, and `archive_of` extracts one. In files of the first format they follow the root
+cluster's archive instead.
 """
 
 import gzip
 import hashlib
 import io
+import shutil
 import struct
 import tarfile
 import tempfile
@@ -22,7 +25,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from typing import IO, Any, NamedTuple
+from typing import IO, Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -34,9 +37,11 @@ from coordd.messages.timeline import BringPast
 from coordd.state.backups.archived_rows import deletes_its_keys, past, require_readable
 
 FORMAT = "coordd-1"
+FORMAT_WITH_GROUPS = "coordd-2"
+"""The format of a file whose `state.bin` includes archives of groups."""
 MAX_BYTES = 16 * 1024**3
 """Maximum size of the unpacked state. A small file may claim a huge one."""
-_META_BYTES = 64 * 1024
+_META_BYTES = 512 * 1024
 _PIECE = 1024 * 1024
 _LENGTH = struct.Struct(">I")
 _LEVEL = 1
@@ -50,8 +55,10 @@ class GroupArchive(msgspec.Struct, frozen=True, rename="pascal"):
     cluster_id: str = msgspec.field(name="ClusterID")
     prefixes: tuple[str, ...]
     """The prefixes that the group owned."""
-    size: int = 0
+    size: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Length of its archive, or 0 if the group could not be read."""
+    meta: "Meta | None" = None
+    """A copy of its archive's metadata, in the format `FORMAT_WITH_GROUPS`."""
 
 
 def groups_with_keys(groups: Groups) -> tuple[GroupArchive, ...]:
@@ -76,7 +83,7 @@ class Meta(msgspec.Struct, frozen=True, rename="pascal"):
     index: int = 0
     term: int = 0
     size: int = 0
-    """Size of `state.bin` in bytes."""
+    """Size of `state.bin` in bytes, without the archives of groups."""
     format: str = ""
     cluster: str = ""
     time: int = 0
@@ -95,6 +102,11 @@ class Meta(msgspec.Struct, frozen=True, rename="pascal"):
     """The groups whose archives follow, in this order."""
     group_of: str = ""
     """The name of the root cluster, if this is a group's archive."""
+
+    @property
+    def state_size(self) -> int:
+        """Return the size of all of `state.bin`."""
+        return self.size + (sum(group.size for group in self.groups) if self.format == FORMAT_WITH_GROUPS else 0)
 
     @property
     def info(self) -> ArchiveInfo:
@@ -126,9 +138,13 @@ class ArchiveWriter:
         for table, rows in _chunk(chunk):
             self._rows[table] = self._rows.get(table, 0) + len(rows)
 
-    def finish(self, info: ArchiveInfo, into: IO[bytes]) -> Meta:
-        """Write the archive into a file."""
+    def finish(self, info: ArchiveInfo, into: IO[bytes], group_archives: IO[bytes] | None = None) -> Meta:
+        """Write the archive into a file. `group_archives` holds the archives that `groups` describes."""
         meta = self._meta(info)
+        if group_archives is not None and any(group.size for group in self.groups):
+            meta = msgspec.structs.replace(meta, format=FORMAT_WITH_GROUPS)
+            group_archives.seek(0)
+            shutil.copyfileobj(group_archives, self._spool)
         self._spool.seek(0)
         write(into, meta, self._spool)
         return meta
@@ -161,7 +177,7 @@ def write(into: IO[bytes], meta: Meta, state: IO[bytes]) -> None:
     whole = _Hashed(into)
     with gzip.GzipFile(fileobj=whole, mode="wb", compresslevel=_LEVEL, mtime=0) as packed:
         _add(packed, "meta.json", io.BytesIO(text), len(text))
-        state_sum = _add(packed, "state.bin", state, meta.size)
+        state_sum = _add(packed, "state.bin", state, meta.state_size)
         sums = f"{hashlib.sha256(text).hexdigest()}  meta.json\n{state_sum}  state.bin\n".encode()
         _add(packed, "SHA256SUMS", io.BytesIO(sums), len(sums))
         packed.write(bytes(2 * tarfile.BLOCKSIZE))
@@ -317,13 +333,13 @@ def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
         meta = msgspec.json.decode(meta_text, type=Meta)
     except msgspec.DecodeError as error:
         raise InvalidError(f"meta.json of the snapshot can't be read: {error}") from error
-    if meta.format != FORMAT:
+    if meta.format not in (FORMAT, FORMAT_WITH_GROUPS):
         raise InvalidError(
             "unknown snapshot format: not coordd's, or from a later version; for Consul's use `coordctl import consul --from FILE`"
         )
-    if meta.size != size:
+    if meta.state_size != size:
         raise InvalidError("the snapshot is truncated")
-    _check_seal(source, meta)
+    _check_seal(source)
     return Archive(meta, spool, _check_chunks(Archive(meta, spool)))
 
 
@@ -344,33 +360,64 @@ def read_meta(source: IO[bytes]) -> Meta:
 def archive_of(backup: IO[bytes], group: str = "") -> IO[bytes]:
     """Return the root cluster's archive from a backup, or a group's. Raises: InvalidError,
     NotFoundError if the backup lacks the group."""
-    extent = _extent(backup, group)
-    is_whole = len(extent) == backup.seek(0, io.SEEK_END)
+    meta = _root_meta(backup, group)
+    if meta.format == FORMAT_WITH_GROUPS:
+        return _extract_from_state(backup, _extent(meta, meta.state_size, group)) if group else backup
+    size = backup.seek(0, io.SEEK_END)
+    extent = _extent(meta, size, group)
     backup.seek(extent.start)
-    return backup if is_whole else _extract(backup, len(extent))
+    return backup if len(extent) == size else _extract(backup, len(extent))
 
 
 def meta_of(backup: IO[bytes], group: str = "") -> Meta:
     """Return the metadata of such an archive without verifying it. Raises: as `archive_of`."""
-    backup.seek(_extent(backup, group).start)
+    meta = _root_meta(backup, group)
+    if copy := next((archive.meta for archive in meta.groups if archive.name == group), None):
+        return copy
+    backup.seek(_extent(meta, backup.seek(0, io.SEEK_END), group).start)
     return read_meta(backup)
 
 
-def _extent(backup: IO[bytes], group: str) -> range:
+def _root_meta(backup: IO[bytes], group: str) -> Meta:
+    """Return the root cluster's metadata, and rewind the file."""
     backup.seek(0)
     try:
-        groups = read_meta(backup).groups
+        return read_meta(backup)
     except InvalidError:
         if group:
             raise
-        groups = ()  # `read` reports what is wrong with the file
-    end = backup.seek(0, io.SEEK_END)
+        return Meta()  # `read` reports what is wrong with the file
+    finally:
+        backup.seek(0)
+
+
+def _extent(meta: Meta, end: int, group: str) -> range:
+    """Return the position of one archive, given that the groups' archives end at `end`."""
     extents = {}
-    for archive in reversed(groups):
+    for archive in reversed(meta.groups):
         extents[archive.name], end = range(end - archive.size, end), end - archive.size
+    if end < 0:
+        raise InvalidError("the snapshot is truncated")
     if group and not extents.get(group):
         raise NotFoundError(f"the backup has no keys of the group {group}")
     return extents[group] if group else range(end)
+
+
+def _extract_from_state(backup: IO[bytes], extent: range) -> IO[bytes]:
+    """Copy a part of `state.bin` to a temporary file. Raises: InvalidError."""
+    try:
+        with (
+            gzip.GzipFile(fileobj=backup, mode="rb") as unpacked,
+            closing(tarfile.open(fileobj=unpacked, mode="r|")) as tar,
+        ):
+            state = next((tar.extractfile(member) for member in tar if member.name == "state.bin"), None)
+            if state is None:
+                raise InvalidError("the snapshot is incomplete")
+            for offset in range(0, min(extent.start, MAX_BYTES), _PIECE):
+                state.read(min(_PIECE, extent.start - offset))
+            return _extract(state, len(extent))
+    except (tarfile.TarError, zlib.error, EOFError, OSError) as error:
+        raise InvalidError(f"failed to read snapshot file: {error}") from error
 
 
 def _extract(source: IO[bytes], size: int) -> IO[bytes]:
@@ -431,12 +478,11 @@ def _sum_of(file: IO[bytes], size: int = MAX_BYTES) -> str:
     return total.hexdigest()
 
 
-def _check_seal(source: IO[bytes], meta: Meta) -> None:
+def _check_seal(source: IO[bytes]) -> None:
     packed = source.seek(0, io.SEEK_END) - _SEAL_BYTES
     digest = _sum_of(source, packed)
     if source.read() != _seal(digest):
-        advice = "; it has keys of groups, which only `coordctl backup restore` can bring back" if meta.groups else ""
-        raise InvalidError(f"failed checking integrity of snapshot: the file is damaged{advice}")
+        raise InvalidError("failed checking integrity of snapshot: the file is damaged")
 
 
 def _check_chunks(archive: Archive) -> frozenset[str]:

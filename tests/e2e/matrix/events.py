@@ -28,6 +28,7 @@ SAVE = "coordctl backup save FOLDER/all.snap \n"
 RESTORE = "coordctl backup restore FOLDER/all.snap"
 ACL = """coordctl acl default {} \n root = coordctl acl bootstrap \n as root
     agent = coordctl acl token create --management \n write token $agent \n coordctl reload \n"""
+DENY = ACL.format("deny")
 PERMISSIONS = {f"{one}_prefix": {"": "write"} for one in ("key", "lock", "session", "node", "service", "agent")}
 APP, NARROW = (
     f"coordctl acl policy put app '{json.dumps(PERMISSIONS | {f'{one}_prefix': {'': 'deny'} for one in taken})}' \n"
@@ -98,4 +99,18 @@ EVENTS = {
         "keys held freed",
     ),
     "restored-beside-group": Event(f"{GROUP} {SAVE} mistake \n {RESTORE}", "keys"),
+    "group-consul-snapshot": Event(f"{GROUP} snapshot consul \n mistake \n upload all.snap", "keys", first=DENY),
+    "group-etcd-snapshot": Event(f"{GROUP} snapshot etcd \n mistake \n {RESTORE}", "keys", first=DENY),
+    "group-shrunk": Event(
+        f"{GROUP} coordctl --timeout 60s operator raft remove-peer s1 s2 \n kill s1 \n kill s2 \n meanwhile",
+        "keys",
+        servers=3,
+        first=DENY,
+    ),
+    "leader-placed": Event(
+        "end s2 \n prefer s2 \n start s2 \n meanwhile \n until chosen coordctl timeline",
+        "keys held freed host told",
+        servers=3,
+        first=DENY,
+    ),
 }

@@ -75,6 +75,9 @@ class Steps:
             "fill": lambda name: fill(site.directory / name),
             "free": lambda name: (site.directory / name / BALLAST).unlink(),
             "rotate": self._rotate,
+            "prefer": self._prefer,
+            "snapshot": self._snapshot,
+            "upload": lambda name: self._open(f"{site.http}/v1/snapshot", "PUT", (site.directory / name).read_bytes()),
             "as": lambda token: setattr(site, "token", known[token]),
             "dc2": self._join,
             "change": self._told_change,
@@ -180,6 +183,26 @@ class Steps:
         self.run(f"coordctl operator raft change-key {name} --public-key {public}")
         pair.rename(self.site.directory / name / "server.key")
         self.run(f"end {name} \n start {name}")
+
+    def _prefer(self, name: str) -> None:
+        config = self.site.servers[name].config
+        config.write_text(config.read_text().replace("[raft]", "[raft]\npriority = 200"))
+
+    def _snapshot(self, api: str) -> None:
+        """Save all.snap through Consul's or etcd's API."""
+        if api == "consul":
+            content = self._open(f"{self.site.http}/v1/snapshot", "GET")
+        else:
+            lines = self._open(f"{self.site.etcd}/v3/maintenance/snapshot", "POST", b"{}").splitlines()
+            content = b"".join(base64.b64decode(json.loads(line)["result"]["blob"]) for line in lines)
+        (self.site.directory / "all.snap").write_bytes(content)
+
+    def _open(self, url: str, method: str, body: bytes | None = None) -> bytes:
+        headers = {"Authorization" if "/v3/" in url else "X-Consul-Token": self.site.token}
+        with urllib.request.urlopen(
+            urllib.request.Request(url, body, headers, method=method), timeout=PATIENCE
+        ) as reply:
+            return bytes(reply.read())
 
     def _join(self) -> None:
         other = self.ends.enter_context(Site(self.site.directory / "dc2", "dc2", source=self.source))

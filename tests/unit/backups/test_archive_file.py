@@ -67,8 +67,6 @@ def test_archives_of_groups_follow_the_first_one() -> None:
     for name in ("away", "unknown"):
         with pytest.raises(NotFoundError, match=f"no keys of the group {name}"):
             meta_of(io.BytesIO(whole), name)
-    with pytest.raises(InvalidError, match="keys of groups"):
-        read(io.BytesIO(whole), io.BytesIO())
 
 
 def test_archived_keys_lose_their_sessions() -> None:
@@ -145,7 +143,7 @@ def test_other_files_are_refused(data: bytes, text: str) -> None:
     [
         (Meta(size=5), "unknown snapshot format"),
         (Meta(size=5, format="coordd-1", rows={"kv": 1}), "row counts differ"),
-        (Meta(size=5, format="coordd-2"), "later version"),
+        (Meta(size=5, format="coordd-3"), "later version"),
     ],
 )
 def test_what_is_inside_is_looked_at(meta: Meta, text: str) -> None:

@@ -14,11 +14,12 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.backups.archive_file import ArchivedKey
-from coordd.client import elections, semaphores
+from coordd.backups.with_groups import _import_timeline
+from coordd.client import elections, request_types, semaphores
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.archive import SaveRequest
 from coordd.messages.client import Error
-from coordd.messages.command import BringPast, CreateSession, DestroySession, Done, KvDelete, KvPut, RaiseFeatureLevel
+from coordd.messages.command import BringPast, CreateSession, DestroySession, KvDelete, KvPut, RaiseFeatureLevel
 from coordd.messages.keyspace import KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
 from coordd_cli.settings import resolve
@@ -344,10 +345,7 @@ def test_more_keys_than_one_answer_holds(server: SmallCluster, environment: Envi
 
 
 def test_a_past_that_the_servers_refuse_prevents_no_restore() -> None:
-    from coordd_cli.backups.groups import _bring_past  # here, since it loads typer
-
-    link, archive = Mock(), Mock()
+    ask, archive = Mock(side_effect=InvalidError("a row of the timeline can't be read")), Mock()
     archive.timeline_commands.return_value = [BringPast(1), BringPast(2)]
-    link.write.side_effect = InvalidError("a row of the timeline can't be read")
-    _bring_past(link, archive)
-    link.write.assert_called_once_with(BringPast(1), Done)
+    _import_timeline(ask, archive)
+    ask.assert_called_once_with(request_types.write(BringPast(1)))

@@ -1,0 +1,430 @@
+"""Save and restore a cluster together with its Raft groups.
+
+`coordctl backup`, /v1/snapshot and etcd's Snapshot call all use this module. Its functions block,
+and send their requests through an `Ask` function.
+
+- Save writes one file with an archive of each cluster. Commits across groups are paused while all
+  clusters open their snapshots, so the file has all of a transaction or none of it.
+- Restore gives each cluster the keys that it owns now, from whichever archive has them. All rows
+  are staged first. Commits across groups are then paused while the clusters switch to them.
+
+A backup therefore stays usable after keys have moved, and a new cluster without groups receives all
+keys. A group that has no key in the backup is left unchanged.
+"""
+
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import replace as replace_field
+from itertools import chain
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Any, NamedTuple, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from coordd.backups.archive_file import (
+    Archive,
+    ArchivedKey,
+    ArchiveWriter,
+    GroupArchive,
+    Meta,
+    archive_of,
+    groups_with_keys,
+    read,
+)
+from coordd.client import archives, request_types
+from coordd.client.request_types import ClientRequest
+from coordd.client.steps import Steps
+from coordd.errors import (
+    BusyError,
+    ConflictError,
+    CoorddError,
+    InvalidError,
+    NotFoundError,
+    RequestError,
+    TimedOutError,
+)
+from coordd.messages.archive import ArchiveInfo, FinishRestore, SaveRequest, StateChunk
+from coordd.messages.client import Consistency, Servers, ServersRequest
+from coordd.messages.command import Command
+from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups
+from coordd.messages.two_phase import PauseCommits, ResumeCommits
+from coordd.types import Index
+
+T = TypeVar("T")
+
+_ANSWER_SECONDS = 5.0
+_PAUSE_SECONDS = 20.0
+"""How long a pause of commits outlasts a caller that dies. It covers any one step during the pause."""
+_STEP_SECONDS = 15.0
+_ATTEMPTS = 3
+
+
+class Ask(Protocol):
+    def __call__(self, request: ClientRequest[T], group: GroupInfo | None = None) -> T:
+        """Send a request to the root cluster or to a group, and return its result."""
+
+
+class ShardMap(NamedTuple):
+    """The shard map of the contacted cluster: its groups, and the keys that each owns."""
+
+    groups: Mapping[str, GroupInfo] = {}
+    with_keys: tuple[GroupArchive, ...] = ()
+    moving: str = ""
+    """A prefix whose move is in its final phase."""
+    root: str = ""
+    """The name of the root cluster, if the contacted cluster is a group."""
+
+    @property
+    def layout(self) -> tuple[object, ...]:
+        """Return the part that a backup depends on: the groups' servers may change meanwhile."""
+        return self.with_keys, self.moving, self.root
+
+
+def shard_map(ask: Ask, *, stale: bool = False) -> ShardMap | None:
+    """Fetch the shard map. Return None if the servers are too old to report it."""
+    consistency: Consistency = "stale" if stale else "default"
+    try:
+        result = ask(request_types.read(ListGroups(), consistency=consistency, timeout=_ANSWER_SECONDS))
+    except TimedOutError:
+        return None
+    reply = request_types.expect(result.value, Groups)
+    moving = next((owner.prefix for owner in reply.homes if owner.prefix and owner.cluster and not owner.stage), "")
+    root = next((owner.cluster for owner in reply.homes if not owner.prefix), "")
+    return ShardMap(
+        {group.name: group for group in reply.groups}, () if root else groups_with_keys(reply), moving, root
+    )
+
+
+class Backup(NamedTuple):
+    first: Archive
+    """The root cluster's archive."""
+    groups: Mapping[str, Archive] = {}
+
+    def missing(self, prefix: str = "") -> list[str]:
+        """Return the groups that owned keys with this prefix, and whose keys the backup lacks."""
+        return [
+            group.name
+            for group in self.first.meta.groups
+            if group.name not in self.groups
+            and any(owned.startswith(prefix) or prefix.startswith(owned) for owned in group.prefixes)
+        ]
+
+    def all_keys(self) -> Iterator[ArchivedKey]:
+        owner = owners(self.first.meta.groups)
+        for name, archive in {"": self.first, **self.groups}.items():
+            keys = archive.keys()
+            yield from (archived for archived in keys if owner(archived.key) == name)
+
+
+def read_backup(source: IO[bytes], stack: ExitStack) -> Backup:
+    """Unpack and verify a backup file. It is usable until `stack` closes. Raises: InvalidError."""
+    first = read_archive(source, stack)
+    names = [group.name for group in first.meta.groups if group.size]
+    return Backup(first, {name: read_archive(source, stack, name) for name in names})
+
+
+def read_archive(source: IO[bytes], stack: ExitStack, group: str = "") -> Archive:
+    """Like `read_backup`, for the archive of one cluster."""
+    packed = archive_of(source, group)
+    try:
+        return read(packed, stack.enter_context(TemporaryFile()))
+    finally:
+        if packed is not source:
+            packed.close()
+
+
+def missing_groups(meta: Meta) -> list[str]:
+    """Return the groups that could not be reached when a backup was saved."""
+    return [group.name for group in meta.groups if not group.size]
+
+
+def partial_backup_error(missing: list[str]) -> InvalidError:
+    return InvalidError(
+        f"this partial backup lacks the keys of group {', '.join(missing)}: use `coordctl backup restore`"
+    )
+
+
+def owners(groups: tuple[GroupArchive, ...]) -> Callable[[str], str]:
+    """Return a function that maps a key to the group that owns it, or to "" for the root
+    cluster."""
+    prefixes = [(prefix, group.name) for group in groups for prefix in group.prefixes]
+    return lambda key: next((name for prefix, name in prefixes if key.startswith(prefix)), "")
+
+
+class _CommitPause:
+    """Pauses commits across groups during a `with` block, if the cluster has such commits."""
+
+    def __init__(self, ask: Ask, *, is_needed: bool, is_optional: bool = False) -> None:
+        """With `is_optional`, the block also runs if the root cluster accepts no writes."""
+        self._ask = ask
+        self._id = uuid.uuid4().hex
+        self._is_optional = is_optional
+        self.is_active = is_needed
+        self.has_lapsed = False
+
+    def __enter__(self) -> "_CommitPause":
+        try:
+            self._write(PauseCommits(self._id, int(_PAUSE_SECONDS * 1000)))
+        except RequestError as error:
+            is_unsupported = isinstance(error, InvalidError | ConflictError)  # below feature level 12
+            if not self._is_optional and not is_unsupported:
+                raise
+            self.is_active = False
+        return self
+
+    def renew(self) -> None:
+        self._write(PauseCommits(self._id, int(_PAUSE_SECONDS * 1000), renew=True))
+
+    def __exit__(self, *exception: object) -> None:
+        try:
+            self._write(ResumeCommits(self._id))
+        except CoorddError:  # the pause expires
+            self.has_lapsed = True
+
+    def _write(self, command: Command) -> None:
+        if self.is_active:
+            done = self._ask(
+                request_types.write(command, timeout=_ANSWER_SECONDS if self._is_optional else _STEP_SECONDS)
+            )
+            self.has_lapsed |= not getattr(done, "ok", False)
+
+
+# --- saving -------------------------------------------------------------------------------------------------------------
+
+
+class Saved(NamedTuple):
+    meta: Meta
+    errors: Mapping[str, CoorddError]
+    """Why each missing group is missing, by name."""
+
+    @property
+    def reasons(self) -> str:
+        return "; ".join(f"{group}: {error}" for group, error in self.errors.items())
+
+
+class _Download:
+    """The snapshot of one cluster, from its first chunk on."""
+
+    def __init__(self, ask: Ask, group: GroupInfo | None, request: SaveRequest, spool: IO[bytes]) -> None:
+        self._ask, self._group, self._stale = ask, group, request.stale
+        self._number = 0
+        self._chunk: StateChunk = ask(replace_field(archives.chunk_request(request), timeout=_STEP_SECONDS), group)
+        self.info = self._chunk.info
+        self.writer = ArchiveWriter(spool)
+        self.writer.cluster_id = self._chunk.cluster_id
+
+    def advance(self) -> bool:
+        """Store one chunk and fetch the next. Return False at the end."""
+        if not self._chunk.data:
+            return False
+        self.writer.add(self._chunk.data, other=self._chunk.other)
+        self._number += 1
+        request = SaveRequest(self._chunk.save, self._number, self._stale)
+        self._chunk = self._ask(archives.chunk_request(request), self._group)
+        return True
+
+
+def save(ask: Ask, out: IO[bytes], directory: Path | None = None, *, stale: bool = False, whole: bool = False) -> Saved:
+    """Write a backup, with temporary files in `directory`. For `stale` and `whole` see
+    `SaveRequest`. A group that can't be read is left out, and reported in the result.
+
+    The save starts over if a leader changes, or if keys move, since they could be absent from every
+    archive. Raises: BusyError if that keeps happening, CoorddError, OSError.
+    """
+    request = SaveRequest(stale=stale, whole=whole)
+    for _ in range(_ATTEMPTS - 1):
+        with suppress(NotFoundError, _InterruptedError), ExitStack() as stack:
+            return _save_once(ask, request, out, _file_opener(stack, directory), may_retry=True)
+    with ExitStack() as stack:
+        return _save_once(ask, request, out, _file_opener(stack, directory), may_retry=False)
+
+
+def _file_opener(stack: ExitStack, directory: Path | None) -> Callable[[], IO[bytes]]:
+    return lambda: stack.enter_context(TemporaryFile(dir=directory))
+
+
+class _InterruptedError(BusyError):
+    """The snapshots of one attempt do not belong together."""
+
+
+def _save_once(
+    ask: Ask, request: SaveRequest, out: IO[bytes], new_file: Callable[[], IO[bytes]], *, may_retry: bool
+) -> Saved:
+    reported = shard_map(ask, stale=request.stale)
+    shards = reported or ShardMap()
+    errors: dict[str, CoorddError] = {}
+    downloads, is_consistent = _open_snapshots(ask, request, shards, new_file, errors)
+    root = downloads[""]
+    if reported is None and root.info.feature_level >= AddGroup.introduced:
+        raise TimedOutError("the servers did not report their groups: try again")
+    later = shard_map(ask, stale=request.stale) if reported is not None else shards
+    _download_all(downloads, errors, may_retry=may_retry)  # also if they are useless: that closes the snapshots
+    if shards.moving or later is None or later.layout != shards.layout:
+        raise _InterruptedError("keys are being moved between clusters: try again")
+    if not is_consistent:
+        raise _InterruptedError("transactions could not be paused until all groups had answered: try again")
+    packed, described = new_file(), []
+    for group in shards.with_keys:
+        start, meta = packed.tell(), None
+        if group.name not in errors:
+            download = downloads[group.name]
+            download.writer.group_of = root.info.cluster
+            meta = download.writer.finish(download.info, packed)
+        described.append(replace(group, size=packed.tell() - start, meta=meta))
+    root.writer.group_of, root.writer.groups = shards.root, tuple(described)
+    return Saved(root.writer.finish(root.info, out, packed), errors)
+
+
+def _open_snapshots(
+    ask: Ask, request: SaveRequest, shards: ShardMap, new_file: Callable[[], IO[bytes]], errors: dict[str, CoorddError]
+) -> tuple[dict[str, _Download], bool]:
+    """Open a snapshot in each cluster. Return them by group name, with "" for the root cluster, and
+    whether no transaction was committed in between. Unreachable groups are added to `errors`."""
+    groups = [shards.groups[group.name] for group in shards.with_keys]
+    for group in groups:  # a group that is down must not prolong the pause
+        try:
+            ask(request_types.read(ListGroups(), timeout=_STEP_SECONDS), group)
+        except CoorddError as error:
+            errors[group.name] = error
+    downloads = {}
+    with _CommitPause(ask, is_needed=bool(groups), is_optional=request.stale) as pause:
+        # A lagging server could lack a transaction that the groups have.
+        downloads[""] = _Download(ask, None, replace(request, stale=request.stale and not pause.is_active), new_file())
+        for group in (group for group in groups if group.name not in errors):
+            pause.renew()
+            try:
+                downloads[group.name] = _Download(ask, group, replace(request, stale=False), new_file())
+            except CoorddError as error:
+                errors[group.name] = error
+    needs_pause = bool(groups) and not request.stale and downloads[""].info.feature_level >= PauseCommits.introduced
+    return downloads, not pause.has_lapsed if pause.is_active else not needs_pause
+
+
+def _download_all(downloads: Mapping[str, _Download], errors: dict[str, CoorddError], *, may_retry: bool) -> None:
+    """Fetch chunks round-robin, because servers close an idle snapshot."""
+    pending = dict(downloads)
+    while pending:
+        for name, download in list(pending.items()):
+            try:
+                if download.advance():
+                    continue
+            except CoorddError as error:
+                if not name or (may_retry and isinstance(error, NotFoundError)):
+                    raise
+                errors[name] = error
+            del pending[name]
+
+
+# --- restoring ----------------------------------------------------------------------------------------------------------
+
+
+def restore(ask: Ask, backup: Backup) -> tuple[Index, list[str]]:
+    """Replace the current state with a backup. Return the root cluster's index, and the groups that
+    have no key in the backup.
+
+    The root cluster switches last, because the caller's token may not exist in the backup. Raises:
+    ConflictError if the backup is from another kind of cluster, CoorddError.
+    """
+    shards, meta = shard_map(ask) or ShardMap(), backup.first.meta
+    own = ask(ClientRequest(ServersRequest(), lambda reply: request_types.expect(reply, Servers)))
+    _require_matching_cluster(meta, shards, own)
+    if shards.moving:
+        raise ConflictError(f"the keys below {shards.moving} are being moved to another cluster: try again")
+    chunks = _chunks(backup, "", shards) if backup.groups or shards.with_keys else backup.first.chunks()
+    finish_root = _follow(ask, None, archives.stage(meta.info, chunks))
+    staged: list[tuple[GroupInfo | None, FinishRestore]] = [(None, finish_root)]
+    unchanged = []
+    try:
+        for group in (shards.groups[group.name] for group in shards.with_keys):
+            if (content := _content_of(backup, group.name, shards)) is None:
+                unchanged.append(group.name)
+            else:
+                staged.insert(0, (group, _follow(ask, group, archives.stage(*content))))
+        if meta.cluster_id not in ("", own.cluster_id):
+            _import_timeline(ask, backup.first)
+        return _switch(ask, staged, shards), unchanged
+    except CoorddError:
+        for target, _ in staged:
+            _follow(ask, target, archives.clear_if_possible())
+        raise
+
+
+def _switch(ask: Ask, staged: list[tuple[GroupInfo | None, FinishRestore]], shards: ShardMap) -> Index:
+    """Make each cluster switch to its staged rows, and return the last one's index."""
+    if shards.groups and (shard_map(ask) or ShardMap()).layout != shards.layout:
+        raise ConflictError("keys were moved to another cluster during the restore: try again")
+    index = 0
+    with _CommitPause(ask, is_needed=bool(shards.with_keys)) as pause:
+        for group, finish in staged:
+            try:
+                pause.renew()
+                if pause.has_lapsed:
+                    raise BusyError("transactions could not be paused until all clusters were restored")
+                index = ask(request_types.write(finish, timeout=archives.CHUNK_SECONDS), group).index
+            except RequestError as error:
+                if not index:
+                    raise
+                raise type(error)(f"only some groups are restored, so repeat the restore: {error.text}") from error
+        pause.is_active = False  # the root cluster's restore has ended the pause
+    return index
+
+
+def _follow(ask: Ask, group: GroupInfo | None, steps: Steps[T]) -> T:
+    try:
+        request = next(steps)
+        while True:
+            try:
+                result: Any = ask(request, group)
+            except CoorddError as error:
+                request = steps.throw(error)
+            else:
+                request = steps.send(result)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+
+
+def _import_timeline(ask: Ask, archive: Archive) -> None:
+    """Restore the timeline and the history settings to another cluster, if it supports them."""
+    with suppress(RequestError):
+        for command in archive.timeline_commands():
+            ask(request_types.write(command))
+
+
+def _content_of(backup: Backup, group: str, shards: ShardMap) -> tuple[ArchiveInfo, Iterator[bytes]] | None:
+    """Return what to restore to a group, or None if the backup has none of its keys."""
+    chunks = _chunks(backup, group, shards)
+    if (archive := backup.groups.get(group)) is not None:
+        return archive.meta.info, chunks
+    if (first_chunk := next(chunks, None)) is None:
+        return None
+    return replace(backup.first.meta.info, access_control=False, cluster_id=""), chain([first_chunk], chunks)
+
+
+def _chunks(backup: Backup, target: str, shards: ShardMap) -> Iterator[bytes]:
+    """Yield one cluster's archive with the keys that it owns now, from whichever archive has
+    them."""
+    then, present = owners(backup.first.meta.groups), owners(shards.with_keys)
+    for source, archive in {"": backup.first, **backup.groups}.items():
+
+        def belongs(key: str, source: str = source) -> bool:
+            return then(key) == source and present(key) == target
+
+        yield from archive.chunks_with(belongs, others=source == target)
+
+
+def _require_matching_cluster(meta: Meta, shards: ShardMap, own: Servers) -> None:
+    name = own.cluster_name
+    of_group = (
+        group.name for group in shards.groups.values() if meta.cluster_id and group.cluster_id == meta.cluster_id
+    )
+    group = next(of_group, "")
+    if shards.root:
+        if meta.cluster_id != own.cluster_id and meta.cluster not in ("", name):
+            raise ConflictError(f"this is a backup of {meta.cluster}, and {name} is a group of {shards.root}")
+    elif group or meta.group_of:
+        raise ConflictError(
+            f"this backup has only the keys of the group {group or meta.cluster}, and would replace all of {name}:"
+            " --prefix '' restores these keys to their current owners"
+        )

@@ -1,0 +1,168 @@
+"""The order of requests in a backup and a restore with Raft groups, and both file layouts."""
+
+import io
+from contextlib import ExitStack
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordd.backups import with_groups
+from coordd.backups.archive_file import ArchiveWriter, GroupArchive, meta_of
+from coordd.client.request_types import ClientRequest
+from coordd.errors import BusyError, CoorddError, InvalidError, NoLeaderError, NotFoundError
+from coordd.messages.archive import ArchiveInfo, ClearRestore, SaveRequest, StateChunk
+from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, Write, Written
+from coordd.messages.command import Done, command_decoder
+from coordd.messages.groups import GroupInfo, Groups, PrefixOwner
+
+GROUPS = Groups(
+    tuple(GroupInfo(name, number, f"id-{name}", (), "", 1) for number, name in enumerate("ab", 1)),
+    tuple(PrefixOwner(f"{name}/", name, 2) for name in "ab"),
+)
+KEYS = {"root": "app", "a": "a/1", "b": "b/1"}
+
+
+def chunk_of(cluster: str) -> bytes:
+    return msgspec.msgpack.encode([("kv", [(KEYS[cluster], 0, 1, 1, 0, 1, "", cluster.encode())])])
+
+
+def info_of(cluster: str, level: int = 12) -> ArchiveInfo:
+    return ArchiveInfo(7, 1, 0, level, False, cluster)
+
+
+class Clusters:
+    """An `Ask` function. It records each step as "CLUSTER STEP", which may have scripted outcomes."""
+
+    def __init__(self, script: dict[str, list[CoorddError | Done]] | None = None, level: int = 12) -> None:
+        self.steps: list[str] = []
+        self._script, self._level = script or {}, level
+
+    def __call__(self, request: ClientRequest[Any], group: GroupInfo | None = None) -> Any:
+        cluster, body = group.name if group else "root", request.body
+        reply: ReplyBody = Servers("id-root", "root", ())
+        step = "read"
+        if isinstance(body, Write):
+            command = command_decoder.decode(body.command)
+            step = "renew" if getattr(command, "renew", False) else type(command).__name__
+            reply = Written(Done(9, ok=not isinstance(command, ClearRestore)))
+        elif isinstance(body, SaveRequest):
+            step = "download" if body.save else "open"
+            reply = StateChunk(
+                "x", b"" if body.save else chunk_of(cluster), info_of(cluster, self._level), False, f"id-{cluster}"
+            )
+        elif isinstance(body, Read):
+            reply = ReadResult(1, GROUPS)
+        self.steps.append(f"{cluster} {step}")
+        if outcomes := self._script.get(self.steps[-1]):
+            if isinstance(outcome := outcomes.pop(0), CoorddError):
+                raise outcome
+            reply = Written(outcome)
+        return request.result(reply)
+
+    def only(self, *kinds: str) -> list[str]:
+        return [step for step in self.steps if step.endswith(kinds)]
+
+
+def saved(clusters: Clusters, *, stale: bool = False) -> io.BytesIO:
+    out = io.BytesIO()
+    with_groups.save(clusters, out, stale=stale)
+    return out
+
+
+def keys_in(file: io.BytesIO) -> list[str]:
+    with ExitStack() as stack:
+        return [key.key for key in with_groups.read_backup(file, stack).all_keys()]
+
+
+def restore(clusters: Clusters) -> None:
+    with ExitStack() as stack:
+        with_groups.restore(clusters, with_groups.read_backup(saved(Clusters()), stack))
+
+
+def test_all_snapshots_are_opened_during_one_pause_of_commits() -> None:
+    file = saved(clusters := Clusters())
+    assert clusters.only("Commits", "open", "download") == [
+        *("root PauseCommits", "root open", "a open", "b open", "root ResumeCommits"),
+        *("root download", "a download", "b download"),
+    ]
+    assert keys_in(file) == [*KEYS.values()]
+    assert meta_of(file, "b").cluster_id == "id-b"
+
+
+@pytest.mark.parametrize(
+    ("step", "outcome"),
+    [
+        ("root ResumeCommits", Done(9, ok=False)),
+        ("root renew", Done(9, ok=False)),
+        ("b download", NotFoundError("gone")),
+    ],
+)
+def test_save_starts_over_if_the_pause_lapses_or_a_leader_changes(step: str, outcome: Done | CoorddError) -> None:
+    clusters = Clusters({step: [outcome]})
+    assert keys_in(saved(clusters)) == [*KEYS.values()]
+    assert len(clusters.only("PauseCommits")) == 2
+
+
+def test_refused_pause_is_accepted_only_from_older_servers_or_for_a_stale_save() -> None:
+    def refusing(error: CoorddError, level: int) -> Clusters:
+        return Clusters({"root PauseCommits": 3 * [error]}, level)
+
+    assert keys_in(saved(refusing(InvalidError("unreadable command"), 11))) == [*KEYS.values()]
+    assert keys_in(saved(refusing(NoLeaderError("no leader"), 12), stale=True)) == [*KEYS.values()]
+    with pytest.raises(BusyError, match="could not be paused"):
+        saved(refusing(InvalidError("invalid"), 12))
+
+
+def test_group_that_is_down_is_reported_and_not_waited_for_during_the_pause() -> None:
+    clusters, out = Clusters({"a read": [NoLeaderError("no leader")]}), io.BytesIO()
+    assert with_groups.save(clusters, out).reasons == "a: no leader"
+    assert clusters.only("open") == ["root open", "b open"]
+    assert keys_in(out) == ["app", "b/1"]
+
+
+def test_restore_stages_everything_before_any_cluster_switches() -> None:
+    restore(clusters := Clusters())
+    assert clusters.only("Rows", "Commits", "FinishRestore") == [
+        *("root RestoreRows", "a RestoreRows", "b RestoreRows"),
+        *("root PauseCommits", "b FinishRestore", "a FinishRestore", "root FinishRestore"),
+    ]
+
+
+def test_restore_changes_nothing_if_a_group_is_down() -> None:
+    clusters = Clusters({"b BeginRestore": [NoLeaderError("no leader")]})
+    with pytest.raises(NoLeaderError):
+        restore(clusters)
+    assert clusters.only("FinishRestore") == []
+
+
+def test_restore_that_fails_while_switching_says_so() -> None:
+    clusters = Clusters({"a FinishRestore": [NoLeaderError("no leader")]})
+    with pytest.raises(NoLeaderError, match="only some groups are restored, so repeat the restore"):
+        restore(clusters)
+    assert clusters.only("ResumeCommits") == ["root ResumeCommits"]
+
+
+def test_file_with_appended_group_archives_is_still_read() -> None:
+    def archive(cluster: str, groups: tuple[GroupArchive, ...] = ()) -> bytes:
+        writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
+        writer.groups = groups
+        writer.add(chunk_of(cluster))
+        assert writer.finish(info_of(cluster), out).format == "coordd-1"
+        return out.getvalue()
+
+    packed = {name: archive(name) for name in "ab"}
+    groups = tuple(GroupArchive(name, "", (f"{name}/",), len(content)) for name, content in packed.items())
+    file = io.BytesIO(archive("root", groups) + b"".join(packed.values()))
+    assert keys_in(file) == [*KEYS.values()]
+    assert meta_of(file, "a").cluster == "a"
+
+
+def test_any_flipped_bit_or_truncation_is_detected() -> None:
+    content = saved(Clusters()).getvalue()
+    for offset in range(0, len(content), 37):
+        flipped = bytearray(content)
+        flipped[offset] ^= 1
+        for damaged in (flipped, content[:offset]):
+            with pytest.raises(InvalidError):
+                keys_in(io.BytesIO(damaged))
