@@ -23,7 +23,8 @@ were a remote datacenter (`Elsewhere`), and the agent sends them directly to the
 Each cluster in use has a `ClientCore`, which this module drives as a shell would.
 
 **Removed groups.** While groups exist, the client refreshes the shard map every 30 s. It also does
-so when it loses a group's last server, or reaches none of them within a second.
+so when it loses a group's last server, and every second while calls wait for such a group. The map
+then also supplies the addresses of servers that have replaced the known ones.
 """
 
 import heapq
@@ -355,6 +356,12 @@ class CoreWithGroups:
         self._homes.learn(groups, index)
         self._leave_ended(now)
         self._look_at = now + _REFRESH_SECONDS if self._homes.groups or self.groups else math.inf
+        for info in groups.groups:
+            group = self.groups.get(info.cluster_id)
+            if group is not None and not group.core.servers.up and not self.first.servers.agent:
+                group.core.servers.remember({server.address: server.public_key for server in info.servers})
+                if any(trip.core is group.core for trip in self._trips.values()):
+                    self._doubt_groups(now)  # its servers may have been replaced
 
     # --- groups ------------------------------------------------------------------------------------------------------
 

@@ -734,3 +734,14 @@ def test_the_next_part_of_a_list_is_asked_for_at_once(
     main.keys["z"] = KvPair("z", b"", 0, 1, 1, 0, 1)
     with Client([main.target], timeout=20) as client:
         assert client.kv_keys() == ("z",)
+
+
+def test_client_finds_a_group_whose_servers_were_all_replaced() -> None:
+    world = World()
+    world.move()
+    world.clusters["group:2"] = world.clusters.pop("group:1")
+    call = world.submit(put(A))
+    world.wait(2)
+    world.main.groups = (GroupInfo("metrics", 1, "c2", (ServerElsewhere("group:2", "K"),), "", 7),)
+    world.wait(3)
+    assert isinstance(world.done.get(call), Written)
