@@ -2,9 +2,10 @@
 
 from pathlib import Path
 
-from coordd.client import request_types
+from coordd.client.request_types import ClientRequest, write_body
 from coordd.messages import levels
 from coordd.messages.client import Read, ReadResult
+from coordd.messages.command import Command
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
 from tests.e2e.cluster import ServerCluster, wait_for
@@ -22,12 +23,15 @@ def test_large_query_and_deletion_leave_equal_states_that_survive_a_restart(tmp_
             def keys() -> int:
                 return len(expect(KvPairs, expect(ReadResult, client.request(Read(KvList("k")))).value).pairs)
 
-            client.ask(request_types.write(SetHistory()))
+            def write(command: Command) -> None:
+                client.ask(ClientRequest(write_body(command), lambda reply: reply, numbered=True))
+
+            write(SetHistory())
             for first in range(0, KEYS, 100):
                 puts = tuple(Put(f"k{first + number:04}", b"v") for number in range(100))
-                client.request(request_types.write_body(KvChange(Choice(success=puts))))
+                write(KvChange(Choice(success=puts)))
             assert keys() == KEYS
-            client.request(request_types.write_body(KvChange(DeleteRange("k0001", "l"))))
+            write(KvChange(DeleteRange("k0001", "l")))
             assert keys() == 1
             metrics = cluster.converged()
             assert all(server["long_entries"] for server in metrics)

@@ -228,7 +228,8 @@ class Table(Generic[Row]):
             swapped._replaced = swapped._marked
 
     def clear(self) -> None:
-        """Delete all rows. Only for tables that are never large."""
+        """Delete all rows. SQLite does that in one step, which can't be paused."""
+        self._meter.spend(ROW_CHANGED * self.count)
         self._connection.execute(f"DELETE FROM {self.name}")  # noqa: S608
         self._touched[self] = None
         self.changed = {}

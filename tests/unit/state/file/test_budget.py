@@ -8,8 +8,10 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import InvalidError
-from coordd.messages.command import Command, KvDelete, KvDeleteTree, KvPut, encode
+from coordd.messages.command import Command, KvDelete, KvDeleteTree, KvPut, RaiseFeatureLevel, encode
 from coordd.messages.entry import CommandHeader, encode_command
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvList
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import Machine
@@ -137,3 +139,10 @@ def test_prefix_index_of_a_current_snapshot_is_learned_at_once() -> None:
     scanned.keep("k", 5)
     own.learn(scanned, 7, 7)
     assert own.get("k") == 5
+
+
+def test_clearing_a_table_counts_its_rows_although_it_takes_one_step(machine: Machine) -> None:
+    machine.apply(KEYS + 1, entries(RaiseFeatureLevel(1, SUPPORTED), SetHistory(), KvDeleteTree("k")))
+    assert machine.row_counts["key_events"] == KEYS
+    with pytest.raises(OverBudgetError):
+        machine.apply(machine.applied + 1, entries(SetHistory(enabled=False)), budget=KEYS // 2)
