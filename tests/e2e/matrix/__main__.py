@@ -60,7 +60,7 @@ def run(name: str, event_name: str, old: str) -> tuple[str, str]:
         site = Site(directory / "dc1", servers=event.servers, source=old if event.old else "", disk_mib=event.disk_mib)
         steps = Steps(stack.enter_context(site), stack, {})
         steps.run('until serfHealth GET /v1/health/node/h1 \n until {} POST /v3/kv/range {"key": "b64:none"}')
-        if thing.kind == "rights":
+        if thing.acl or thing.kind == "rights":
             steps.run(ACL.format("deny"))
         steps.run(event.first)
         want = steps.look(thing.look) if thing.kind == "freed" else ""
