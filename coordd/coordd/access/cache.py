@@ -33,7 +33,7 @@ class CachedToken(NamedTuple):
 
 @dataclass(slots=True)
 class _RuleSet:
-    texts: tuple[str, ...]
+    policies: tuple[str, ...]
     authorizer: Authorizer
     users: int = 0
 
@@ -53,8 +53,10 @@ class AuthorizerCache:
         return self._tokens.get(key)
 
     def put(self, key: str, rules: TokenRules, now: float = 0.0) -> CachedToken:
-        """Add or replace a token. Raises: InvalidError if its rules can't be parsed. The authorizer stays
-        the same object if the rules are unchanged."""
+        """Add or replace a token. Its authorizer stays the same object if its rules are unchanged.
+
+        Raises: InvalidError if the rules can't be parsed.
+        """
         if (old := self._tokens.get(key)) is not None and old.rules == rules:
             self._tokens.move_to_end(key)
             entry = self._tokens[key] = old._replace(resolved_at=now)
@@ -67,22 +69,22 @@ class AuthorizerCache:
             self._bytes += _size(*rules.rules)
         shared.users += 1
         self.remove(key)
-        self._bytes += _TOKEN_BYTES + len(key)
+        self._bytes += _TOKEN_BYTES + _string_size(key)
         while self._tokens and self._bytes > self._max_bytes:
             self.remove(next(iter(self._tokens)))
         authorizer = shared.authorizer.with_accessor(rules.accessor or ANONYMOUS)
-        entry = self._tokens[key] = CachedToken(replace(rules, rules=shared.texts), authorizer, now)
+        entry = self._tokens[key] = CachedToken(replace(rules, rules=shared.policies), authorizer, now)
         return entry
 
     def remove(self, key: str) -> None:
         if (entry := self._tokens.pop(key, None)) is None:
             return
-        self._bytes -= _TOKEN_BYTES + len(key)
+        self._bytes -= _TOKEN_BYTES + _string_size(key)
         shared = self._rule_sets[_key_of(entry.rules)]
         shared.users -= 1
         if not shared.users:
             del self._rule_sets[_key_of(entry.rules)]
-            self._bytes -= _size(*shared.texts)
+            self._bytes -= _size(*shared.policies)
 
     def clear(self) -> None:
         """Remove all tokens. Parsed policies stay, because they are cached by their text."""
@@ -105,6 +107,11 @@ def _key_of(rules: TokenRules) -> _RuleSetKey:
     return rules.rules, rules.management, rules.enabled, rules.default
 
 
-def _size(*texts: str) -> int:
+def _size(*policies: str) -> int:
     """Estimate the memory of these rules, as text and parsed. Each rule has a colon."""
-    return _RULE_SET_BYTES + sum(2 * text.__sizeof__() + _RULE_BYTES * text.count(":") for text in texts)
+    return _RULE_SET_BYTES + sum(2 * _string_size(text) + _RULE_BYTES * text.count(":") for text in policies)
+
+
+def _string_size(text: str) -> int:
+    """Return an upper bound that never changes. `sys.getsizeof` grows when a string is first encoded."""
+    return len(text) if text.isascii() else 4 * len(text)

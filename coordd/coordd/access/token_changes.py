@@ -1,7 +1,7 @@
 """The recent changes of tokens, from which agents learn which cached permissions are stale.
 
 The list needs no permission, so it names a token only by a short hash of its accessor. It is kept
-in memory, and is no replicated state.
+in memory, and is not replicated.
 """
 
 from collections import deque

@@ -3,6 +3,7 @@
 import json
 import tracemalloc
 
+import msgspec
 import pytest
 
 from coordd.access import cache as cache_module
@@ -58,3 +59,12 @@ def test_memory_stays_within_the_limit(rule_count: int) -> None:
     assert used < 1.25 * limit
     assert cache.get(f"{0:064}") is None
     assert cache.get(f"{count - 1:064}") is not None
+
+
+def test_removed_tokens_release_what_they_were_charged() -> None:
+    cache, rules = AuthorizerCache(), token("a", '{"key": {"ключ": "read"}}')
+    for _ in range(2):
+        cache.put("ключ", rules)
+        msgspec.msgpack.encode(rules)
+        cache.remove("ключ")
+    assert cache._bytes == 0

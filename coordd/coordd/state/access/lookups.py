@@ -2,7 +2,7 @@
 
 Links are JSON lists in a column, which SQLite can't index. So the connection that applies the log
 has a temporary table in memory, which is filled when the file is opened and maintained by triggers.
-It follows every rollback, and is no part of the file or its digest.
+It follows every rollback, and is not part of the file or its digest.
 
     owners(rows, TOKENS_BY_POLICY, "web")    # the accessors of the tokens with the policy "web"
 """
