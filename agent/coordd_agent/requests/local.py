@@ -9,7 +9,19 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coordd.errors import CoorddError, TransportError
-from coordd.messages.client import Credit, Info, InfoRequest, Keepalive, Read, Reply, ReplyBody, Subscribe, Unsubscribe
+from coordd.messages.client import (
+    Credit,
+    Info,
+    InfoRequest,
+    Keepalive,
+    Read,
+    ReadResult,
+    Reply,
+    ReplyBody,
+    Subscribe,
+    Unsubscribe,
+    Written,
+)
 from coordd.messages.codec import encode_reply
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, decode_local_request
@@ -76,6 +88,7 @@ class LocalSocket:
         self._poll_scheduled = False
         if self._closed:
             return
+        self._socket.flush()
         received = self._socket.receive(_MESSAGES_PER_POLL, _BYTES_PER_POLL)
         for connection, frame in received:
             try:
@@ -98,7 +111,8 @@ class LocalSocket:
         """Send a reply. Return False if it was dropped because the client is gone or too slow."""
         if self._closed:
             return False
-        sent = self._socket.send(connection, encode_reply(Reply(request_id, body)))
+        send = self._socket.send_soon if type(body) is Written or type(body) is ReadResult else self._socket.send
+        sent = send(connection, encode_reply(Reply(request_id, body)))
         self._poll_soon()
         return sent
 

@@ -5,6 +5,7 @@ import contextlib
 import stat
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -104,6 +105,16 @@ async def test_others_are_passed_on_with_token_and_time(cluster: FakeCluster, tm
         assert token == "secret"
         assert budget is not None
         assert 1 < budget <= 59.75  # less than the program's own, so that it hears why there was no answer
+
+
+async def test_replies_to_a_batch_share_a_frame(cluster: FakeCluster, tmp_path: Path) -> None:
+    async with local_socket(tmp_path, cluster) as (_, _, client):
+        await client.request(InfoRequest())
+        await asyncio.gather(client.request(InfoRequest()), client.request(InfoRequest()))  # negotiates batches
+        with patch.object(ClientSocket, "send", autospec=True, side_effect=ClientSocket.send) as frames:
+            replies = await asyncio.gather(*(client.request(Read(KvGet("k"))) for _ in range(20)))
+        assert replies == [ReadResult(3, KvPairs(()))] * 20
+        assert frames.call_count < 10
 
 
 async def test_a_wait_ends_with_its_program_or_when_that_gives_up(
