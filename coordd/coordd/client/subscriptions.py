@@ -145,24 +145,24 @@ class Subscriptions:
     def placed(self) -> list[Subscription]:
         return [each for each in self._by_number.values() if each.server]
 
-    def follows(self, subscription: Subscription, reply: View | Delta) -> bool:
+    def follows(self, subscription: Subscription, view: View | Delta) -> bool:
         """Return whether nothing is missing before this view or delta, which then counts as unread."""
-        if reply.subscription != subscription.number:
+        if view.subscription != subscription.number:
             return False
-        if isinstance(reply, Delta):
-            if reply.sequence != subscription.sequence + 1:
+        if isinstance(view, Delta):
+            if view.sequence != subscription.sequence + 1:
                 return False
-            subscription.sequence = reply.sequence
-            if not reply.more:
-                subscription.checkpoint = None if reply.filtered else Checkpoint(reply.index, reply.history)
-            elif subscription.raw and reply.snapshot:  # the application discards its entries now
+            subscription.sequence = view.sequence
+            if not view.more:
+                subscription.checkpoint = None if view.filtered else Checkpoint(view.index, view.history)
+            elif subscription.raw and view.snapshot:  # the application discards its entries now
                 subscription.checkpoint = None
         else:
-            if reply.previous != subscription.index:
+            if view.previous != subscription.index:
                 return False
             if subscription.assembler.value is not None:  # this server has no deltas
                 subscription.assembler = Assembler()
-            subscription.index, subscription.checkpoint = reply.index, None
+            subscription.index, subscription.checkpoint = view.index, None
         subscription.refusals = 0
         subscription.unread += 1
         return True

@@ -123,7 +123,7 @@ class AnswerCache:
 
 def _follows_topics(query: Query) -> bool:
     """Return whether a result is sure to stay the same while the index of its topics does. Others
-    contain times, versions or health that change without waking anybody."""
+    contain times, versions or health that change without waking a watch."""
     match query:
         case ServiceHealth():
             return not (query.times or query.address or query.prepared)

@@ -1,6 +1,6 @@
 """A bounded in-memory record of which entries the applied commands have touched.
 
-It is no replicated state, and holds no values: readers look up the current ones. Only the last touch
+It is not replicated, and holds no values: readers look up the current ones. Only the last touch
 of each entry is kept, so a flapping check takes one slot. When the ring is full, the oldest touch
 is evicted, and the *floor* of its topic rises: readers from before the floor need a new snapshot.
 """
