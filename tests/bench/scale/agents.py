@@ -2,7 +2,7 @@
 
 An agent runs the product's `ClientCore` and `Links`, so its retries, keepalives, reconnects and
 subscriptions are the real ones. On top of them it sends the periodic requests of `coordd-agent`.
-Deltas are decoded, but not assembled into views.
+The entries of deltas are not decoded: one process could not keep up with hundreds of snapshots.
 """
 
 import heapq
@@ -12,7 +12,9 @@ import random
 import select
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import partial, reduce
+from operator import or_
+from typing import get_args
 
 import msgspec
 import zmq
@@ -21,10 +23,12 @@ from coordd.client.core import ClientCore, Result
 from coordd.client.links import Links
 from coordd.client.subscriptions import Subscription
 from coordd.errors import RequestError
-from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, ServersRequest, Write
+from coordd.messages import codec
+from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, ReplyBody, ServersRequest, Write
 from coordd.messages.command import Command, encode
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.query import ListNodes, NodeCatalog, ResolveToken, ServiceHealth
+from coordd.messages.stream import Delta
 from coordd.transport.clients import Connection, open_context
 from coordd.transport.security import generate
 from coordd_agent import agent as real_agent
@@ -36,6 +40,16 @@ from tests.bench.scale import hosts
 _COORDINATE = Coordinate((0.001,) * 8)
 _COORDINATE_SECONDS = 600.0
 """An assumption: a real agent reports its coordinate when that has moved."""
+
+
+class _UndecodedDelta(Delta, frozen=True, tag="dl"):
+    value: msgspec.Raw  # type: ignore[assignment]
+
+
+def skip_entries_of_deltas() -> None:
+    """Make this process leave the entries of all deltas encoded."""
+    body = reduce(or_, (_UndecodedDelta if kind is Delta else kind for kind in get_args(ReplyBody)))
+    codec._reply = msgspec.msgpack.Decoder(msgspec.defstruct("Reply", [("id", int), ("body", body)], array_like=True))
 
 
 class Loop:

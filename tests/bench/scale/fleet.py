@@ -13,7 +13,7 @@ from typing import Any
 from coordd.messages.query import ServiceHealth
 from coordd.processes.children import wait_for
 from tests.bench.scale import hosts
-from tests.bench.scale.agents import Agent, Loop
+from tests.bench.scale.agents import Agent, Loop, skip_entries_of_deltas
 from tests.bench.scale.cluster import TIMEOUT, Cluster
 
 _DESCRIPTORS_PER_CONNECTION = 5
@@ -110,6 +110,7 @@ class Worker:
 
 def _run_worker(pipe: Connection, slowdown: float, descriptors: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+    skip_entries_of_deltas()
     Worker(slowdown).serve(pipe)
 
 
