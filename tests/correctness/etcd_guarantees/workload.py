@@ -41,6 +41,7 @@ MAX_OVERTIME_S = 600.0
 """How much longer than requested a run may take to reach its minimum of activity."""
 OUTAGE_S = 8.0
 """Duration of a loss of quorum. It exceeds the 7 s after which servers give up a request."""
+_BURST = 12
 _LAGS = 3
 """How often one fault makes each pair of a follower and an agent lag."""
 
@@ -85,7 +86,7 @@ class Workload:
                 writers = [self._use_keys(number) for number in range(CLIENTS)]
                 if isinstance(target := self._target, Coordd):
                     writers += [self._write_past_agents(target), self._count_replica_reads(target)]
-                    writers += [self._read_as_reader(endpoint) for endpoint in self._client.endpoints]
+                    writers += [self._read_in_bursts(endpoint) for endpoint in self._client.endpoints]
                 clients = [tasks.create_task(work) for work in (*writers, self._write_large_values(), self._compact())]
                 await self._inject_faults(seconds)
                 self._stopping = True
@@ -204,13 +205,15 @@ class Workload:
             self._history.operations.append(Operation(NO_ENDPOINT, start, self._client.now(), Request((put,)), outcome))
             await asyncio.sleep(0.05)
 
-    async def _read_as_reader(self, endpoint: int) -> None:
-        """Read often enough for the endpoint to keep replicas, with the token that is revoked at times."""
+    async def _read_in_bursts(self, endpoint: int) -> None:
+        """Read often enough for the endpoint to keep replicas, in turns with both tokens."""
         random = self._random(f"reader {endpoint}")
-        while not self._stopping:
-            keys = random.choice([(random.choice(KEYS), ""), *RANGES[:2]])
-            await self._client.execute(endpoint, Request((Get(*keys),)), 0.3, READER_TOKEN)
-            await asyncio.sleep(0.005)
+        for token in itertools.cycle(("", READER_TOKEN)):
+            if self._stopping:
+                return
+            reads = [Get(*random.choice([(random.choice(KEYS), ""), *RANGES[:2]])) for _ in range(_BURST)]
+            await asyncio.gather(*(self._client.execute(endpoint, Request((read,)), 0.5, token) for read in reads))
+            await asyncio.sleep(0.04)
 
     async def _count_replica_reads(self, target: Coordd) -> None:
         counts = self._history.replica_reads
