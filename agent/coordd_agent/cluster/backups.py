@@ -29,7 +29,7 @@ _workers = ThreadPoolExecutor(4, "backup")
 
 
 async def save(send: Send, out: IO[bytes], *, stale: bool = False) -> Meta:
-    """Write a backup with the keys of all Raft groups. Raises: CoorddError, also if a group can't
+    """Write a backup with the keys of all Raft groups. Raises: CoorddError, even if only a group can't
     be read, since neither API can report a partial backup."""
     saved = await _run(send, lambda ask: with_groups.save(ask, out, stale=stale))
     if saved.errors:

@@ -260,7 +260,7 @@ def _save_once(
     if reported is None and root.info.feature_level >= AddGroup.introduced:
         raise TimedOutError("the servers did not report their groups: try again")
     later = shard_map(ask, stale=request.stale) if reported is not None else shards
-    _download_all(downloads, errors, may_retry=may_retry)  # also if they are useless: that closes the snapshots
+    _download_all(downloads, errors, may_retry=may_retry)  # even if they are useless: that closes the snapshots
     if shards.moving or later is None or later.layout != shards.layout:
         raise _InterruptedError("keys are being moved between clusters: try again")
     if not is_consistent:

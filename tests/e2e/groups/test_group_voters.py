@@ -12,11 +12,13 @@ from tests.e2e.cluster import wait_for
 from tests.e2e.groups.cluster import GroupCluster
 
 
-def add(cluster: GroupCluster, *names: str, replaces: str = "") -> None:
+def add(cluster: GroupCluster, *names: str, replaces: str = "", standby: bool = False) -> None:
     for name in names:
         server = cluster.join(name)
         cluster.operate(
-            AddServerRequest(name, server.raft_address, server.client_address, server.public_key, replaces=replaces)
+            AddServerRequest(
+                name, server.raft_address, server.client_address, server.public_key, standby, replaces, standby=standby
+            )
         )
 
 
@@ -110,3 +112,18 @@ def test_only_voter_may_stop_as_soon_as_it_is_removed(tmp_path: Path) -> None:
         await_voters(cluster, 0)
         with cluster.group_client("g") as client:  # the step that earlier versions required still succeeds
             client.request(RemoveServersRequest(("s1",)))
+
+
+def test_group_follows_a_standby_swap_and_the_return_of_a_removed_server(tmp_path: Path) -> None:
+    with GroupCluster(tmp_path) as cluster:
+        start_with_group(cluster)
+        add(cluster, "s4", standby=True)
+        s3 = cluster.named("s3")
+        kill(cluster, "s3")
+        await_voters(cluster, 1)
+        cluster.operate(RemoveServersRequest(("s3",)))
+        wait_for(lambda: "s3" not in coordctl(cluster, "group", "list").stdout, "s3 to leave the group")
+        cluster.servers.append(s3)
+        s3.start()
+        cluster.operate(AddServerRequest("s3", s3.raft_address, s3.client_address, s3.public_key))
+        await_voters(cluster, 1)

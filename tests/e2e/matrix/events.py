@@ -102,7 +102,7 @@ EVENTS = {
     "group-consul-snapshot": Event(f"{GROUP} snapshot consul \n mistake \n upload all.snap", "keys", first=DENY),
     "group-etcd-snapshot": Event(f"{GROUP} snapshot etcd \n mistake \n {RESTORE}", "keys", first=DENY),
     "group-shrunk": Event(
-        f"{GROUP} coordctl --timeout 60s operator raft remove-peer s1 s2 \n kill s1 \n kill s2 \n meanwhile",
+        f"{GROUP} coordctl --timeout 60 operator raft remove-peer s1 s2 \n kill s1 \n kill s2 \n meanwhile",
         "keys",
         servers=3,
         first=DENY,

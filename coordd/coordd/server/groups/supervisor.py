@@ -306,11 +306,13 @@ class Groups:
         configuration = replica.configuration_at(replica.log.commit)[1]
         if server.child is None or server.child.pipe.unsent or configuration is None:
             return
-        if age is not None and age < _REMOVED_SECONDS and configuration.member(replica.me) is None:
-            age = 0.0
         names = {member.name for member in configuration.members}
         voters = {member.name for member in configuration.members if member.voter}
-        connected = self._links.connected([member.id for member in configuration.members]) | {replica.me}
+        connected = {member.id for member in configuration.members}
+        if replica.me in connected:
+            connected = {replica.me, *self._links.connected(list(connected))}
+        elif age is not None and age < _REMOVED_SECONDS:  # the members refuse a removed server's connections
+            age = 0.0
         view = RootView(
             tuple(sorted(voters)),
             tuple(sorted(names - voters)),
