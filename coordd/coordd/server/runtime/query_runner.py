@@ -131,11 +131,11 @@ class QueryRunner:
             return
         began = self._clock()
         item, owner = self._queue.pop()
-        if isinstance(item, Job) and len(self._runs) < MAX_RUNS and not self._is_paused(began):
-            self._start(item, began)
-        else:
+        if isinstance(item, _Run) or not self._may_start(began):
             self._queue.push(item, owner, first=True)
-            self._resume(item if isinstance(item, _Run) else self._runs[0])
+            self._resume(item if isinstance(item, _Run) else self._runs[0])  # the oldest frees a slot soonest
+        if isinstance(item, Job) and self._may_start(began):
+            self._start(item, began)
         self._queue.charge(owner, self._clock() - began)
 
     def tick(self, now: float) -> None:
@@ -169,6 +169,9 @@ class QueryRunner:
             self._draining = True
         if self._draining and not self._runs:
             self._draining, self._paused_at = False, now
+
+    def _may_start(self, now: float) -> bool:
+        return len(self._runs) < MAX_RUNS and not self._is_paused(now)
 
     def _is_paused(self, now: float) -> bool:
         return self._state.checkpoint_blocked and (self._draining or now - self._paused_at < CHECKPOINT_SECONDS)

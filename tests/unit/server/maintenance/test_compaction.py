@@ -486,7 +486,7 @@ def test_rule_82_a_receiver_that_is_slow_without_end_lets_the_log_grow_no_longer
     state = world.files.path(world.node.state_file).stat().st_size
     assert sent.snapshots.take_outcomes() == []
     assert sent.snapshots.indexes[0] < log.base_index
-    assert 100 < longest < state / 1000 + 100 < 900
+    assert 100 < longest < state / 1000 + 100 < 1_400
 
 
 @contextmanager

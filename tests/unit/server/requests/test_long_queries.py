@@ -244,3 +244,16 @@ def test_query_is_answered_without_a_snapshot_or_a_thread(desk: Desk, monkeypatc
     assert sizes([desk.answer(Read(LIST), token=ROOT)]) == [KEYS]
     monkeypatch.setattr(Machine, "snapshot", no_descriptor)
     assert sizes([desk.answer(Read(KvList("mine/")), token=ROOT)]) == [KEYS + 1]
+
+
+def test_token_that_occupies_all_snapshots_yields_the_next_free_one(desk: Desk) -> None:
+    many = [
+        desk.put_in(Read(KvList("mine/k", containing=str(n))), token=ROOT, connection=b"%d" % (n % 8))
+        for n in range(40)
+    ]
+    for _ in range(8):
+        desk.turn()
+    other = desk.put_in(Read(LIST), token=USER, connection=b"b")
+    while not desk.told.to(other):
+        desk.turn()
+    assert sum(bool(desk.told.to(number)) for number in many) <= query_runner.MAX_RUNS + 1
