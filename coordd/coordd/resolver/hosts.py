@@ -30,6 +30,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -68,6 +69,7 @@ class _Name:
     failed_at: float = float("-inf")
 
 
+@lru_cache(maxsize=256)  # every server list checks each server's addresses
 def is_numeric(address: str) -> bool:
     """Return whether the host before the port is an IP address and not a name."""
     return is_ip(address.rpartition(":")[0].strip("[]"))
