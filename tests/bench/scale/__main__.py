@@ -35,7 +35,7 @@ def parse_arguments() -> tuple[list[str], Sizes]:
     parser.add_argument("cases", nargs="*", metavar="CASE", help="default: all")
     parser.add_argument("--short", action="store_true", help="tiny sizes, which only show that the cases run")
     parser.add_argument("--agents", type=int, help="the size of all fleets")
-    parser.add_argument("--slowdown", type=float, help="divide the speed of a fleet's clocks by this")
+    parser.add_argument("--slowdown", type=float, help="divide the speed of a fleet's clocks by at least this")
     arguments = parser.parse_args()
     if unknown := set(arguments.cases) - CASES.keys():
         parser.error(f"unknown case {min(unknown)!r}: expected {', '.join(CASES)}")

@@ -10,7 +10,6 @@ import itertools
 import math
 import random
 import select
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from operator import or_
@@ -36,7 +35,10 @@ from coordd_agent.access import tokens
 from coordd_agent.catalog import heartbeats, host
 from coordd_agent.settings import SyncSettings
 from tests.bench.scale import hosts
+from tests.bench.scale.clock import SharedClock
 
+_BATCH = 64
+_MAX_WAIT = 0.05
 _COORDINATE = Coordinate((0.001,) * 8)
 _COORDINATE_SECONDS = 600.0
 """An assumption: a real agent reports its coordinate when that has moved."""
@@ -55,19 +57,16 @@ def skip_entries_of_deltas() -> None:
 class Loop:
     """The timers and sockets of all agents in a process."""
 
-    def __init__(self, slowdown: float) -> None:
+    def __init__(self, clock: SharedClock, worker: int | None) -> None:
+        """With a `worker` number, the clock waits for this loop."""
         self.context, self.keys = open_context(), generate()
         self.context.set(zmq.MAX_SOCKETS, 65_535)
-        self.max_delay = 0.0
-        """How late timers have run. If that is seconds, failed nodes are not the servers' fault."""
-        self._slowdown = slowdown
+        self.now = clock.now
+        self._clock, self._worker = clock, worker
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[], None]] = {}
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
-
-    def now(self) -> float:
-        return time.monotonic() / self._slowdown
 
     def call_at(self, when: float, callback: Callable[[], None]) -> None:
         heapq.heappush(self._timers, (max(when, self.now()), next(self._order), callback))
@@ -81,20 +80,23 @@ class Loop:
         self._epoll.unregister(descriptor)
 
     def turn(self) -> None:
-        for _ in range(256):
-            if not self._timers or self._timers[0][0] > (now := self.now()):
+        now = self.now()
+        for _ in range(_BATCH):
+            if not self._timers or self._timers[0][0] > now:
                 break
-            when, _, callback = heapq.heappop(self._timers)
-            self.max_delay = max(self.max_delay, now - when)
-            callback()
-        wait = (self._timers[0][0] - self.now()) * self._slowdown if self._timers else math.inf
-        for descriptor, _ in self._epoll.poll(min(max(wait, 0.0), 1.0), 256):
+            heapq.heappop(self._timers)[2]()
+        due = self._timers[0][0] if self._timers else math.inf
+        if self._worker is not None:
+            self._clock.report_progress(self._worker, min(due, self.now()))
+        wait = min(max(due - self.now(), 0.0), _MAX_WAIT) * self._clock.slowdown
+        for descriptor, _ in self._epoll.poll(wait, 4 * _BATCH):
             if handler := self._handlers.get(descriptor):
                 handler()
 
 
 class Agent:
-    def __init__(self, loop: Loop, number: int, seeds: Mapping[str, str], has_token: bool) -> None:
+    def __init__(self, loop: Loop, number: int, seeds: Mapping[str, str], has_token: bool, fleet_size: int) -> None:
+        """Connect to the servers. `fleet_size` is what an agent that has run for long would know."""
         self.number = number
         self.alive = True
         self.has_heartbeat = False
@@ -105,11 +107,12 @@ class Agent:
         self._loop = loop
         self._name = hosts.name_of(number)
         self._core = ClientCore(seeds, loop.now(), rng=random.Random(number), token=self._name if has_token else "")
+        self._core.fleet.observe(HeartbeatAck(0, agents=fleet_size))
         self._links = Links(self._core, loop.context, loop.keys, self._watch, self._unwatch)
         self._wake_at = math.inf
         self._measured_server = ""
         self._interval = 1.0
-        self._follow(self._core.new_subscription(ResolveToken(with_changes=True), ""))
+        self._turn()
 
     @property
     def server(self) -> str:
@@ -118,6 +121,9 @@ class Agent:
     @property
     def connections(self) -> int:
         return len(self._core.servers.up)
+
+    def follow_acl_changes(self) -> None:
+        self._follow(self._core.new_subscription(ResolveToken(with_changes=True), ""))
 
     def subscribe(self, service: str) -> None:
         subscription = self._core.new_subscription(ServiceHealth(service))

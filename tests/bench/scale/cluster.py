@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import hashlib
+import itertools
 import sys
 import tempfile
 import time
@@ -21,6 +22,7 @@ from coordd.messages.command import AclBootstrap, Command
 from coordd.messages.levels import SUPPORTED
 from coordd.processes.children import Daemon, clean_environment, free_ports, wait_for
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
+from tests.bench.scale.clock import SharedClock
 from tests.bench.scale.server import Counter, open_counters
 from tests.bench.shared import cpu_seconds
 
@@ -38,6 +40,7 @@ class Cost:
     """Seconds, by process name."""
     seconds: float = 0.0
     """Simulated time."""
+    real_seconds: float = 0.0
     longest_turn: float = 0.0
     sent_bytes: float = 0.0
     elections: int = 0
@@ -56,9 +59,13 @@ class Cost:
 class Cluster(contextlib.ExitStack):
     """Servers with default settings. All processes exit with the block."""
 
-    def __init__(self, count: int = 1, slowdown: float = 1.0) -> None:
+    def __init__(self, count: int = 1, slowdown: float | None = None) -> None:
+        """With `slowdown`, the servers run on simulated time."""
         super().__init__()
-        self.slowdown = slowdown
+        self.is_simulated = slowdown is not None
+        self.slowdown = slowdown or 1.0
+        self.workers = itertools.count()
+        """Numbers for the processes of simulated agents."""
         self.token = ""
         self._count = count
         self._agent: LocalAgent | None = None
@@ -68,6 +75,7 @@ class Cluster(contextlib.ExitStack):
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
             self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="scale-")))
+            self.clock = SharedClock(self._directory / "clock", self.slowdown)
             self._runner = self.enter_context(asyncio.Runner())
             names = [f"s{number}" for number in range(self._count)]
             self.servers = [LocalServer(self._directory / name, name, tuple(free_ports(2))) for name in names]
@@ -82,10 +90,21 @@ class Cluster(contextlib.ExitStack):
 
     def start(self, server: LocalServer) -> None:
         command = [sys.executable, "-m", "tests.bench.scale.server", str(server.directory / "counters")]
-        command += [str(self.slowdown), "--config", str(server.config), "--log-format", "json"]
+        command += [
+            str(self.clock.path) if self.is_simulated else "",
+            "--config",
+            str(server.config),
+            "--log-format",
+            "json",
+        ]
         environment = clean_environment(server.directory, PYTHONPATH=str(ROOT))
         server._daemon = Daemon.start(server.name, command, server.log_file, environment)
         self.callback(server._daemon.kill)
+
+    @property
+    def timeout(self) -> float:
+        """Real seconds after which a case gives up waiting."""
+        return TIMEOUT * self.slowdown * (3 if self.is_simulated else 1)
 
     @property
     def running(self) -> list[LocalServer]:
@@ -146,7 +165,8 @@ class Cluster(contextlib.ExitStack):
 
     def sleep(self, seconds: float) -> None:
         """Wait for this much simulated time."""
-        time.sleep(seconds * self.slowdown)
+        end = self.clock.now() + seconds
+        wait_for(f"the end of {seconds:g} simulated seconds", lambda: self.clock.now() >= end, self.timeout, 0.02)
 
     def delay_requests(self, seconds: float) -> None:
         """Make every request block its server for this much simulated time."""
@@ -170,9 +190,9 @@ class Cluster(contextlib.ExitStack):
             counters[Counter.LONGEST_TURN] = 0
         before = {counter: self.total(counter) for counter in Counter}
         cpu = {program.pid: cpu_seconds(program.pid) for program in self._programs()}
-        started, cost = time.monotonic(), Cost()
+        started, real_start, cost = self.clock.now(), time.monotonic(), Cost()
         yield cost
-        cost.seconds = (time.monotonic() - started) / self.slowdown
+        cost.seconds, cost.real_seconds = self.clock.now() - started, time.monotonic() - real_start
         cost.cpu = {program.name: cpu_seconds(program.pid) - cpu.get(program.pid, 0) for program in self._programs()}
         cost.longest_turn = max(counters[Counter.LONGEST_TURN] for counters in self._counters)
         added = {counter: int(self.total(counter) - before[counter]) for counter in Counter}

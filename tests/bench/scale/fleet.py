@@ -8,24 +8,27 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 from coordd.messages.query import ServiceHealth
 from coordd.processes.children import wait_for
 from tests.bench.scale import hosts
 from tests.bench.scale.agents import Agent, Loop, skip_entries_of_deltas
-from tests.bench.scale.cluster import TIMEOUT, Cluster
+from tests.bench.scale.clock import SharedClock
+from tests.bench.scale.cluster import Cluster
 
 _DESCRIPTORS_PER_CONNECTION = 5
 _MAX_AGENTS_PER_WORKER = 2_500
-_STARTS_PER_SECOND = 1_000
+_CONNECTS_PER_SECOND = 1_000
+_STARTS_PER_SECOND = 2_000
 
 
 class Worker:
     """The agents of one process. `Fleet` calls the public methods through a pipe."""
 
-    def __init__(self, slowdown: float) -> None:
-        self._loop = Loop(slowdown)
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
         self._agents: list[Agent] = []
 
     def serve(self, pipe: Connection) -> None:
@@ -38,15 +41,20 @@ class Worker:
             while True:
                 self._loop.turn()
 
-    def start(self, numbers: range, seeds: Mapping[str, str], has_tokens: bool, heartbeats: bool) -> None:
-        def start_agent(number: int) -> None:
-            agent = Agent(self._loop, number, seeds, has_tokens)
-            self._agents.append(agent)
+    def connect(self, numbers: range, seeds: Mapping[str, str], has_tokens: bool, fleet_size: int) -> None:
+        def connect_agent(number: int) -> None:
+            self._agents.append(Agent(self._loop, number, seeds, has_tokens, fleet_size))
+
+        for number in numbers:
+            self._loop.call_at(self._loop.now() + number / _CONNECTS_PER_SECOND, partial(connect_agent, number))
+
+    def start(self, heartbeats: bool, seconds: float) -> None:
+        def start_agent(agent: Agent) -> None:
+            agent.follow_acl_changes()
             if heartbeats:
                 agent.send_heartbeats()
 
-        for number in numbers:
-            self._loop.call_at(self._loop.now() + number / _STARTS_PER_SECOND, partial(start_agent, number))
+        self._spread(seconds, start_agent)
 
     def start_periodic_requests(self, seconds: float) -> None:
         self._spread(seconds, Agent.start_periodic_requests)
@@ -99,19 +107,15 @@ class Worker:
     def count_by_server(self) -> Counter[str]:
         return Counter(agent.server for agent in self._agents)
 
-    def take_max_delay(self) -> float:
-        delay, self._loop.max_delay = self._loop.max_delay, 0.0
-        return delay
-
     def _spread(self, seconds: float, action: Callable[[Agent], object]) -> None:
         for agent in self._agents:
             self._loop.call_at(self._loop.now() + random.uniform(0, seconds), partial(action, agent))
 
 
-def _run_worker(pipe: Connection, slowdown: float, descriptors: int) -> None:
+def _run_worker(pipe: Connection, clock: Path, worker: int | None, descriptors: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
     skip_entries_of_deltas()
-    Worker(slowdown).serve(pipe)
+    Worker(Loop(SharedClock(clock), worker)).serve(pipe)
 
 
 class Fleet:
@@ -120,7 +124,7 @@ class Fleet:
     def __init__(self, cluster: Cluster, size: int, *, heartbeats: bool = True) -> None:
         self.size = size
         self._cluster = cluster
-        self._heartbeats = heartbeats
+        self._heartbeats = False
         self._pipes: list[Connection] = []
         _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
         capacity = descriptors // (_DESCRIPTORS_PER_CONNECTION * len(cluster.servers))
@@ -128,7 +132,13 @@ class Fleet:
         context = multiprocessing.get_context("spawn")
         for _ in range(workers):
             pipe, other_end = context.Pipe()
-            process = context.Process(target=_run_worker, args=(other_end, cluster.slowdown, descriptors), daemon=True)
+            arguments = (
+                other_end,
+                cluster.clock.path,
+                next(cluster.workers) if cluster.is_simulated else None,
+                descriptors,
+            )
+            process = context.Process(target=_run_worker, args=arguments, daemon=True)
             process.start()
             other_end.close()
             cluster.callback(process.join)
@@ -136,9 +146,13 @@ class Fleet:
             self._pipes.append(cluster.enter_context(pipe))
         seeds = {server.client_address: server.public_key for server in cluster.servers}
         for first, pipe in enumerate(self._pipes):
-            pipe.send((Worker.start, (range(first, size, workers), seeds, bool(cluster.token), heartbeats)))
+            pipe.send((Worker.connect, (range(first, size, workers), seeds, bool(cluster.token), size * heartbeats)))
         for pipe in self._pipes:
             pipe.recv()
+        self.wait_ready()
+        self._heartbeats = heartbeats
+        self.call(Worker.start, heartbeats, size / _STARTS_PER_SECOND)
+        cluster.sleep(size / _STARTS_PER_SECOND + 0.05)
         self.wait_ready()
 
     def call(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
@@ -153,7 +167,7 @@ class Fleet:
         def is_ready() -> bool:
             return sum(self.call(Worker.count_ready, len(self._cluster.running), self._heartbeats)) == self.size
 
-        wait_for("the readiness of all agents", is_ready, TIMEOUT * self._cluster.slowdown, 0.2)
+        wait_for("the readiness of all agents", is_ready, self._cluster.timeout, 0.2)
 
     def subscribe(self, services: Mapping[int, list[str]], seconds: float = 0.0) -> None:
         """Subscribe agents to services over this many seconds, and wait for the first views."""
@@ -161,11 +175,13 @@ class Fleet:
         self._cluster.sleep(seconds + 0.1)
         self.wait_ready()
 
-    def wait_for_watchers(self, count: int, index: int) -> None:
-        def have_index() -> bool:
-            return sum(self.call(Worker.count_watchers, index)) >= count
+    def wait_for_watchers(self, index: int) -> None:
+        """Wait until every agent has the shared service as of this index."""
 
-        wait_for(f"the delivery of index {index}", have_index, TIMEOUT, 0.01)
+        def have_index() -> bool:
+            return sum(self.call(Worker.count_watchers, index)) >= self.size
+
+        wait_for(f"the delivery of index {index}", have_index, self._cluster.timeout, 0.01)
 
     def lose_third(self) -> int:
         """Let a third of the hosts vanish, and return their number."""

@@ -10,7 +10,7 @@ from coordd.processes.children import wait_for
 from coordd.server.leader.detection import heartbeat_interval
 from coordd.server.settings import ClientSettings
 from tests.bench.scale import hosts, server
-from tests.bench.scale.cluster import TIMEOUT, Cluster, Cost
+from tests.bench.scale.cluster import Cluster, Cost
 from tests.bench.scale.fleet import Fleet, Worker
 from tests.bench.scale.report import TARGET_FLEET, Row, Sizes, ms, size
 
@@ -43,8 +43,8 @@ def _shares(fleet: Fleet) -> str:
     return " + ".join(f"{count:,}" for _, count in counts.most_common())
 
 
-def _delay(fleet: Fleet) -> str:
-    return f"agents late by up to {max(fleet.call(Worker.take_max_delay)):.1f} s"
+def _speed(cost: Cost) -> str:
+    return f"clocks slowed {cost.real_seconds / cost.seconds:.1f} times"
 
 
 def idle(sizes: Sizes) -> Iterator[Row]:
@@ -57,15 +57,14 @@ def idle(sizes: Sizes) -> Iterator[Row]:
             cluster.sleep(1.0)
         fleet = _start_fleet(cluster, agents, services=1)
         cluster.sleep(sizes.seconds / 4)
-        _delay(fleet)
         with cluster.measure() as cost:
             cluster.sleep(sizes.seconds)
         failed = int(cluster.total(server.Counter.FAILED_DOOMED) + cluster.total(server.Counter.FAILED_OTHERS))
         cores = cost.busiest_cores
         yield Row(
-            f"{agents:,} idle agents ({_shares(fleet)}), one of three servers lost, clocks / {sizes.slowdown:g}",
+            f"{agents:,} idle agents ({_shares(fleet)}), one of three servers lost",
             f"busiest server {cores:.2f} cores, {size(cluster.memory())}; {size(cost.sent_bytes / cost.seconds)}/s "
-            f"to agents; {failed} nodes marked failed since the start; {_delay(fleet)}",
+            f"to agents; {failed} nodes marked failed since the start; {_speed(cost)}",
             "0.5 cores",
             cores <= 0.5 and not failed,
         )
@@ -112,16 +111,16 @@ class _Scenarios:
         self._cluster, self._seconds = cluster, sizes.seconds
         self._fleet = _start_fleet(cluster, sizes.scenario_agents, services=4, shared=True)
         self._lost = 0
-        watchers = [host for host in range(sizes.scenario_agents) if not hosts.is_doomed(host)]
-        self._watchers = watchers[: sizes.watchers * 2 // 5]
-        self._fleet.subscribe({host: [hosts.SHARED_SERVICE] for host in self._watchers}, self._seconds / 2)
+        # The watchers get a process of their own, so that decoding deltas delays no heartbeat.
+        self._watchers = Fleet(cluster, sizes.watchers * 2 // 5, heartbeats=False)
+        self._watchers.subscribe({host: [hosts.SHARED_SERVICE] for host in range(self._watchers.size)})
 
     def rows(self) -> Iterator[Row]:
         cluster, fleet = self._cluster, self._fleet
         failed = int(cluster.total(server.Counter.FAILED_DOOMED) + cluster.total(server.Counter.FAILED_OTHERS))
         yield Row(
-            f"{fleet.size:,} agents start, each with 5 services and 4 watches, clocks / {cluster.slowdown:g}",
-            f"{failed} nodes marked failed; {_delay(fleet)}",
+            f"{fleet.size:,} agents start, each with 5 services and 4 watches",
+            f"{failed} nodes marked failed",
             "none",
             not failed,
         )
@@ -130,7 +129,7 @@ class _Scenarios:
         yield self._run("the servers can handle only a fifth of the heartbeats", self._overload)
         yield self._run("the leader is killed, and restarted", self._kill_leader, elections=1)
         yield self._run("all agents reconnect", self._reconnect)
-        yield self._run(f"a service on all hosts with {len(self._watchers)} watchers is deployed", self._deploy)
+        yield self._run(f"a service on all hosts with {self._watchers.size} watchers is deployed", self._deploy)
         yield self._run("a third of the hosts is lost", self._lose_third)
         memory = cluster.memory()
         measured = f"{size(idle_memory)} idle, {size(memory)} after all scenarios"
@@ -139,15 +138,16 @@ class _Scenarios:
     def _run(self, name: str, scenario: Callable[[], None], elections: int = 0) -> Row:
         cluster, memory = self._cluster, self._cluster.memory()
         with cluster.measure() as cost:
-            end = time.monotonic() + self._seconds * cluster.slowdown
+            end = cluster.clock.now() + self._seconds
             scenario()
             self._fleet.wait_ready()
-            time.sleep(max(0.0, end - time.monotonic()))
+            self._watchers.wait_ready()
+            cluster.sleep(end - cluster.clock.now())
         healthy = cost.failed_others + cost.failed_doomed - self._lost
         return Row(
             name,
             f"{healthy} healthy nodes marked failed, {cost.elections} elections; {_describe(cost)}; "
-            f"{size(memory)} before, {size(cluster.memory())} after; agents {_shares(self._fleet)}, {_delay(self._fleet)}",
+            f"{size(memory)} before, {size(cluster.memory())} after; spread {_shares(self._fleet)}; {_speed(cost)}",
             f"0 failed, {elections} elections",
             not healthy and cost.elections == elections,
         )
@@ -167,6 +167,7 @@ class _Scenarios:
 
     def _reconnect(self) -> None:
         self._fleet.call(Worker.reconnect)
+        self._watchers.call(Worker.reconnect)
         self._cluster.sleep(0.5)
 
     def _deploy(self) -> None:
@@ -175,7 +176,7 @@ class _Scenarios:
         self._cluster.sleep(seconds + 1.1)
         self._fleet.wait_ready()
         index = self._cluster.write([hosts.registration(0, [hosts.SHARED_SERVICE], "warning")])
-        self._fleet.wait_for_watchers(len(self._watchers), index)
+        self._watchers.wait_for_watchers(index)
 
     def _lose_third(self) -> None:
         before = self._cluster.total(server.Counter.FAILED_DOOMED)
@@ -184,7 +185,7 @@ class _Scenarios:
         def all_detected() -> bool:
             return self._cluster.total(server.Counter.FAILED_DOOMED) - before >= self._lost
 
-        wait_for("the detection of all lost hosts", all_detected, TIMEOUT)
+        wait_for("the detection of all lost hosts", all_detected, self._cluster.timeout)
         self._cluster.sleep(self._seconds / 4)
 
 

@@ -11,8 +11,8 @@ class Sizes:
     idle_agents: int = TARGET_FLEET
     """Results for fewer agents are extrapolated to `TARGET_FLEET`."""
     scenario_agents: int = 3_000
-    slowdown: float = 2.5
-    """The clocks of a fleet and its servers run this many times slower than real time."""
+    slowdown: float = 1.5
+    """The clocks of a fleet and its servers run at least this many times slower than real time."""
     seconds: float = 8.0
     """Minimum simulated time for which a fleet is observed."""
     instances: int = 5_000

@@ -1,16 +1,16 @@
-"""The real server with counters in a shared file, and optionally a slower clock.
+"""The real server with counters in a shared file, and a `SharedClock` unless CLOCK is empty.
 
-python -m tests.bench.scale.server COUNTERS SLOWDOWN [OPTION OF coordd]...
+python -m tests.bench.scale.server COUNTERS CLOCK [OPTION OF coordd]...
 """
 
 import enum
-import mmap
 import sys
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
+from tests.bench.scale.clock import SharedClock, map_floats
 from tests.bench.scale.hosts import is_doomed, number_of
 
 
@@ -26,10 +26,7 @@ class Counter(enum.IntEnum):
 
 
 def open_counters(path: Path) -> "memoryview[float]":
-    """Map the file of counters, and create it if it is missing."""
-    with path.open("a+b") as file:
-        file.truncate(8 * len(Counter))
-        return memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
+    return map_floats(path, len(Counter))
 
 
 def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
@@ -79,22 +76,22 @@ def _install_counters(counters: "memoryview[float]") -> None:
     Daemon._turn = timed_turn
 
 
-def _slow_down(factor: float) -> None:
+def _use_clock(clock: SharedClock) -> None:
     from coordd.server import daemon
 
     sleep = daemon.Daemon._sleep
-    daemon.Daemon._sleep = lambda self: sleep(self) * factor
-    daemon.clock = lambda: time.monotonic() / factor
-    time.time = lambda: 1.8e9 + time.monotonic() / factor
+    daemon.Daemon._sleep = lambda self: sleep(self) * clock.slowdown
+    daemon.clock = clock.now
+    time.time = lambda: 1.8e9 + clock.now()
 
 
 def main() -> None:
     from coordd.server.main import main as run_server
 
-    path, slowdown = Path(sys.argv.pop(1)), float(sys.argv.pop(1))
-    _install_counters(open_counters(path))
-    if slowdown != 1:
-        _slow_down(slowdown)
+    counters, clock = sys.argv.pop(1), sys.argv.pop(1)
+    _install_counters(open_counters(Path(counters)))
+    if clock:
+        _use_clock(SharedClock(Path(clock)))
     run_server()
 
 

@@ -29,7 +29,7 @@ class _WatchedService:
     def change(self, numbers: Sequence[int], status: CheckStatus) -> None:
         """Set the checks of some instances, and wait until every watcher has the change."""
         index = self._cluster.write(hosts.registration(host, [hosts.SHARED_SERVICE], status) for host in numbers)
-        self._fleet.wait_for_watchers(self._fleet.size, index)
+        self._fleet.wait_for_watchers(index)
 
 
 def _flip_cost(instances: int, watchers: int) -> Cost:
