@@ -97,7 +97,7 @@ def test_no_turn_exceeds_the_budget_while_a_large_node_is_removed(desk: Desk, mo
     assert work.maximum < 3_000 < 5_000 < work.total
 
 
-def test_heartbeats_and_stale_reads_go_on_and_linearizable_reads_wait(desk: Desk) -> None:
+def test_heartbeats_and_stale_reads_continue_and_linearizable_reads_wait(desk: Desk) -> None:
     subscription = desk.ask(Subscribe(1, LIST, 8))
     deletion = begin(desk, DELETE)
     linearizable = desk.put_in(Read(LIST))

@@ -19,7 +19,7 @@ Owner: TypeAlias = tuple[str, bytes]
 """A token and a connection. Unauthenticated clients must share one token, such as ""."""
 
 _MIN_SECONDS = 1e-6
-"""The cost of taking an item. With a clock that stands still, owners are served round-robin."""
+"""The cost of taking an item. With a frozen clock, owners are served round-robin."""
 
 
 class _Flow(Generic[T]):

@@ -1,4 +1,4 @@
-"""A query that exceeds its budget runs in slices on a snapshot, and everybody else goes on."""
+"""A query that exceeds its budget runs in slices on a snapshot, while other requests are served."""
 
 import threading
 
@@ -87,7 +87,7 @@ def test_every_query_has_the_same_result_on_a_snapshot(desk: Desk, token: str) -
     assert desk.world.observed.long_queries > 5
 
 
-def test_result_is_of_one_index_while_writes_go_on(desk: Desk) -> None:
+def test_result_is_of_one_index_while_writes_continue(desk: Desk) -> None:
     number = start(desk, Read(LIST))
     change(desk, KvPut("mine/k-new", b""))
     assert desk.told.to(number) == []

@@ -39,7 +39,7 @@ def test_cancel_ends_the_work_at_its_pause() -> None:
     assert answers == [True, False, False]
 
 
-def test_loop_goes_on_during_a_slow_slice_but_not_during_a_hung_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_continues_during_a_slow_slice_but_not_during_a_hung_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasks, "HUNG_SECONDS", 3_600.0)
     disk = threading.Event()
     task = Task(lambda pause: disk.wait(), Budget(max_wait=0.0))
