@@ -453,6 +453,10 @@ class Machine(LeaderQueries):
             return None
         return max(1, self.topic_index(self.topics(query)))
 
+    @property
+    def rewritten_at(self) -> Index:
+        return self._rows.rewritten_at
+
     def topics(self, query: Query) -> tuple[Topic, ...]:
         return queries.topics(query)
 
@@ -570,6 +574,7 @@ class Machine(LeaderQueries):
         rows.topic_floor, rows.acl_enabled, rows.feature_level = meta.topic_floor, meta.acl_enabled, meta.feature_level
         rows.now, rows.index = meta.state_time, meta.applied
         rows.next_due = locks.first_due(rows)
+        rows.rewritten_at = meta.applied
         if not self._is_loaded:  # a rollback reapplies what it has undone, so caches and change logs stay valid
             rows.token_changes = RecentChanges(meta.applied)
             self._is_loaded, rows.changelog = True, Changelog(meta.applied, meta.applied_term)

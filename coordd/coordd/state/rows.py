@@ -80,6 +80,9 @@ class Rows(Tables):
         self.touches: list[Touch] = []
         """The entries that the current batch has touched. `changelog` gets them if it succeeds."""
         self.changelog = Changelog()
+        self.rewritten_at: Index = 0
+        """An upper bound on the index of the last identical put, which raises a key's version but
+        no topic's index."""
         self.key_log = KeyLog()
         self.prefix_indexes = PrefixIndexes()
         self.range_counts = RangeCounts()

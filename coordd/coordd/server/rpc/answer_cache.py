@@ -67,10 +67,11 @@ class AnswerCache:
             return answer
         if not _follows_topics(query):
             return None
-        if whose is None:
-            return answer if machine.index_of(query, ALLOW_ALL) == answer.index else None
-        # The index of a prefix would take a scan of hidden keys.
-        is_current = not isinstance(query, KvList) and machine.topic_index(machine.topics(query)) <= cached.applied
+        if isinstance(query, KvList):  # for a restricted token, the index would take a scan of hidden keys
+            is_exact = whose is None and (query.keys_only or machine.rewritten_at <= cached.applied)
+            is_current = is_exact and machine.index_of(query, ALLOW_ALL) == answer.index
+        else:
+            is_current = machine.topic_index(machine.topics(query)) <= (cached.applied if whose else answer.index)
         return answer if is_current else None
 
     def keep(self, query: Query, whose: Hashable, answer: QueryAnswer, applied: Index) -> None:
@@ -122,8 +123,8 @@ class AnswerCache:
 
 
 def _follows_topics(query: Query) -> bool:
-    """Return whether a result is sure to stay the same while the index of its topics does. Others
-    contain times, versions or health that change without waking a watch."""
+    """Return whether a result stays the same while the index of its topics does, apart from the
+    versions of keys. Others contain times or health that change without waking a watch."""
     match query:
         case ServiceHealth():
             return not (query.times or query.address or query.prepared)
@@ -131,6 +132,4 @@ def _follows_topics(query: Query) -> bool:
             return not query.times
         case ListServices():
             return not (query.troubles or query.instances)
-        case KvList():
-            return query.keys_only
-    return isinstance(query, ListNodes | NodeCatalog)
+    return isinstance(query, ListNodes | NodeCatalog | KvList)

@@ -109,6 +109,8 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
 def store(rows: Rows, old: KvRow | None, new: KvRow, is_identical: bool = False) -> None:
     """Replace a key's row. Every write must go through here, or agents' replicas would miss it."""
     rows.kv.put(new)
+    if is_identical:
+        rows.rewritten_at = rows.index
     rows.key_log.record(rows.index, new.key, old, new, is_identical)
 
 

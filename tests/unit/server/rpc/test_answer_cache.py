@@ -44,3 +44,14 @@ def test_filtered_answer_outlasts_unrelated_writes() -> None:
     world.done(c.KvPut("a", b""))
     assert cache.answer(world.machine, query, NARROW) is answer
     assert cache.answer(world.machine, query, None) is None
+
+
+def test_list_of_keys_outlasts_unrelated_writes_but_no_identical_put() -> None:
+    world, cache, query = World(), AnswerCache(), q.KvList("a")
+    world.done(c.KvPut("a", b"1"))
+    cache.keep(query, None, answer := world.ask(query), world.index)
+    world.done(c.KvPut("b", b""))
+    assert cache.answer(world.machine, query, None) is answer
+    world.done(c.KvPut("a", b"1"))
+    assert world.ask(query).value != answer.value
+    assert cache.answer(world.machine, query, None) is None

@@ -128,3 +128,10 @@ def test_query_that_belongs_to_another_cluster_is_refused(monkeypatch: pytest.Mo
     monkeypatch.setattr(groups, "require_here", refuse)
     with pytest.raises(MovedError):
         World().machine.feeds.version(ListNodes())
+
+
+def test_identical_put_is_reported_although_it_changes_no_topic() -> None:
+    world = World()
+    for value, expected in ((b"1", False), (b"1", True), (b"2", False)):
+        world.done(c.KvPut("a", value))
+        assert (world.machine.rewritten_at == world.index) is expected
