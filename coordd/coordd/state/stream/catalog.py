@@ -29,7 +29,8 @@ _encode = msgspec.msgpack.Encoder().encode
 
 class _CatalogFeed(ABC, Generic[Q, E]):
     @abstractmethod
-    def _topic(self, query: Q) -> Topic: ...
+    def _topic(self, query: Q) -> Topic:
+        """Return the topic under which the changelog has the query's entries."""
 
     @abstractmethod
     def _keys(self, rows: Rows, query: Q, authorizer: Authorizer, cursor: str) -> list[str]:
@@ -44,7 +45,8 @@ class _CatalogFeed(ABC, Generic[Q, E]):
         """Return an entry, or None if it is not in the query's result for this token."""
 
     @abstractmethod
-    def _result(self, entries: Iterable[E]) -> QueryResult: ...
+    def _result(self, entries: Iterable[E]) -> QueryResult:
+        """Return these entries in the type of the query's result."""
 
     def accepts(self, query: Q) -> bool:
         return has_deltas(query)

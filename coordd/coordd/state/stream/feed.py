@@ -44,14 +44,12 @@ class Feed(Protocol):
 
     def accepts(self, query: Any) -> bool:
         """Return whether this form of the query has deltas. Other forms get whole views."""
-        ...
 
     def version(self, rows: Rows, query: Any) -> Index:
         """Return an index that rises whenever `page` or `changes` may return something else."""
-        ...
 
-    def page(self, rows: Rows, query: Any, authorizer: Authorizer, cursor: str) -> Page: ...
+    def page(self, rows: Rows, query: Any, authorizer: Authorizer, cursor: str) -> Page:
+        """Return the page after a cursor, or the first one if the cursor is empty."""
 
     def changes(self, rows: Rows, query: Any, authorizer: Authorizer, position: Position) -> Changes | None:
         """Return the changes after a position, or None if they are no longer known."""
-        ...

@@ -1,6 +1,7 @@
 """A result that is assembled from a feed equals the query's own, after every kind of write."""
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
@@ -74,6 +75,16 @@ def test_proxy_that_is_renamed_or_reassigned_is_removed(after: c.Register) -> No
     assert reader.read(world.machine) != Health(())
     world.done(after)
     assert (reader.read(world.machine), reader.snapshots) == (Health(()), 1)
+
+
+@pytest.mark.parametrize("limit", ["MAX_ENTRIES", "MAX_BYTES"])
+def test_page_of_hidden_proxies_does_not_end_the_snapshot(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog, limit, 1)
+    world, query = World(), ServiceHealth("web", mesh=True)
+    for node in ("n0", "n1", "n2"):
+        world.done(replace(proxy("proxy", "web"), node=node))
+    assert Reader(query, NARROW).read(world.machine) == world.value(query, NARROW) != Health(())
+    assert world.machine.feeds.version(query) == world.index
 
 
 def test_reader_with_a_large_backlog_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
