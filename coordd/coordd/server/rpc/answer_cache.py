@@ -71,7 +71,9 @@ class AnswerCache:
             is_exact = whose is None and (query.keys_only or machine.rewritten_at <= cached.applied)
             is_current = is_exact and machine.index_of(query, ALLOW_ALL) == answer.index
         else:
-            is_current = machine.topic_index(machine.topics(query)) <= (cached.applied if whose else answer.index)
+            is_current = machine.topic_index(machine.topics(query)) <= (
+                answer.index if whose is None else cached.applied
+            )
         return answer if is_current else None
 
     def keep(self, query: Query, whose: Hashable, answer: QueryAnswer, applied: Index) -> None:
