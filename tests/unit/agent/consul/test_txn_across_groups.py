@@ -1,0 +1,40 @@
+"""The results of a transaction across Raft groups, if its first response was lost."""
+
+import pytest
+
+from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Written
+from coordd.messages.command import Done
+from coordd.messages.groups import Groups, ListGroups, PrefixOwner
+from coordd.messages.query import KvPair, Transacted
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.test_txn import kv, txn
+
+COMMITTED = 900
+"""The root's index of the commit. The group's indexes are lower, and prove nothing."""
+
+
+def lose_response(served: Served, value_in_group: bytes) -> None:
+    def answer(body: Body, token: str = "") -> ReplyBody:
+        if not isinstance(body, Read):
+            return Written(Done(COMMITTED))
+        if isinstance(body.query, ListGroups):
+            return ReadResult(1, Groups((), (PrefixOwner("m/", "metrics", 2),)))
+        pairs = KvPair("root", b"1", 0, COMMITTED, COMMITTED, 0, 1), KvPair("m/a", value_in_group, 0, 7, 7, 0, 1)
+        return ReadResult(COMMITTED, Transacted(COMMITTED, (), tuple(enumerate(pairs))))
+
+    served.cluster.answer = answer  # type: ignore[method-assign]
+
+
+async def test_keys_that_still_have_their_values_are_returned(served: Served) -> None:
+    lose_response(served, b"1")
+    got = await txn(served, kv("set", "root", "1"), kv("set", "m/a", "1"))
+    shown = [(row["KV"]["Key"], row["KV"]["ModifyIndex"], row["KV"]["Value"]) for row in got.json["Results"]]
+    assert shown == [("root", COMMITTED, None), ("m/a", 7, None)]
+
+
+@pytest.mark.parametrize("verb", ["set", "get"])
+async def test_later_value_is_not_passed_off_as_the_result(served: Served, verb: str) -> None:
+    lose_response(served, b"later")
+    got = await txn(served, kv("set", "root", "1"), kv(verb, "m/a", "1"))
+    assert got.status == 500
+    assert "took effect" in got.text
