@@ -12,7 +12,7 @@ from typing import NamedTuple
 from coordd.messages.archive import FinishRestore
 from coordd.messages.command import Command, KvDelete, KvDeleteTree, KvPut, PrepareTransaction, Step, Transaction
 from coordd.messages.groups import MoveKeys
-from coordd.messages.key_bytes import ByteRange
+from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import KvChange
 from coordd.messages.query import Query, ReadPart, ReadTransaction
 from coordd.messages.shard_map import key_ranges
@@ -42,8 +42,8 @@ def footprint(item: Command | Query) -> Footprint:
     match item:
         case KvPut() | KvDelete() | KvDeleteTree() | KvChange():
             return Footprint(writes=_merged(key_ranges(item)))
-        case Transaction(steps) | ReadTransaction(steps) | ReadPart(steps) | PrepareTransaction(steps=steps):
-            return of_steps(steps)
+        case Transaction() | ReadPart() | PrepareTransaction():
+            return of_steps(item.steps, item.readable)
         case MoveKeys(prefix):
             return footprint(KvDeleteTree(prefix))
         case FinishRestore():
@@ -51,10 +51,14 @@ def footprint(item: Command | Query) -> Footprint:
     return Footprint(reads=_merged(key_ranges(item)))
 
 
-def of_steps(steps: tuple[Step, ...]) -> Footprint:
-    reads = ReadTransaction(tuple(Step(step.expect, None, step.look) for step in steps))
+def of_steps(steps: tuple[Step, ...], readable: tuple[tuple[str, str], ...] | None) -> Footprint:
+    """With `readable` (see `Transaction`), those ranges replace the reads of prefixes, so that a
+    token can't lock keys that it may not see."""
+    looks = (None if readable is not None and step.look and step.look.prefix else step.look for step in steps)
+    reads = ReadTransaction(tuple(Step(step.expect, None, look) for step, look in zip(steps, looks, strict=True)))
     writes = Transaction(tuple(Step(change=step.change) for step in steps))
-    return Footprint(_merged(key_ranges(reads)), _merged(key_ranges(writes)))
+    prefixes = (byte_range(first, end) for first, end in readable or ())
+    return Footprint(_merged((*key_ranges(reads), *prefixes)), _merged(key_ranges(writes)))
 
 
 def _merged(ranges: Iterable[ByteRange]) -> tuple[ByteRange, ...]:

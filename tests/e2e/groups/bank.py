@@ -32,6 +32,7 @@ from coordd.errors import (
     TimedOutError,
     UnknownClientError,
 )
+from coordd.messages.client import Consistency
 from coordd.messages.command import CreateSession, Fence, LockAcquire, LockGrant, LockRelease, Look, Step
 from coordd.messages.query import ReadTransaction, Transacted
 from coordd.testing import Cluster
@@ -149,13 +150,14 @@ class Bank:
         return "transferred" if (not result.errors if isinstance(result, Transacted) else result.ok) else "conflict"
 
     def audit(self, client: Client) -> str:
-        require_total(client.read(ReadTransaction(EVERYTHING)).value)
+        consistency: Consistency = self.rng.choice(("default", "consistent", "stale"))
+        require_total(client.read(ReadTransaction(EVERYTHING), consistency=consistency).value)
         if isinstance(locked := client.transact(tuple(map(txn.get, ACCOUNTS))), Transacted):
             require_total(locked)
         return "audited"
 
     def take_over(self, client: Client) -> str:
-        """Acquire the lock anew and write under it. No former holder's write may follow."""
+        """Acquire the lock again and write under it. No former holder's write may follow."""
         with suppress(ConflictError):  # the session exists
             client.write(CreateSession("holder", "", ttl_ms=3_600_000, lock_delay_ms=0, node_checks=()))
         client.write(LockRelease("bank", self._token))

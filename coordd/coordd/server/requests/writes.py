@@ -130,12 +130,11 @@ class Writes:
             command = command_decoder.decode(raw)
         except UNREADABLE as error:
             raise InvalidError(f"unreadable command: {error}") from error
-        if self._node.machine.has_shard_map and (
-            self._reads.intents.blocks(command) or self.coordinator.spans(command)
-        ):
-            return self._take_special(token, body, command, waiter, now)
         known = self._node.machine.feature_level >= features.SUPPORTED
-        if known and type(command) in _ORDINARY and not self._node.lacks_space():
+        is_ordinary = known and type(command) in _ORDINARY
+        if is_ordinary and self._node.machine.has_shard_map:
+            is_ordinary = not (self._reads.intents.blocks(command) or self.coordinator.spans(command))
+        if is_ordinary and not self._node.lacks_space():
             self._authority.require(token, command)
             self._add(body, raw, waiter, now)
             return None

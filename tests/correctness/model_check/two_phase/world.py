@@ -165,7 +165,7 @@ class World:
         return self._resolved(state, id, commit=commits) if term == state.term else state
 
     def _sweeps(self, state: State, *, unlimited: bool = False) -> Iterator[Event]:
-        if self._bug == "nobody sweeps":
+        if self._bug == "the leader never sweeps":
             return
         for new in (state,) if unlimited else self._spend(state, "sweep"):
             for group in GROUPS:
@@ -292,7 +292,7 @@ BUGS: dict[str, tuple[str, str]] = {
     "the fence is checked before preparing": ("conflicts", "stale fencing token"),
     "reads ignore intents": ("read", "misses an acknowledged write"),
     "a read is not validated": ("read", "half of a transaction"),
-    "nobody sweeps": ("failures", "no sweep"),
+    "the leader never sweeps": ("failures", "no sweep"),
     "a deposed leader sweeps": ("failures", "differs"),
     "the sweep aborts running transactions": ("sweeps", "differs"),
     "the sweep forgets unresolved commits": ("sweeps", "differs"),

@@ -135,6 +135,14 @@ def test_reads_share_a_lock(group: World) -> None:
     assert [state.blocks(query) for query in (KvGet(A), KvGet(B), KvList(""))] == [False, True, True]
 
 
+def test_prefix_read_does_not_lock_keys_that_the_token_cannot_see(group: World) -> None:
+    steps = (c.Step(look=c.Look("key", "metrics/", prefix=True)), get("metrics/c"))
+    transacted(group, c.PrepareTransaction("t", steps, readable=((A, B),)))
+    group.done(c.KvPut(B, b"hidden"))
+    for key in (A, "metrics/c"):
+        group.failed(c.KvPut(key, b""), "moved")
+
+
 def test_only_a_group_prepares_and_only_its_own_keys(root: World, group: World) -> None:
     root.failed(c.PrepareTransaction("t", (put("app", ""),)), "no-path")
     for steps in ((put("app", ""),), (put(A, ""), put("app", "")), (put(A, "", fence=c.Fence("lock", 1)),)):

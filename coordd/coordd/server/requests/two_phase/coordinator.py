@@ -35,7 +35,7 @@ from coordd.state.queries import is_restricted
 
 MAX_ADMITTED = 512
 _READ_TURN_SECONDS = 0.25
-"""How long a read keeps later transactions waiting. A slower read goes on without that advantage."""
+"""How long a read keeps later transactions waiting. A slower read then continues alongside them."""
 
 
 class _Admitted(NamedTuple):
@@ -142,7 +142,9 @@ class Coordinator:
         standing = self._reads.authority.standing(waiter.token)
         caller = caller_of(waiter, waiter.token, standing)
         self._quota.admit(caller, waiter.size, trusted=standing == "management")
-        ticket = Ticket(of_steps(plan.group_steps), tuple(plan.groups) if locks else (), lambda: start(run))
+        ticket = Ticket(
+            of_steps(plan.group_steps, plan.readable), tuple(plan.groups) if locks else (), lambda: start(run)
+        )
         run = Run(
             self._node,
             self._participants,
