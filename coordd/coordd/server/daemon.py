@@ -57,6 +57,7 @@ from coordd.server.reload import Reload
 from coordd.server.requests.client_handler import ClientAnswers
 from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.delegated_acl import DelegatedAcl
+from coordd.server.runtime.heap import HeapTrimmer
 from coordd.server.runtime.metrics import ServerMetrics, TurnTimer, log_event
 from coordd.server.runtime.small_writes import SmallWrites
 from coordd.server.runtime.tasks import Budget
@@ -192,6 +193,7 @@ class Daemon:
         log_config_differences(log, settings, self._me, self._pair.public, recovered.newest_configuration)
         self._wakeup = Wakeup()
         self._helper = WorkerThread("helper", self._wakeup.wake)
+        self._heap = HeapTrimmer(self._helper, clock())
         self._flusher = WorkerThread("flusher", self._wakeup.wake)
         self._writer = LogWriter(self._store, self._wakeup.wake, clock)
         self._small_writes = SmallWrites(self._writer)
@@ -478,6 +480,7 @@ class Daemon:
         if self._listeners.health is not None:
             self._listeners.health.turn(self._node, now)
         self._care.tick(now)
+        self._heap.tick(now)
         self._log_disk_space()
 
     def _take_completions(self) -> None:
