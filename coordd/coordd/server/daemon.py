@@ -82,6 +82,9 @@ _LONGEST_SLEEP = 0.1
 _PUSH_SECONDS = 0.002
 """Poll interval for a snapshot connection whose send buffer is full."""
 _SLICE_WAIT_SECONDS = 0.015
+_RECONNECT_STORM = 10
+"""New clients per tick from which the server counts as behind: more agents are probably in their
+handshakes, and can't send heartbeats yet."""
 _HANDOVER_SECONDS = 1.5
 _GROUPS_SECONDS = 2.0
 """How long the Raft group servers on this host may take to exit before they are killed."""
@@ -201,6 +204,7 @@ class Daemon:
         self._budget = Budget(cpu_clock=time.thread_time, max_wait=_SLICE_WAIT_SECONDS)
         self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
         self._polling_clients = True
+        self._admitted = 0
         self._often_at = 0.0
         self._logged_disk_full = False
         """Whether the full disk has already been logged."""
@@ -464,7 +468,8 @@ class Daemon:
     def _tick(self, now: float) -> None:
         """Run periodic work, about ten times a second."""
         self._manager.alive()
-        if self._listeners.gate.has_backlog:  # agents can't send heartbeats until they are admitted
+        before, self._admitted = self._admitted, self._listeners.gate.admitted
+        if self._admitted - before >= _RECONNECT_STORM:
             self._clients.caught_up = False
         self._clients.tick(now)
         if self._stopping_since is None:

@@ -71,6 +71,8 @@ would lose the replies to clients that are busy for a few seconds."""
 _HANDSHAKE_MS = 15_000
 """Handshake timeout. After an outage all agents connect at once, and with a shorter timeout they
 would all give up and start over."""
+_LISTEN_BACKLOG = 4096
+"""With the default of 100, a reconnecting fleet waits seconds for TCP's retransmissions."""
 _FIRST_PART = zmq.NOBLOCK | zmq.SNDMORE
 _LARGE_BYTES = 16 * 1024
 """Only frames from this size on are counted by their bytes."""
@@ -430,6 +432,7 @@ class Connection:
 def _open_router(context: Context) -> Socket:
     router = open_socket(context, zmq.ROUTER, queue=_QUEUE, max_bytes=MAX_REQUEST_BYTES)
     router.setsockopt(zmq.ROUTER_MANDATORY, 1)
+    router.setsockopt(zmq.BACKLOG, _LISTEN_BACKLOG)
     router.setsockopt(zmq.TCP_MAXRT, _SLOW_READER_MS)
     router.setsockopt(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
     set_io_thread(router, context, servers=False)

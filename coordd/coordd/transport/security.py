@@ -204,6 +204,8 @@ class Gate:
         self._waiting: deque[list[bytes]] = deque()
         """The replies that admit clients, oldest first."""
         self._next_admission = -math.inf
+        self.admitted = 0
+        """The number of clients that were admitted so far."""
         self._stopped = False
         self._wakeup = Wakeup()
         self._socket = context.socket(zmq.ROUTER)
@@ -220,11 +222,6 @@ class Gate:
         """Replace the accepted keys. This applies to new handshakes. Messages over existing
         connections are dropped by `PeerSockets`."""
         self.accepted = frozenset(keys)
-
-    @property
-    def has_backlog(self) -> bool:
-        """Whether clients are waiting for admission."""
-        return bool(self._waiting)
 
     def close(self) -> None:
         self._stopped = True
@@ -282,6 +279,7 @@ class Gate:
         self._next_admission = max(self._next_admission, now - _CLIENT_BURST / _CLIENTS_PER_SECOND)
         while self._waiting and self._next_admission <= now:
             self._next_admission += 1 / _CLIENTS_PER_SECOND
+            self.admitted += 1
             self._socket.send_multipart(self._waiting.popleft(), zmq.NOBLOCK)
 
     def _authenticate(self, request: list[bytes]) -> str | None:

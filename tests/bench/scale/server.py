@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from tests.bench.scale.clock import SharedClock, map_floats
@@ -78,10 +79,12 @@ def _install_counters(counters: "memoryview[float]") -> None:
 
 def _use_clock(clock: SharedClock) -> None:
     from coordd.server import daemon
+    from coordd.transport import security
 
     sleep = daemon.Daemon._sleep
     daemon.Daemon._sleep = lambda self: sleep(self) * clock.slowdown
     daemon.clock = clock.now
+    security.time = SimpleNamespace(monotonic=clock.now)
     time.time = lambda: 1.8e9 + clock.now()
 
 

@@ -22,11 +22,11 @@ def test_clients_beyond_the_burst_wait_and_are_admitted_later(monkeypatch: pytes
             stack.enter_context(closing(Connection.to_server(context, server.address, pair.public, generate())))
             for _ in range(5)
         ]
-        wait_until(lambda: gate.has_backlog and sum(client.up for client in clients) == 2)
+        wait_until(lambda: len(gate._waiting) == 3 and sum(client.up for client in clients) == 2)
 
         def all_admitted() -> bool:
             now[0] += 0.125
             return all(client.up for client in clients)
 
         wait_until(all_admitted)
-        assert not gate.has_backlog
+        assert gate.admitted == 5
