@@ -288,6 +288,6 @@ def _candidates(keys: KeyRange, feeds: Sequence[Feed]) -> Iterator[KeyRange]:
     prefix that `keys` shares with a good part of them, so their number grows only logarithmically."""
     if len(feeds) >= WIDEN_FROM:
         own = ordered_part(selector_of(*keys).text)
-        shared = sorted(len(commonprefix((own, feed.keys.key))) for feed in feeds)  # noqa: RUF071  keys are no paths
+        shared = sorted(len(commonprefix((own, feed.keys.key))) for feed in feeds)  # noqa: RUF071  keys are not paths
         yield KeyRange.of_prefix(own[: shared[-WIDEN_FROM // 2]])
     yield keys

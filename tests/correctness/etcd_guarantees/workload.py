@@ -352,7 +352,7 @@ class Workload:
                 await self._interrupt(kind, random)
 
     async def _restore(self, target: Coordd) -> None:
-        """Restore an archive without keys while reads and watches go on. The history records that
+        """Restore an archive without keys while reads and watches continue. The history records that
         as a deletion of all keys and a compaction. Writes pause, because a restore discards the
         events that the change log has not received yet."""
         self._writes_allowed.clear()

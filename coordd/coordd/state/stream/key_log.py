@@ -112,7 +112,7 @@ class KeyLog:
             self._evict()
 
     def _evict(self) -> None:
-        """Drop the oldest write. If nobody has read it, its range has no reader left."""
+        """Drop the oldest write. If no agent has read it, stop logging its range."""
         log = self._order.popleft()
         write = log.writes.popleft()
         self._bytes -= write.size
