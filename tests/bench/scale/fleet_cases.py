@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from coordd.client.fleet import slowdown
 from coordd.messages.levels import SUPPORTED
 from coordd.processes.children import wait_for
 from coordd.server.leader.detection import heartbeat_interval
@@ -69,13 +70,21 @@ def idle(sizes: Sizes) -> Iterator[Row]:
             cores <= 0.5 and not failed,
         )
         if agents < TARGET_FLEET:
-            cores = empty.busiest_cores + (cores - empty.busiest_cores) * _load(TARGET_FLEET) / _load(agents)
+            cores = empty.busiest_cores + (cores - empty.busiest_cores) * _request_rate(TARGET_FLEET) / _request_rate(
+                agents
+            )
             yield Row(f"{TARGET_FLEET:,} idle agents, EXTRAPOLATED by request rate", f"{cores:.2f} cores", "0.5 cores")
 
 
-def _load(agents: int) -> float:
-    """Return the heartbeats per second of a fleet, which are most of its requests."""
+def _heartbeat_rate(agents: int) -> float:
     return agents / heartbeat_interval(ClientSettings(), agents, SUPPORTED)
+
+
+def _request_rate(agents: int) -> float:
+    """Return the requests per second of an idle fleet: heartbeats, keepalives, and per minute two
+    server lists each from the client and the agent, an anti-entropy read and a token read."""
+    factor = slowdown(agents)
+    return _heartbeat_rate(agents) + agents / min(10 * factor, 20) + agents * 6 / (60 * factor)
 
 
 def token(sizes: Sizes) -> Iterator[Row]:
@@ -153,7 +162,7 @@ class _Scenarios:
         )
 
     def _overload(self) -> None:
-        self._cluster.delay_requests(min(5 * len(self._cluster.servers) / _load(self._fleet.size), 0.02))
+        self._cluster.delay_requests(min(5 * len(self._cluster.servers) / _heartbeat_rate(self._fleet.size), 0.02))
         self._cluster.sleep(self._seconds * 5 / 4)
         self._cluster.delay_requests(0.0)
         self._cluster.sleep(self._seconds / 2)
