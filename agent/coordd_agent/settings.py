@@ -391,7 +391,7 @@ class SyncSettings:
     """[sync]: anti-entropy, which syncs local registrations to the catalog."""
 
     interval_s: float = setting(
-        "interval of full anti-entropy syncs; changes are synced immediately",
+        "interval of full anti-entropy syncs, longer in large fleets; changes are synced immediately",
         default=60.0,
         unit="s",
         minimum=1,
