@@ -151,6 +151,16 @@ class Cluster:
         self._clock.next_chunk(TICK)
         for server in self.servers:
             server.turn(0.001, time_passed=True)
+        first = self.servers[0].daemon
+        for server in self.servers[1:]:
+            if server.leads:  # on a busy machine the clock outruns the sockets, which causes elections
+                server.daemon._node.transfer(first._me, self._clock.read())
+
+    @property
+    def is_stable(self) -> bool:
+        """Return whether the first server leads, and all others follow it."""
+        leaders = {server.daemon._node.raft.replica.leader for server in self.servers}
+        return self.servers[0].leads and leaders == {self.servers[0].daemon._me}
 
     def write(self, writers: Iterable[Writer]) -> None:
         """One write of each, all sent before any server looks."""
@@ -201,6 +211,8 @@ def cluster_in_memory(
             for connection in connections:
                 while not connection.up:
                     cluster.pass_time()
+            while not cluster.is_stable:
+                cluster.pass_time()
             writers = [
                 kind(connection, SECRET, random.Random(number))
                 for number, (kind, connection) in enumerate(zip(kinds, connections, strict=True))

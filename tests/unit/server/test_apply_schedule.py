@@ -1,4 +1,4 @@
-"""Followers apply in batches unless a client waits: three real servers on a clock that stands still."""
+"""Followers apply in batches unless a client waits: three real servers with a stopped clock."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,11 +9,11 @@ from coordd.messages.client import PROTOCOL_VERSION, Body, Read, ReadResult, Rep
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.query import KvList
 from coordd.server.consensus.apply_schedule import DELAY_SECONDS, MAX_DELAYED_ENTRIES
-from coordd.transport.clients import Connection, close_context, open_context
+from coordd.transport.clients import Connection
 from coordd.transport.security import generate
 from tests.bench import calls
 from tests.bench.load import Writer
-from tests.unit.transport.support import collect, wait_until
+from tests.unit.transport.support import collect, wait_until, zmq_context
 
 KEYS = KvList("bench/")
 
@@ -51,8 +51,7 @@ class World:
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    context = open_context()
-    with calls.cluster_in_memory(1) as (cluster, writers):
+    with calls.cluster_in_memory(1) as (cluster, writers), zmq_context() as context:
         follower = cluster.servers[1].daemon
         address, key = follower._client_socket.address, follower._pair.public
         with closing(Connection.to_server(context, address, key, generate())) as connection:
@@ -60,7 +59,6 @@ def world() -> Iterator[World]:
             world.write(5)
             assert world.delayed >= 3
             yield world
-    close_context(context)
 
 
 def test_follower_applies_after_a_delay_or_when_many_entries_wait(world: World) -> None:
