@@ -40,7 +40,7 @@ again for each new subscriber."""
 
 
 class _Reader(NamedTuple):
-    """Who reads what, for one delta."""
+    """The query and the permissions for one delta."""
 
     query: Query
     version: Index
