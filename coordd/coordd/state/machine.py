@@ -104,6 +104,8 @@ _META = "machine"
 PAGE_CACHE_MIB = 256
 _HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
 """A transaction that reaches one of these limits is committed. A rollback has to repeat its work."""
+_MANY_CHANGES = 4_096
+"""After more changed topics, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
 _UNDO_THEMSELVES = (Transaction, PrepareTransaction, DecideTransaction, FinishRestore)
@@ -251,7 +253,9 @@ class Machine(LeaderQueries):
         if rows.touches:
             rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
             rows.touches.clear()
-        if rows.prefix_indexes.known:
+        if len(self.changes) > _MANY_CHANGES:
+            rows.prefix_indexes.forget()
+        elif rows.prefix_indexes.known:
             for topic in self.changes:
                 if topic[0] == KV:
                     rows.prefix_indexes.changed(topic[1], rows.topic_index(topic))
@@ -564,7 +568,6 @@ class Machine(LeaderQueries):
         rows.load(self._counts)
         self._note_digests()
         self.clients.forget()
-        rows.prefix_indexes.forget()
         rows.unsettled.clear()
         meta = rows.meta.get(_META) or MetaRow(_META, 0, 0, 0, 0, 0, FIRST, 0, "")
         self.applied, self.applied_term, self.state_time = meta.applied, meta.applied_term, meta.state_time

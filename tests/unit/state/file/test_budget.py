@@ -146,3 +146,21 @@ def test_clearing_a_table_counts_its_rows_although_it_takes_one_step(machine: Ma
     assert machine.row_counts["key_events"] == KEYS
     with pytest.raises(OverBudgetError):
         machine.apply(machine.applied + 1, entries(SetHistory(enabled=False)), budget=KEYS // 2)
+
+
+def test_prefix_index_stays_cached_after_an_aborted_entry(machine: Machine) -> None:
+    index = machine.topic_index(PREFIX)
+    with pytest.raises(OverBudgetError):
+        machine.apply(KEYS + 1, entries(KvDeleteTree("k")), budget=100)
+    assert machine.meter.run(lambda: machine.topic_index(PREFIX), 0) == index
+
+
+def test_prefix_indexes_are_dropped_instead_of_updated_for_very_many_keys(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordd.state.machine._MANY_CHANGES", 100)
+    machine.topic_index(PREFIX)
+    machine.apply(KEYS + 1, entries(KvDeleteTree("k")), budget=1_000, pause=lambda: True)
+    before = machine.meter.used
+    machine.publish(KEYS + 1)
+    assert (machine.meter.used, machine.topic_index(PREFIX)) == (before, KEYS + 1)
