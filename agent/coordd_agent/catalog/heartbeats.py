@@ -28,6 +28,8 @@ TIMEOUT_S = 2.0
 """Heartbeat timeout. A later response would be stale."""
 MIN_REPORT_INTERVAL_S = 15.0
 _HEARTBEATS_PER_REPORT = 15
+REPORTS_PER_SECOND = 30
+"""Maximum coordinate writes of a whole fleet."""
 _SAMPLES = 5
 """Round-trip samples kept per server. The minimum is used, because busy hosts inflate samples."""
 _SERVERS = 16
@@ -71,13 +73,15 @@ class Position:
         self._measured = reply.server, shortest
         self.coordinate = moved(self.coordinate, reply.coordinate, shortest, random.uniform)
 
-    async def report(self, interval: float) -> None:
+    async def report(self, interval: float, agents: int = 0) -> None:
         """Write the coordinate to the catalog if it has changed enough and the last report is old
-        enough. `interval` is the time between two heartbeats."""
+        enough. `interval` is the time between two heartbeats, and `agents` the size of the fleet."""
         now = self._clock()
         if now < self._next_report or not self._has_moved():
             return
-        self._next_report = now + max(MIN_REPORT_INTERVAL_S, _HEARTBEATS_PER_REPORT * interval)
+        self._next_report = now + max(
+            MIN_REPORT_INTERVAL_S, _HEARTBEATS_PER_REPORT * interval, agents / REPORTS_PER_SECOND
+        )
         coordinate = self.coordinate
         try:
             await self._cluster.write(UpdateCoordinates(((self._node, coordinate),)), numbered=False)
@@ -198,7 +202,7 @@ class Heartbeats:
         self._on_accepted(self.accepted_at)
         self.position.answered(reply, self.accepted_at - began)
         if self._report is None or self._report.done():  # does not delay the next heartbeat
-            self._report = asyncio.create_task(self.position.report(self.interval))
+            self._report = asyncio.create_task(self.position.report(self.interval, reply.agents))
         return ""
 
     def _problem_if_repeated(self, error: CoorddError) -> str:

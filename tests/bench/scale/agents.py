@@ -36,12 +36,13 @@ from coordd_agent.catalog import heartbeats, host
 from coordd_agent.settings import SyncSettings
 from tests.bench.scale import hosts
 from tests.bench.scale.clock import SharedClock
+from tests.bench.scale.report import TARGET_FLEET
 
 _BATCH = 64
 _MAX_WAIT = 0.05
 _COORDINATE = Coordinate((0.001,) * 8)
-_COORDINATE_SECONDS = 600.0
-"""An assumption: a real agent reports its coordinate when that has moved."""
+_COORDINATE_SECONDS = TARGET_FLEET / heartbeats.REPORTS_PER_SECOND
+"""A real agent reports its coordinate when that has moved. This is its highest rate in the target fleet."""
 
 
 class _UndecodedDelta(Delta, frozen=True, tag="dl"):
@@ -170,6 +171,7 @@ class Agent:
         slowdown, now = self._core.fleet.slowdown, self._loop.now()
         requests: Sequence[tuple[float, Body]] = (
             (real_agent._LIST_SERVERS_S * slowdown, ServersRequest()),
+            (real_agent._LIST_SERVERS_S * slowdown, Read(ResolveToken())),  # to filter the list for DNS
             (SyncSettings().interval_s * slowdown, Read(NodeCatalog(self._name))),
             (tokens._ASK_EVERY_S * slowdown, Read(ResolveToken())),
             (host._DUPLICATE_CHECK_S, Read(ListNodes(address=hosts.address_of(self.number)))),

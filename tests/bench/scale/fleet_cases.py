@@ -82,9 +82,9 @@ def _heartbeat_rate(agents: int) -> float:
 
 def _request_rate(agents: int) -> float:
     """Return the requests per second of an idle fleet: heartbeats, keepalives, and per minute two
-    server lists each from the client and the agent, an anti-entropy read and a token read."""
+    server lists each from the client and the agent, an anti-entropy read and three token reads."""
     factor = slowdown(agents)
-    return _heartbeat_rate(agents) + agents / min(10 * factor, 20) + agents * 6 / (60 * factor)
+    return _heartbeat_rate(agents) + agents / min(10 * factor, 20) + agents * 8 / (60 * factor)
 
 
 def token(sizes: Sizes) -> Iterator[Row]:
