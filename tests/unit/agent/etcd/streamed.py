@@ -40,7 +40,13 @@ class Streamed(Etcd):
             self.push()
             return result
 
-        cast(Any, self.state).run = run_and_push
+        read = self.state._read
+
+        async def authorize_and_read(body: Read, token: str) -> ReplyBody:
+            self.state.require(token, body.query)  # as a server does before a read blocks
+            return await read(body, token)
+
+        cast(Any, self.state).run, cast(Any, self.state)._read = run_and_push, authorize_and_read
 
     def post(self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float) -> None:
         if self.is_old and isinstance(body, Read) and isinstance(body.query, ListKvEvents):
