@@ -181,3 +181,16 @@ def test_authorizers_outlive_a_long_entry(desk: Desk) -> None:
         desk.world.let_peers_answer()
     assert desk.world.observed.long_entries == 1
     assert len({id(identity[1]) for identity in seen if identity}) == 1
+
+
+def test_repeated_long_command_is_not_attempted_on_the_loop_again(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    aborted, roll_back = [], Machine._roll_back
+
+    def counted(machine: Machine, before: int) -> None:
+        aborted.append(machine.applied)
+        roll_back(machine, before)
+
+    monkeypatch.setattr(Machine, "_roll_back", counted)
+    for _ in range(5):  # two chunks have keys, and the third shows that the command has become short
+        desk.write(KvDeleteTree("k", in_parts=True))
+    assert (len(aborted), desk.world.observed.long_entries, desk.world.node.machine.row_counts["kv"]) == (1, 3, 0)

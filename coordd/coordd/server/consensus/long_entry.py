@@ -22,12 +22,17 @@ class LongEntry:
         self.writer = writer
         self.entries = entries
         self._before = before
+        self._used_before = writer.meter.used
         first = writer.applied + 1
 
         def apply(pause: Callable[[], bool]) -> list[Applied]:
             return writer.apply(first, entries, budget=budget.slice, pause=pause)
 
         self._task = Task(apply, budget)
+
+    @property
+    def work(self) -> int:
+        return self.writer.meter.used - self._used_before
 
     def resume(self) -> bool:
         """Run the next slice. Return whether `finish` is due."""

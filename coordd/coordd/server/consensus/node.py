@@ -31,6 +31,7 @@ from coordd.errors import (
     invariant,
 )
 from coordd.internal_errors import InternalErrors
+from coordd.messages.entry import COMMAND_BEGIN
 from coordd.messages.peer import HeartbeatResponse, InstallSnapshot, RaftMessage
 from coordd.raft import events
 from coordd.raft.output import LogEvent, Output, ProposalAnswer, ReadReady, Refusal
@@ -78,6 +79,9 @@ class Node(Role):
         self._long_entry: LongEntry | None = None
         self._long_index: Index = 0
         """Index of the last entry that exceeded its budget."""
+        self._long_command = b""
+        """The last long command. If it is repeated, as the chunks of a deletion are, no attempt is
+        wasted on it."""
         self.checkpoint_blocked = False
         """Whether a reader has kept the pending checkpoint from completing."""
         self.observed = deps.server_metrics
@@ -297,6 +301,8 @@ class Node(Role):
             return None
         entries = list(zip(piece.terms(), piece.entries, strict=True))
         budget: int | None = self._budget.entry
+        if self._long_command and entries[0][1].endswith(self._long_command):
+            self._long_index = max(first, self._long_index)
         if first <= self._long_index:
             if self._begin_long_entry(entries[: self._long_index - first + 1], now):
                 return None
@@ -334,6 +340,8 @@ class Node(Role):
         if not long_entry.resume():
             return None
         self._long_entry, self.machine = None, long_entry.writer
+        was_long = long_entry.work > self._budget.slice
+        self._long_command = long_entry.entries[-1][1][COMMAND_BEGIN:] if was_long else b""
         try:
             applied = long_entry.finish()
         except DiskFullError as error:
