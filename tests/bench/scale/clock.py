@@ -39,6 +39,10 @@ class SharedClock:
             self._latest = now
         return self._latest
 
+    @property
+    def is_paused(self) -> bool:
+        return self.now() >= self._shared[_LIMIT]
+
     def report_progress(self, worker: int, done_until: float) -> None:
         """Record that a process of agents has done everything that was due before this time."""
         shared = self._shared

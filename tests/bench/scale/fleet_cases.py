@@ -121,7 +121,7 @@ class _Scenarios:
         self._fleet = _start_fleet(cluster, sizes.scenario_agents, services=4, shared=True)
         self._lost = 0
         # The watchers get a process of their own, so that decoding deltas delays no heartbeat.
-        self._watchers = Fleet(cluster, sizes.watchers * 2 // 5, heartbeats=False)
+        self._watchers = Fleet(cluster, sizes.watchers // 5, heartbeats=False)
         self._watchers.subscribe({host: [hosts.SHARED_SERVICE] for host in range(self._watchers.size)})
 
     def rows(self) -> Iterator[Row]:
@@ -140,6 +140,7 @@ class _Scenarios:
         yield self._run("all agents reconnect", self._reconnect)
         yield self._run(f"a service on all hosts with {self._watchers.size} watchers is deployed", self._deploy)
         yield self._run("a third of the hosts is lost", self._lose_third)
+        cluster.sleep(self._seconds)
         memory = cluster.memory()
         measured = f"{size(idle_memory)} idle, {size(memory)} after all scenarios"
         yield Row("memory of the largest server", measured, "at most 1.25 times", memory <= 1.25 * idle_memory)

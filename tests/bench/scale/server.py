@@ -41,7 +41,7 @@ def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
     setattr(owner, method, observed)
 
 
-def _install_counters(counters: "memoryview[float]") -> None:
+def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) -> None:
     from coordd.server.daemon import Daemon
     from coordd.server.leader.duties import LeaderDuties
     from coordd.server.leader.expiry import HeartbeatTimers
@@ -67,7 +67,9 @@ def _install_counters(counters: "memoryview[float]") -> None:
     def timed_turn(daemon: Daemon, ready: Collection[object]) -> None:
         started = time.thread_time()
         turn(daemon, ready)
-        if (spent := time.thread_time() - started) > counters[Counter.LONGEST_TURN]:
+        spent = time.thread_time() - started
+        # Time slices don't end while the clock is paused.
+        if spent > counters[Counter.LONGEST_TURN] and not (clock and clock.is_paused):
             counters[Counter.LONGEST_TURN] = spent
 
     _observe(ClientSocket, "send", sent)
@@ -91,10 +93,11 @@ def _use_clock(clock: SharedClock) -> None:
 def main() -> None:
     from coordd.server.main import main as run_server
 
-    counters, clock = sys.argv.pop(1), sys.argv.pop(1)
-    _install_counters(open_counters(Path(counters)))
+    counters_file, clock_file = sys.argv.pop(1), sys.argv.pop(1)
+    clock = SharedClock(Path(clock_file)) if clock_file else None
+    _install_counters(open_counters(Path(counters_file)), clock)
     if clock:
-        _use_clock(SharedClock(Path(clock)))
+        _use_clock(clock)
     run_server()
 
 
