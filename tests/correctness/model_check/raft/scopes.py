@@ -204,13 +204,15 @@ SCOPES = {
         _one_behind,
         HEARTBEATS,
     ),
-    "priorities": Scope({"wait": 2, "tick": 0}, {"wait": 4, "tick": 1}, priorities={"b": 1}),
+    "priorities": Scope(
+        {"wait": 1, "tick": 0, "transfer": 1}, {"wait": 3, "tick": 1, "transfer": 1}, priorities={"b": 1}
+    ),
     "several": Scope({"tick": 0, "propose": 0, "read": 2}, {"tick": 1, "propose": 1, "read": 2}, _half_known),
 }
 """votes: elections alone. log: entries, commits and new leaders. disk: the same with late writes.
 pieces: entries of earlier terms, sent one by one. reads: a read index, asked of any server. several: reads
 at the same time. lease: reads under a lease while time passes. clocks: the same with a leader whose clock
-is slow. transfer: leadership is handed over. priorities: b campaigns first. remove: one or two servers
+is slow. transfer: leadership is handed over. priorities: to a preferred b. remove: one or two servers
 leave. add: a server joins and is promoted. replace: a standby takes the place of a voter under a lease.
 snapshot: logs are cut while c lags behind. forget: a disk loses an entry that it had acknowledged. state: a
 server loses its state, but not its log. five: five voters."""
