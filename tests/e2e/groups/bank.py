@@ -182,6 +182,10 @@ class Bank:
             return "raced"
         return "fenced off"
 
+    def move_and_save(self, owner: str, backup: Path) -> None:
+        self.operate("group", "move", "bank/moving/", "--to", owner)
+        self.operate("backup", "save", backup)
+
     def _leader(self) -> Server | None:
         with self.cluster.client(token=self.admin) as client:
             for server in self.cluster.servers:
@@ -191,6 +195,7 @@ class Bank:
         return None
 
     def inject(self, fault: str, *, at_leader: bool) -> None:
+        """Call this in the main thread: a server exits with the thread that has started it."""
         server = wait_for(self._leader, "a leader") if at_leader else self.rng.choice(self.cluster.servers)
         getattr(server, fault)()
         time.sleep(FAULT_SECONDS)
@@ -205,10 +210,9 @@ def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
             with bank.running(bank.take_over, bank.race), ThreadPoolExecutor(1) as pool:
                 owners = itertools.cycle((GROUPS[0], GROUPS[1], "test"))
                 for number, (backup, owner) in enumerate(zip(backups, owners, strict=False)):
-                    fault = pool.submit(bank.inject, FAULTS[(seed + number) % 3], at_leader=number % 4 < 3)
-                    bank.operate("group", "move", "bank/moving/", "--to", owner)
-                    bank.operate("backup", "save", backup)
-                    fault.result()
+                    commands = pool.submit(bank.move_and_save, owner, backup)
+                    bank.inject(FAULTS[(seed + number) % 3], at_leader=number % 4 < 3)
+                    commands.result()
                     bank.await_progress("transferred", "audited", "fenced")
             bank.operate("backup", "restore", backups[0])
             bank.await_progress("transferred", "audited")

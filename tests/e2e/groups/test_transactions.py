@@ -23,6 +23,8 @@ from coordd.testing import Cluster
 from tests.e2e.cluster import PATIENCE
 from tests.e2e.groups import bank
 
+pytestmark = pytest.mark.xdist_group("two-phase")
+
 RULES = {"key_prefix": {"": "read", "a/mine": "write", "b/mine": "write", "b/secret": "deny"}}
 
 
