@@ -44,7 +44,7 @@ Unsigned = Annotated[int, "unsigned", msgspec.Meta(extra_json_schema={"minimum":
 MAX_VALUES = 16 * 1024
 """Limit on the lists, objects and commas in one document. The largest valid service needs about
 1,000."""
-_MARK = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?|[,\[{]', re.DOTALL)
+_MARK = re.compile(rb'"(?:[^"\\]++|\\.?|(?!))*+"?|[,\[{]', re.DOTALL)
 """Matches a string, even an unterminated one, or a character that precedes a value."""
 _MAX_DEPTH = 64
 _DECODER = json.JSONDecoder()

@@ -4,7 +4,7 @@ deeply nested input is rejected first."""
 import re
 
 MAX_DEPTH = 64
-_MARK = re.compile(r'"(?:[^"\\]++|\\.?)*+"?|[\[{]|[\]}]', re.DOTALL)
+_MARK = re.compile(r'"(?:[^"\\]++|\\.?|(?!))*+"?|[\[{]|[\]}]', re.DOTALL)
 """A string, even without its closing quote, or a bracket."""
 
 
