@@ -20,8 +20,8 @@
 | `endpoints.py` | finds other agents' endpoints for the member list |
 | `connection/` | HTTP/2, gRPC, the JSON gateway, protobuf classes, and the server that assembles them |
 
-docs/permissions.md describes the permissions for each call, its cost to other clients, and the effects
-of cancelling it.
+tests/unit/access/permission_matrix.md records the permissions for each call, its cost to other
+clients, and the effects of cancelling it.
 
 Methods neither authorize nor apply commands: the servers do both (`coordd/messages/keyspace.py`).
 Only this module can be imported without `protobuf`, which the extra `coordd[etcd]` installs.

@@ -1,6 +1,6 @@
 """Who gets through which door: a table made by trying every endpoint and judging every native request with seven kinds of token.
 
-`python -m tests.unit.access.permission_matrix` writes it to `docs/permissions.md`;
+`python -m tests.unit.access.permission_matrix` writes it to `permission_matrix.md`;
 `test_permission_matrix.py` fails if it is another one by now. What is called
 "some": the caller gets an answer, without what his token may not see.
 """
@@ -69,7 +69,7 @@ from tests.unit.server.requests import test_api as native
 from tests.unit.server.support import Desk
 from tests.unit.state.world import World
 
-PAGE = Path(__file__).parents[3] / "docs" / "permissions.md"
+PAGE = Path(__file__).with_suffix(".md")
 ROLE, POLICY, TOKEN, QUERY, SESSION, RULE = (f"{n}0000000-0000-0000-0000-00000000000{n}" for n in range(1, 7))
 KEYS = '{"key_prefix": {"other/": "write"}}'
 OPERATE = '{"operator": "write", "agent_prefix": {"": "write"}, "acl": "read"}'
@@ -250,10 +250,10 @@ def target(endpoint: Endpoint) -> str:
 
 
 async def _ask(made: Served, endpoint: Endpoint, name: str) -> Got:
-    return await _ask_for(made, endpoint, "", name if TOKENS[name] is not None else "")
+    return await request(made, endpoint, "", name if TOKENS[name] is not None else "")
 
 
-async def _ask_for(made: Served, endpoint: Endpoint, datacenter: str, secret: str) -> Got:
+async def request(made: Served, endpoint: Endpoint, datacenter: str, secret: str) -> Got:
     """`datacenter`: "" for none."""
     place = target(endpoint)
     if datacenter:
@@ -277,11 +277,11 @@ async def _through(endpoint: Endpoint, readers: Served) -> list[str]:
         f"{endpoint.path} has nothing to show: there must be something to hide"
     )
     assert b"internal error" not in whole.body, f"{endpoint.path}: {whole}"
-    return [_word(endpoint, one, whole) for one in answers]
+    return [verdict(endpoint, one, whole) for one in answers]
 
 
 async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
-    there = remote_api.Doors(served_with_others, _ask_for, _same)
+    there = remote_api.Doors(served_with_others, request, _same)
     for one in endpoints:
         if (one.method, one.path) not in NOT_TRIED:
             yield f"`{one.method} {one.path}`", await there.through(one)
@@ -294,7 +294,7 @@ async def _authorizer(made: Served, name: str) -> Authorizer:
     return made.cluster.permissions(name if TOKENS[name] is not None else "")[1]
 
 
-def _word(endpoint: Endpoint, answer: Got, whole: Got) -> str:
+def verdict(endpoint: Endpoint, answer: Got, whole: Got) -> str:
     if answer.status in (403, 404) or b"Permission denied" in answer.body:
         return "no"
     assert answer.status == whole.status, f"{endpoint.method} {endpoint.path}: {answer}"

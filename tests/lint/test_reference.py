@@ -1,0 +1,15 @@
+"""The reference pages match the code. `python -m tests.reference` updates them."""
+
+import pytest
+
+from tests.reference.pages import DIRECTORY, PAGES
+
+
+@pytest.mark.parametrize("name", [name for name in PAGES if name != "http"])
+def test_page_is_current(name: str) -> None:
+    assert (DIRECTORY / f"{name}.md").read_text(encoding="utf-8") == PAGES[name]()
+
+
+@pytest.mark.timeout(900)  # thousands of requests
+def test_http_page_is_current() -> None:
+    assert (DIRECTORY / "http.md").read_text(encoding="utf-8") == PAGES["http"]()

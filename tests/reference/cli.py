@@ -1,0 +1,63 @@
+"""The reference of coordctl's commands."""
+
+import inspect
+import re
+from collections.abc import Iterator
+
+import click
+import typer
+
+from coordd_cli.main import app
+from coordd_cli.parsing.tree import GROUPS
+from tests.reference import markdown
+
+_RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\]")
+"""The bounds of a number, as click writes them."""
+
+
+def page() -> str:
+    root = typer.main.get_command(app)
+    assert isinstance(root, click.Group)
+    context = click.Context(root, info_name="coordctl")
+    index = markdown.table(
+        ("Topic", "Commands"),
+        ((topic, ", ".join(f"[{name}](#coordctl-{name})" for name in names)) for topic, names in GROUPS.items()),
+    )
+    shared = (
+        "Every command takes these options. See also the [settings](settings.md#coordctl) and the\n"
+        "[exit codes](../settings.md#exit-codes)."
+    )
+    return markdown.page("coordctl", [index, shared, _parameters(context), *_subcommands(context)])
+
+
+def _subcommands(parent: click.Context) -> Iterator[str]:
+    group = parent.command
+    for name in group.list_commands(parent) if isinstance(group, click.Group) else ():
+        command = group.get_command(parent, name)  # type: ignore[attr-defined]
+        if command.hidden:
+            continue
+        context = click.Context(command, parent, info_name=name)
+        path = " ".join(_names(context))
+        yield f"{'##' if parent.parent is None else '###'} {path}"
+        yield from map(_paragraph, inspect.cleandoc(command.help or "").split("\n\n"))
+        yield _parameters(context)
+        yield from _subcommands(context)
+
+
+def _names(context: click.Context) -> list[str]:
+    return [*(_names(context.parent) if context.parent else ()), context.info_name or ""]
+
+
+def _paragraph(text: str) -> str:
+    """Keep a paragraph that click would not rewrap as preformatted text."""
+    if text.startswith(("\b", "  ")):
+        return "```\n" + text.removeprefix("\b\n") + "\n```"
+    return markdown.prose(text)
+
+
+def _parameters(context: click.Context) -> str:
+    rows = []
+    for parameter in context.command.params:
+        if (record := parameter.get_help_record(context)) is not None:
+            rows.append((f"`{record[0].replace(' RANGE', '')}`", _RANGE.sub("", record[1])))
+    return markdown.table(("Argument or option", "Meaning"), rows)

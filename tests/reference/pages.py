@@ -1,0 +1,8 @@
+"""The reference pages, and the function that generates each."""
+
+from pathlib import Path
+
+from tests.reference import cli, http, metrics, python, settings
+
+DIRECTORY = Path(__file__).parents[2] / "docs" / "reference"
+PAGES = {"settings": settings.page, "cli": cli.page, "http": http.page, "metrics": metrics.page, "python": python.page}
