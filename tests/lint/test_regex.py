@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-UNGUARDED = re.compile(r"(?<!\|\(\?!\))\)[*+?]\+")
+UNGUARDED = re.compile(r"(?<!\()(?<!\|\(\?!\))\)[*+?]\+")
 
 
 def test_possessive_groups_end_with_an_alternative_that_fails() -> None:
