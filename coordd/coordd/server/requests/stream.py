@@ -10,6 +10,7 @@ is built in slices and cached, and its subscribers are throttled meanwhile.
 
 from collections.abc import Hashable
 from functools import partial
+from hashlib import sha256
 from typing import NamedTuple
 
 from coordd.access.authorizer import Authorizer
@@ -109,7 +110,8 @@ class Stream:
         self._send(watch, state, step, reader)
 
     def _begin(self, watch: Subscription, state: StreamState, whose: Authorizer | None) -> None:
-        state.query, state.whose = encode_query(watch.request.query), whose
+        # Pages reach subscribers through the cache, which keeps nothing under a long key.
+        state.query, state.whose = sha256(encode_query(watch.request.query)).digest(), whose
         resume = watch.request.resume
         if resume is not None and whose is None and self._node.machine.feeds.history(resume.index) == resume.history:
             state.cursor, state.position, state.index = None, Position(resume.index), resume.index

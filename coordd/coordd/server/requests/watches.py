@@ -62,7 +62,7 @@ class StreamState:
     """What a subscriber of deltas has been sent."""
 
     query: bytes = b""
-    """The encoded query, or b"" before the first attempt to send."""
+    """A hash of the query, or b"" before the first attempt to send."""
     whose: Authorizer | None = None
     """The permissions that filter the entries, or None if the token may see all."""
     cursor: str | None = ""
