@@ -177,6 +177,8 @@ class _Watch:
             wait_ms = min(WAIT_MS, int(self._progress_s * 1000)) if self._progress_s < math.inf else WAIT_MS
             next_page = partial(self.reader.next_page, reports_progress=self._request.progress_notify)
             async for page in follow(self._stream.caller, self.query, wait_ms, next_page):
+                if not self.timeline.is_source(page.cluster, page.changes):  # `follow` trusts its first page
+                    raise CompactedError("the keys are in another cluster now", str(page.changes.revision))
                 if page.events and page.events[0].revision < self._compacted:
                     raise CompactedError("the watch begins before the compaction", str(self._compacted))
                 if page.changes.revision < self.query.revision:

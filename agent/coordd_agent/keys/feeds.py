@@ -114,6 +114,8 @@ class Feed:
         self._query = ListKvEvents(*keys, AFTER_ALL_REVISIONS, previous=previous, after_index=AFTER_ALL_REVISIONS)
         self._listeners: dict[Listener, tuple[Selector, ByteRange]] = {}
         self._index: KeyIndex[Listener] = KeyIndex()
+        self._pushed_early: Index = 0
+        """The index of the last push that arrived before the reply to the first sync."""
         self._sent: Future[bool] | None = None
         self._next: Future[bool] | None = None
         self._unsubscribe: Callable[[], None] | None = None
@@ -168,6 +170,8 @@ class Feed:
         elif type(reply) is ReadResult and type(delta := reply.value) is KeyDelta:
             if self.state is None:
                 self.state, self.group = delta, cluster_of(reply.index)
+                if delta.index < self._pushed_early:
+                    self.sync()
             if delta.index < position or not self._apply(delta):
                 self._close()
             elif delta.more:
@@ -205,7 +209,9 @@ class Feed:
     def _on_push(self, message: Delta | View | CoorddError) -> None:
         if isinstance(message, CoorddError) or type(message.value) is not KeyDelta:
             self._close(REFUSED_S)
-        elif not self.is_closed and not self._apply(message.value) and (self.state or message.value.changes):
+        elif self.state is None:
+            self._pushed_early = message.value.index
+        elif not self.is_closed and not self._apply(message.value):
             self.sync()
 
     def _apply(self, delta: KeyDelta) -> bool:
