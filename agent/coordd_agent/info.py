@@ -1,4 +1,4 @@
-"""The metrics that `coordctl info` shows for an agent. agent/DESIGN.md explains their names."""
+"""The metrics that `coordctl info` shows for an agent. docs/reference/metrics.md explains them."""
 
 import os
 import time

@@ -13,7 +13,7 @@ stop. The active level never falls.
 To add a kind of command, a field, a limit, or anything else that decides what a command does:
 
 1. Raise `SUPPORTED` by one, unless the newest level was never in use. Levels that have been in
-   use never change (docs/cluster.md lists them).
+   use never change (docs/upgrade.md lists them).
 2. Base a new kind on the shape of that level (`shapes.py`). Mark a new field with
    `since(level)` (`versioned_fields.py`).
 3. Where old commands now apply differently, ask `rows.feature_level` and keep the old way for

@@ -22,7 +22,7 @@ FOLLOWS = "client.changes("
 def programs() -> list[object]:
     found = [
         (page, number, code)
-        for page in ("locks", "python", "recipes")
+        for page in ("kv", "locks", "python", "recipes")
         for number, code in enumerate(PROGRAM.findall((DOCS / f"{page}.md").read_text(encoding="utf-8")), start=1)
     ]
     return [

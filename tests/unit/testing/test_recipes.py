@@ -1,5 +1,6 @@
 """The recipes of docs/recipes.md as they stand there, on several hosts, of which some are killed or stand still."""
 
+import json
 import re
 import signal
 import subprocess
@@ -128,3 +129,27 @@ def test_shards_are_handed_over_and_taken_from_the_dead(start: Start) -> None:
     stopped.process.send_signal(signal.SIGSTOP)
     until("one having all", lambda: shared(hosts))
     assert all(owned(hosts[0])[shard] > generation for shard, generation in lost.items())
+
+
+def test_training_job_publishes_once_although_its_coordinator_stalls(start: Start, coordd_server: Cluster) -> None:
+    workers = {name: start("Training job", "v7", name) for name in "abc"}
+    until("a coordinator", lambda: any("coordinating" in host.lines for host in workers.values()))
+    stalled = workers.pop(next(name for name, host in workers.items() if "coordinating" in host.lines))
+    stalled.process.send_signal(signal.SIGSTOP)
+    until("its successor", lambda: any("coordinating" in host.lines for host in workers.values()))
+    with coordd_server.client(timeout=PATIENCE) as client:
+        assert client.kv_list("model/") == ()
+        for host in workers.values():
+            host.end_work()
+        outputs = sorted(host.ended()[1:] for host in workers.values())
+        assert outputs == [["coordinating", "published v7"], ["published v7"]]
+        files, version = client.kv_list("model/")
+        assert json.loads(files.value or b"") == [f"s3://models/v7/{name}.pt" for name in "abc"]
+        assert (version.value, version.modify_index) == (b"v7", files.modify_index)
+
+        stalled.end_work()
+        stalled.process.send_signal(signal.SIGCONT)
+        assert stalled.process.wait(PATIENCE) == 1
+        assert "LockLostError" in stalled.lines[-1]
+        assert client.kv_list("model/") == (files, version)
+    assert sorted(host.lines[0] for host in (stalled, *workers.values())) == ["rank 0", "rank 1", "rank 2"]
