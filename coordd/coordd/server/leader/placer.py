@@ -3,6 +3,9 @@
 The root cluster's leader decides for all clusters. It records a move in the timeline, and announces
 it in its report (`reports.py`). The server that the move names as its source then starts an
 ordinary leadership transfer, or passes the move to its group server.
+
+Below feature level 12 there are no reports. Each cluster's leader then applies only the priorities,
+and only to its own cluster.
 """
 
 import math
@@ -73,7 +76,7 @@ class StatusSampler:
 
 
 class Placer:
-    """One root server's part in leader placement."""
+    """One server's part in leader placement."""
 
     def __init__(
         self,

@@ -40,6 +40,7 @@ from coordd.server.deps import Deps
 from coordd.server.leader.auto_join import Admissions
 from coordd.server.leader.group_voters import health_of, removal_obstacle, weakness
 from coordd.server.leader.placer import Placer, StatusSampler
+from coordd.server.leader.reports import FEATURE_LEVEL as REPORTS_LEVEL
 from coordd.server.leader.reports import Reports
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members import address_change
@@ -109,7 +110,7 @@ class Operator:
         self.admissions = Admissions(node, self._health, deps.links.address_of, self._admit)
         self.reports = Reports(node, deps)
         self._sampler = StatusSampler(node, self._health)
-        self.placer = Placer(node, deps, self.reports, self._sampler, propose)
+        self.placer = Placer(node, deps, self.reports, StatusSampler(node, self._health), propose)
         self._adding: list[_Adding] = []
         self._until: list[_Until] = []
         self.bootstrap_asked = deps.settings.bootstrap
@@ -441,7 +442,8 @@ class Operator:
         self._health.turn(now)
         self.overview.turn(now)
         self._change_automatically(now)
-        if self._deps.delegated_acl is None:  # the root cluster also places the leaders of its groups
+        # The root cluster also places the leaders of its groups, once its servers exchange reports.
+        if self._deps.delegated_acl is None or self._node.machine.feature_level < REPORTS_LEVEL:
             self.reports.tick(now)
             self.placer.tick(now)
         self.admissions.turn(now)

@@ -1,11 +1,18 @@
 """The measurements from which leaders are placed, and how a move reaches its server."""
 
+from dataclasses import replace
+from unittest.mock import Mock, patch
+
+import msgspec
+import pytest
+
 from coordd.messages.command import KvPut
+from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.reports import ClusterStatus, LeaderMove, RootView, ServerCondition, ServerReport
 from coordd.raft.events import ChangeRequested, RemoveServers
 from coordd.types import ServerId, make_server_id
 from tests.unit.server.requests.test_api import raise_level
-from tests.unit.server.support import Desk
+from tests.unit.server.support import Desk, healthy, upgrade
 
 
 def sid(name: str) -> ServerId:
@@ -85,3 +92,22 @@ def test_source_starts_a_recent_move_once(desk: Desk) -> None:
         report(desk, moves=moves)
         desk.pass_time(1)
     assert started == [("recent", "s3")]
+
+
+def with_priorities(message: RaftMessage) -> RaftMessage | None:
+    reply = healthy(message)
+    if isinstance(reply, HeartbeatResponse):
+        return msgspec.structs.replace(reply, priority=200 if reply.sender == sid("s3") else 100)
+    return reply
+
+
+@pytest.mark.parametrize("level", [11, 12])
+def test_group_applies_priorities_itself_until_the_root_places_its_leader(desk: Desk, level: int) -> None:
+    upgrade(desk, level)
+    node = desk.world.node
+    desk.operator._deps = replace(desk.operator._deps, delegated_acl=Mock())
+    node.raft.replica.settings = msgspec.structs.replace(node.raft.replica.settings, priority_hold=1.0)
+    with patch.object(node, "transfer") as transfer, patch("tests.unit.server.support.healthy", with_priorities):
+        desk.pass_time(3)
+    assert node.machine.feature_level == level
+    assert [call.args[0] for call in transfer.call_args_list] == ([sid("s3")] if level == 11 else [])
