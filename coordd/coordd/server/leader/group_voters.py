@@ -95,6 +95,8 @@ def removal_obstacle(
 ) -> str:
     """Return why a group still needs the `removed` servers, or "". `listed` are its servers in the
     shard map, and `remaining` the reachable voters that stay in the root cluster."""
+    if removed and not status.voters:  # a removed server may have the group's only replica
+        return f"group {status.group} has not reported its voters"
     if {*removed}.isdisjoint(status.voters):
         return ""
     if missing := ", ".join(sorted({*remaining} - {*status.voters})):

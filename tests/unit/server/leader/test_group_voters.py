@@ -10,7 +10,7 @@ from coordd.messages.reports import ClusterStatus, RootView
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
 from coordd.server.leader.auto_join import Membership, decide_admission
 from coordd.server.leader.autopilot import Server
-from coordd.server.leader.group_voters import follow_root
+from coordd.server.leader.group_voters import follow_root, newest_status, removal_obstacle
 from tests.unit.server.builders import key, sid, write
 from tests.unit.server.requests.test_api import raise_level
 from tests.unit.server.support import Desk, member
@@ -113,3 +113,9 @@ def test_removal_is_acknowledged_once_the_groups_have_followed(desk: Desk) -> No
     report(desk, names[0], names[:2], names[:2])
     desk.pass_time(0.2)
     assert [type(reply) for reply in desk.told.to(number)] == [Ok]
+
+
+def test_removal_waits_while_the_voters_of_a_group_are_unknown() -> None:
+    unknown = newest_status("metrics", ())
+    assert removal_obstacle(unknown, (), {"s1"}, ["s2", "s3"]) == "group metrics has not reported its voters"
+    assert removal_obstacle(unknown, (), set(), ["s1", "s2", "s3"]) == ""
