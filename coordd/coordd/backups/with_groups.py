@@ -55,10 +55,13 @@ from coordd.types import Index
 T = TypeVar("T")
 
 _ANSWER_SECONDS = 5.0
-_PAUSE_SECONDS = 20.0
-"""How long a pause of commits outlasts a caller that dies. It covers any one step during the pause."""
 _STEP_SECONDS = 15.0
+_SAVE_PAUSE_SECONDS = 20.0
+"""How long a pause of commits outlasts a caller that dies. A save starts over if its pause lapses."""
+_RESTORE_PAUSE_SECONDS = _STEP_SECONDS + archives.CHUNK_SECONDS
+"""Covers a renewal and the root cluster's switch, after which a lapse can't be detected."""
 _ATTEMPTS = 3
+_NO_SHARD_MAP = "the servers did not report their groups: try again"
 
 
 class Ask(Protocol):
@@ -156,17 +159,18 @@ def owners(groups: tuple[GroupArchive, ...]) -> Callable[[str], str]:
 class _CommitPause:
     """Pauses commits across groups during a `with` block, if the cluster has such commits."""
 
-    def __init__(self, ask: Ask, *, is_needed: bool, is_optional: bool = False) -> None:
+    def __init__(self, ask: Ask, seconds: float, *, is_needed: bool, is_optional: bool = False) -> None:
         """With `is_optional`, the block also runs if the root cluster accepts no writes."""
         self._ask = ask
         self._id = uuid.uuid4().hex
+        self._ttl_ms = int(seconds * 1000)
         self._is_optional = is_optional
         self.is_active = is_needed
         self.has_lapsed = False
 
     def __enter__(self) -> "_CommitPause":
         try:
-            self._write(PauseCommits(self._id, int(_PAUSE_SECONDS * 1000)))
+            self._write(PauseCommits(self._id, self._ttl_ms))
         except RequestError as error:
             is_unsupported = isinstance(error, InvalidError | ConflictError)  # below feature level 12
             if not self._is_optional and not is_unsupported:
@@ -175,7 +179,7 @@ class _CommitPause:
         return self
 
     def renew(self) -> None:
-        self._write(PauseCommits(self._id, int(_PAUSE_SECONDS * 1000), renew=True))
+        self._write(PauseCommits(self._id, self._ttl_ms, renew=True))
 
     def __exit__(self, *exception: object) -> None:
         try:
@@ -258,7 +262,7 @@ def _save_once(
     downloads, is_consistent = _open_snapshots(ask, request, shards, new_file, errors)
     root = downloads[""]
     if reported is None and root.info.feature_level >= AddGroup.introduced:
-        raise TimedOutError("the servers did not report their groups: try again")
+        raise TimedOutError(_NO_SHARD_MAP)
     later = shard_map(ask, stale=request.stale) if reported is not None else shards
     _download_all(downloads, errors, may_retry=may_retry)  # even if they are useless: that closes the snapshots
     if shards.moving or later is None or later.layout != shards.layout:
@@ -289,7 +293,7 @@ def _open_snapshots(
         except CoorddError as error:
             errors[group.name] = error
     downloads = {}
-    with _CommitPause(ask, is_needed=bool(groups), is_optional=request.stale) as pause:
+    with _CommitPause(ask, _SAVE_PAUSE_SECONDS, is_needed=bool(groups), is_optional=request.stale) as pause:
         # A lagging server could lack a transaction that the groups have.
         downloads[""] = _Download(ask, None, replace(request, stale=request.stale and not pause.is_active), new_file())
         for group in (group for group in groups if group.name not in errors):
@@ -327,7 +331,8 @@ def restore(ask: Ask, backup: Backup) -> tuple[Index, list[str]]:
     The root cluster switches last, because the caller's token may not exist in the backup. Raises:
     ConflictError if the backup is from another kind of cluster, CoorddError.
     """
-    shards, meta = shard_map(ask) or ShardMap(), backup.first.meta
+    reported = shard_map(ask)
+    shards, meta = reported or ShardMap(), backup.first.meta
     own = ask(ClientRequest(ServersRequest(), lambda reply: request_types.expect(reply, Servers)))
     _require_matching_cluster(meta, shards, own)
     if shards.moving:
@@ -337,6 +342,9 @@ def restore(ask: Ask, backup: Backup) -> tuple[Index, list[str]]:
     staged: list[tuple[GroupInfo | None, FinishRestore]] = [(None, finish_root)]
     unchanged = []
     try:
+        # Servers stage a backup only if they have its feature level, so their silence was a timeout.
+        if reported is None and (meta.info.feature_level >= AddGroup.introduced or shard_map(ask) is not None):
+            raise TimedOutError(_NO_SHARD_MAP)
         for group in (shards.groups[group.name] for group in shards.with_keys):
             if (content := _content_of(backup, group.name, shards)) is None:
                 unchanged.append(group.name)
@@ -356,7 +364,7 @@ def _switch(ask: Ask, staged: list[tuple[GroupInfo | None, FinishRestore]], shar
     if shards.groups and (shard_map(ask) or ShardMap()).layout != shards.layout:
         raise ConflictError("keys were moved to another cluster during the restore: try again")
     index = 0
-    with _CommitPause(ask, is_needed=bool(shards.with_keys)) as pause:
+    with _CommitPause(ask, _RESTORE_PAUSE_SECONDS, is_needed=bool(shards.with_keys)) as pause:
         for group, finish in staged:
             try:
                 pause.renew()

@@ -10,11 +10,12 @@ import pytest
 from coordd.backups import with_groups
 from coordd.backups.archive_file import ArchiveWriter, GroupArchive, meta_of
 from coordd.client.request_types import ClientRequest
-from coordd.errors import BusyError, CoorddError, InvalidError, NoLeaderError, NotFoundError
+from coordd.errors import BusyError, CoorddError, InvalidError, NoLeaderError, NotFoundError, TimedOutError
 from coordd.messages.archive import ArchiveInfo, ClearRestore, SaveRequest, StateChunk
 from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, Write, Written
 from coordd.messages.command import Done, command_decoder
 from coordd.messages.groups import GroupInfo, Groups, PrefixOwner
+from coordd.messages.two_phase import PauseCommits
 
 GROUPS = Groups(
     tuple(GroupInfo(name, number, f"id-{name}", (), "", 1) for number, name in enumerate("ab", 1)),
@@ -41,7 +42,7 @@ class Clusters:
     def __call__(self, request: ClientRequest[Any], group: GroupInfo | None = None) -> Any:
         cluster, body = group.name if group else "root", request.body
         reply: ReplyBody = Servers("id-root", "root", ())
-        step = "read"
+        step = type(body).__name__
         if isinstance(body, Write):
             command = command_decoder.decode(body.command)
             step = "renew" if getattr(command, "renew", False) else type(command).__name__
@@ -52,7 +53,7 @@ class Clusters:
                 "x", b"" if body.save else chunk_of(cluster), info_of(cluster, self._level), False, f"id-{cluster}"
             )
         elif isinstance(body, Read):
-            reply = ReadResult(1, GROUPS)
+            step, reply = type(body.query).__name__, ReadResult(1, GROUPS)
         self.steps.append(f"{cluster} {step}")
         if outcomes := self._script.get(self.steps[-1]):
             if isinstance(outcome := outcomes.pop(0), CoorddError):
@@ -115,7 +116,7 @@ def test_refused_pause_is_accepted_only_from_older_servers_or_for_a_stale_save()
 
 
 def test_group_that_is_down_is_reported_and_not_waited_for_during_the_pause() -> None:
-    clusters, out = Clusters({"a read": [NoLeaderError("no leader")]}), io.BytesIO()
+    clusters, out = Clusters({"a ListGroups": [NoLeaderError("no leader")]}), io.BytesIO()
     assert with_groups.save(clusters, out).reasons == "a: no leader"
     assert clusters.only("open") == ["root open", "b open"]
     assert keys_in(out) == ["app", "b/1"]
@@ -134,6 +135,36 @@ def test_restore_changes_nothing_if_a_group_is_down() -> None:
     with pytest.raises(NoLeaderError):
         restore(clusters)
     assert clusters.only("FinishRestore") == []
+
+
+@pytest.mark.parametrize(("level", "timeouts"), [(7, 1), (12, 1), (12, 9)])
+def test_restore_changes_nothing_if_the_shard_map_times_out(level: int, timeouts: int) -> None:
+    clusters = Clusters({"root ListGroups": timeouts * [TimedOutError("no response")]})
+    with ExitStack() as stack, pytest.raises(TimedOutError, match="did not report their groups"):
+        with_groups.restore(clusters, with_groups.read_backup(saved(Clusters(level=level)), stack))
+    assert clusters.only("FinishRestore") == []
+
+
+def test_restore_works_on_servers_that_are_too_old_for_groups() -> None:
+    clusters = Clusters({"root ListGroups": 9 * [TimedOutError("no response")]}, level=7)
+    with ExitStack() as stack:
+        with_groups.restore(clusters, with_groups.read_backup(saved(clusters), stack))
+    assert clusters.only("FinishRestore") == ["root FinishRestore"]
+
+
+def test_pause_outlasts_the_switch_of_the_root_cluster() -> None:
+    clusters, writes = Clusters(), []
+
+    def ask(request: ClientRequest[Any], group: GroupInfo | None = None) -> Any:
+        if isinstance(request.body, Write):
+            writes.append((command_decoder.decode(request.body.command), request.timeout or 0))
+        return clusters(request, group)
+
+    with ExitStack() as stack:
+        with_groups.restore(ask, with_groups.read_backup(saved(Clusters()), stack))
+    (renewal, renewal_timeout), (_, switch_timeout) = writes[-2:]
+    assert isinstance(renewal, PauseCommits)
+    assert renewal.ttl_ms / 1000 >= renewal_timeout + switch_timeout
 
 
 def test_restore_that_fails_while_switching_says_so() -> None:
