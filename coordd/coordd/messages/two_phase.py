@@ -1,6 +1,6 @@
 """Two-phase commit for transactions and fenced writes that span Raft groups.
 
-The root cluster's leader is the coordinator (`server/groups/coordinator.py`):
+The root cluster's leader is the coordinator (`server/requests/two_phase/coordinator.py`):
 
     client            root cluster's leader                  each group's leader
       │ Transaction ─────►│ PrepareTransaction ─────────────────►│ checks the conditions,

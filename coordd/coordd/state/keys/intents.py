@@ -4,8 +4,8 @@ Preparing runs the group's steps, rolls them back, and stores the writes in an i
 locks the keys: shared for reads, exclusive for writes. So the keys stay as they were, and the
 writes can't fail when the intent is resolved.
 
-The leader makes conflicting requests wait (`server/groups/intent_waits.py`). A command that was
-already in the log is refused with `moved`, which clients of all versions retry.
+The leader makes conflicting requests wait (`server/requests/two_phase/waits.py`). A command that
+was already in the log is refused with `moved`, which clients of all versions retry.
 """
 
 from collections.abc import Callable

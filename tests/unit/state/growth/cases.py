@@ -19,6 +19,7 @@ from coordd.messages import query as q
 from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.event import FireEvent, ListEvents
+from coordd.messages.footprint import ALL_KEYS, Footprint
 from coordd.messages.prepared_query import (
     DeletePreparedQuery,
     FindPreparedQuery,
@@ -49,6 +50,8 @@ class Lookup(NamedTuple):
 
     run: Callable[[Machine], object]
     reason: str = ""
+    after: tuple[Any, ...] = ()
+    """As in `Case`."""
 
 
 _PREFIX_INDEX = "the index of a prefix takes a scan of its keys, which is then cached"
@@ -368,4 +371,22 @@ REQUESTS: dict[type, Lookup] = {
     aq.Login: Lookup(_login),
     datacenter.Elsewhere: Lookup(lambda machine: machine.failing_over(q.ServiceHealth("", prepared="query-7"), "dc2")),
     datacenter.DatacentersRequest: Lookup(Machine.datacenters),
+}
+
+_WITH_INTENT = (*_AS_GROUP, _PREPARE)
+_READS = (c.Step(c.Expect("key", "keys/7/plain", exists=True), look=c.Look("key", "keys/7/", prefix=True)),)
+TWO_PHASE: dict[str, Lookup] = {
+    "has_intents": Lookup(lambda machine: machine.two_phase.has_intents, after=_WITH_INTENT),
+    "intents": Lookup(lambda machine: machine.two_phase.intents(), after=_WITH_INTENT),
+    "is_locked": Lookup(lambda machine: machine.two_phase.is_locked(Footprint(ALL_KEYS)), after=_WITH_INTENT),
+    "blocks": Lookup(lambda machine: machine.two_phase.blocks(q.KvList("")), after=_WITH_INTENT),
+    "is_root_secret": Lookup(lambda machine: machine.two_phase.is_root_secret("secret"), after=_AS_GROUP),
+    "shard_map": Lookup(lambda machine: machine.two_phase.shard_map.owners(""), after=(_MOVE,)),
+    "shard_map_index": Lookup(lambda machine: machine.two_phase.shard_map_index, after=(_MOVE,)),
+    "paused_until": Lookup(lambda machine: machine.two_phase.paused_until, after=(_PAUSE,)),
+    "commit_of": Lookup(lambda machine: machine.two_phase.commit_of("group", "t"), after=(_decision,)),
+    "commit_ids": Lookup(lambda machine: machine.two_phase.commit_ids(), after=(_decision,)),
+    "has_commits": Lookup(lambda machine: machine.two_phase.has_commits, after=(_decision,)),
+    "denied_reads": Lookup(lambda machine: machine.two_phase.denied_reads(_READS, ALLOW_ALL)),
+    "read": Lookup(lambda machine: machine.two_phase.read(c.Transaction(_READS), ALLOW_ALL)),
 }

@@ -21,9 +21,10 @@ from coordd.messages.keyspace import KvOutcome, KvRead, ReadRange
 from coordd.messages.query import Query
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.range_counts import RangeCounts
+from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.leader_queries import LeaderQueries
 from coordd.state.machine import Machine
-from tests.unit.state.growth.cases import COMMANDS, LEADER, QUERIES, REQUESTS, Case, Lookup
+from tests.unit.state.growth.cases import COMMANDS, LEADER, QUERIES, REQUESTS, TWO_PHASE, Case, Lookup
 from tests.unit.state.growth.population import NOW, TERM, populated
 from tests.unit.state.world import entry
 
@@ -132,7 +133,7 @@ def command_cost(machine: Machine, case: Case) -> Cost:
 
 
 def lookup_cost(machine: Machine, lookup: Lookup) -> Cost:
-    reset(machine)
+    prepare(machine, Case(None, after=lookup.after))
     return counted(machine, lambda: size_of(lookup.run(machine)))
 
 
@@ -176,6 +177,12 @@ def test_command_cost(machines: Machines, case: Case) -> None:
 def test_lookup_cost(machines: Machines, name: str | type) -> None:
     lookup = LEADER[name] if isinstance(name, str) else REQUESTS[name]
     check(outgrows_result(machines, partial(lookup_cost, lookup=lookup)), lookup.reason)
+
+
+@pytest.mark.parametrize("name", [name for name in vars(TwoPhaseQueries) if not name.startswith("_")])
+def test_two_phase_lookup_cost(machines: Machines, name: str) -> None:
+    assert name in TWO_PHASE, f"add a row for {name} to tests/unit/state/growth/cases.py"
+    check(outgrows_result(machines, partial(lookup_cost, lookup=TWO_PHASE[name])), TWO_PHASE[name].reason)
 
 
 @pytest.mark.parametrize("name", [name for name, member in vars(LeaderQueries).items() if isinstance(member, property)])
