@@ -88,6 +88,7 @@ def reset(machine: Machine) -> None:
     """Return to the populated state. Only the cache of the clock table is filled."""
     machine._roll_back(0)
     machine._rows.range_counts = RangeCounts()
+    machine._rows.prefix_indexes.forget()
     WallClock(machine._rows)
 
 
