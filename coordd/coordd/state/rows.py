@@ -7,7 +7,6 @@ watchers with calls such as `rows.touch("nodes")`.
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -18,7 +17,7 @@ from coordd.messages.levels import FIRST
 from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES
-from coordd.state.file.meter import Meter
+from coordd.state.file.meter import CachedAttribute, Meter
 from coordd.state.file.tables import SqlValue, Table, fetch_all
 from coordd.state.keys.range_counts import RangeCounts
 from coordd.state.limits import MAX_TIME, Limits
@@ -192,17 +191,17 @@ class Rows(Tables):
         row = self.restores.get("finished") if self.restores.count else None
         return row.begun if row is not None else 0
 
-    @cached_property
+    @CachedAttribute
     def copied(self) -> tuple[str, ...]:
         """The prefixes mirrored from other datacenters. Use only if `copies` has rows."""
         return tuple(str(prefix) for prefix in self.copies.column("prefix", "WHERE in_charge = 0 ORDER BY prefix"))
 
-    @cached_property
+    @CachedAttribute
     def places(self) -> ShardMap:
         """The shard map. Use only if `homes` has rows."""
         return ShardMap((row.prefix, row.cluster) for row in self.homes.select("ORDER BY prefix"))
 
-    @cached_property
+    @CachedAttribute
     def intent_footprints(self) -> tuple[Footprint, ...]:
         """The keys that each write intent has locked."""
         return tuple(_decode_footprint(encoded) for (encoded,) in self.look("SELECT footprint FROM intents", ()))

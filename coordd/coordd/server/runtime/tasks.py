@@ -5,8 +5,8 @@ pauses again. So the two don't compete for the interpreter's lock, and a simulat
 
 A slice can't end inside a commit or a read from a slow disk. The daemon therefore waits only for
 `Budget.max_wait`, and the slice then ends concurrently. The work must share no mutable object with
-the loop. If a slice hangs, the loop eventually blocks too, so that the server is replaced as leader
-and restarted by its watchdog.
+the loop, and hold no lock while it pauses. If a slice hangs, the loop eventually blocks too, so that
+the server is replaced as leader and restarted by its watchdog.
 """
 
 import threading

@@ -12,7 +12,6 @@ is ignored. A chunk with an invalid key or a key outside the prefix is refused a
 mirror list shows why.
 """
 
-from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -29,6 +28,7 @@ from coordd.state.access.permissions import Moving, Permission, Permissions
 from coordd.state.datacenters import datacenters, mirror_rules
 from coordd.state.datacenters.mirror_rules import Held
 from coordd.state.datacenters.schema import ConflictRow, CopyDoubtRow, CopyRow
+from coordd.state.file.meter import CachedAttribute
 from coordd.state.file.tables import READ_AT_ONCE
 from coordd.state.keys import kv, mvcc, mvcc_reads
 from coordd.state.keys.mvcc import position
@@ -66,7 +66,7 @@ class _LocalKeys:
         self.index = rows.index
         self.now = now or rows.now
 
-    @cached_property
+    @CachedAttribute
     def _ending(self) -> frozenset[str]:
         if self._rows.feature_level < 10:
             return frozenset()

@@ -12,7 +12,7 @@ import math
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
+from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
@@ -29,6 +29,20 @@ class OverBudgetError(Exception):
 
 class _Abort(BaseException):
     """Unwinds the work. It is no `Exception`, which would count as a bug of the command."""
+
+
+class CachedAttribute(Generic[T]):
+    """A `functools.cached_property` for metered work. In Python 3.11 that one holds a lock which all
+    instances share, so a task that pauses inside it would deadlock the loop."""
+
+    def __init__(self, compute: Callable[[Any], T]) -> None:
+        self._compute = compute
+
+    def __get__(self, instance: object, owner: type) -> T:
+        if instance is None:
+            return self  # type: ignore[return-value]  # only introspection reads it from the class
+        value = instance.__dict__[self._compute.__name__] = self._compute(instance)
+        return value
 
 
 class Meter:
