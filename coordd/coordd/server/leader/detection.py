@@ -10,6 +10,8 @@ nodes, sessions and clients run on a `DetectorClock`:
 
 The clock never runs faster than real time, so nothing expires early. It keeps running under
 permanent overload, so a dead node is still detected, and a dead holder's lock is still released.
+The 20 s are an allowance that refills gradually, so an overload with short breaks can't slow the
+clock below a quarter of its speed either.
 """
 
 import math
@@ -18,8 +20,10 @@ from coordd.server.settings import ClientSettings
 
 GRACE_SECONDS = 0.5
 """A backlog of up to this age is ordinary queueing."""
-_MAX_PAUSE_SECONDS = 20.0
+_MAX_PAUSE_SECONDS = 20.0 - GRACE_SECONDS
 _OVERLOADED_SPEED = 1 / 4
+_REFILL_RATE = 1 / _OVERLOADED_SPEED - 1
+"""Seconds of pause that each second without a backlog earns."""
 _MAX_STEP_SECONDS = 0.2
 """An overloaded server reads the clock on every tick. After a longer gap the process was suspended."""
 
@@ -40,14 +44,17 @@ class DetectorClock:
     def __init__(self) -> None:
         self._caught_up_at = self._read_at = -math.inf
         self._paused = 0.0
+        self._allowance = _MAX_PAUSE_SECONDS
+        """Seconds for which the clock may still stop completely."""
 
     def read(self, now: float) -> float:
         """Return the detectors' time. It equals `now` until the server first falls behind."""
         if now > self._read_at:
-            if self.is_behind(now):
-                late = now - max(self._read_at, self._caught_up_at + GRACE_SECONDS)
-                overloaded = now - self._caught_up_at > _MAX_PAUSE_SECONDS
-                self._paused += late - (min(late, _MAX_STEP_SECONDS) * _OVERLOADED_SPEED if overloaded else 0.0)
+            late = now - max(self._read_at, self._caught_up_at + GRACE_SECONDS) if self.is_behind(now) else 0.0
+            allowance = min(_MAX_PAUSE_SECONDS, self._allowance + (now - self._read_at - late) * _REFILL_RATE)
+            stopped = min(late, allowance)
+            self._allowance = allowance - stopped
+            self._paused += late - min(late - stopped, _MAX_STEP_SECONDS) * _OVERLOADED_SPEED
             self._read_at = now
         return self._read_at - self._paused
 
