@@ -36,7 +36,7 @@ class Parts:
             doubt=lambda: self.care.scrubbing.now(),
         )
         self.node = node = Node(deps, machine, snapshots or self.snapshots)
-        is_new = deps.raft.replica.configuration is None
+        is_new = machine.configuration is None and not deps.links.cluster_id  # the core has not started yet
         hold = UpgradeHold(deps.settings.data_dir, by_default=deps.settings.upgrade_hold, is_new=is_new)
         self.levels = Levels(node, deps.hello, hold)
         if deps.delegated_acl is not None:
