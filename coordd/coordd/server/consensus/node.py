@@ -17,6 +17,7 @@ that does not depend on a completion. If a method raises InvariantError or Stora
 must exit.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -84,6 +85,8 @@ class Node(Role):
         wasted on it."""
         self.checkpoint_blocked = False
         """Whether a reader has kept the pending checkpoint from completing."""
+        self.checkpoint_began_at = math.inf
+        """When the first pass of the running checkpoint began, or infinity if none is running."""
         self.observed = deps.server_metrics
         self.reserve = deps.reserve
         self._clock = deps.clock

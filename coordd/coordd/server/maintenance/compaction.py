@@ -24,6 +24,7 @@ receives more slowly than the cluster writes. Then its link, its disk or `snapsh
 slow.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -173,6 +174,8 @@ class Compaction:
 
     def _next_pass(self) -> None:
         """Begin the next pass of a checkpoint. Everything applied must be committed."""
+        if not self._passes:
+            self._node.checkpoint_began_at = self._clock()
         little = self._passes > 0 and not self._is_much_since(self._pass_at)
         if little or self._passes == _MAX_PASSES or self._node.machine.applied <= self._seen:
             self._run_pass(self._checkpoint_done, last=True)
@@ -211,6 +214,8 @@ class Compaction:
 
         def moved(whole: bool) -> None:
             self._running = node.holding = False
+            if last or not whole:
+                node.checkpoint_began_at = math.inf
             if name == node.state_file and node.has_state:
                 node.checkpoint_blocked = not whole or (node.checkpoint_blocked and not last)
                 if whole:
@@ -378,7 +383,7 @@ class Compaction:
         """Handle a checkpoint error: retry later for lack of disk space or descriptors, and discard
         a corrupt state. Any other error is fatal: see `state.failures`."""
         self._running = self._node.holding = False
-        self._passes = 0
+        self._passes, self._node.checkpoint_began_at = 0, math.inf
         if name != self._node.state_file or not self._node.has_state:
             return  # the file was replaced by a snapshot or quarantined meanwhile
         if isinstance(error, DamagedError):

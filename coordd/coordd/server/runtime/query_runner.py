@@ -7,7 +7,7 @@ the applied index at the time of the call.
 - Slices are divided fairly among tokens and connections. A connection runs one query at a time.
 - Queries with the same key share one run.
 - A snapshot blocks checkpoints. So a run is aborted when the WAL has grown too much, and no run
-  starts for a moment if a checkpoint was blocked.
+  starts until a blocked checkpoint has had another attempt.
 - Without a snapshot, as on a full disk or without file descriptors, the query runs on the loop.
 
 The callers bound the number of waiting queries.
@@ -34,6 +34,8 @@ MAX_RUNS = 4
 LONGEST_SECONDS = 60.0
 CHECKPOINT_SECONDS, CHECKPOINT_EVERY_SECONDS = 1.0, 5.0
 """How long, and how often, queries wait so that a blocked checkpoint can complete."""
+MAX_CHECKPOINT_SECONDS = 10.0
+"""The longest wait for a checkpoint that began during that pause."""
 SERVER: Owner = ("server", b"")
 """The owner of the server's own queries."""
 
@@ -44,6 +46,7 @@ class State(Protocol):
     machine: Machine
     observed: ServerMetrics
     checkpoint_blocked: bool
+    checkpoint_began_at: float
 
     @property
     def is_applying_long_entry(self) -> bool: ...
@@ -174,7 +177,11 @@ class QueryRunner:
         return len(self._runs) < MAX_RUNS and not self._is_paused(now)
 
     def _is_paused(self, now: float) -> bool:
-        return self._state.checkpoint_blocked and (self._draining or now - self._paused_at < CHECKPOINT_SECONDS)
+        if not self._state.checkpoint_blocked:
+            return False
+        is_attempted = self._state.checkpoint_began_at < self._paused_at + CHECKPOINT_SECONDS
+        seconds = MAX_CHECKPOINT_SECONDS if is_attempted else CHECKPOINT_SECONDS
+        return self._draining or now - self._paused_at < seconds
 
     def _start(self, job: Job[Any], now: float) -> None:
         state = self._state
