@@ -17,6 +17,11 @@ LOCK_FLAGS = 0x2DDCCBC058A50C18
 """The flags with which Consul's clients mark the key `NAME/.lock`."""
 BY_KEY = "key"
 """Mode of a lock that was taken by its key or by a claim."""
+_IS_CLAIM = (
+    f"session <> '' AND session LIKE '{LEASE}%'"
+    f" AND substr(key, ?) = ltrim(replace(substr(session, {len(LEASE) + 1}), '-', ''), '0')"
+)
+"""The pattern is a literal: SQLite compiles a statement again each time that a pattern is bound."""
 
 
 def is_claim(key: str, session: str) -> bool:
@@ -29,11 +34,8 @@ def first(rows: Rows, name: str) -> KvRow | None:
     if rows.feature_level < 5 or not rows.key_history.count:
         return None
     where, bounds = prefix_range("key", f"{name}/")
-    number = f"ltrim(replace(substr(session, {len(LEASE) + 1}), '-', ''), '0')"
     claims = rows.kv.select(
-        f"WHERE {where} AND session <> '' AND session LIKE ? AND substr(key, ?) = {number}"
-        " ORDER BY create_index, key LIMIT 1",
-        (*bounds, f"{LEASE}%", len(name) + 2),
+        f"WHERE {where} AND {_IS_CLAIM} ORDER BY create_index, key LIMIT 1", (*bounds, len(name) + 2)
     )
     return claims[0] if claims else None
 

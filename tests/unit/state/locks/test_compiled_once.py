@@ -1,0 +1,39 @@
+"""SQLite compiles a statement again if its plan depends on a bound value, which takes much
+longer than running it."""
+
+import sqlite3
+
+import pytest
+
+from coordd.messages.command import AcquireLocks, KvPut, RaiseFeatureLevel, ReleaseLocks
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.levels import SUPPORTED
+from coordd.messages.lock import AcquiredLocks, WantedLock
+from tests.unit.state.world import World
+
+
+@pytest.mark.parametrize("history", [False, True])
+def test_lock_cycle_compiles_no_statement_about_keys(world: World, history: bool) -> None:
+    world.done(RaiseFeatureLevel(world.term, SUPPORTED))
+    if history:
+        world.done(SetHistory())
+    world.done(KvPut("other", b""))  # an empty table is never searched
+    session = world.session()
+    compiled: list[str | None] = []
+
+    def on_compile(action: int, table: str | None, *_: object) -> int:
+        if action == sqlite3.SQLITE_READ:
+            compiled.append(table)
+        return sqlite3.SQLITE_OK
+
+    def cycle() -> None:
+        compiled.clear()
+        assert isinstance(world.run(AcquireLocks(session, (WantedLock("job"),))), AcquiredLocks)
+        world.done(ReleaseLocks(session, ("job",)))
+
+    world.machine._connection.set_authorizer(on_compile)
+    cycle()
+    assert "kv" in compiled
+    cycle()
+    cycle()
+    assert "kv" not in compiled
