@@ -19,8 +19,6 @@ A fencing token is the index of the entry that made the grant. If one entry gran
 times, the later grants get the following numbers.
 """
 
-from collections.abc import Callable
-
 import msgspec
 
 from coordd.messages.lock import LockEnd, LockUser, WantedLock
@@ -75,19 +73,14 @@ def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_
         which = (
             f"WHERE ended > 0 AND place_until = 0 AND token <= ? ORDER BY ended, name, token LIMIT {_OLDEST_AT_ONCE}"
         )
-        _forget(rows, which, (known,))
+        for row in rows.lock_grants.select(which, (known,)):
+            rows.lock_grants.delete(row.name, row.token)
 
 
 def _keep_last(rows: Rows, name: str, maximum: int) -> None:
     which = f"{_PAST} ORDER BY token DESC LIMIT -1 OFFSET ?"
-    _forget(rows, which, (name, maximum), lambda row: row.ended > 0)
-
-
-def _forget(
-    rows: Rows, which: str, values: tuple[str | int, ...], among: Callable[[LockGrantRow], bool] | None = None
-) -> None:
-    for row in rows.lock_grants.select(which, values, among):
-        rows.lock_grants.delete(row.name, row.token)
+    for token in rows.lock_grants.column("token", which, (name, maximum), lambda row: row.ended > 0):
+        rows.lock_grants.delete(name, token)
 
 
 def exclusive_holder(rows: Rows, lock: LockRow) -> LockGrantRow:

@@ -374,7 +374,7 @@ def _settle_one(rows: Rows, name: str) -> None:
         group = _GROUP
     if lock_waits.count(rows, name) or (lock.mode == _SHARED and lock_holders.are_taken(rows, name, 1)):
         return
-    if lock.mode == _SHARED or rows.key_history.count:
+    if (lock.mode == _SHARED or rows.key_history.count) and rows.kv.get(name + lock_claims.LOCK_KEY) is not None:
         lock_keys.give_back(rows, name, "")  # it has kept others out during a delay
         _follow_key(rows, name)
         if rows.locks.need(name).holder:
