@@ -7,10 +7,11 @@ Types are compared with `is`, because `isinstance` takes ten times as long for a
 type.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable
 from operator import eq, gt, lt, ne
-from typing import Any, NamedTuple, TypeAlias, final
+from typing import Any, TypeAlias, final
+
+import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import KvPut
@@ -70,9 +71,9 @@ _OPERATORS: dict[str, Callable[[Any, Any], Any]] = {"=": eq, "!=": ne, ">": gt, 
 
 
 @final
-class _Taken(NamedTuple):
+class _Taken(msgspec.Struct, frozen=True):
     succeeded: bool
-    operations: tuple["_Step", ...]
+    operations: list["_Step"]
 
 
 _Step: TypeAlias = ReadRange | Put | DeleteRange | _Taken
@@ -99,11 +100,12 @@ def read(rows: Rows, query: KvRead, authorizer: Authorizer, accessor: str) -> Kv
 
 def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
     before = position(rows).revision
-    _check_form(rows, operation)
-    if type(operation) is Choice or _compares_values(operation):
-        _check_work(rows, operation)
+    if type(operation) is Choice:
+        _check_transaction(rows, operation)
+    elif _compares_values(operation):
+        _check_work(rows, operation, parts(operation))
     step = _resolved(rows, operation)
-    leaves = list(_leaves(step))
+    leaves = _leaves(step)
     _require_possible(rows, leaves)
     result = _run(rows, step, ResponseBudget(for_query=not index))
     after = position(rows).revision
@@ -127,19 +129,22 @@ def only_deletes(operation: Operation) -> bool:
     return Put not in map(type, parts(operation))
 
 
-def _check_form(rows: Rows, operation: Operation) -> None:
-    """Raises: Refused if a transaction is too large or too deep, or could change a key twice."""
-    if type(operation) is Choice:
-        _check_depth(operation, 1, _MAX_DEPTH if rows.feature_level >= 11 else _MAX_DEPTH_BELOW_11)
-        if len(parts(operation)) > _MAX_IN_ALL:
-            raise Refused("invalid", f"a transaction has at most {_MAX_IN_ALL} operations and comparisons in all")
-        _changed(rows, operation)
+def _check_transaction(rows: Rows, choice: Choice) -> None:
+    """Raises: Refused if a transaction is too large or too deep, could change a key twice, or
+    would take too much work."""
+    _check_depth(choice, 1, _MAX_DEPTH if rows.feature_level >= 11 else _MAX_DEPTH_BELOW_11)
+    all_parts = parts(choice)
+    if len(all_parts) > _MAX_IN_ALL:
+        raise Refused("invalid", f"a transaction has at most {_MAX_IN_ALL} operations and comparisons in all")
+    if len([part for part in all_parts if type(part) not in _READING]) > 1:
+        _changed(rows, choice)
+    _check_work(rows, choice, all_parts)
 
 
-def _check_work(rows: Rows, operation: Operation) -> None:
+def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange | Put | DeleteRange | Compare]) -> None:
     """Raises: Refused if the ranges are too large, whichever branch will be taken."""
     keys, size, passed = _MAX_SCANNED, _MAX_COMPARED_BYTES, _MAX_PASSED_BYTES
-    for part in parts(operation):
+    for part in all_parts:
         if type(part) is Put:
             continue
         tables = ["kv"] if part.end is not None or _compares_values(part) else []
@@ -175,11 +180,11 @@ def _compares_values(one: Operation | Compare) -> bool:
 
 
 def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:
-    if max(map(len, (choice.compare, choice.success, choice.failure))) > MAX_OPERATIONS:
+    if max(len(choice.compare), len(choice.success), len(choice.failure)) > MAX_OPERATIONS:
         raise Refused("invalid", f"more than {MAX_OPERATIONS} operations or comparisons in one list of a transaction")
     if depth > max_depth:
         raise Refused("invalid", f"more than {max_depth} transactions inside each other")
-    for nested in chain(choice.success, choice.failure):
+    for nested in choice.success + choice.failure:
         if type(nested) is Choice:
             _check_depth(nested, depth + 1, max_depth)
 
@@ -218,16 +223,16 @@ def _within(rows: Rows, keys: set[str], ranges: _Ranges) -> set[str]:
 def _resolved(rows: Rows, operation: Operation) -> _Step:
     if type(operation) is not Choice:
         return operation
-    succeeded = all(_holds(rows, compare) for compare in operation.compare)
-    taken = operation.success if succeeded else operation.failure
-    return _Taken(succeeded, tuple(_resolved(rows, nested) for nested in taken))
+    for compare in operation.compare:
+        if not _holds(rows, compare):
+            return _Taken(False, [_resolved(rows, nested) for nested in operation.failure])
+    return _Taken(True, [_resolved(rows, nested) for nested in operation.success])
 
 
 def _holds(rows: Rows, compare: Compare) -> bool:
     """Return whether a comparison holds. For a range it must hold for each key."""
     column, missing = _COLUMNS[compare.attribute]
-    others: dict[str, bytes | str] = {"value": compare.value, "lease": compare.lease}
-    against = others.get(compare.attribute, compare.number)
+    against = compare.value if column == "value" else compare.lease if column == "session" else compare.number
     holds = _OPERATORS[compare.operator]
     if compare.end is None:
         row = rows.kv.get(compare.key)
@@ -242,12 +247,8 @@ def _holds(rows: Rows, compare: Compare) -> bool:
     return missing is not None and bool(holds(missing, against))
 
 
-def _leaves(step: _Step) -> Iterator[ReadRange | Put | DeleteRange]:
-    if type(step) is _Taken:
-        for nested in step.operations:
-            yield from _leaves(nested)
-    else:
-        yield step
+def _leaves(step: _Step) -> list[ReadRange | Put | DeleteRange]:
+    return [leaf for nested in step.operations for leaf in _leaves(nested)] if type(step) is _Taken else [step]
 
 
 def _require_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange]) -> None:
@@ -318,7 +319,7 @@ def _is_locked(rows: Rows, row: KvRow | None) -> bool:
 
 def _run(rows: Rows, step: _Step, room: ResponseBudget) -> OperationResult:
     if type(step) is _Taken:
-        return TxnResult(step.succeeded, tuple(_run(rows, nested, room) for nested in step.operations))
+        return TxnResult(step.succeeded, tuple([_run(rows, nested, room) for nested in step.operations]))
     if type(step) is ReadRange:
         return read_range(rows, step, room)
     return _put(rows, step, rows.kv.get(step.key)) if type(step) is Put else _delete(rows, step)
