@@ -64,9 +64,9 @@ from coordd.messages.keyspace import KeyDelta, KvRead
 from coordd.messages.levels import FIRST
 from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import Health, Query, QueryResult, ServiceHealth
+from coordd.messages.query import Health, KvGet, Query, QueryResult, ServiceHealth
 from coordd.services.query_selection import select_instances
-from coordd.state import queries
+from coordd.state import queries, views
 from coordd.state.access import invalidation, lookups
 from coordd.state.access.acl import accessor_is_free
 from coordd.state.access.authorizers import Authorizers
@@ -425,6 +425,16 @@ class Machine(LeaderQueries):
         if type(query) is KvRead and any(topic[0] != KV for topic in topics):  # a prefix's index takes a scan
             return QueryAnswer(max(1, self.applied), value, False)
         return QueryAnswer(max(1, self.topic_index(topics)), value, False)
+
+    def cached_answer(self, query: Query) -> QueryAnswer | None:
+        """Return the answer to a `KvGet` whose key is in the row cache, and None for any other
+        query. This needs no budget. The caller must authorize the query."""
+        rows = self._rows
+        if type(query) is not KvGet or rows.homes.count:  # with a shard map, the key may have moved
+            return None
+        if (row := rows.kv.peek(query.key)) is None:
+            return None
+        return QueryAnswer(max(1, row.modify_index, rows.restored_at), views.pairs((row,)), False)
 
     def _chosen(self, query: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer, date: int) -> QueryAnswer:
         """Return the instances that a prepared query selects, with the permissions of its token.

@@ -74,6 +74,10 @@ class Results:
         The token is checked each time, since it may have been deleted while the read was blocked.
         Raises: DeniedError, OverBudgetError.
         """
+        is_watch = after or shown is not None  # watches are woken together, and share a result
+        if not is_watch and (cached := self._node.machine.cached_answer(query)) is not None:
+            self._authority.require(token, query)
+            return cached
         request = self._authorize(token, query)
         answer, is_new = self._node.queries.attempt(partial(self._look_up, request, after, shown))
         if answer is not None and is_new:

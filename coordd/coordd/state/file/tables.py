@@ -117,6 +117,11 @@ class Table(Generic[Row]):
         known = self.changed.get(key) or self._cache.get(key) or self._fetch(key)
         return known[0] if known is not None else None
 
+    def peek(self, *key: SqlValue) -> Row | None:
+        """Return the row if it exists and is in memory. The file is never read."""
+        known = self.changed.get(key) or self._cache.get(key)
+        return known[0] if known is not None else None
+
     def need(self, *key: SqlValue) -> Row:
         row = self.get(*key)
         if row is None:

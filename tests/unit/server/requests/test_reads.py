@@ -247,20 +247,21 @@ def test_under_the_lease_a_read_is_answered_at_once(desk: Desk) -> None:
     assert desk.world.observed.reads_lease == 1
 
 
-def test_the_lease_is_looked_at_again_after_the_value_was_made(desk: Desk) -> None:
+@pytest.mark.parametrize(("query", "method"), [(KvGet("a"), "cached_answer"), (KvList("a"), "query")])
+def test_the_lease_is_looked_at_again_after_the_value_was_made(desk: Desk, query: Query, method: str) -> None:
     desk.write(KvPut("a", b"1"))
     machine = desk.world.node.machine
-    query = machine.query
+    evaluate = getattr(machine, method)
 
     def slow(*arguments: object) -> object:
         desk.world.now += 0.25  # the process stood still
-        return query(*arguments)  # type: ignore[arg-type]
+        return evaluate(*arguments)
 
-    machine.query = slow  # type: ignore[method-assign,assignment]
-    number = desk.put_in(Read(KvGet("a")))
+    setattr(machine, method, slow)
+    number = desk.put_in(Read(query))
     desk.side.take_in(desk.clock)
     assert desk.told.to(number) == []
-    machine.query = query  # type: ignore[method-assign]
+    setattr(machine, method, evaluate)
     desk.run()
     (body,) = desk.told.to(number)
     assert value(body) == b"1"

@@ -12,7 +12,7 @@ from coordd.client.subscriptions import Subscription, Subscriptions
 from coordd.messages import command as c
 from coordd.messages.client import Credit, Error, Keepalive, Read, ReadResult, Reply, Subscribe, View, Written
 from coordd.messages.codec import decode_reply, encode_reply, encode_value
-from coordd.messages.query import Health, KvGet, ListNodes, Query, ServiceHealth
+from coordd.messages.query import Health, KvGet, KvList, ListNodes, Query, ServiceHealth
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.server.requests import stream
 from coordd.server.requests.client_handler import ClientAnswers
@@ -193,7 +193,7 @@ def test_whole_view_is_built_once_beside_other_requests(web: Desk, calls: Counte
         view = expect(View, web.answer(Subscribe(1, WEB), connection=b"old%d" % number))
         assert expect(ReadResult, web.answer(Read(WEB, index=1, wait_ms=1000))).value is view.value
         run(web, c.KvPut("other", b"%d" % number))
-        web.answer(Read(KvGet("other")))
+        web.answer(Read(KvList("other")))
     assert calls["query"] == 1 + 4
     register(web, 0, "critical")
     assert expect(Health, expect(ReadResult, web.answer(Read(WEB))).value).entries[0].status == "critical"
@@ -214,7 +214,7 @@ def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: Desk, monkeypatch:
     cache = web.side.reads._cache
     for number in range(10):
         run(web, c.KvPut(f"k{number}", bytes(10_000)))
-        web.answer(Read(KvGet(f"k{number}")))
+        web.answer(Read(KvList(f"k{number}")))
     assert 40_000 < cache.bytes <= 50_000
     web.pass_time(answer_cache.IDLE_SECONDS + 0.2)
     assert cache.bytes == 0

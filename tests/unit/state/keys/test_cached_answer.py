@@ -1,0 +1,34 @@
+"""A read from the row cache returns the same answer as the query, or none."""
+
+from coordd.messages.command import KvDelete, KvPut
+from coordd.messages.query import KvGet, KvList
+from coordd.state.schema import HomeRow
+from tests.unit.state.world import World
+
+
+def test_cached_answer_equals_the_query_after_each_write(world: World) -> None:
+    for command in (KvPut("a", b"1"), KvPut("a", b"1"), KvPut("b", b""), KvPut("a", b"2", flags=(1 << 64) - 1)):
+        world.done(command)
+        assert world.machine.cached_answer(KvGet("a")) == world.ask(KvGet("a"))
+
+
+def test_missing_keys_and_other_queries_have_no_cached_answer(world: World) -> None:
+    world.done(KvPut("a", b"1"))
+    assert world.machine.cached_answer(KvList("a")) is None
+    world.done(KvDelete("a"))
+    assert world.machine.cached_answer(KvGet("a")) is None
+    assert world.machine.cached_answer(KvGet("never written")) is None
+
+
+def test_cached_answer_never_reads_the_file(world: World) -> None:
+    world.done(KvPut("a", b"1"))
+    world.machine._rows.kv.forget()
+    assert world.machine.cached_answer(KvGet("a")) is None
+    answer = world.ask(KvGet("a"))
+    assert world.machine.cached_answer(KvGet("a")) == answer
+
+
+def test_key_of_another_group_has_no_cached_answer(world: World) -> None:
+    world.done(KvPut("metrics/a", b"1"))
+    world.machine._rows.homes.put(HomeRow("metrics/", "metrics", 0, 1, world.index))
+    assert world.machine.cached_answer(KvGet("metrics/a")) is None
