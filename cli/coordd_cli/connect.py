@@ -121,16 +121,22 @@ class Link:
         entries = result.entries if isinstance(result, Catalog) else ()
         return [RegisteredService(one.service) for entry in entries for one in entry.services]
 
+    def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> Client:
+        addresses = [(server.client_address, server.public_key) for server in servers]
+        return Client(addresses, token=self._resolved.read_token(), timeout=timeout)
+
+    def send_to_each(self, servers: Sequence[ServerInfo], body: Body) -> None:
+        """Send a request to one server after the other, bypassing the agent. Raises: the first error."""
+        for server in servers:
+            with self._direct([server], self._resolved.settings.timeout_s) as direct:
+                direct.ask(request_types.request(body, None, server.client_address))
+
     def ask_servers(self, servers: Sequence[ServerInfo]) -> dict[str, Info]:
         """Fetch the status of all servers concurrently. Return the replies by public key, omitting
         unreachable servers."""
         if not servers:
             return {}
-        direct = Client(
-            [(one.client_address, one.public_key) for one in servers],
-            token=self._resolved.read_token(),
-            timeout=SERVER_TIMEOUT_SECONDS,
-        )
+        direct = self._direct(servers, SERVER_TIMEOUT_SECONDS)
         try:
             pending: dict[str, Future[Info]] = {
                 one.public_key: direct.start(request_types.info(one.client_address)) for one in servers

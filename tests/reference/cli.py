@@ -2,13 +2,11 @@
 
 import inspect
 import re
+import warnings
 from collections.abc import Iterator
 
 import click
-import typer
 
-from coordd_cli.main import app
-from coordd_cli.parsing.tree import GROUPS
 from tests.reference import markdown
 
 _RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\]")
@@ -16,6 +14,17 @@ _RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\
 
 
 def page() -> str:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # typer uses parts of click that are deprecated
+        return _page()
+
+
+def _page() -> str:
+    import typer
+
+    from coordd_cli.main import app
+    from coordd_cli.parsing.tree import GROUPS
+
     root = typer.main.get_command(app)
     assert isinstance(root, click.Group)
     context = click.Context(root, info_name="coordctl")

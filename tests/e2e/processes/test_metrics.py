@@ -9,7 +9,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordd_agent.metrics.definitions import TABLES
-from tests.e2e.agents import AgentProcess
+from tests.e2e.agents import AgentProcess, coordctl
 from tests.e2e.cluster import ServerCluster, wait_for
 
 pytestmark = pytest.mark.xdist_group("metrics")
@@ -75,3 +75,11 @@ def test_promtool_objects_only_to_deprecated_names(running: tuple[ServerCluster,
         text = scrape(running[1], path)
         done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
         assert {line.split()[0] for line in (done.stdout + done.stderr).splitlines()} <= deprecated, done.stderr
+
+
+def test_hold_set_through_an_agent_shows_in_the_metrics(running: tuple[ServerCluster, AgentProcess]) -> None:
+    cluster, agent = running
+    for action, value in (("hold", 1.0), ("finalize", 0.0)):
+        done = coordctl(cluster, "operator", "upgrade", action, agent=agent)
+        assert done.returncode == 0, done.stderr
+        assert f'coordd_upgrade_held{{name="s1"}} {value}' in scrape(agent, "/metrics/servers")

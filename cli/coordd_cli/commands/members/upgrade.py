@@ -4,7 +4,6 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from coordd.client import request_types
 from coordd.errors import ConflictError, TimedOutError
 from coordd.messages.client import ServerInfo, Servers, ServersRequest, UpgradeRequest
 from coordd.types import server_name
@@ -56,11 +55,6 @@ def _names(statuses: Sequence[Status]) -> str:
     return ", ".join(status.name for status in statuses)
 
 
-def _send(call: Call, servers: Sequence[ServerInfo], *, hold: bool) -> None:
-    for server in servers:
-        call.link.client.ask(request_types.request(UpgradeRequest(hold), None, server.client_address))
-
-
 @app.command("status")
 @command
 def status(call: Call) -> None:
@@ -82,7 +76,7 @@ def hold(call: Call) -> None:
         raise ConflictError(
             "no reachable server can hold an upgrade: start the upgraded ones with the setting upgrade_hold = true"
         )
-    _send(call, able, hold=True)
+    call.link.send_to_each(able, UpgradeRequest(hold=True))
     held_by = [server_name(server.id) for server in able]
     call.render.done(f"The feature level is held by {', '.join(held_by)}.", held_by=held_by)
 
@@ -98,7 +92,8 @@ def finalize(call: Call) -> None:
     target = max(status.supported or 0 for status in statuses)
     if behind := _names([status for status in statuses if status.supported != target]):
         raise ConflictError(f"cannot finalize before all servers support feature level {target}: upgrade {behind}")
-    _send(call, [one for one, status in zip(servers, statuses, strict=True) if status.holds is not None], hold=False)
+    able = [one for one, status in zip(servers, statuses, strict=True) if status.holds is not None]
+    call.link.send_to_each(able, UpgradeRequest(hold=False))
     deadline = time.monotonic() + _RISE_SECONDS
     while any(status.level != target for status in _statuses(call, servers)):
         if time.monotonic() > deadline:
