@@ -45,7 +45,8 @@ class SavedCluster(ServerCluster):
 
     def unpack(self, file: Path) -> None:
         with tarfile.open(file) as archive:
-            archive.extractall(self.directory, filter="tar")  # keeps the folders closed to others
+            archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # keeps directories private; new in 3.11.4
+            archive.extractall(self.directory)
         for server in self.servers:
             server.keys = load_key_file(server.directory / "key")
         (self.directory / "agent").rename(self.directory / "agent-web1")
