@@ -6,6 +6,7 @@ import re
 import textwrap
 from collections.abc import Iterator
 from importlib import import_module
+from itertools import pairwise
 from typing import Any
 
 from tests.reference import markdown
@@ -34,6 +35,7 @@ _INTERNAL = frozenset(
         "taken",
     )
 )
+_INTERNAL_OF_PROCESSES = frozenset(("check_alive", "command", "configure", "daemon", "entry", "role", "started"))
 
 _INTRODUCTION = """\
 The names on this page are the public API. Every other module and name is internal: those of a release keep
@@ -87,21 +89,34 @@ def _parse(value: Any) -> ast.ClassDef | ast.FunctionDef:
 
 def _members(owner: str, node: ast.ClassDef, seen: set[str]) -> Iterator[str]:
     """Yield a list item for each public field and method that a subclass has not overridden."""
-    for statement, following in zip(node.body, [*node.body[1:], None], strict=True):
+    body = [*node.body, *_documented_attributes(node)]
+    for statement, following in zip(body, [*body[1:], None], strict=True):
         if isinstance(statement, ast.FunctionDef):
             name, text = statement.name, ast.get_docstring(statement) or ""
             code = _signature(statement, owner if name == "__init__" else name)
-        elif isinstance(statement, ast.AnnAssign):
-            name, code = ast.unparse(statement.target), ast.unparse(statement)
+        elif isinstance(statement, ast.AnnAssign | ast.Name):
+            code = ast.unparse(statement)
+            name = code.partition(":")[0]
             is_described = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
             text = inspect.cleandoc(following.value.value) if is_described else ""  # type: ignore[union-attr]
         else:
             continue
         is_constructor = name == "__init__" and owner.endswith(("Client", "Cluster"))
         is_internal = name in _INTERNAL and owner.endswith(("Client", "Subscribed"))
+        is_internal |= name in _INTERNAL_OF_PROCESSES and owner in ("LocalAgent", "Server")
         if (is_constructor or not name.startswith("_")) and not is_internal and name not in seen:
             seen.add(name)
             yield f"- `{code}`" + ("\n" + textwrap.indent(text, "  ") if text else "")
+
+
+def _documented_attributes(node: ast.ClassDef) -> Iterator[ast.AST]:
+    """Yield the name and the docstring of each attribute that the constructor sets and describes."""
+    for method in node.body:
+        if isinstance(method, ast.FunctionDef) and method.name == "__init__":
+            for statement, following in pairwise(method.body):
+                name = re.match(r"self\.(\w+)", ast.unparse(statement))
+                if name and isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
+                    yield from (ast.Name(name[1]), following)
 
 
 def _signature(node: ast.FunctionDef, name: str) -> str:
