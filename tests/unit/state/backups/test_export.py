@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from coordd.client.transactions import put
 from coordd.errors import DamagedError, InvalidError, StorageError
 from coordd.messages import levels
 from coordd.messages.acl import AclRemovePolicy
@@ -31,15 +32,19 @@ from coordd.messages.command import (
 )
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import InviteDatacenter, Offer, RenewDatacenter
+from coordd.messages.entry import encode_configuration
 from coordd.messages.groups import MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
+from coordd.messages.two_phase import PauseCommits
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
 from coordd.state.limits import Limits
 from coordd.state.schema import ARCHIVED
+from coordd.types import Configuration
 from tests.unit.state import recording
+from tests.unit.state.keys import test_two_phase as two_phase
 from tests.unit.state.world import World, rows
 
 FURTHER: list[Command] = [
@@ -63,6 +68,8 @@ FURTHER: list[Command] = [
     MoveKeys("moved/", "metrics"),
 ]
 """For the tables that the recorded log has left empty at the point where it is cut."""
+OF_TWO_PHASE_COMMIT = {"intents", "commits", "commit_pauses"}
+"""No single cluster has rows in all of these."""
 
 
 @pytest.fixture
@@ -116,13 +123,29 @@ def tables_of(found: list[bytes]) -> list[str]:
 
 def test_state_loaded_from_all_chunks_is_equal_and_continues_alike(full: World, tmp_path: Path) -> None:
     empty = {name for name, count in full.machine.row_counts.items() if not count and not name.startswith("restored_")}
-    assert not empty, "FURTHER lacks a command that fills these tables"
+    assert empty == OF_TWO_PHASE_COMMIT, "FURTHER lacks a command that fills these tables"
     with closing(load(tmp_path / "new.db", chunks(tmp_path / "full.db", whole=True))) as loaded:
         assert loaded.digest == full.machine.digest
         assert rows(loaded) == rows(full.machine)
         full.done(KvPut("next", b"1"))
         loaded.apply(loaded.applied + 1, full.log[-1:])
         assert loaded.digest == full.machine.digest
+
+
+def test_transaction_in_progress_is_loaded_whole(tmp_path: Path) -> None:
+    root, group = two_phase.clusters()
+    two_phase.prepare(group, "t", put(two_phase.A, b"1"))
+    root.run(two_phase.decision(root))
+    root.done(PauseCommits("backup", 10_000))
+    filled = set()
+    for name, world in (("main", root), ("metrics", group)):
+        with closing(World(str(tmp_path / f"{name}.db"))) as on_disk:
+            configuration = encode_configuration(Configuration(f"id-of-{name}", name, (two_phase.member(1),)))
+            on_disk.machine.apply(1, [(1, configuration), *world.log])
+            with closing(load(tmp_path / f"new-{name}.db", chunks(tmp_path / f"{name}.db", whole=True))) as loaded:
+                assert (loaded.digest, rows(loaded)) == (world.machine.digest, rows(world.machine))
+                filled |= {table for table, count in loaded.row_counts.items() if count}
+    assert filled >= OF_TWO_PHASE_COMMIT
 
 
 def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(full: World, tmp_path: Path) -> None:

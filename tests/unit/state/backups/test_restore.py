@@ -114,6 +114,7 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(world: World) -> None
     of_the_log = {"meta", "clients", "topics", "restores", "key_events", "key_history"}
     of_the_moment = {"kv_delays", "locks", "lock_waiters", "events", "coordinates", "node_runs", "ending_sessions"}
     of_the_moment |= {"lock_grants", "lock_requests", "lost_locks"}
+    of_the_moment |= {"intents", "commits", "commit_pauses"}  # a backup pauses commits and waits for them
     of_the_cluster = {"admission", "datacenters", "invitations", "copies", "copy_doubts", "kept_aside"}
     of_the_cluster |= {"groups", "homes", "offers", "datacenter_tokens"}
     of_the_cluster |= {"clock", "timeline"}  # what has happened here is no older than the cluster
