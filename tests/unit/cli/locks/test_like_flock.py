@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import psutil
@@ -147,7 +147,8 @@ def test_sigterm_to_every_process_arrives_once(shell: Shell, command: str) -> No
     job = shell.start_job(f"$LOCK {command}")
     wrapper = shell.wrapper_of(job)
     for process in [*wrapper.children(recursive=True), wrapper]:
-        process.terminate()
+        with suppress(psutil.NoSuchProcess):  # a wrapper exits as soon as its child has
+            process.terminate()
     assert received_signals(shell, job, wrapper) == "SIGTERM"
 
 
