@@ -20,7 +20,6 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from os.path import commonprefix
 from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -294,6 +293,12 @@ def _candidates(keys: KeyRange, feeds: Sequence[Feed]) -> Iterator[KeyRange]:
     prefix that `keys` shares with a good part of them, so their number grows only logarithmically."""
     if len(feeds) >= WIDEN_FROM:
         own = ordered_part(selector_of(*keys).text)
-        shared = sorted(len(commonprefix((own, feed.keys.key))) for feed in feeds)  # noqa: RUF071  keys are not paths
+        shared = sorted(_common_length(own, feed.keys.key) for feed in feeds)
         yield KeyRange.of_prefix(own[: shared[-WIDEN_FROM // 2]])
     yield keys
+
+
+def _common_length(first: str, second: str) -> int:
+    """Return the length of the prefix that two strings share."""
+    length = min(len(first), len(second))
+    return next((position for position in range(length) if first[position] != second[position]), length)
