@@ -57,7 +57,7 @@ class _CacheEntry(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The approximate memory of the entry, with its parsed rules."""
+        """Return the approximate memory of the entry, with its parsed rules."""
         return _ENTRY_BYTES + (4 * sum(map(len, self.rules.rules)) if self.rules is not None else 0)
 
 

@@ -78,9 +78,9 @@ class TokenQuota:
         """Acquire slots, and wait until they are free. Callers take turns, and so do the lanes of a
         caller. The API that waits here must count the bytes of its requests. Raises: TimedOutError,
         BusyError."""
-        key, slots = (self._caller(token), lane), self._slots(token, size)
-        if not self._queues and (held := self._try_take(key[0], slots)) is not None:
+        if (held := self.try_acquire(token, size)) is not None:
             return held
+        key, slots = (self._caller(token), lane), self._slots(token, size)
         granted: asyncio.Future[Held] = asyncio.get_running_loop().create_future()
         queue = self._queues.setdefault(key, OrderedDict())
         if len(queue) >= MAX_QUEUED:

@@ -167,7 +167,7 @@ class Backend:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether `refresh` has nothing to do."""
+        """Return whether the cluster id and the leader are known and recent."""
         return time.monotonic() - self._refreshed_at <= LEADER_CACHE_TTL_S and self.id != ""
 
     async def refresh(self, *, now: bool = False) -> None:
@@ -224,7 +224,7 @@ class Caller:
 
     @property
     def held(self) -> Held:
-        """The memory charged for a large response, until `release_memory`."""
+        """Return the account for the memory of a large response, held until `release_memory`."""
         if self._held is None:
             self._held = self.cluster.hold(self.token, self.host)
         return self._held

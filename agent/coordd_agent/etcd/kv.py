@@ -93,7 +93,7 @@ async def _range_stream(caller: Caller, requests: AsyncIterator[Message]) -> Asy
         async for response in messages(await _first_chunk(caller, request)):
             yield wire.RangeStreamResponse(range_response=response)
     finally:
-        caller.held.release(caller.held.count)
+        caller.release_memory()
     await caller.audit(request)
 
 

@@ -24,7 +24,7 @@ class Metric(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The exported name, without the prefix of the process."""
+        """Return the exported name, without the prefix of the process."""
         stem = self.stem or (self.key.removesuffix("_ms") + "_seconds" if self.unit == "milliseconds" else self.key)
         return f"{stem}_total" if self.kind == "counter" else stem
 

@@ -71,7 +71,7 @@ def exposition(prefix: str, sources: Mapping[str, Values], label: str = "") -> b
 
 
 def _in_base_unit(metric: Metric, value: float) -> float:
-    """A time of -1 ms means "never", and becomes NaN."""
+    """Convert milliseconds to seconds. A time of -1 ms means "never", and becomes NaN."""
     if metric.unit != "milliseconds":
         return float(value)
     return value / 1000 if value >= 0 else float("nan")

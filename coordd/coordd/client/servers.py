@@ -204,7 +204,7 @@ class ServerList:
 
     @property
     def preferred(self) -> str:
-        """The server for requests that any server can answer, or "" if none is chosen."""
+        """Return the server for requests that any server can answer, or "" if none is chosen."""
         return self._sticky
 
     def switch(self, now: float) -> None:

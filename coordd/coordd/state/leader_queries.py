@@ -98,7 +98,7 @@ class LeaderQueries:
 
     @property
     def agent_count(self) -> int:
-        """The number of nodes that an agent has registered."""
+        """Return the number of nodes that an agent has registered."""
         return self._rows.node_runs.count
 
     @property
@@ -175,7 +175,7 @@ class LeaderQueries:
 
     @property
     def has_shard_map(self) -> bool:
-        """Whether this cluster is a Raft group, or has moved keys to one."""
+        """Return whether this cluster is a Raft group, or has moved keys to one."""
         return self._rows.homes.count > 0
 
     @property

@@ -11,7 +11,6 @@ documents it. The command exits with 1 if there is a failure.
 """
 
 import argparse
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,12 +26,12 @@ from tests.e2e.matrix.features import THINGS
 from tests.e2e.matrix.sites import PATIENCE, Site
 from tests.e2e.matrix.steps import RefusedError, Steps
 from tests.support import fork_server
+from tests.support.released import unpack
 from tests.support.runner.needs import is_there
 
 STEADY_S = {"held": 10.5, "host": 3.0}
 """What a living program holds must still be so after that: longer than its TTL. So must what an agent compares with the
 catalog every two seconds."""
-ROOT = Path(__file__).parents[3]
 
 
 def differs(look: Callable[[], str], want: str, steady_s: float) -> str:
@@ -85,18 +84,6 @@ def run(name: str, event_name: str, old: str) -> tuple[str, str]:
         return ("refused" if refused else "right"), refused
 
 
-def unpacked(revision: str, directory: Path) -> str:
-    """The PYTHONPATH of an earlier version."""
-    packed = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
-    subprocess.run(["tar", "x"], cwd=directory, input=packed, check=True)
-    if (hook := directory / "build_hook.py").exists():
-        subprocess.run([sys.executable, str(hook)], check=True)
-    return ":".join(str(directory / room) for room in ROOMS)
-
-
-ROOMS = ("coordd", "agent", "cli")
-
-
 def chosen(things: list[str], events: list[str], part: str, old: str) -> list[tuple[str, str]]:
     """The pairs that concern each other, or every so many-th of them."""
     pairs = [
@@ -123,7 +110,7 @@ def main() -> int:
     things, events = given.thing or list(THINGS), given.event or list(EVENTS)
     fork_server.run("coordctl", ["--version"])  # begins the process that all others are forked from
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(given.jobs) as pool:
-        old = unpacked(given.old, Path(directory)) if given.old else ""
+        old = unpack(Path(directory), given.old) if given.old else ""
 
         def one(pair: tuple[str, str]) -> str:
             began = time.monotonic()

@@ -181,7 +181,7 @@ class HeartbeatTimers:
 
     @property
     def names(self) -> Set[str]:
-        """The lower-case names of the known nodes."""
+        """Return the lower-case names of the known nodes."""
         return self._spellings.keys()
 
     def sync(self, nodes: Mapping[str, bool | None], now: float, among: Iterable[str] | None = None) -> None:

@@ -77,7 +77,7 @@ class Levels:
 
     @property
     def holds_upgrade(self) -> bool:
-        """Whether this server keeps the level from rising."""
+        """Return whether this server keeps the level from rising."""
         return self.hold is not None and self.hold.applies(self._node.machine.feature_level)
 
     def _is_holding(self, member: Member) -> bool:
