@@ -16,6 +16,8 @@ from itertools import islice, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from msgspec.structs import replace
+
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.backups.archive_file import Archive, ArchiveWriter, GroupArchive, Meta, groups_with_keys, read_meta
 from coordd.backups.log_file import LoggedEntry, log_of, read_entries
@@ -268,11 +270,22 @@ def state_at(
         else:
             commits.replay_root(machine, entries)
         writer = ArchiveWriter(spool)
-        writer.groups = _groups(machine)
+        writer.groups, writer.cluster_id, writer.group_of = _groups(machine), meta.cluster_id, meta.group_of
+        time = _last_write_time(machine.applied, meta, log, steps)
     with closing(Export(path, meta.cluster, whole=True)) as export:
         while chunk := export.next():
             writer.add(chunk, other=export.other)
-    return writer.unpacked(export.info)
+    return writer.unpacked(replace(export.info, time=time))
+
+
+def _last_write_time(index: Index, meta: Meta, log: Path, steps: ClockSteps) -> int:
+    """Return the time of the last command up to `index` by the leader's clock. The state has only
+    replicated time, which may be hours behind."""
+    time = meta.time
+    for entry in islice(read_entries(log) if exists(log) else (), index - meta.index):
+        if entry.time:
+            time = steps.corrected(entry.index, entry.time)
+    return time
 
 
 def _groups(machine: Machine) -> tuple[GroupArchive, ...]:

@@ -23,6 +23,7 @@ from tests.unit.state.backups.exported import export_of
 def saved(machine: Machine, file: Path, *, whole: bool = True, ahead: int = 0) -> Archive:
     """`ahead`: by how much the leader's clock is."""
     writer, export = ArchiveWriter(io.BytesIO()), export_of(machine, whole=whole)
+    writer.cluster_id, writer.group_of = "c1", "root"
     while chunk := export.next():
         writer.add(chunk, other=export.other)
     export.close()
@@ -106,6 +107,24 @@ def test_a_moment_has_what_was_written_before_and_nothing_later(
 
 SECOND = 10**9
 HOUR = 3600 * SECOND
+
+
+@pytest.mark.parametrize(
+    ("moment", "index"),
+    [(Moment(index=1), 1), (Moment(index=2), 2), (Moment(time=HOUR + 250), 3), (Moment(index=6), 6)],
+)
+def test_rebuilt_state_has_the_metadata_of_a_backup_saved_at_that_moment(
+    machine: Machine, tmp_path: Path, moment: Moment, index: int
+) -> None:
+    """A restore decides by the cluster's id whether to import the timeline, and reports the time."""
+    file = tmp_path / "a.snap"
+    archive = saved(machine, file, ahead=HOUR)
+    log = BackupLog(log_of(file), Start(1, 1, "c1"))
+    log.append(LOG[1:], HOUR)
+    log.close()
+    rebuilt = state_at(moment, file, archive, tmp_path, io.BytesIO())
+    machine.apply(2, LOG[1:index])
+    assert rebuilt.meta == saved(machine, tmp_path / "b.snap", ahead=HOUR).meta
 
 
 @pytest.mark.parametrize("ahead", [HOUR, -HOUR])
