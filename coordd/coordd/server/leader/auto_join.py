@@ -187,9 +187,12 @@ class Admissions:
         """Process the greetings received since the last call."""
         new, self._unheard = self._unheard, {}
         self._greeted |= {name: (here, now) for name, here in new.items()}
-        for name in [name for name, (_, at) in self._greeted.items() if now - at > _FORGET_SECONDS]:
-            del self._greeted[name]
-            self._reasons.pop(name, None)
+        for name, (here, at) in list(self._greeted.items()):
+            if now - at > _FORGET_SECONDS:
+                del self._greeted[name]
+                self._reasons.pop(name, None)
+            elif self._node.leading and any(member.id == here.member.id for member in self._node.members):
+                self._reasons.pop(name, None)  # an operator has added it, so it no longer asks
         self._logged = {text: at for text, at in self._logged.items() if now - at < _LOG_INTERVAL_SECONDS}
         for here in new.values():
             if self._node.leading:

@@ -9,7 +9,7 @@ from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest
-from coordd.raft.events import RemoveServers
+from coordd.raft.events import AddServer, ChangeRequested, RemoveServers
 from coordd.server.leader.auto_join import Decision, Membership, decide_admission, most_are_lost
 from coordd.server.leader.autopilot import Server, advise
 from coordd.types import Configuration, ServerId
@@ -206,3 +206,15 @@ def test_what_keeps_a_server_out_is_logged_once_and_shown(desk: Desk) -> None:
     desk.pass_time(11.0)
     health = expect(ClusterHealth, desk.answer(HealthRequest()))
     assert told not in health.advice, "it is gone"
+
+
+def test_advice_to_add_a_server_disappears_once_it_is_added(desk: Desk) -> None:
+    allow(desk, admit=False)
+    here = JoinRequest(member(sid("s4")), "", 1, 7)
+    desk.operator.admissions.greeted(here)
+    desk.pass_time(1.0)
+    assert desk.operator.admissions.reasons
+    desk.world.node.change(ChangeRequested(AddServer(here.member)), desk.world.now)
+    desk.pass_time(1.0)
+    assert configuration(desk).member(here.member.id) is not None
+    assert desk.operator.admissions.reasons == []
