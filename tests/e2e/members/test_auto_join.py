@@ -5,11 +5,15 @@ import shutil
 from pathlib import Path
 from unittest.mock import ANY
 
-from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot
+from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
+from coordd.messages.client import AddServerRequest, TransferRequest
+from coordd.transport.security import ClusterSecret
 from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
 from tests.e2e.members.test_bootstrap import follows, share_secret
+from tests.e2e.members.test_servers import is_voter
 from tests.e2e.processes.test_kills import read_all
 from tests.e2e.writers import Writers, violations
+from tests.support.ports import own_ports
 
 
 def found(cluster: ServerCluster, *, admit: bool) -> None:
@@ -115,3 +119,30 @@ def test_when_most_disks_are_lost_the_way_is_to_recover(tmp_path: Path) -> None:
             empty(server)
         for server in [left, *lost]:
             await_log(server, f"`coordctl operator recover` on {left.name}")
+
+
+def test_server_is_admitted_by_a_leader_that_its_join_setting_lacks(tmp_path: Path) -> None:
+    """All servers have one file, which names only the first three."""
+    with ServerCluster(tmp_path, 5) as cluster:
+        *founders, later, newest = cluster.servers
+        (port,) = own_ports(1)
+        hosts = {server.name: f"127.0.0.{number}" for number, server in enumerate([later, newest, *founders], start=1)}
+        secret = tmp_path / "secret"
+        secret.write_text(ClusterSecret.generate())
+        join = [f"{server.name}={hosts[server.name]}:{port}" for server in founders]
+        shared = {"secret_file": secret, "expect": 3, "join": join} | cluster.settings
+        for server in cluster.servers:
+            server.configure("test", shared | {"join_listen_address": f"{hosts[server.name]}:{port}"})
+        cluster.servers[:] = founders
+        cluster.start()
+        later.start()
+        cluster.servers.append(later)
+        cluster.operate(AddServerRequest(later.name, later.raft_address, later.client_address, later.keys.public))
+        wait_for(lambda: is_voter(cluster, later), "the fourth server to vote")
+        with cluster.client() as client:
+            client.write(SetAutopilot(Autopilot(), admit=True))
+        cluster.operate(TransferRequest(later.name))
+        wait_for(lambda: cluster.leader() is later, "the fourth server to lead")
+        newest.start()
+        cluster.servers.append(newest)
+        wait_for(lambda: newest.name in cluster.members(), "the fifth server to be a member")

@@ -3,7 +3,8 @@
 While a server has no leader, it connects to the join ports of the servers in `join`. It sends the
 bootstrap messages of `participant.py`, and a join request (`JoinRequest`). The response to that is the
 cluster's server list. Its sender knows the secret and is trusted, so this server then connects to
-and accepts the listed servers under their own keys.
+and accepts the listed servers under their own keys. Only the leader admits servers, so this server
+also connects to a leader that `join` lacks, assuming that all servers use the same join port.
 
 A client that knows the public key derived from the secret may request the servers' names, addresses
 and public keys, as anyone may on a client port. Everything else requires proof of the secret
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field
 
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinRejected, JoinRequest
-from coordd.messages.client import Reply, Request, Servers, ServersRequest
+from coordd.messages.client import Reply, Request, ServerInfo, Servers, ServersRequest
 from coordd.messages.codec import encode_reply
 from coordd.messages.join import (
     Greeting,
@@ -33,6 +34,7 @@ from coordd.server.rpc.replies import error_body
 from coordd.settings.formats import split_seed
 from coordd.transport.clients import Connection
 from coordd.transport.security import KeyPair
+from coordd.types import server_name
 
 _MESSAGES, _BYTES = 64, 1024 * 1024
 """Maximum messages and bytes received per loop iteration."""
@@ -86,6 +88,9 @@ class JoinPort:
         self._proof = self._secret.prove(pair.public)
         seeds = map(split_seed, deps.settings.seeds)
         self._seeds = [(other, address) for other, address in seeds if other != deps.settings.name]
+        self._name = deps.settings.name
+        self._unlisted_leader: tuple[str, str] | None = None
+        """The name and presumed join address of the last reported leader, if `join` does not name it."""
         self._resolver = deps.resolver
         self._context = listeners.context
         self._participant = talk
@@ -131,6 +136,7 @@ class JoinPort:
         for call in self._calls.values():
             call.connection.close()
         self._calls = {}
+        self._forget_leader()
 
     # --- answering ----------------------------------------------------------------------------------------------------
 
@@ -174,7 +180,8 @@ class JoinPort:
     def _call(self, now: float) -> None:
         """Open missing connections, and replace those to names that have another address now."""
         wanted: dict[str, tuple[str, str]] = {}
-        for name, seed in self._seeds:
+        leader = [self._unlisted_leader] if self._unlisted_leader else []
+        for name, seed in [*leader, *self._seeds]:  # an entry of `join` wins if both have one address
             addresses = [self._resolver.choose(seed)] if name else self._resolver.addresses(seed)
             wanted |= {address: (name, seed) for address in addresses if address}
             if fault := self._resolver.error(seed):
@@ -220,13 +227,29 @@ class JoinPort:
                 self._log.warning("unreadable answer", address=address, reason=str(error))
                 continue
             if isinstance(answer, Servers):
-                if any(server.leader for server in answer.servers):
+                if leader := next((server for server in answer.servers if server.leader), None):
                     self._leader_at = now
+                    self._note_leader(leader, address)
                 self._on_servers(answer, now)
             elif isinstance(answer, JoinRejected):
                 self._operator.refused(answer.reason)
             else:
                 self._enqueue(self._participant.answered(call.name, answer))
+
+    def _note_leader(self, leader: ServerInfo, reported_by: str) -> None:
+        """Record the leader that the join port at the address `reported_by` has named."""
+        name, host = server_name(leader.id), leader.raft_address.rpartition(":")[0]
+        known = self._unlisted_leader
+        if known and (known[0], known[1].rpartition(":")[0]) == (name, host):
+            return
+        self._forget_leader()
+        if name != self._name and all(name != listed for listed, _ in self._seeds):
+            self._unlisted_leader = name, f"{host}:{reported_by.rpartition(':')[2]}"
+
+    def _forget_leader(self) -> None:
+        if self._unlisted_leader:
+            self._errors.pop(self._unlisted_leader[1], None)
+        self._unlisted_leader = None
 
     def _explain(self, now: float) -> None:
         """Log why this server has not joined yet: after a few seconds, when the reason changes, and
