@@ -28,6 +28,7 @@ from coordd.messages.entry import COMMAND, CommandHeader, decode_command, encode
 from coordd.processes.file_access import exists, is_directory, is_file
 from coordd.raft.quorum import has_quorum, voter_sets_of
 from coordd.server.groups.settings import DIRECTORY, GroupSettings
+from coordd.server.members.bootstrap_advice import add_peer
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import load
 from coordd.state.machine import examine as examine_state
@@ -77,6 +78,8 @@ class DirectoryContent(msgspec.Struct, frozen=True):
     """The time of the last write in the log; "" if the end of the log has none."""
     damage: str
     """What is wrong with the log or the state; "" if both are complete."""
+    has_key_pair: bool = False
+    """Whether the directory holds the server's key pair. An emptied server then generates a new one."""
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -128,8 +131,9 @@ def _inspect(directory: Path, name: str) -> DirectoryContent:
         except DamagedError as error:
             damage = str(error)
     end = Survivor(recovered.last_term, recovered.tail.last, name)
-    written = _last_write(recovered.tail)
-    return DirectoryContent(directory, member, configuration, end, recovered.hard_state.commit, written, damage)
+    written, commit = _last_write(recovered.tail), recovered.hard_state.commit
+    has_key_pair = is_file(directory / "server.key")
+    return DirectoryContent(directory, member, configuration, end, commit, written, damage, has_key_pair)
 
 
 def _last_write(tail: LogSlice) -> str:
@@ -169,11 +173,13 @@ def plan(content: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
     steps.append((chosen.name, f"coordctl operator recover {arguments} --write"))
     steps.append((chosen.name, "start the server: it leads a cluster of its own, and answers"))
     for name in [*sorted(set(names) - {chosen.name}), *lost]:
-        member = members[name]
         preparation = "" if name in lost else "stop the server, move its data directory away, and "
         steps.append((name, f"{preparation}start the server with an empty data directory"))
-        adding = f"--raft {member.raft_address} --client {member.client_address} --public-key '{member.public_key}'"
-        steps.append((chosen.name, f"coordctl operator raft add-peer {name} {adding}"))
+        if content.has_key_pair:
+            adding = f"run the `add-peer` command from the log of {name}, unless autopilot admits it"
+        else:
+            adding = add_peer(members[name], replaces=False)
+        steps.append((chosen.name, adding))
     return Plan(chosen.name, lost, _may_be_lost(content, chosen), tuple(steps))
 
 
