@@ -169,7 +169,9 @@ class LocalAgent(LocalProgram):
         super().__init__(directory, name, host, shared=shared)
         self.socket = directory / "agent.sock"
         """The path for `Client` and `AsyncClient`, as `agent`."""
-        self.dns_port, self.http_port = ports
+        self.dns_port = ports[0]
+        """The port of its DNS server, for UDP and TCP."""
+        self.http_port = ports[1]
 
     @property
     def http(self) -> str:
