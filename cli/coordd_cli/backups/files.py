@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from coordd.backups.archive_file import Archive, GroupArchive, Meta, read_meta
 from coordd.backups.log_file import log_of, read_entries
-from coordd.backups.point_in_time import Moment, RootCommits, newest_before, state_at, time_of
+from coordd.backups.point_in_time import Moment, RootCommits, newest_before, state_at
 from coordd.backups.with_groups import Backup, missing_groups, read_archive, read_backup, save
 from coordd.errors import CoorddError, InvalidError, NotFoundError
 from coordd.processes.file_access import exists, is_directory, is_replaceable
@@ -128,7 +128,7 @@ def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iter
         commits = RootCommits()
         with opened(backup) as begun:
             first = _state_at(stack, moment, backup, begun.first, commits)
-        at = Moment(time=time_of(moment, backup))
+        at = Moment(time=moment.time or first.meta.time)
         groups = {one.name: _group_at(stack, at, own, one, commits) for one in first.meta.groups}
         yield Backup(first, groups)
 

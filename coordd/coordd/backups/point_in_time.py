@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -261,7 +261,7 @@ def state_at(
     path = directory / "state.db"
     with closing(load(path, archive.chunks(others=True))) as machine:
         log = log_of(backup)
-        steps = ClockSteps() if moment.index else _clock_steps(moment, meta, machine.state_time, log)
+        steps = _clock_steps(moment, meta, machine.state_time, log)
         entries = _until(moment, meta, log, steps)
         if commits is None:
             _apply(machine, entries)
@@ -271,21 +271,11 @@ def state_at(
             commits.replay_root(machine, entries)
         writer = ArchiveWriter(spool)
         writer.groups, writer.cluster_id, writer.group_of = _groups(machine), meta.cluster_id, meta.group_of
-        time = _last_write_time(machine.applied, meta, log, steps)
+        time = _time_at(machine.applied, meta, log, steps)
     with closing(Export(path, meta.cluster, whole=True)) as export:
         while chunk := export.next():
             writer.add(chunk, other=export.other)
     return writer.unpacked(replace(export.info, time=time))
-
-
-def _last_write_time(index: Index, meta: Meta, log: Path, steps: ClockSteps) -> int:
-    """Return the time of the last command up to `index` by the leader's clock. The state has only
-    replicated time, which may be hours behind."""
-    time = meta.time
-    for entry in islice(read_entries(log) if exists(log) else (), index - meta.index):
-        if entry.time:
-            time = steps.corrected(entry.index, entry.time)
-    return time
 
 
 def _groups(machine: Machine) -> tuple[GroupArchive, ...]:
@@ -295,25 +285,36 @@ def _groups(machine: Machine) -> tuple[GroupArchive, ...]:
 
 
 def time_of(moment: Moment, backup: Path) -> int:
-    """Return the time of a moment by the leader's clock. `backup` is the newest one before it."""
+    """Return the time of a moment by the leader's clock. `backup` is the newest one before it.
+    Unlike `state_at`, this can't detect a clock that is wrong from the log's first entry on."""
     if moment.time:
         return moment.time
-    times = [_meta(backup).time]
-    for entry in read_entries(log_of(backup)) if exists(log_of(backup)) else ():
-        if entry.index > moment.index:
-            break
-        times.append(entry.time)
-    return max(times)
+    meta, log = _meta(backup), log_of(backup)
+    return _time_at(moment.index, meta, log, _clock_steps(moment, meta, None, log))
 
 
-def _clock_steps(moment: Moment, meta: Meta, state_time: int, log: Path) -> ClockSteps:
-    """Return the jumps of clocks. Raises: InvalidError if the moment lies within one."""
+def _time_at(index: Index, meta: Meta, log: Path, steps: ClockSteps) -> int:
+    """Return the latest time of a write up to `index`, by the leader's clock. The state has only
+    replicated time, which may be hours behind."""
+    entries = islice(read_entries(log) if exists(log) else (), index - meta.index)
+    times = (steps.corrected(entry.index, entry.time) for entry in entries if entry.time)
+    return max(chain([meta.time], times))
+
+
+def _clock_steps(moment: Moment, meta: Meta, state_time: int | None, log: Path) -> ClockSteps:
+    """Return the jumps of clocks. `state_time` is the backup's replicated time, if it is known.
+    Raises: InvalidError if the moment is a time within a jump."""
     steps = ClockSteps()
-    steps.note(meta.index, meta.term, state_time, meta.time)
-    for entry in read_entries(log) if exists(log) else ():
-        if entry.time:
-            steps.note(entry.index, entry.term, decode_command(entry.entry)[0].state_time, entry.time)
-    if step := steps.across(moment.time):
+    if state_time is not None:
+        steps.note(meta.index, meta.term, state_time, meta.time)
+    try:
+        for entry in read_entries(log) if exists(log) else ():
+            if entry.time:
+                steps.note(entry.index, entry.term, decode_command(entry.entry)[0].state_time, entry.time)
+    except InvalidError:
+        if not moment.index:  # an index before the damage can still be restored
+            raise
+    if not moment.index and (step := steps.across(moment.time)):
         begin, end = (datetime.fromtimestamp(time // 10**9, UTC).isoformat() for time in (step.begin, step.end))
         raise InvalidError(
             f"the leader's clock jumped after index {step.after_index}, so times from {begin} to {end}"

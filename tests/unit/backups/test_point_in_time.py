@@ -9,7 +9,7 @@ import pytest
 
 from coordd.backups.archive_file import Archive, ArchiveWriter, read
 from coordd.backups.log_file import BackupLog, Start, log_of
-from coordd.backups.point_in_time import Moment, newest_before, state_at
+from coordd.backups.point_in_time import Moment, newest_before, state_at, time_of
 from coordd.errors import InvalidError, NotFoundError, UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import KvPut, encode
@@ -131,7 +131,7 @@ def test_rebuilt_state_has_the_metadata_of_a_backup_saved_at_that_moment(
 def test_a_clock_that_was_wrong_for_a_while_changes_nothing(machine: Machine, tmp_path: Path, ahead: int) -> None:
     """Neither is what was written since missing, nor is there too much."""
     file = tmp_path / "a.snap"
-    saved(machine, file)
+    archive = saved(machine, file)
     log = BackupLog(log_of(file), Start(1, 1, "c1"))
     for number, lag in enumerate((0, ahead, ahead, 0, 0), start=2):
         log.append([put(b"%d" % number, number * 10 * SECOND)], lag)
@@ -139,6 +139,10 @@ def test_a_clock_that_was_wrong_for_a_while_changes_nothing(machine: Machine, tm
     for number in range(2, 6):
         (directory := tmp_path / str(number)).mkdir()
         assert value_at(Moment(time=number * 10 * SECOND), file, directory) == (number, b"%d" % number)
+        assert time_of(Moment(index=number), file) == number * 10 * SECOND
+        (directory := tmp_path / f"index-{number}").mkdir()
+        rebuilt = state_at(Moment(index=number), file, archive, directory, io.BytesIO())
+        assert rebuilt.meta.time == number * 10 * SECOND, "Raft groups are restored to this time"
 
 
 @pytest.mark.parametrize(
@@ -204,6 +208,13 @@ def test_a_damaged_log_gives_nothing(backup: Path, tmp_path: Path) -> None:
     log.write_bytes(damaged)
     with pytest.raises(InvalidError, match=r"a\.log is damaged"):
         value_at(Moment(index=6), backup, tmp_path)
+
+
+def test_index_before_the_damage_of_a_log_can_be_restored(backup: Path, tmp_path: Path) -> None:
+    content = log_of(backup).read_bytes()
+    log_of(backup).write_bytes(content[:-3] + b"bad" + content[-40:])
+    assert value_at(Moment(index=2), backup, tmp_path) == (2, b"2")
+    assert time_of(Moment(index=3), backup) == 200
 
 
 def test_a_backup_without_all_tables_is_not_rolled_forward(machine: Machine, tmp_path: Path) -> None:
