@@ -18,6 +18,7 @@ import uuid
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -43,6 +44,10 @@ BACKUP_DIRECTORY = "before-recovery"
 """Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
 _COPIED = ("identity.json", HIGH_WATER, JOURNAL, "raft.db*", "state-*")
 _TAIL_BYTES = 1 << 20
+
+Joining: TypeAlias = Literal["key", "secret", "group"]
+"""How an emptied server joins: with its configured key pair, with a pair that it generates because
+it has the shared secret, or automatically as the member of a Raft group."""
 
 
 class Survivor(msgspec.Struct, frozen=True, order=True):
@@ -78,8 +83,7 @@ class DirectoryContent(msgspec.Struct, frozen=True):
     """The time of the last write in the log; "" if the end of the log has none."""
     damage: str
     """What is wrong with the log or the state; "" if both are complete."""
-    has_key_pair: bool = False
-    """Whether the directory holds the server's key pair. An emptied server then generates a new one."""
+    joining: Joining = "key"
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -100,17 +104,18 @@ def inspect_server(config: Path) -> DirectoryContent:
     kind = GroupSettings if config.resolve().parents[1].name == DIRECTORY else ServerSettings
     settings = load(kind, config)
     directory = settings.data_dir
+    joining: Joining = "group" if kind is GroupSettings else "secret" if settings.has_secret else "key"
     if not is_directory(directory):
         raise NotFoundError(f"{directory} does not exist: nothing of this server is left")
     with as_owner(directory):
         lock = DirectoryLock(directory)
         try:
-            return _inspect(directory, settings.name)
+            return _inspect(directory, settings.name, joining)
         finally:
             lock.undo()
 
 
-def _inspect(directory: Path, name: str) -> DirectoryContent:
+def _inspect(directory: Path, name: str, joining: Joining) -> DirectoryContent:
     identity = read_identity(directory, name)
     examined = examine(directory, identity is not None, _TAIL_BYTES)
     if identity is None or examined is None or examined[1].recovered.newest_configuration is None:
@@ -132,8 +137,7 @@ def _inspect(directory: Path, name: str) -> DirectoryContent:
             damage = str(error)
     end = Survivor(recovered.last_term, recovered.tail.last, name)
     written, commit = _last_write(recovered.tail), recovered.hard_state.commit
-    has_key_pair = is_file(directory / "server.key")
-    return DirectoryContent(directory, member, configuration, end, commit, written, damage, has_key_pair)
+    return DirectoryContent(directory, member, configuration, end, commit, written, damage, joining)
 
 
 def _last_write(tail: LogSlice) -> str:
@@ -175,11 +179,11 @@ def plan(content: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
     for name in [*sorted(set(names) - {chosen.name}), *lost]:
         preparation = "" if name in lost else "stop the server, move its data directory away, and "
         steps.append((name, f"{preparation}start the server with an empty data directory"))
-        if content.has_key_pair:
-            adding = f"run the `add-peer` command from the log of {name}, unless autopilot admits it"
-        else:
-            adding = add_peer(members[name], replaces=False)
-        steps.append((chosen.name, adding))
+        if content.joining == "key":
+            steps.append((chosen.name, add_peer(members[name], replaces=False)))
+        elif content.joining == "secret":
+            otherwise = f"if autopilot admits {name} as a standby instead, raise MinQuorum to make it a voter"
+            steps.append((chosen.name, f"run the `add-peer` command from the log of {name}; {otherwise}"))
     return Plan(chosen.name, lost, _may_be_lost(content, chosen), tuple(steps))
 
 
@@ -189,7 +193,8 @@ def _may_be_lost(content: DirectoryContent, chosen: Survivor) -> tuple[str, ...]
     ]
     if chosen.name == content.end.name:
         if content.written:
-            warnings.append(f"The last write that is left was made at {content.written}.")
+            lag = "That is the cluster's own time, which may be behind."
+            warnings.append(f"The last write that is left was made at {content.written}. {lag}")
         if content.committed < chosen.index:
             warnings.append(f"Entries after {content.committed} may never have been acknowledged, but now take effect.")
     warnings.append(
@@ -217,7 +222,7 @@ def _force_new_cluster(content: DirectoryContent) -> Path:
     directory, name = content.directory, content.member.name
     lock = DirectoryLock(directory)
     try:
-        if _inspect(directory, name) != content:
+        if _inspect(directory, name, content.joining) != content:
             raise ConflictError(f"{directory} has changed since it was inspected: start again")
         backup = _copy(directory)
         identity = msgspec.structs.replace(new_identity(name), boot=1, cluster_id=uuid.uuid4().hex)

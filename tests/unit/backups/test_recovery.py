@@ -127,12 +127,19 @@ def test_the_log_with_the_later_term_is_newer_then_the_longer_one(disk: Disk, en
     assert (decided.chosen, decided.lost) == (chosen, ("s3", "s4", "s5"))
 
 
-def test_plan_gives_no_old_keys_if_emptied_servers_generate_new_ones(disk: Disk) -> None:
-    (disk.data / "server.key").touch()
-    found = disk.look()
-    host, step = plan(found, [found.end]).steps[5]
-    assert (host, step) == ("s1", "run the `add-peer` command from the log of s2, unless autopilot admits it")
-    assert force_new_cluster(found).is_dir()
+def test_plan_omits_old_keys_if_emptied_servers_generate_new_ones(disk: Disk) -> None:
+    own = disk.config.read_text().partition("[join]")[0]
+    disk.config.write_text(f'{own}secret_file = "secret"\njoin = ["s2", "s3"]\n')
+    content = disk.look()
+    host, step = plan(content, [content.end]).steps[5]
+    assert host == "s1"
+    assert step.startswith("run the `add-peer` command from the log of s2;")
+    assert force_new_cluster(content).is_dir()
+
+
+def test_plan_for_a_raft_group_adds_no_servers(disk: Disk) -> None:
+    content = msgspec.structs.replace(disk.look(), joining="group")
+    assert [step for _, step in plan(content, [content.end]).steps if "add-peer" in step] == []
 
 
 def test_the_plan_names_hosts_and_commands_in_order(disk: Disk) -> None:
