@@ -5,6 +5,8 @@ import shutil
 from pathlib import Path
 from unittest.mock import ANY
 
+import pytest
+
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.client import AddServerRequest, TransferRequest
 from coordd.transport.security import ClusterSecret
@@ -121,11 +123,12 @@ def test_when_most_disks_are_lost_the_way_is_to_recover(tmp_path: Path) -> None:
             await_log(server, f"`coordctl operator recover` on {left.name}")
 
 
-def test_server_is_admitted_by_a_leader_that_its_join_setting_lacks(tmp_path: Path) -> None:
+@pytest.mark.parametrize("same_port", [True, False])
+def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_path: Path, same_port: bool) -> None:
     """All servers have one file, which names only the first three."""
     with ServerCluster(tmp_path, 5) as cluster:
         *founders, later, newest = cluster.servers
-        (port,) = own_ports(1)
+        port, other_port = own_ports(2)
         hosts = {server.name: f"127.0.0.{number}" for number, server in enumerate([later, newest, *founders], start=1)}
         secret = tmp_path / "secret"
         secret.write_text(ClusterSecret.generate())
@@ -133,6 +136,8 @@ def test_server_is_admitted_by_a_leader_that_its_join_setting_lacks(tmp_path: Pa
         shared = {"secret_file": secret, "expect": 3, "join": join} | cluster.settings
         for server in cluster.servers:
             server.configure("test", shared | {"join_listen_address": f"{hosts[server.name]}:{port}"})
+        if not same_port:
+            later.configure("test", shared | {"join_listen_address": f"127.0.0.1:{other_port}"})
         cluster.servers[:] = founders
         cluster.start()
         later.start()
@@ -145,4 +150,7 @@ def test_server_is_admitted_by_a_leader_that_its_join_setting_lacks(tmp_path: Pa
         wait_for(lambda: cluster.leader() is later, "the fourth server to lead")
         newest.start()
         cluster.servers.append(newest)
-        wait_for(lambda: newest.name in cluster.members(), "the fifth server to be a member")
+        if same_port:
+            wait_for(lambda: newest.name in cluster.members(), "the fifth server to be a member")
+        else:
+            await_log(newest, f"can't reach the leader {later.name}")

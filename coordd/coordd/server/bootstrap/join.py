@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinRejected, JoinRequest
-from coordd.messages.client import Reply, Request, ServerInfo, Servers, ServersRequest
+from coordd.messages.client import Reply, Request, Servers, ServersRequest
 from coordd.messages.codec import encode_reply
 from coordd.messages.join import (
     Greeting,
@@ -88,7 +88,8 @@ class JoinPort:
         self._proof = self._secret.prove(pair.public)
         seeds = map(split_seed, deps.settings.seeds)
         self._seeds = [(other, address) for other, address in seeds if other != deps.settings.name]
-        self._name = deps.settings.name
+        self._settings = deps.settings
+        self._links = deps.links
         self._unlisted_leader: tuple[str, str] | None = None
         """The name and presumed join address of the last reported leader, if `join` does not name it."""
         self._resolver = deps.resolver
@@ -130,13 +131,14 @@ class JoinPort:
             self._enqueue([("", self._here())])
         for address, call in list(self._calls.items()):
             self._advance(address, call, now)
+        self._warn_of_unreachable_leader(now)
         self._explain(now)
 
     def hang_up(self) -> None:
         for call in self._calls.values():
             call.connection.close()
         self._calls = {}
-        self._forget_leader()
+        self._unlisted_leader = None
 
     # --- answering ----------------------------------------------------------------------------------------------------
 
@@ -181,7 +183,9 @@ class JoinPort:
         """Open missing connections, and replace those to names that have another address now."""
         wanted: dict[str, tuple[str, str]] = {}
         leader = [self._unlisted_leader] if self._unlisted_leader else []
-        for name, seed in [*leader, *self._seeds]:  # an entry of `join` wins if both have one address
+        seeds = [*leader, *self._seeds]  # an entry of `join` wins if both have one address
+        self._errors = {seed: self._errors[seed] for _, seed in seeds if seed in self._errors}
+        for name, seed in seeds:
             addresses = [self._resolver.choose(seed)] if name else self._resolver.addresses(seed)
             wanted |= {address: (name, seed) for address in addresses if address}
             if fault := self._resolver.error(seed):
@@ -227,29 +231,35 @@ class JoinPort:
                 self._log.warning("unreadable answer", address=address, reason=str(error))
                 continue
             if isinstance(answer, Servers):
-                if leader := next((server for server in answer.servers if server.leader), None):
+                if any(server.leader for server in answer.servers):
                     self._leader_at = now
-                    self._note_leader(leader, address)
+                    self._note_leader(answer, address)
                 self._on_servers(answer, now)
             elif isinstance(answer, JoinRejected):
                 self._operator.refused(answer.reason)
             else:
                 self._enqueue(self._participant.answered(call.name, answer))
 
-    def _note_leader(self, leader: ServerInfo, reported_by: str) -> None:
-        """Record the leader that the join port at the address `reported_by` has named."""
+    def _note_leader(self, answer: Servers, reported_by: str) -> None:
+        """Record the leader in a server list from the join port at the address `reported_by`."""
+        is_own_cluster = self._links.cluster_id in ("", answer.cluster_id)
+        if not is_own_cluster or answer.cluster_name != self._settings.cluster_name:
+            return
+        leader = next(server for server in answer.servers if server.leader)
         name, host = server_name(leader.id), leader.raft_address.rpartition(":")[0]
         known = self._unlisted_leader
-        if known and (known[0], known[1].rpartition(":")[0]) == (name, host):
-            return
-        self._forget_leader()
-        if name != self._name and all(name != listed for listed, _ in self._seeds):
+        if name == self._settings.name or any(name == listed for listed, _ in self._seeds):
+            self._unlisted_leader = None
+        elif known is None or (known[0], known[1].rpartition(":")[0]) != (name, host):
             self._unlisted_leader = name, f"{host}:{reported_by.rpartition(':')[2]}"
 
-    def _forget_leader(self) -> None:
-        if self._unlisted_leader:
-            self._errors.pop(self._unlisted_leader[1], None)
-        self._unlisted_leader = None
+    def _warn_of_unreachable_leader(self, now: float) -> None:
+        if self._unlisted_leader is None or now > self._leader_at + 2 * _RESEND_SECONDS:  # it may have failed
+            return
+        name, address = self._unlisted_leader
+        if (error := self._errors.get(address)) and error != self._last_warning:
+            self._last_warning = error
+            self._log.warning(f"can't reach the leader {name}: {error}", advice="add its join address to `join`")
 
     def _explain(self, now: float) -> None:
         """Log why this server has not joined yet: after a few seconds, when the reason changes, and

@@ -192,7 +192,7 @@ class Admissions:
                 del self._greeted[name]
                 self._reasons.pop(name, None)
             elif self._node.leading and any(member.id == here.member.id for member in self._node.members):
-                self._reasons.pop(name, None)  # an operator has added it, so it no longer asks
+                self._reasons.pop(name, None)  # a member no longer requests admission
         self._logged = {text: at for text, at in self._logged.items() if now - at < _LOG_INTERVAL_SECONDS}
         for here in new.values():
             if self._node.leading:
