@@ -86,7 +86,7 @@ class Exchange:
         self._last_leader = ""
         """The server that last answered a request that only a leader answers."""
         self.list_wanted = False
-        """Whether to refresh the server list, because a server has named an unknown leader."""
+        """Whether to refresh the server list, because a leader's address or key is unknown."""
 
     def next_request(self) -> int:
         return next(self._requests)
@@ -322,7 +322,7 @@ class Exchange:
         call.avoid = server
         if hint and hint != server:
             self._servers.named = hint
-            if hint not in self._servers.targets:
+            if hint not in self._servers.targets or hint in self._servers.rejecting:
                 self.list_wanted = True
             elif hint in self._servers.up:
                 self._servers.leader = hint

@@ -1004,6 +1004,24 @@ def test_rejected_client_fetches_new_keys_from_the_others_once() -> None:
         world.core.tick(world.now)
 
 
+def test_list_is_fetched_again_while_the_leader_rejects_the_listed_key() -> None:
+    """After a key rotation, the first list may come from a server that has not caught up."""
+    world = World("a", "b", connect=False)
+    world.core.connected("a", world.now)
+    world.core.rejected("b")
+    world.core.tick(world.now)
+    for _ in range(2):
+        (send,) = asked_for_list(world)
+        stale = Servers("c1", "", (row("a", "key-a"), row("b", "key-b", leader=True)), 5)
+        world.core.received("a", encode_reply(Reply(send.request, stale)), world.now)
+        world.now += 1
+        world.core.tick(world.now)
+    world.submit(READ)
+    world.reply(*world.one(), Error("not-leader", "", "b"))
+    world.core.tick(world.now)
+    assert len(asked_for_list(world)) == 1
+
+
 def test_first_addresses_stay_in_reserve() -> None:
     servers = ServerList({"seed": "key"}, random.Random(1))
     servers.connected("seed")
