@@ -19,6 +19,7 @@ AWAY = Page("locks.md", "before another client could acquire the lock")
 ANEW = Page("watches.md", "A restore resets the history")
 BOOTSTRAPPED = Page("watches.md", "bootstrapped again in the meantime, the watch exits with an error")
 LEVEL = Page("upgrade.md", "automatic address changes, the timeline")
+ACROSS = Page("upgrade.md", "transactions and fenced writes across Raft groups")
 PASSED = Page("from-etcd.md", "Restart programs that may have seen lower ones")
 MOVED = Page("groups.md", "restarts when the key moves")
 TOKENS = Page("access.md", "Give each program a token, as below. Then deny the rest")
@@ -60,6 +61,8 @@ ACCEPTED = (
     ("history", GROUPS, '*"what": "moved"*', MOVED),
     ("timeline", "upgraded", "*", LEVEL),
     ("history", "upgraded", "*", LEVEL),
+    ("transaction-across-groups", "upgraded", '{ "keys": * | refused: *permission denied* | {"Results":*', ACROSS),
+    ("fenced-write-in-group", "upgraded", "refused: *not held under token 1: nothing was written | one", ACROSS),
     ("watch", GROUPS, "lost *coordctl: *", MOVED),
     ("etcd-watch", GROUPS, "lost *'canceled': True*", MOVED),
     ("*", "acl-denies", "right at first, then *", TOKENS),
