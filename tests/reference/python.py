@@ -51,7 +51,8 @@ def page() -> str:
 
 def _module(name: str) -> Iterator[str]:
     module = import_module(name)
-    classes = [key for key, value in vars(module).items() if inspect.isclass(value) and value.__module__ == name]
+    own = {key: value for key, value in vars(module).items() if inspect.isclass(value) and value.__module__ == name}
+    classes = [key for key, value in own.items() if value.__name__ == key]  # without former names
     names = [key for key in PUBLIC[name] or getattr(module, "__all__", classes) if key not in _INTERNAL]
     yield f"## {name}"
     if name == "coordd.errors":
