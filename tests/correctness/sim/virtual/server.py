@@ -449,8 +449,9 @@ class Server:
         counts["digests compared"] += observed.digests_compared
         counts["digests differed"] += observed.digests_differed
         counts["states lost"] += observed.states_lost
-        counts["long entries"] += observed.long_entries
-        counts["long queries"] += observed.long_queries
+        if self.around.options.budgets:  # otherwise they never occur, which a long series reports
+            counts["long entries"] += observed.long_entries
+            counts["long queries"] += observed.long_queries
         self.node.cancel_tasks()
         self.care.scrubbing.close()
         self.snapshots.close()
