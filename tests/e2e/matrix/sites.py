@@ -7,6 +7,7 @@ import shutil
 import signal
 import sys
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +75,12 @@ class Process:
         self.close()
         self.source = ""
         self.start()
+
+
+def _is_removed(directory: Path) -> bool:
+    """Try to remove a server's files. The processes of its Raft groups change them until they exit."""
+    shutil.rmtree(directory, ignore_errors=True)
+    return not directory.exists()
 
 
 class Site:
@@ -149,7 +156,7 @@ class Site:
         """All disks are lost. The servers find each other by the same file, and are another cluster."""
         for name, server in self.servers.items():
             server.close(signal.SIGKILL)
-            shutil.rmtree(self.directory / name)
+            wait_for(partial(_is_removed, self.directory / name), f"the files of {name} to be removed")
         self.start()
 
     def found_with_clock(self, ahead: str) -> None:
