@@ -73,6 +73,7 @@ class AsyncClient(AsyncRequests):
         )
         self._core = CoreWithGroups(core)
         self.agent = agent
+        self._datacenter = datacenter
         self._on_servers = on_servers
         self._known: Mapping[str, str] = {}
         self._context: Context | None = None

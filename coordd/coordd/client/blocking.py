@@ -102,6 +102,7 @@ class Client(AnyClient):
         )
         self._core = CoreWithGroups(core)
         self.agent = agent
+        self._datacenter = datacenter
         self._context = open_context()
         self._poller = Poller()
         self._links = AllLinks(self._core, self._context, generate(), self._poller.register, self._poller.unregister)

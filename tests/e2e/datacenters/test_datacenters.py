@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from coordd.client import Client, request_types
+from coordd.client.http_client import HttpClient
 from coordd.errors import DeniedError, LockTakenError, NoPathError, OutcomeUnknownError
 from coordd.messages.client import Info, InfoRequest, Read, ReadResult
 from coordd.messages.codec import wrap_for_forwarding as elsewhere_body
@@ -214,6 +215,24 @@ def test_a_client_of_the_other_datacenter_has_keys_and_locks_there(pair: tuple[C
         assert here.kv_get("a") is None
     assert coordctl(one, "kv", "get", "a", "--datacenter", "dc2").strip() == "2"
     assert "subscriptions" in coordctl(one, "--datacenter", "dc2", "watch", "kv", "a", "--", "true", code=1)
+
+
+def test_remote_lock_through_an_agent_needs_only_the_permissions_of_a_local_one(
+    pair: tuple[Cluster, Cluster], tmp_path: Path
+) -> None:
+    one, other = pair
+    root, app = ("--token-file", str(tmp_path / "root")), tmp_path / "app"
+    coordctl(other, "acl", "bootstrap", "--out", root[1])
+    rules = 'lock "nightly" { policy = "write" } session_prefix "" { policy = "write" }'
+    coordctl(other, *root, "acl", "policy", "write", "app", rules)
+    coordctl(other, *root, "acl", "token", "create", "--policy", "app", "--out", str(app))
+    options = {"datacenter": "dc2", "token": app.read_text().strip(), "timeout": PATIENCE}
+    with one.agent() as agent:
+        for client in (Client(agent=str(agent.socket), **options), HttpClient(agent.http, **options)):
+            with client:
+                soon(lambda client=client: client.kv_list() or b"", b"")
+                with client.lock("nightly", ttl=30, wait=PATIENCE) as lock:
+                    assert lock.token
 
 
 def test_a_waiting_read_ends_with_the_change_there(pair: tuple[Cluster, Cluster]) -> None:

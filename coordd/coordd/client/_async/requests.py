@@ -52,6 +52,7 @@ class AsyncRequests(ABC):
     directly."""
     agent_is_current = False
     """Whether the agent is known to support feature level 5."""
+    _datacenter = ""
 
     @abstractmethod
     async def ask(self, ask: ClientRequest[T]) -> T: ...
@@ -60,7 +61,8 @@ class AsyncRequests(ABC):
         """Return why the agent can't forward requests of feature level 5, or None if it can. An
         older agent forwards the commands for locks, but can't read the replies. The lock would be
         taken without the caller knowing."""
-        if not self.agent or self.agent_is_current:
+        # Only later agents forward to a datacenter, and its servers would get the request for the version.
+        if not self.agent or self._datacenter or self.agent_is_current:
             return None
         self.agent_is_current = await self._find_agent_current()
         return None if self.agent_is_current else request_types.outdated(self.agent)
