@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coordd.backups.recovery import force_new_cluster, inspect_server
@@ -20,6 +21,7 @@ from coordd.messages.query import KvGet
 from tests.e2e.cluster import PATIENCE, ask_once, wait_for
 from tests.e2e.datacenters.test_datacenters import processes
 from tests.e2e.groups.cluster import Chains, GroupCluster, removed
+from tests.support.ended import has_ended
 
 METRICS = "metrics/"
 
@@ -170,8 +172,10 @@ def test_group_is_rebootstrapped_like_its_root_cluster(tmp_path: Path) -> None:
             with cluster.group_client("metrics", only=server.name) as one:
                 wait_for(lambda one=one: has_everything(one), f"{server.name} to know the end of the move")  # type: ignore[misc]
         left, *lost = cluster.servers
+        children = [child.pid for server in cluster.servers for child in psutil.Process(server.pid).children()]
         for server in cluster.servers:
             server.kill()
+        wait_for(lambda: all(map(has_ended, children)), "the group's servers to release their files")
         for server in lost:
             shutil.rmtree(server.data)
         (of_group,) = (left.data / "groups").glob("metrics-*/server.toml")
