@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import chain, islice, takewhile
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -294,11 +294,13 @@ def time_of(moment: Moment, backup: Path) -> int:
 
 
 def _time_at(index: Index, meta: Meta, log: Path, steps: ClockSteps) -> int:
-    """Return the latest time of a write up to `index`, by the leader's clock. The state has only
+    """Return the time of the last write up to `index`, by the leader's clock. The state has only
     replicated time, which may be hours behind."""
-    entries = islice(read_entries(log) if exists(log) else (), index - meta.index)
-    times = (steps.corrected(entry.index, entry.time) for entry in entries if entry.time)
-    return max(chain([meta.time], times))
+    time = meta.time
+    for entry in islice(read_entries(log) if exists(log) else (), index - meta.index):
+        if entry.time:
+            time = steps.corrected(entry.index, entry.time)
+    return time
 
 
 def _clock_steps(moment: Moment, meta: Meta, state_time: int | None, log: Path) -> ClockSteps:

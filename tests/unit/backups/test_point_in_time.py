@@ -210,6 +210,15 @@ def test_a_damaged_log_gives_nothing(backup: Path, tmp_path: Path) -> None:
         value_at(Moment(index=6), backup, tmp_path)
 
 
+def test_index_after_a_backup_that_a_fast_clock_dated_has_its_own_time(machine: Machine, tmp_path: Path) -> None:
+    file = tmp_path / "a.snap"
+    archive = saved(machine, file, ahead=HOUR)
+    log = BackupLog(log_of(file), Start(1, 1, "c1"))
+    log.append([put(b"2", 10 * SECOND)], 0)
+    log.close()
+    assert state_at(Moment(index=2), file, archive, tmp_path, io.BytesIO()).meta.time == 10 * SECOND
+
+
 def test_index_before_the_damage_of_a_log_can_be_restored(backup: Path, tmp_path: Path) -> None:
     content = log_of(backup).read_bytes()
     log_of(backup).write_bytes(content[:-3] + b"bad" + content[-40:])
