@@ -44,10 +44,11 @@ BACKUP_DIRECTORY = "before-recovery"
 """Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
 _COPIED = ("identity.json", HIGH_WATER, JOURNAL, "raft.db*", "state-*")
 _TAIL_BYTES = 1 << 20
+_NEW_KEY = ", after `coordctl keygen generate --out KEY_FILE` and with the new public key in its config"
 
-Joining: TypeAlias = Literal["key", "secret", "group"]
-"""How an emptied server joins: with its configured key pair, with a pair that it generates because
-it has the shared secret, or automatically as the member of a Raft group."""
+Joining: TypeAlias = Literal["key", "new key", "secret", "group"]
+"""How an emptied server joins: with its old key pair, with a new pair from the operator, with a pair
+that it generates because it has the shared secret, or automatically as a member of a Raft group."""
 
 
 class Survivor(msgspec.Struct, frozen=True, order=True):
@@ -104,15 +105,22 @@ def inspect_server(config: Path) -> DirectoryContent:
     kind = GroupSettings if config.resolve().parents[1].name == DIRECTORY else ServerSettings
     settings = load(kind, config)
     directory = settings.data_dir
-    joining: Joining = "group" if kind is GroupSettings else "secret" if settings.has_secret else "key"
     if not is_directory(directory):
         raise NotFoundError(f"{directory} does not exist: nothing of this server is left")
     with as_owner(directory):
         lock = DirectoryLock(directory)
         try:
-            return _inspect(directory, settings.name, joining)
+            return _inspect(directory, settings.name, _joining(settings))
         finally:
             lock.undo()
+
+
+def _joining(settings: ServerSettings) -> Joining:
+    if isinstance(settings, GroupSettings):
+        return "group"
+    if settings.has_secret:
+        return "secret"
+    return "new key" if settings.key_file.is_relative_to(settings.data_dir) else "key"
 
 
 def _inspect(directory: Path, name: str, joining: Joining) -> DirectoryContent:
@@ -176,15 +184,21 @@ def plan(content: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
     ]
     steps.append((chosen.name, f"coordctl operator recover {arguments} --write"))
     steps.append((chosen.name, "start the server: it leads a cluster of its own, and answers"))
+    key = _NEW_KEY if content.joining == "new key" else ""
     for name in [*sorted(set(names) - {chosen.name}), *lost]:
         preparation = "" if name in lost else "stop the server, move its data directory away, and "
-        steps.append((name, f"{preparation}start the server with an empty data directory"))
-        if content.joining == "key":
-            steps.append((chosen.name, add_peer(members[name], replaces=False)))
-        elif content.joining == "secret":
-            otherwise = f"if autopilot admits {name} as a standby instead, raise MinQuorum to make it a voter"
-            steps.append((chosen.name, f"run the `add-peer` command from the log of {name}; {otherwise}"))
+        steps.append((name, f"{preparation}start the server with an empty data directory{key}"))
+        if adding := _adding_step(members[name], content.joining):
+            steps.append((chosen.name, adding))
     return Plan(chosen.name, lost, _may_be_lost(content, chosen), tuple(steps))
+
+
+def _adding_step(member: Member, joining: Joining) -> str:
+    """Return how the operator adds an emptied server, or "" if it joins automatically."""
+    from_log = f"run the `add-peer` command from the log of {member.name}"
+    as_standby = f"if autopilot admits {member.name} as a standby instead, raise MinQuorum to make it a voter"
+    steps = {"key": add_peer(member, replaces=False), "new key": from_log, "secret": f"{from_log}; {as_standby}"}
+    return steps.get(joining, "")
 
 
 def _may_be_lost(content: DirectoryContent, chosen: Survivor) -> tuple[str, ...]:

@@ -137,6 +137,14 @@ def test_plan_omits_old_keys_if_emptied_servers_generate_new_ones(disk: Disk) ->
     assert force_new_cluster(content).is_dir()
 
 
+def test_plan_omits_old_keys_that_were_lost_with_the_data_directories(disk: Disk) -> None:
+    disk.config.write_text(disk.config.read_text().replace('key_file = "key"', f'key_file = "{disk.data}/key"'))
+    content = disk.look()
+    steps = [step for _, step in plan(content, [content.end]).steps]
+    assert "keygen generate" in steps[4]
+    assert steps[5] == "run the `add-peer` command from the log of s2"
+
+
 def test_plan_for_a_raft_group_adds_no_servers(disk: Disk) -> None:
     content = msgspec.structs.replace(disk.look(), joining="group")
     assert [step for _, step in plan(content, [content.end]).steps if "add-peer" in step] == []
