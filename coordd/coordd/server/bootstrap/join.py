@@ -247,11 +247,12 @@ class JoinPort:
             return
         leader = next(server for server in answer.servers if server.leader)
         name, host = server_name(leader.id), leader.raft_address.rpartition(":")[0]
+        reporter_host, _, port = reported_by.rpartition(":")
         known = self._unlisted_leader
         if name == self._settings.name or any(name == listed for listed, _ in self._seeds):
             self._unlisted_leader = None
-        elif known is None or (known[0], known[1].rpartition(":")[0]) != (name, host):
-            self._unlisted_leader = name, f"{host}:{reported_by.rpartition(':')[2]}"
+        elif known is None or host == reporter_host or (known[0], known[1].rpartition(":")[0]) != (name, host):
+            self._unlisted_leader = name, f"{host}:{port}"
 
     def _warn_of_unreachable_leader(self, now: float) -> None:
         if self._unlisted_leader is None or now > self._leader_at + 2 * _RESEND_SECONDS:  # it may have failed
