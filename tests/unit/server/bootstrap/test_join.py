@@ -72,8 +72,9 @@ class Host:
             secret=secret,
             context=self.context,
         )
+        settings = SimpleNamespace(name=name, seeds=seeds, cluster_name="test")
         self.meeting = JoinPort(
-            support.ports(settings=SimpleNamespace(name=name, seeds=seeds), resolver=Resolver(), log=self.log),
+            support.ports(settings=settings, links=SimpleNamespace(cluster_id=""), resolver=Resolver(), log=self.log),
             cast(Any, doors),
             self.pair,
             self.talk,
