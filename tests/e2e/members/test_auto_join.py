@@ -127,18 +127,18 @@ def test_when_most_disks_are_lost_the_way_is_to_recover(tmp_path: Path) -> None:
 def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_path: Path, same_port: bool) -> None:
     """All servers have one file, which names only the first three."""
     with ServerCluster(tmp_path, 5) as cluster:
-        *founders, later, newest = cluster.servers
+        *initial, later, newest = cluster.servers
         port, other_port = own_ports(2)
-        hosts = {server.name: f"127.0.0.{number}" for number, server in enumerate([later, newest, *founders], start=1)}
+        hosts = {server.name: f"127.0.0.{number}" for number, server in enumerate([later, newest, *initial], start=1)}
         secret = tmp_path / "secret"
         secret.write_text(ClusterSecret.generate())
-        join = [f"{server.name}={hosts[server.name]}:{port}" for server in founders]
+        join = [f"{server.name}={hosts[server.name]}:{port}" for server in initial]
         shared = {"secret_file": secret, "expect": 3, "join": join} | cluster.settings
         for server in cluster.servers:
             server.configure("test", shared | {"join_listen_address": f"{hosts[server.name]}:{port}"})
         if not same_port:
             later.configure("test", shared | {"join_listen_address": f"127.0.0.1:{other_port}"})
-        cluster.servers[:] = founders
+        cluster.servers[:] = initial
         cluster.start()
         later.start()
         cluster.servers.append(later)
