@@ -1,9 +1,10 @@
 """What the gateway keeps of the answers of other datacenters: shared, with an age, bounded, and over a restart."""
 
 import asyncio
+import gc
 from collections.abc import AsyncGenerator
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 import pytest
@@ -28,7 +29,11 @@ def view(index: int, value: bytes = b"1") -> View:
 class There:
     """A line whose other end the test plays."""
 
+    instances: ClassVar[list["There"]] = []
+    """Keeps the tasks of a replaced cache from the garbage collector until their event loop cancels them."""
+
     def __init__(self) -> None:
+        self.instances.append(self)
         self.joined = g.Joined("dc2", "c2", (), "")
         self.up = True
         self.silence = 0.0
@@ -136,6 +141,7 @@ async def test_answers_serve_after_a_restart_until_there_is_news(tmp_path: Path)
         answers, there = StaleCache(path), There()
         answers._is_dirty = True
         answers.save()
+    gc.collect()
     there.cut(1)
     found = await read(answers, there)
     assert value(found) == b"1"
