@@ -7,6 +7,7 @@ from unittest.mock import ANY
 
 import pytest
 
+from coordd.messages import levels
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.client import AddServerRequest, TransferRequest
 from coordd.transport.security import ClusterSecret
@@ -140,6 +141,7 @@ def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_pa
             later.configure("test", shared | {"join_listen_address": f"127.0.0.1:{other_port}"})
         cluster.servers[:] = initial
         cluster.start()
+        wait_for(lambda: (cluster.info(initial[0]) or {}).get("feature_level") == levels.SUPPORTED, "the newest level")
         later.start()
         cluster.servers.append(later)
         cluster.operate(AddServerRequest(later.name, later.raft_address, later.client_address, later.keys.public))
