@@ -95,13 +95,15 @@ def free_ports(count: int, preferred: Iterable[int] = ()) -> list[int]:
 
 
 def hold_port(held: contextlib.ExitStack, ports: range = TEST_PORTS) -> int:
-    """Reserve a free TCP port. The UDP port of the same number stays bound in `held`, so that other
-    calls skip it. Raises: ProcessError."""
+    """Reserve a port that is free for TCP and UDP, until `held` is closed. Other calls skip it, in
+    every process that shares this network. Raises: ProcessError."""
     for port in random.sample(ports, len(ports)):
         with contextlib.suppress(OSError), contextlib.ExitStack() as attempt:
-            attempt.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
-            with socket.create_server(("127.0.0.1", port)):
-                held.push(attempt.pop_all())
+            # A name in the abstract namespace is exclusive, and leaves the port itself free.
+            attempt.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0coordd-port-{port}")
+            with socket.create_server(("127.0.0.1", port)), socket.socket(type=socket.SOCK_DGRAM) as datagrams:
+                datagrams.bind(("127.0.0.1", port))
+            held.push(attempt.pop_all())
             return port
     raise ProcessError(f"no port is free from {ports[0]} to {ports[-1]}")
 

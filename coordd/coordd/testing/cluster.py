@@ -124,16 +124,14 @@ class Cluster:
     def agent(self, name: str = "h1", settings: Mapping[str, Any] = MappingProxyType({})) -> Iterator[LocalAgent]:
         """Run an agent during a `with` block, for a node of this name. `settings` are added to its
         configuration file. Raises: ProcessError if it does not start."""
-        with contextlib.ExitStack() as held:  # until it starts: the agent itself answers DNS at the port's UDP side
+        with contextlib.ExitStack() as held:
             ports = hold_port(held, self._ports), hold_port(held, self._ports)
-        agent = LocalAgent(self.directory / f"agent-{name}", name, ports)
-        agent.configure(self.servers, settings)
-        agent.start()
-        try:
+            agent = LocalAgent(self.directory / f"agent-{name}", name, ports)
+            agent.configure(self.servers, settings)
+            agent.start()
+            held.callback(agent.stop)
             agent.wait_ready()
             yield agent
-        finally:
-            agent.stop()
 
     def heal(self) -> None:
         """Undo all injected faults, and wait until every server responds and one is leader."""

@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -13,8 +13,9 @@ from coordd.messages.client import ReadResult
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import ListLocalServices, RegisterService
 from coordd.messages.query import Registered
-from coordd.processes.children import TEST_PORTS, ProcessError, program, wait_for
+from coordd.processes.children import TEST_PORTS, ProcessError, hold_port, program, wait_for
 from coordd.testing import Cluster, Server
+from coordd.testing.programs import LocalAgent
 
 PROJECT = """
 import subprocess, sys
@@ -80,6 +81,21 @@ def test_groups_can_be_added() -> None:
 def test_a_small_range_of_ports_is_enough() -> None:
     with Cluster(ports=range(TEST_PORTS[-20], TEST_PORTS[-1])) as cluster, cluster.client(timeout=60) as client:
         client.kv_put("a", "1")
+
+
+def test_ports_of_a_starting_agent_stay_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a cluster in another process may take them before the agent binds them."""
+    start = LocalAgent.start
+
+    def start_after_others_try(agent: LocalAgent) -> None:
+        for port in (agent.dns_port, agent.http_port):
+            with ExitStack() as held, pytest.raises(ProcessError, match="no port is free"):
+                hold_port(held, range(port, port + 1))
+        start(agent)
+
+    monkeypatch.setattr(LocalAgent, "start", start_after_others_try)
+    with Cluster() as cluster, cluster.agent() as agent:
+        assert agent.running
 
 
 def test_leader_is_killed_paused_and_partitioned() -> None:
