@@ -182,10 +182,11 @@ async def test_concurrent_polls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(pages, "MAX_POLLS", 2)
     shared = Pages(cast(Any, Full()))
     polls = [asyncio.ensure_future(shared.next(Read(ListKvEvents(key), index=1, wait_ms=1), "t", 1)) for key in "abc"]
-    with pytest.raises(BusyError):
-        await asyncio.wait_for(polls.pop(), 30)
+    # Their timers are 2 ms apart, so on a busy machine any of them may be the last.
+    (refused,), admitted = await asyncio.wait(polls, timeout=30, return_when=asyncio.FIRST_COMPLETED)
+    assert isinstance(refused.exception(), BusyError)
     answer.set()
-    assert [page.changes.revision for page in await asyncio.gather(*polls)] == [6, 6]
+    assert [page.changes.revision for page in await asyncio.gather(*admitted)] == [6, 6]
 
 
 async def test_lagging_server_does_not_drop_part_of_a_revision() -> None:
