@@ -95,7 +95,7 @@ class Site:
         first_port = hold_ports(self._held)
         self.directory, self.first_port, self.name, self.token = directory, first_port, name, ""
         self.http, self.etcd = (f"http://127.0.0.1:{first_port + more}" for more in (21, 22))
-        self.dns = f"127.0.0.3:{first_port + 20}"  # at 127.0.0.1 the port is held, by UDP
+        self.dns = f"127.0.0.1:{first_port + 20}"
         raft, client = (f"127.0.0.1:{first_port + more}" for more in range(2))
         secret, pair = ClusterSecret.generate(), generate()
         for file, text in (("secret", secret), ("token", "")):
@@ -156,8 +156,12 @@ class Site:
         """All disks are lost. The servers find each other by the same file, and are another cluster."""
         for name, server in self.servers.items():
             server.close(signal.SIGKILL)
-            wait_for(partial(_is_removed, self.directory / name), f"the files of {name} to be removed")
+            self.lose(name)
         self.start()
+
+    def lose(self, name: str) -> None:
+        """Remove the files of a server that has ended."""
+        wait_for(partial(_is_removed, self.directory / name), f"the files of {name} to be removed")
 
     def found_with_clock(self, ahead: str) -> None:
         """As `force_new_cluster`, while the clocks were wrong. They are right from the next start on."""

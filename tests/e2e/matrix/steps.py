@@ -17,7 +17,6 @@ import itertools
 import json
 import re
 import shlex
-import shutil
 import signal
 import threading
 import time
@@ -71,7 +70,7 @@ class Steps:
             "anew-with-clock": site.found_with_clock,
             "move": site.move,
             "readdress": site.readdress,
-            "lose": lambda name: shutil.rmtree(site.directory / name),
+            "lose": site.lose,
             "fill": lambda name: fill(site.directory / name),
             "free": lambda name: (site.directory / name / BALLAST).unlink(),
             "rotate": self._rotate,
