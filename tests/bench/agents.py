@@ -12,9 +12,10 @@ import dns.query
 from coordd.client import request_types
 from coordd.client.blocking import Client
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
-from coordd.processes.children import Daemon, free_ports
+from coordd.processes.children import Daemon
 from coordd.testing.programs import LocalAgent
 from tests.e2e.cluster import ServerCluster
+from tests.support.ports import own_ports
 
 HOST = "127.0.0.1"
 
@@ -22,7 +23,7 @@ HOST = "127.0.0.1"
 @contextlib.contextmanager
 def agent(cluster: ServerCluster, directory: Path, name: str = "h0", **tables: Any) -> Iterator[tuple[Daemon, int]]:
     """Its process and its DNS port. `tables`: of its configuration."""
-    (port,) = free_ports(1)
+    (port,) = own_ports(1)
     started = LocalAgent(directory, name, (port, 0))
     dns = {"address": f"{HOST}:{port}", **tables.pop("dns", {})}
     started.configure(cluster.servers[:1], {"http": {"address": ""}, "dns": dns, **tables})

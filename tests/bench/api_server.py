@@ -12,8 +12,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from coordd.processes.children import free_ports
 from tests.compat.clients.kubernetes_cluster import installed
+from tests.support.ports import own_ports
 
 TOKEN = "admin"
 OPTIONS = (
@@ -109,7 +109,7 @@ LOADS: tuple[tuple[str, int, Callable[[Workload, Client], None]], ...] = (
 @contextmanager
 def api_server(storage: list[str], directory: Path, timeout: float = PATIENCE_S) -> Iterator[int]:
     """Run an API server with these options for its storage, and yield its port."""
-    (port,) = free_ports(1)
+    (port,) = own_ports(1)
     (directory / "tokens").write_text(f'{TOKEN},admin,1,"system:masters"\n')
     subprocess.run(["openssl", "genrsa", "-out", directory / "account.key", "2048"], check=True, capture_output=True)
     command = [installed() / "kube-apiserver", *storage, f"--secure-port={port}"]

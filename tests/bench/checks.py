@@ -19,7 +19,7 @@ from typing import Any
 
 import psutil
 
-from coordd.processes.children import free_ports
+from tests.support.ports import own_ports
 from tests.unit.agent.listening import answering
 
 START_S = 30
@@ -90,7 +90,7 @@ def main() -> None:
         with contextlib.suppress(KeyboardInterrupt):
             asyncio.run(serve(options.serve))
         return
-    http, dns, asked = free_ports(3)
+    http, dns, asked = own_ports(3)
     with (
         tempfile.TemporaryDirectory(prefix="coordd-bench-", dir="/tmp") as directory,
         running("tests.bench.checks", "--serve", str(asked)),

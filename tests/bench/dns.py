@@ -29,11 +29,11 @@ from pathlib import Path
 import psutil
 
 from coordd.messages.command import ServiceDefinition
-from coordd.processes.children import free_ports
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.main import loop_factory
 from coordd_agent.settings import DnsSettings
+from tests.support.ports import own_ports
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 
 SERVERS = ("coordd-agent", "unbound")
@@ -162,7 +162,7 @@ def compare(seconds: float, rounds: int, counts: list[int]) -> dict[tuple[str, i
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         running_on = {}
         for (services, server), port in zip(
-            itertools.product(counts, SERVERS), free_ports(2 * len(counts)), strict=True
+            itertools.product(counts, SERVERS), own_ports(2 * len(counts)), strict=True
         ):
             command = start_command(server, port, services, Path(name))
             running_on[services, server] = port, stack.enter_context(running(command, port))

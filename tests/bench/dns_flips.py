@@ -28,7 +28,7 @@ from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.command import CheckStatus, ServiceDefinition
 from coordd.messages.local import RegisterService, UpdateTtlCheck
 from coordd.messages.query import ServiceHealth
-from coordd.processes.children import free_ports, write_toml
+from coordd.processes.children import write_toml
 from coordd.settings.config import load
 from coordd.transport.clients import Connection, Poller, open_context
 from coordd.transport.security import generate
@@ -37,6 +37,7 @@ from coordd_agent.main import loop_factory
 from coordd_agent.settings import AgentSettings
 from tests.bench.agents import HOST, register
 from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
+from tests.support.ports import own_ports
 
 SECONDS_BETWEEN = 0.05
 
@@ -51,7 +52,7 @@ async def serve(directory: Path, numbers: range) -> None:
 @contextlib.contextmanager
 def agents(cluster: ServerCluster, directory: Path, count: int, processes: int) -> Iterator[list[int]]:
     """Their DNS ports."""
-    ports, first = free_ports(count), cluster.servers[0]
+    ports, first = own_ports(count), cluster.servers[0]
     for number, port in enumerate(ports):
         config = {
             "node": f"h{number}",

@@ -15,9 +15,9 @@ from typing import IO
 
 import grpc
 
-from coordd.processes.children import free_ports
 from tests.bench.grpc_calls import call_in_turns
 from tests.bench.load import KEYS, VALUE_BYTES
+from tests.support.ports import own_ports
 
 START_SECONDS = 30.0
 PUT, RANGE, STATUS = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status"
@@ -58,7 +58,7 @@ class EtcdServer:
 @contextlib.contextmanager
 def etcd_servers(program: Path | str = "etcd") -> Iterator[list[EtcdServer]]:
     """The leader first."""
-    ports = free_ports(6)
+    ports = own_ports(6)
     members = [(f"e{n}", f"http://127.0.0.1:{ports[n]}", f"127.0.0.1:{ports[n + 3]}") for n in range(3)]
     cluster = ",".join(f"{name}={peer}" for name, peer, _ in members)
     servers: list[EtcdServer] = []

@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from coordd.client import Client
-from coordd.processes.children import free_ports
+from tests.support.ports import own_ports
 
 MIB = 1024 * 1024
 BATCH = 200
@@ -31,7 +31,7 @@ SETTLED_SECONDS = 2.0
 @contextlib.contextmanager
 def running() -> Iterator[tuple[dict[str, Any], psutil.Process]]:
     """`coordctl dev` on free ports: where its parts are, and the agent's process."""
-    dns, http = free_ports(2)
+    dns, http = own_ports(2)
     command = [sys.executable, "-m", "coordd_cli.main", "dev", "--output", "json"]
     command += ["--http-port", str(http), "--dns-port", str(dns)]
     dev = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)

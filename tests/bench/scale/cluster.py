@@ -20,11 +20,12 @@ from coordd.errors import CoorddError
 from coordd.messages.client import InfoRequest
 from coordd.messages.command import AclBootstrap, Command
 from coordd.messages.levels import SUPPORTED
-from coordd.processes.children import Daemon, clean_environment, free_ports, wait_for
+from coordd.processes.children import Daemon, clean_environment, wait_for
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from tests.bench.scale.clock import SharedClock
 from tests.bench.scale.server import Counter, open_counters
 from tests.bench.shared import cpu_seconds
+from tests.support.ports import own_ports
 
 TIMEOUT = 120.0
 ROOT = Path(__file__).parents[3]
@@ -78,7 +79,7 @@ class Cluster(contextlib.ExitStack):
             self.clock = SharedClock(self._directory / "clock", self.slowdown)
             self._runner = self.enter_context(asyncio.Runner())
             names = [f"s{number}" for number in range(self._count)]
-            self.servers = [LocalServer(self._directory / name, name, tuple(free_ports(2))) for name in names]
+            self.servers = [LocalServer(self._directory / name, name, tuple(own_ports(2))) for name in names]
             self._counters = [open_counters(server.directory / "counters") for server in self.servers]
             entries = [server.entry for server in self.servers]
             for server in self.servers:
@@ -149,7 +150,7 @@ class Cluster(contextlib.ExitStack):
 
     def start_agent(self, **settings: Any) -> LocalAgent:
         """Start a real agent, whose CPU time is measured too."""
-        agent = self._agent = LocalAgent(self._directory / "agent", "real", tuple(free_ports(2)))
+        agent = self._agent = LocalAgent(self._directory / "agent", "real", tuple(own_ports(2)))
         agent.configure(self.servers, settings)
         agent.start()
         self.callback(agent.kill)

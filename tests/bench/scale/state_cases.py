@@ -14,12 +14,12 @@ import grpc
 
 from coordd.messages import acl, keyspace
 from coordd.messages.command import AclPutPolicy, Command
-from coordd.processes.children import free_ports
 from coordd_agent.etcd.connection import wire
 from tests.bench.scale import hosts
 from tests.bench.scale.cluster import TIMEOUT, Cluster
 from tests.bench.scale.fleet import Fleet
 from tests.bench.scale.report import Row, Sizes, ms, size
+from tests.support.ports import own_ports
 
 _REPEATS = 20
 _VALUE_BYTES = 100
@@ -86,7 +86,7 @@ def policies(sizes: Sizes) -> Iterator[Row]:
 def progress(sizes: Sizes) -> Iterator[Row]:
     """An etcd progress request after many changes of keys that no watch covers."""
     with Cluster() as cluster:
-        address = f"127.0.0.1:{free_ports(1)[0]}"
+        address = f"127.0.0.1:{own_ports(1)[0]}"
         cluster.write([keyspace.SetHistory()])
         cluster.start_agent(etcd={"address": address})
         channel = cluster.enter_context(grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]))

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import psutil
 
-from coordd.processes.children import free_ports
 from tests.bench.etcd import etcd_servers, leader_first
 from tests.bench.speed.measure import Roles
 from tests.compat.clients.packages import debian_program
 from tests.compat.differential.programs import consul
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster
+from tests.support.ports import own_ports
 
 
 class Deployment(NamedTuple):
@@ -40,7 +40,7 @@ def coordd_servers(count: int = 3) -> Iterator[ServerCluster]:
 def coordd_agent(servers: int, *, etcd_api: bool) -> Iterator[Deployment]:
     with coordd_servers(servers) as cluster:
         agent = AgentProcess(cluster, "a")
-        address = f"127.0.0.1:{free_ports(1)[0]}"
+        address = f"127.0.0.1:{own_ports(1)[0]}"
         if etcd_api:
             with (agent.directory / "agent.toml").open("a") as config:
                 config.write(f'[etcd]\naddress = "{address}"\nprogress_s = 5\n')

@@ -20,11 +20,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from coordd.processes.children import free_ports
 from tests.bench.api_server import MAPS, TOKEN, Client, api_server
 from tests.compat.clients.kubernetes_cluster import COMPLAINTS, installed, run_isolated
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.support.ports import own_ports
 
 __all__ = ["run"]
 
@@ -90,7 +90,7 @@ def _inside(seconds: float) -> None:
         cluster.bootstrap()
         directory, addresses = Path(name), []
         for agent in (AgentProcess(cluster, "a"), AgentProcess(cluster, "b")):
-            addresses.append(f"127.0.0.1:{free_ports(1)[0]}")
+            addresses.append(f"127.0.0.1:{own_ports(1)[0]}")
             with (agent.directory / "agent.toml").open("a") as settings:
                 settings.write(f'[etcd]\naddress = "{addresses[-1]}"\nprogress_s = 5\n')
             agent.start()

@@ -13,20 +13,18 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from coordd.processes.children import Daemon, daemon_command, free_ports, program, write_toml
+from coordd.processes.children import Daemon, daemon_command, program, write_toml
 from tests.compat.clients.packages import debian_program
 from tests.compat.clients.team import MANAGEMENT, PATIENCE_S, TEAM, Told, answers_as_before, ask_before, copy_for_consul
+from tests.support.ports import own_ports
 
 __all__ = ["run"]
-
-PORTS = range(26_100, 26_107)
-"""Where they are free."""
 
 
 def run() -> bool:
     with tempfile.TemporaryDirectory(prefix="move-", dir="/tmp") as name, ExitStack() as ended:
         directory = Path(name)
-        http, dns, *others = free_ports(7, PORTS)
+        http, dns, *others = own_ports(7)
         ports = dict(zip(("http", "dns", "server", "serf_lan", "serf_wan"), (http, dns, *others), strict=False))
         (directory / "ports.json").write_text(json.dumps({"ports": ports | {"grpc": -1}}))
         places = [*(str(TEAM / one) for one in ("consul.d", "services")), str(directory / "ports.json")]
