@@ -29,6 +29,13 @@ class Pair:
 
     def first_difference(self, steps: list[Step], known: set[str]) -> tuple[int, list[Difference]]:
         """The step after which they differ first, in another way than those known, and how; without one, how many there are."""
+        place, found = self._run(steps, known)
+        # Both programs still update their own node for a moment after they are ready, which shifts indexes.
+        if found and any(side.own_node_changed() for side in self._sides):
+            return self._run(steps, known)
+        return place, found
+
+    def _run(self, steps: list[Step], known: set[str]) -> tuple[int, list[Difference]]:
         for side in self._sides:
             side.empty()
         for place, step in enumerate(steps):

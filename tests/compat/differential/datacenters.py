@@ -54,6 +54,9 @@ class Joined(Side):
         super().empty()
         self._there.empty()
 
+    def own_node_changed(self) -> bool:
+        return super().own_node_changed() or self._there.own_node_changed()
+
 
 def steps(chance: random.Random, count: int) -> list[Step]:
     made = chance.choice(AREAS).steps(chance, count)

@@ -67,10 +67,8 @@ class Side:
         self._own: dict[str, str] = {}
         config = self._managed("GET", "agent/self")["Config"]
         self._own = {config["NodeName"]: "<node>", config["NodeID"]: "<node id>"}
-        self._first_index = (
-            max(_indexes_in([self._managed("GET", "catalog/nodes"), self._managed("GET", "health/state/any")])) + 1
-        )
-        """How the server's own node came into the catalog is no matter."""
+        self._first_index = self._own_index() + 1
+        """Lower indexes are not compared: they only show how the server's own node was registered."""
         self._with_acl = self._send(Step("GET", "acl/token/self", headers=_ALL_PERMISSIONS))[0] == _OK
         if self._with_acl:
             self._own[self._managed("GET", "acl/token/self")["AccessorID"]] = "<management>"
@@ -105,9 +103,19 @@ class Side:
         """Remove what earlier steps have left, and forget what the answers had."""
         self._kept = {"run": str(uuid.uuid4())}
         self._ids, self._indexes, self._index = {}, {}, 0
+        self._first_index = self._own_index() + 1
         remove_all(self._managed, next(iter(self._own)))
         if self._with_acl:
             self._empty_acl()
+
+    def own_node_changed(self) -> bool:
+        """Return whether the server's own node has changed since `empty`."""
+        return self._own_index() >= self._first_index
+
+    def _own_index(self) -> int:
+        node = self._managed("GET", "catalog/node/{node}")["Node"]
+        checks = [check for check in self._managed("GET", "health/node/{node}") if check["CheckID"] == "serfHealth"]
+        return max(_indexes_in([node, checks]))
 
     def _empty_acl(self) -> None:
         for many, one in _OF_ACL.items():
