@@ -188,6 +188,7 @@ class Daemon:
         """Start a program. If `guarded` is true, the kernel kills it when this process exits."""
         prefix = [sys.executable, "-I", "-S", str(GUARD), "become", str(os.getpid())] if guarded else []
         with log.open("ab") as file:
+            log_start = file.tell()  # the child shares this offset, and moves it
             process = subprocess.Popen(
                 [*prefix, *command],
                 stdin=subprocess.DEVNULL,
@@ -197,7 +198,7 @@ class Daemon:
                 # Ctrl-C must only reach the parent, which stops its children in order.
                 start_new_session=True,
             )
-            return cls(name, process, log, file.tell())
+        return cls(name, process, log, log_start)
 
     def lines(self) -> list[str]:
         """Return the complete lines that this run has logged."""

@@ -79,6 +79,17 @@ def test_one_that_ends_early_is_reported_in_one_sentence(tmp_path: Path, script:
     assert str(raised.value) == error
 
 
+def test_lines_logged_before_start_returns_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class SlowParent(subprocess.Popen):
+        def __init__(self, *arguments, **options) -> None:
+            super().__init__(*arguments, **options)
+            self.wait(60)
+
+    monkeypatch.setattr(subprocess, "Popen", SlowParent)
+    for line in ("first run", "second run"):
+        assert Daemon.start("d", python(f"print({line!r})"), tmp_path / "d.log", os.environ).lines() == [line]
+
+
 def test_one_that_will_not_end_is_killed(tmp_path: Path) -> None:
     deaf = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {READY}"
     daemon = Daemon.start("d", python(deaf), tmp_path / "d.log", os.environ)
