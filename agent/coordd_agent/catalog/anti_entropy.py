@@ -51,6 +51,7 @@ from coordd_agent.catalog.diff import (
     item_of,
     misleading_service,
     split_command,
+    with_node_check,
 )
 from coordd_agent.cluster.client import ClusterClient, send_with_downgrade
 from coordd_agent.services.registry import Registry, maintenance_check
@@ -338,7 +339,7 @@ class AntiEntropy:
         if self._node_item in self._refusals.errors:
             return
         try:
-            done = await self._write(command)
+            done = await self._write(command if self._is_claimed else with_node_check(command, copy))
         except _REFUSALS as error:
             if not (isinstance(error, DeniedError) and await self._write_with_service_token(command, copy)):
                 await self._send_parts(command, copy, error)

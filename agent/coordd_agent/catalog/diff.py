@@ -23,7 +23,7 @@ from coordd.messages.command import (
     ServiceDefinition,
 )
 from coordd.messages.query import CatalogEntry
-from coordd.services.check_kinds import CONFLICT_CHECK, RESERVED_CHECKS
+from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, RESERVED_CHECKS
 from coordd_agent.catalog.batches import Batch, atomic_groups, by_owner, pack, single_items
 from coordd_agent.services.registry import Registry
 
@@ -32,6 +32,8 @@ MIN_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
 _PERSISTENT_FACTOR = 4
 """A rejection is persistent once its backoff reaches this multiple of the minimum, which takes
 seven seconds."""
+_ALIVE = CheckDefinition(NODE_CHECK, "Serf Health Status", "passing", output="Agent alive and reachable")
+"""The node check as the leader writes it."""
 
 
 class LocalNode(msgspec.Struct, frozen=True):
@@ -54,6 +56,8 @@ class CatalogCopy(msgspec.Struct):
     """By the check's id; see `CheckDetails`."""
     later_fields: dict[str, dict[str, FieldValue]] = {}
     """By the service's id."""
+    had_node_check: bool = False
+    """Whether the node had `serfHealth` when it was read. `checks` leaves that check out."""
 
 
 SyncCommand: TypeAlias = Register | Deregister
@@ -71,6 +75,7 @@ def catalog_copy(entry: CatalogEntry | None) -> CatalogCopy:
         {info.check.id: info.check for info in entry.checks if info.check.id not in RESERVED_CHECKS},
         {info.check.id: info.definition for info in entry.checks if info.definition},
         {info.service.id: info.later for info in entry.services},
+        any(info.check.id == NODE_CHECK for info in entry.checks),
     )
 
 
@@ -142,6 +147,14 @@ def claim(node: LocalNode, known: LocalNode | None) -> Register:
     if known is None:
         return Register(node.name, node.address, node.node_id)
     return _register(node, skip_node_update=known == node)
+
+
+def with_node_check(command: SyncCommand, catalog: CatalogCopy) -> SyncCommand:
+    """Add a passing `serfHealth` to the command that claims a node which lacks that check. The
+    leader times only nodes that have it, and the agent may die before its first heartbeat."""
+    if catalog.had_node_check or not isinstance(command, Register):
+        return command
+    return msgspec.structs.replace(command, checks=(*command.checks, _ALIVE))
 
 
 def item_of(command: SyncCommand) -> Item:

@@ -27,7 +27,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.local import CheckSpec
 from coordd.messages.query import NodeCatalog, NodeInfo
-from coordd.services.check_kinds import CONFLICT_CHECK, REFUSED_CHECK
+from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import (
     MAX_BACKOFF_S,
@@ -480,7 +480,7 @@ async def test_at_its_end_the_host_is_in_maintenance_until_the_next_run() -> Non
     cluster, registry = FakeCluster(), registered(WEB)
     for _ in range(2):
         async with syncing(cluster, registry) as syncer:
-            await eventually(lambda: set(cluster.checks) == {"service:web"})
+            await eventually(lambda: set(cluster.checks) == {NODE_CHECK, "service:web"})
             await syncer.shut_down()
         assert cluster.checks["_node_maintenance"].status == "critical"
 
@@ -510,7 +510,9 @@ class _OwnersCluster(FakeCluster):
     def __init__(self) -> None:
         super().__init__()
         self.fault = lambda thing: (
-            DeniedError("no") if isinstance(thing, Register) and (thing.services or thing.checks) else None
+            DeniedError("no")
+            if isinstance(thing, Register) and (thing.services or any(check.service_id for check in thing.checks))
+            else None
         )
 
     async def ask(self, ask: ClientRequest[Any]) -> Any:

@@ -5,11 +5,14 @@ import hashlib
 import http.client
 import json
 import shutil
+import signal
 import subprocess
 import sys
 import time
 from hashlib import sha256
 from pathlib import Path
+
+import pytest
 
 from coordd.access.builtin import JOIN
 from coordd.access.host_proofs import mark_of, proofs_of_host
@@ -61,10 +64,21 @@ def test_a_join_token_sets_up_one_agent(tmp_path: Path, server: Server) -> None:
     assert kept.read_text().strip() not in json.dumps(first.lines())
 
 
-def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(tmp_path: Path, server: Server) -> None:
-    join = tmp_path / "join"
+NO_HEARTBEATS = (
+    "from coordd_agent.catalog.heartbeats import Heartbeats; Heartbeats.run = lambda self: self._wanted.wait()"
+)
+
+
+@pytest.mark.parametrize("first", ["", NO_HEARTBEATS], ids=["as usual", "killed before its first heartbeat"])
+def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(
+    tmp_path: Path, server: Server, first: str
+) -> None:
+    join, settings = tmp_path / "join", server.directory / "server.toml"
     agent = an_agent(tmp_path, "h1", server, f'join_token_file = "{join}"')
-    with server.running():
+    agent.first = first
+    timeout = settings.read_text() + "[clients]\nheartbeat_interval_ms = 100\nheartbeat_timeout_ms = "
+    settings.write_text(f"{timeout}600000")
+    with server.running() as process:
         root = bootstrap(server)
         seeds = [(f"{HOST}:{server.client_port}", server.public_key)]
         with Client(seeds, token=root, timeout=60) as client:
@@ -75,8 +89,11 @@ def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(tmp_pat
                 wait_for(lambda: "h1" in nodes(client))
                 wait_for(lambda: agent.metrics()["unsynced"] == 0)
             shutil.rmtree(tmp_path / "h1" / "data")
+            agent.first = ""
             with agent.running():
                 wait_for(lambda: "just ended" in str(agent.metrics()["problem"]))
+                settings.write_text(f"{timeout}1000")
+                process.send_signal(signal.SIGHUP)
                 wait_for(lambda: (agent.metrics()["token"], agent.metrics()["unsynced"]) == ("valid", 0))
                 assert agent.metrics()["problem"] == ""
 

@@ -219,7 +219,7 @@ def test_replacing_checks_never_shows_the_instance_as_passing(level: int, writes
         put(host, dead("c"))
         assert history == [{"shop": "critical"}] * writes
         assert host.anti_entropy.unsynced == 0
-        assert [info.check.id for info in host.cluster.entry().checks] == ["c"]
+        assert [info.check.id for info in host.cluster.entry().checks] == ["c", "serfHealth"]
 
 
 @pytest.mark.parametrize(("services", "checks"), [(30, 2), (3, 64)])
