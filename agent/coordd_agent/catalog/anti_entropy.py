@@ -226,8 +226,8 @@ class AntiEntropy:
         if left or hidden or not self._is_claimed or not self._cluster.connected:
             return
         check = maintenance_check("", "coordd-agent was stopped")
-        node = self.node
-        command = Register(node.name, node.address, node.node_id, checks=(check,), skip_node_update=True)
+        # Without an address, the command can't recreate a node that has just been deregistered.
+        command = Register(self.node.name, "", self.node.node_id, checks=(check,), skip_node_update=True)
         try:
             async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
                 await self._write(command)
@@ -338,8 +338,9 @@ class AntiEntropy:
         CoorddError if no server responded."""
         if self._node_item in self._refusals.errors:
             return
+        claims_node = not self._is_claimed or copy.node is None
         try:
-            done = await self._write(command if self._is_claimed else with_node_check(command, copy))
+            done = await self._write(with_node_check(command, copy) if claims_node else command)
         except _REFUSALS as error:
             if not (isinstance(error, DeniedError) and await self._write_with_service_token(command, copy)):
                 await self._send_parts(command, copy, error)

@@ -21,7 +21,7 @@ MAX_DURATION_MS = 366 * 24 * 3600 * 1000
 MAX_RESULTS = 1_000
 """Upper limit on the consecutive results that a status change may require."""
 NODE_CHECK = "serfHealth"
-"""The check in which the leader records whether a node's agent is alive."""
+"""The check in which the leader records whether a node's agent is alive. The agent creates it."""
 RESERVED_CHECKS = frozenset({NODE_CHECK})
 CONFLICT_CHECK = "agentConflict"
 """Marks a node that two agents claim. It always passes, so that no service disappears."""

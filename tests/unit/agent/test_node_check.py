@@ -1,6 +1,8 @@
 """A node has `serfHealth` from the agent's first write. The leader times only nodes with that check, so without it the node
 of an agent that dies before its first heartbeat would never fail."""
 
+from collections.abc import Callable
+
 import pytest
 
 from coordd.messages import levels
@@ -8,6 +10,7 @@ from coordd.messages.command import Deregister, NodeStatus, Register, SetNodeSta
 from coordd.messages.query import CheckInfo
 from coordd.server.leader.expiry import HeartbeatTimers
 from coordd.services.check_kinds import NODE_CHECK
+from coordd_agent.catalog.anti_entropy import AntiEntropy
 from tests.unit.agent.services.simulated_host import NODE, Cluster
 from tests.unit.agent.test_sync import WEB, registered, syncing
 
@@ -56,11 +59,23 @@ async def test_claim_does_not_revive_a_failed_node() -> None:
     assert node_check(cluster).check.status == "critical"
 
 
-async def test_node_that_was_deregistered_returns_with_its_check() -> None:
+@pytest.mark.parametrize("noticed_by", [AntiEntropy.node_unknown, AntiEntropy.request_full_sync])
+async def test_deregistered_node_returns_with_its_check(noticed_by: Callable[[AntiEntropy], None]) -> None:
     cluster = Cluster(levels.SUPPORTED)
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
         cluster.world.done(Deregister(NODE.name))
-        anti_entropy.node_unknown()
+        noticed_by(anti_entropy)
         await anti_entropy.push(60)
     assert node_check(cluster).check.status == "passing"
+
+
+async def test_shutdown_does_not_recreate_a_deregistered_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(levels.SUPPORTED)
+    async with syncing(cluster, registered(WEB)) as anti_entropy:
+        await anti_entropy.push(60)
+        cluster.world.done(Deregister(NODE.name))
+        monkeypatch.setattr(cluster.world, "done", cluster.world.failed)
+        await anti_entropy.shut_down()
+    assert len(cluster.commands) == 3
+    assert cluster.entry() is None

@@ -9,7 +9,8 @@ from coordd.state.schema import CheckRow, CheckTimeRow, ServiceRow
 from coordd.state.topics import fold
 
 SERF_HEALTH = "serfHealth"
-"""The node check that reports whether its agent is alive. The leader sets it."""
+"""The node check that reports whether its agent is alive. The agent creates it with the node, and
+the leader changes it."""
 
 
 def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:
