@@ -127,7 +127,8 @@ def test_when_most_disks_are_lost_the_way_is_to_recover(tmp_path: Path) -> None:
 @pytest.mark.parametrize("same_port", [True, False])
 def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_path: Path, same_port: bool) -> None:
     """All servers have one file, which names only the first three."""
-    with ServerCluster(tmp_path, 5) as cluster:
+    # A listed server that wins an election on a busy machine would admit the fifth.
+    with ServerCluster(tmp_path, 5, "[raft]\nelection_ms = 3000") as cluster:
         *initial, later, newest = cluster.servers
         port, other_port = own_ports(2)
         hosts = {server.name: f"127.0.0.{number}" for number, server in enumerate([later, newest, *initial], start=1)}
