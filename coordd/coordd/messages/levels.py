@@ -27,7 +27,7 @@ from coordd.messages.command import Command
 from coordd.messages.versioned_fields import fields_level
 
 FIRST = 1
-SUPPORTED = 12
+SUPPORTED = 13
 """The highest level that this version knows. Read it as `levels.SUPPORTED`: tests raise it."""
 NAMES = 7
 """From this level on, addresses in the cluster's configuration may have host names."""
