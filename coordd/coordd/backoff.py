@@ -1,6 +1,10 @@
-"""Exponential backoff with jitter, and deadline budgets."""
+"""Exponential backoff with jitter, the retry policy of blocking queries, and deadline budgets."""
 
 import random
+
+from coordd.errors import CoorddError
+
+MIN_RETRY_S, MAX_RETRY_S = 0.1, 1.0
 
 
 def doubled(seconds: float, maximum: float, times: int = 1) -> float:
@@ -34,6 +38,41 @@ class Backoff:
 
     def reset(self) -> None:
         self.seconds = self._minimum
+
+
+class RetryPolicy:
+    """Decides whether and when a loop repeats an idempotent request that has failed.
+
+        retry = RetryPolicy()
+        while True:
+            try:
+                return await read()
+            except CoorddError as error:
+                await asyncio.sleep(retry.delay_after(error))
+
+    `also` lists permanent errors that this loop outlasts on purpose, such as NoPathError.
+    """
+
+    def __init__(self, *also: type[CoorddError]) -> None:
+        self._also = also
+        self._backoff = Backoff(MIN_RETRY_S, MAX_RETRY_S)
+
+    def retries(self, error: CoorddError) -> bool:
+        return error.retryable or isinstance(error, self._also)
+
+    def delay_after(self, error: CoorddError) -> float:
+        """Return the seconds until the next attempt.
+
+        Raises:
+            CoorddError: `error` itself, if it is permanent.
+        """
+        if not self.retries(error):
+            raise error
+        return self._backoff.next_with_jitter()
+
+    def reset(self) -> None:
+        """Start the next backoff at its minimum, after a request has succeeded."""
+        self._backoff.reset()
 
 
 def time_to_work(left: float, share: float = 0.1, maximum: float = 1.0) -> float:

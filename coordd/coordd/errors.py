@@ -7,6 +7,12 @@ from typing import ClassVar
 class CoorddError(Exception):
     """Base class of all errors that coordd raises on purpose."""
 
+    retryable: ClassVar[bool] = False
+    """Whether the error is transient, so that the same request may succeed later. A retry loop
+    passes every other error on to its caller."""
+    may_have_taken_effect: ClassVar[bool] = False
+    """Whether the failed request may have changed the state. Then repeat it only if it is idempotent."""
+
 
 class ConfigError(CoorddError):
     """A setting is invalid. The message names the file, the key and the allowed values. Daemons
@@ -37,6 +43,12 @@ class TransportError(CoorddError):
     """A message can't be read, or a socket can't be used."""
 
 
+class AgentUnreachableError(TransportError):
+    """An `HttpClient` can't connect to its agent, or something else answers at that address."""
+
+    retryable = True
+
+
 class RequestError(CoorddError):
     """A request has failed. `code` is sent over the network, and its meaning never changes."""
 
@@ -53,18 +65,21 @@ class NotLeaderError(RequestError):
     """This server is not the leader. The request had no effect."""
 
     code = "not-leader"
+    retryable = True
 
 
 class NoLeaderError(RequestError):
     """The cluster has no leader at the moment. The request had no effect."""
 
     code = "no-leader"
+    retryable = True
 
 
 class BusyError(RequestError):
     """A limit was reached. The request had no effect. Retry with backoff."""
 
     code = "busy"
+    retryable = True
 
 
 class DeniedError(RequestError):
@@ -96,6 +111,7 @@ class TimedOutError(RequestError):
     """The request timed out. It had no effect."""
 
     code = "timed-out"
+    retryable = True
 
 
 class NoAnswerError(TimedOutError):
@@ -114,6 +130,8 @@ class OutcomeUnknownError(RequestError):
     """The request may or may not have taken effect. Read the state before you try again."""
 
     code = "outcome-unknown"
+    retryable = True
+    may_have_taken_effect = True
 
 
 class UnknownClientError(RequestError):
@@ -121,6 +139,7 @@ class UnknownClientError(RequestError):
     not have taken effect."""
 
     code = "unknown-client"
+    may_have_taken_effect = True
 
 
 class CompactedError(RequestError):
@@ -165,6 +184,7 @@ class InternalError(RequestError):
     before you write again."""
 
     code = "internal"
+    may_have_taken_effect = True
 
 
 _BY_CODE: dict[str, type[RequestError]] = {cls.code: cls for cls in RequestError.__subclasses__()} | {

@@ -13,6 +13,7 @@ from typing import TypeAlias, TypeVar
 
 import msgspec
 
+from coordd.backoff import RetryPolicy
 from coordd.client import ClientRequest, request_types
 from coordd.errors import CoorddError, NoPathError, TimedOutError
 from coordd.messages import codec
@@ -52,7 +53,6 @@ NAMES_S = 15.0
 _NAMES_LIMIT_S = 1.0
 """Servers of an earlier version do not answer such a request."""
 _SERVERS_LIMIT_S = 5.0
-RETRY_S = 1.0
 WAIT_S = 30.0
 """Timeout of a subscription's blocking query. Each response shows that the WAN link is up."""
 
@@ -132,18 +132,19 @@ def follow(cluster: ClusterClient, query: AnyQuery, token: str | None) -> AsyncG
 async def _lasting(there: Remote, query: Query, token: str | None) -> AsyncGenerator[View]:
     """Subscribe to a remote datacenter, retrying while the WAN link is down. The last result stays
     valid; if there is none, yield `NO_PATH`."""
-    is_known = False
+    is_known, retry = False, RetryPolicy(NoPathError)
     while True:
         try:
             async with contextlib.aclosing(there.subscribe(query, token=token)) as views:
                 async for view in views:
                     is_known = True
+                    retry.reset()
                     yield view
-        except NoPathError:
+        except NoPathError as error:
             if not is_known:
                 yield View(0, 1, 0, NO_PATH)  # type: ignore[arg-type]  # the cache takes any value
                 is_known = True
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(retry.delay_after(error))
 
 
 async def joined(cluster: ClusterClient) -> tuple[str, ...]:

@@ -20,16 +20,15 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 import msgspec
 import typer
 
+from coordd.backoff import RetryPolicy
 from coordd.errors import (
-    BusyError,
     ConfigError,
     ConflictError,
     DeniedError,
     InvalidError,
     NoPathError,
     NotFoundError,
-    OutcomeUnknownError,
-    TimedOutError,
+    RequestError,
 )
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens
 from coordd.messages.client import Servers, ServersRequest
@@ -58,7 +57,6 @@ app = noun("Join remote datacenters, and show the state of their WAN links.")
 
 _LINK_TIMEOUT_SECONDS = 30.0
 """How long `join` waits for the WAN link."""
-_PAUSE_SECONDS = 0.3
 _LARGEST_FILE = 64 * 1024
 
 ServiceNames: TypeAlias = Annotated[
@@ -263,16 +261,18 @@ def _request_remote(call: Call, name: str, asked: "ClientRequest[T]") -> T:
 
     remote = replace(request_types.forward_to_datacenter(name, asked), token="")
     deadline = time.monotonic() + _LINK_TIMEOUT_SECONDS
+    retry = RetryPolicy(NoPathError)
     while True:
         try:
             return call.link.client.ask(remote)
-        except (BusyError, NoPathError, OutcomeUnknownError, TimedOutError) as error:
+        except RequestError as error:
+            delay = retry.delay_after(error)
             if time.monotonic() > deadline:
                 raise NoPathError(
                     f"{name} is registered here, but the local servers can't reach it, so the join is incomplete: "
                     f"see `coordctl datacenter list`, then repeat this command ({error.text})"
                 ) from error
-            time.sleep(_PAUSE_SECONDS)
+            time.sleep(delay)
 
 
 def _hashed(secret: str) -> bytes:

@@ -103,7 +103,6 @@ _MIN_SUBSCRIBE_BACKOFF = 0.25
 _MAX_SUBSCRIBE_BACKOFF = 4.0
 _REFUSALS_BEFORE_WARNING = 8
 """Refusals in a row after which a subscription is reported in the log. An election causes fewer."""
-_RETRY_CODES = ("not-leader", "no-leader", "busy", "timed-out", "outcome-unknown")
 
 Result = ReplyBody | RequestError
 
@@ -478,7 +477,7 @@ class ClientCore:
                 self._number(now)  # an earlier attempt succeeded, but its answer was lost: register again
             case Written(result=Failure(code=code, text=text)):
                 self._fail_waiting(request_error(code, text), now)
-            case RequestError(code=code) if code not in _RETRY_CODES:
+            case RequestError(retryable=False):
                 self._fail_waiting(result, now)
             case _:
                 if isinstance(result, BusyError):
@@ -680,7 +679,7 @@ class ClientCore:
                     self._views.append((subscription, view))
                 else:
                     self.taken(subscription, now)
-            case Error(code=code, text=text) if code in _RETRY_CODES:
+            case Error(code=code, text=text) if request_error(code, text).retryable:
                 self.servers.suspect(subscription.server, now)
                 if code == "no-leader" and not subscription.raw:  # the view may stem from a damaged state
                     subscription.checkpoint = None

@@ -29,13 +29,13 @@ from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.errors import (
+    AgentUnreachableError,
     ConfigError,
     ConflictError,
     CoorddError,
     NoLeaderError,
     OutcomeUnknownError,
     RequestError,
-    TransportError,
     request_error,
 )
 from coordd.messages.client import PROTOCOL_VERSION, Error, ReadResult, ReplyBody, Request, View, Write
@@ -196,7 +196,9 @@ class HttpClient(AnyClient):
         try:
             connection.connect()
         except OSError as error:
-            raise TransportError(f"no agent can be reached at {self.address}: {error.strerror or error}") from error
+            raise AgentUnreachableError(
+                f"no agent can be reached at {self.address}: {error.strerror or error}"
+            ) from error
         try:
             connection.request("POST", self._path, frame, headers)
             answer = connection.getresponse()
@@ -213,7 +215,7 @@ class HttpClient(AnyClient):
             text = content[:200].decode(errors="replace")
             if answer.status == 400 and text.startswith("unreadable request"):
                 raise request_types.outdated(self.agent)
-            raise TransportError(f"{self.address} answered {answer.status} {text}: is it an agent of coordd?")
+            raise AgentUnreachableError(f"{self.address} answered {answer.status} {text}: is it an agent of coordd?")
         return decode_reply(content).body
 
     def _find_agent_current(self) -> bool:

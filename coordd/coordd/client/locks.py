@@ -26,16 +26,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from coordd.errors import (
-    BusyError,
     ConflictError,
     CoorddError,
     InvalidError,
     LockLostError,
     LockTakenError,
     NoAnswerError,
-    NoLeaderError,
-    OutcomeUnknownError,
-    TimedOutError,
 )
 from coordd.messages.command import Fence
 from coordd.messages.lock import WantedLock
@@ -46,9 +42,6 @@ MIN_TTL_SECONDS = 1.0
 PAUSE_SECONDS = 1.0
 """Delay between attempts."""
 SILENCE = "no renewal was answered in time"
-_TRANSIENT_ERRORS = (LockLostError, TimedOutError, NoLeaderError, BusyError, OutcomeUnknownError)
-"""Errors after which a waiting client, which has no lock to lose, may join the queue again."""
-_UNANSWERED = (NoAnswerError, NoLeaderError, BusyError, OutcomeUnknownError)
 
 
 @dataclass(frozen=True)
@@ -314,7 +307,13 @@ class Attempts:
     def keeps_place(self, error: CoorddError) -> bool:
         """Return whether to retry in the same session, which may still hold its queue position."""
         hold = self._hold
-        if hold is None or not isinstance(error, _UNANSWERED) or not hold.guard.waits or hold.guard.lost:
+        if (
+            hold is None
+            or not error.retryable
+            or isinstance(error, LockTakenError)
+            or not hold.guard.waits
+            or hold.guard.lost
+        ):
             return False
         if not self._has_time:
             return False
@@ -334,7 +333,8 @@ class Attempts:
         """Return the seconds until the next attempt. Raises: an error if there is to be none."""
         name, wait = self._settings.name, self._settings.wait
         self._reached = self._reached or (self._hold is not None and self._hold.created)
-        if not self._reached or wait == 0 or not isinstance(error, _TRANSIENT_ERRORS):
+        # A waiter has no lock to lose, so it may join the queue again after its session has expired.
+        if not self._reached or wait == 0 or not (error.retryable or isinstance(error, LockLostError)):
             raise error
         if self._has_time:
             return PAUSE_SECONDS

@@ -3,23 +3,14 @@
 import threading
 from collections.abc import Callable
 
+from coordd.backoff import MAX_RETRY_S, RetryPolicy
 from coordd.client.blocking import show
-from coordd.errors import (
-    BusyError,
-    CoorddError,
-    NoLeaderError,
-    NoPathError,
-    NotLeaderError,
-    OutcomeUnknownError,
-    TimedOutError,
-    TransportError,
-)
+from coordd.errors import CoorddError, NoPathError
 from coordd.messages.client import ReadResult, View
 from coordd.types import Index
 
-PAUSE_SECONDS = 1.0
-"""Pause after a failed read."""
-_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError, TransportError)
+PAUSE_SECONDS = MAX_RETRY_S
+"""The longest delay after a failed read, as in `RetryPolicy`."""
 
 
 class LongPoll:
@@ -35,7 +26,7 @@ class LongPoll:
         `callback` but is not final."""
         self._read = read
         self._callback = callback
-        self._survives_cuts = survives_cuts
+        self._retry = RetryPolicy(NoPathError) if survives_cuts else RetryPolicy()
         self._ended = threading.Event()
         threading.Thread(target=self._run, name="coordd-reads", daemon=True).start()
 
@@ -52,12 +43,13 @@ class LongPoll:
             try:
                 result = self._read(index)
             except CoorddError as error:
-                if not isinstance(error, _TRANSIENT_ERRORS):
+                if not error.retryable:
                     self._deliver(error)
-                    if not (self._survives_cuts and isinstance(error, NoPathError)):
-                        return
-                self._ended.wait(PAUSE_SECONDS)
+                if not self._retry.retries(error):
+                    return
+                self._ended.wait(self._retry.delay_after(error))
                 continue
+            self._retry.reset()
             if result.index != index:
                 self._deliver(View(1, result.index, index, result.value, result.filtered, result.index))
             index = result.index

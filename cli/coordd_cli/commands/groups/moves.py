@@ -14,15 +14,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (
-    BusyError,
     ConflictError,
-    NoLeaderError,
     NoPathError,
     NotFoundError,
-    OutcomeUnknownError,
     RequestError,
     TimedOutError,
 )
@@ -50,8 +48,6 @@ _ANSWER_SECONDS = 5.0
 _PAUSE_SECONDS = 0.2
 _SILENCE_SECONDS = 3.0
 """How long to wait before reporting what the command is waiting for."""
-_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NoPathError, OutcomeUnknownError, TimedOutError)
-"""Transient errors, after which a request is retried. All commands here are idempotent."""
 
 
 def wait(call: "Call", missing: Callable[[], str], patience: float | None = None) -> None:
@@ -60,10 +56,13 @@ def wait(call: "Call", missing: Callable[[], str], patience: float | None = None
     patience = STALL_TIMEOUT_SECONDS if patience is None else patience
     progress_at = reported_at = time.monotonic()
     last = reported = error_note = ""
+    retry = RetryPolicy(NoPathError)  # all commands here are idempotent
     while True:
         try:
             status, error_note = missing(), ""
-        except _TRANSIENT_ERRORS as error:
+        except RequestError as error:
+            if not retry.retries(error):
+                raise
             status, error_note = last, f" ({error})"
         if not status and not error_note:
             return
@@ -117,13 +116,14 @@ class Side:
 
     def _patiently(self, ask: ClientRequest[T]) -> T:
         deadline = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
+        retry = RetryPolicy(NoPathError)
         while True:
             try:
                 return self.ask(ask)
-            except _TRANSIENT_ERRORS:
+            except RequestError as error:
                 if time.monotonic() > deadline:
                     raise
-                time.sleep(_PAUSE_SECONDS)
+                time.sleep(retry.delay_after(error))
 
 
 class Clusters:

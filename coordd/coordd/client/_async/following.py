@@ -2,27 +2,27 @@
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
+from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.client._async.shell import sleep
 from coordd.client.request_types import ClientRequest
-from coordd.errors import BusyError, NoLeaderError, NotLeaderError, TimedOutError
+from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult
 from coordd.messages.query import Query
 
 _MAX_WAIT_SECONDS = 30.0
-_PAUSE_SECONDS = 0.5
-_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
 
 
 async def patiently(
     ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], wanted: ClientRequest[ReadResult]
 ) -> ReadResult:
     """Send a read, and retry until it succeeds or fails with a permanent error."""
+    retry = RetryPolicy()
     while True:
         try:
             return await ask(wanted)
-        except _TRANSIENT_ERRORS:
-            await sleep(_PAUSE_SECONDS)
+        except CoorddError as error:
+            await sleep(retry.delay_after(error))
 
 
 async def results(

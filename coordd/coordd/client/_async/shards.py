@@ -19,20 +19,15 @@ from coordd.client._async.lock import AsyncLock
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests
 from coordd.errors import (
-    BusyError,
     ConflictError,
     CoorddError,
-    NoLeaderError,
-    NotLeaderError,
-    OutcomeUnknownError,
-    TimedOutError,
+    RequestError,
 )
 from coordd.types import Index
 
 _WATCH_SECONDS = 5.0
 _HAND_OVER_SECONDS = 0.5
 """Pause between attempts to take a shard that its old owner has not released yet."""
-_TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
 
 
 class ShardChange(NamedTuple):
@@ -92,7 +87,9 @@ class AsyncShards:
                 for shard in wanted - self._held.keys():
                     if token := await self._take(shard):
                         taken[shard] = token
-            except _TRANSIENT_ERRORS:
+            except RequestError as error:
+                if not error.retryable:
+                    raise
                 wait = _HAND_OVER_SECONDS
                 continue
             over = [shard for shard, lock in self._held.items() if shard not in wanted or lock.lost.is_set()]

@@ -13,12 +13,10 @@ from coordd.errors import (
     BusyError,
     ConflictError,
     CoorddError,
-    NoLeaderError,
     NoPathError,
-    NotLeaderError,
     OutcomeUnknownError,
     RequestError,
-    TimedOutError,
+    request_error,
 )
 from coordd.messages.client import Error, Read, ReplyBody
 from coordd.messages.codec import decode_reply_body
@@ -27,9 +25,6 @@ from coordd.messages.mirror import CopiedTo, FollowKeys, ReadCopy
 Reply = ReplyBody | msgspec.Raw
 Ask = Callable[[str, Read, Callable[[Reply], None]], None]
 """Sends a request to a remote datacenter with this cluster's token. Raises: RequestError."""
-
-_FOR_NOW = frozenset(error.code for error in (BusyError, NoLeaderError, NotLeaderError, TimedOutError))
-_CUT = frozenset(error.code for error in (NoPathError, OutcomeUnknownError))
 
 
 def ask_source(command: FollowKeys, ask: Ask, done: Callable[[RequestError | None], None]) -> None:
@@ -46,8 +41,9 @@ def _fault(source: str, reply: Reply) -> RequestError | None:
         return ConflictError(f"{source} sent an unreadable response: {error}")
     if not isinstance(body, Error):
         return None
-    if body.code in _FOR_NOW:
-        return BusyError(f"{source} is temporarily unavailable: {body.text}")
-    if body.code in _CUT:
+    refusal = request_error(body.code, body.text)
+    if isinstance(refusal, NoPathError | OutcomeUnknownError):
         return NoPathError(f"{source} can't be reached, so nothing was changed: {body.text}")
+    if refusal.retryable:
+        return BusyError(f"{source} is temporarily unavailable: {body.text}")
     return ConflictError(f"{source} can't be followed, so nothing was changed. It says: {body.text}")
