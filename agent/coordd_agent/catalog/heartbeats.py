@@ -122,7 +122,7 @@ class Heartbeats:
         """Monotonic time at which a server last accepted a heartbeat."""
         self._template = heartbeat
         self._cluster = cluster
-        self.position = Position(heartbeat.node, cluster)
+        self.position = Position(heartbeat.node, cluster, time.monotonic)
         self._report: asyncio.Task[None] | None = None
         self._on_accepted = on_accepted
         self._on_unknown = on_unknown

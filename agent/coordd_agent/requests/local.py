@@ -25,7 +25,7 @@ from coordd.messages.client import (
 from coordd.messages.codec import encode_reply
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, decode_local_request
-from coordd.transport.clients import ClientSocket, close_context, open_context
+from coordd.transport.clients import ClientSocket, Context, close_context, open_context
 from coordd_agent.cluster.relay import Relay, error_reply, without_way_back
 from coordd_agent.cluster.subscriptions import StartTask
 from coordd_agent.internal_errors import to_client_error
@@ -38,12 +38,18 @@ SWEEP_S = 5.0
 
 class LocalSocket:
     def __init__(
-        self, path: Path, requests: Requests, info: Callable[[], Info], relay: Relay, start_task: StartTask
+        self,
+        path: Path,
+        requests: Requests,
+        info: Callable[[], Info],
+        relay: Relay,
+        start_task: StartTask,
+        bind: Callable[[Context, Path], ClientSocket] = ClientSocket.on_path,
     ) -> None:
         """Open the socket. Raises: InUseError, ConfigError."""
         self._context = open_context()
         try:
-            self._socket = ClientSocket.on_path(self._context, path)
+            self._socket = bind(self._context, path)
         except CoorddError:
             close_context(self._context)
             raise

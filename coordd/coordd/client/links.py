@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 from coordd.client.core import ClientCore
 from coordd.client.exchange import Send
@@ -33,6 +34,16 @@ _POLL_ALL_SECONDS = 0.25
 """Interval at which all connections are checked, even if their descriptors report nothing."""
 
 
+class Connector(Protocol):
+    """Opens connections, as the class `Connection` does. The simulator has virtual ones."""
+
+    def to_server(
+        self, context: Context, address: str, server_key: str, pair: KeyPair, max_backoff: float = 0.0
+    ) -> Connection: ...
+
+    def to_path(self, context: Context, path: Path) -> Connection: ...
+
+
 class _Link:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
@@ -52,12 +63,14 @@ class Links:
         pair: KeyPair,
         watch: Callable[[Connection], None],
         unwatch: Callable[[Connection], None],
+        connector: Connector = Connection,
     ) -> None:
         self._core = core
         self._context = context
         self._pair = pair
         self._watch = watch
         self._unwatch = unwatch
+        self._connector = connector
         self._links: dict[str, _Link] = {}
         self._keys: dict[str, str] = {}
         """The public key that each link's server must have."""
@@ -189,9 +202,9 @@ class Links:
         self._reopen_at.pop(address, None)
         try:
             if address.startswith(IPC):
-                connection = Connection.to_path(self._context, Path(address.removeprefix(IPC)))
+                connection = self._connector.to_path(self._context, Path(address.removeprefix(IPC)))
             else:
-                connection = Connection.to_server(
+                connection = self._connector.to_server(
                     self._context, address, key, self._pair, self._core.fleet.reconnect_window
                 )
         except CoorddError:
@@ -216,9 +229,10 @@ class AllLinks:
         pair: KeyPair,
         watch: Callable[[Connection], None],
         unwatch: Callable[[Connection], None],
+        connector: Connector = Connection,
     ) -> None:
         self._core = core
-        self._open = partial(Links, context=context, pair=pair, watch=watch, unwatch=unwatch)
+        self._open = partial(Links, context=context, pair=pair, watch=watch, unwatch=unwatch, connector=connector)
         self._first = self._open(core.first)
         self._groups: dict[ClientCore, Links] = {}
 

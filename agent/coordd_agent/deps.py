@@ -1,0 +1,28 @@
+"""An agent's injected dependencies: real ones in the daemon, virtual ones in the simulator."""
+
+import random
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from coordd.client.links import Connector
+from coordd.transport.clients import ClientSocket, Connection, Context
+from coordd_agent import etcd
+from coordd_agent.dns import server as dns_server
+from coordd_agent.httpserver import server as http_server
+from coordd_agent.settings import EtcdSettings
+
+
+@dataclass(frozen=True, kw_only=True)
+class Deps:
+    """The agent's connections and listeners. Its timers and threads come from the running event
+    loop, and its files from the settings."""
+
+    connector: Connector = Connection
+    bind_dns: Callable[[str], tuple[socket.socket, socket.socket]] = dns_server.bind
+    bind_http: Callable[[str], socket.socket] = http_server.bind
+    bind_etcd: Callable[[EtcdSettings], socket.socket | None] = etcd.listen
+    bind_local: Callable[[Context, Path], ClientSocket] = ClientSocket.on_path
+    rng: random.Random = field(default_factory=random.Random)
+    """Shuffles DNS answers."""
