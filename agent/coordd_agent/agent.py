@@ -21,7 +21,6 @@ from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult
 from coordd.processes.audit_file import open_audit
 from coordd.types import Index, server_name
-from coordd_agent import etcd
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.invalidation import Invalidator
@@ -41,15 +40,15 @@ from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
+from coordd_agent.deps import Deps
 from coordd_agent.dns.names import names_of_node
 from coordd_agent.dns.resolver import Resolver
-from coordd_agent.dns.server import DnsServer, bind
+from coordd_agent.dns.server import DnsServer
 from coordd_agent.httpserver.audit import Audit, Audited
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.server import HttpServer
-from coordd_agent.httpserver.server import bind as bind_http
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.info import Metrics
 from coordd_agent.internal_errors import log_exceptions
@@ -86,21 +85,24 @@ class _StopError(Exception):
 
 
 class Agent:
-    def __init__(self, settings: AgentSettings, read: Callable[[], AgentSettings] | None = None) -> None:
+    def __init__(
+        self, settings: AgentSettings, read: Callable[[], AgentSettings] | None = None, deps: Deps | None = None
+    ) -> None:
         """`read` returns the current settings. Raises: ConfigError, StorageError, InUseError."""
         self._log = RecentLog()
         self._settings = settings
+        self._deps = deps = deps or Deps()
         self._tasks: asyncio.TaskGroup | None = None
         self._servers: tuple[ServerInfo, ...] = ()
         self._tokens = Tokens(settings)
         files = read_files(settings.services_dir)
-        self._dns_sockets = [bind(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
-        self._http_sockets = _http_sockets(settings.http)
+        self._dns_sockets = [deps.bind_dns(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
+        self._http_sockets = _http_sockets(settings.http, deps)
         tls = settings.http.tls if settings.http is not None else TlsSettings()
         self._certificates = Certificates(tls) if tls.address else None
         https_addresses = (tls.address, *tls.more_addresses) if tls.address else ()
-        self._https_sockets = [bind_http(address) for address in https_addresses]
-        self._etcd_socket = etcd.listen(settings.etcd)
+        self._https_sockets = [deps.bind_http(address) for address in https_addresses]
+        self._etcd_socket = deps.bind_etcd(settings.etcd)
         self._etcd_certificates = (
             Certificates(tls, ("h2", "http/1.1"), defer_client_check=True) if settings.etcd.tls else None
         )
@@ -131,7 +133,7 @@ class Agent:
         self._open_cache()
         self._heartbeats = self._make_heartbeats(AgentBeat(node.name, node.node_id, run.id))
         self._here = here = local_location(node.name, settings, settings.dns.zone_key)
-        self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state)
+        self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state, rng=deps.rng)
         self._settings_file = SettingsFile(settings, read or (lambda: settings), here.node, self._resolver)
         self._runner = CheckRunner(self._registry, settings.checks, self._spawn, self._client, node.name)
         if results := self._persistence.results:
@@ -151,6 +153,7 @@ class Agent:
                 **remembered,
                 **self._fallback_servers,
             },  # the configuration may still have a server's former key
+            connector=self._deps.connector,
         )
         client.also_ask(remembered)
         self._has_saved_servers = bool(remembered or self._fallback_servers)
@@ -229,13 +232,14 @@ class Agent:
             requests=self._requests,
             replicas=self._replicas,
             subscriptions=self._subscriptions,
+            started_at=time.monotonic(),
         )
         if self._etcd_socket is not None:
             self._metrics.is_etcd_ready = lambda: False  # the HTTP API opens before etcd's
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self._local = LocalSocket(path, self._requests, self._metrics.info, relay, self._spawn)
+        self._local = LocalSocket(path, self._requests, self._metrics.info, relay, self._spawn, self._deps.bind_local)
 
     async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> None:
         """Serve until `stop` is set or a task fails. `ready` is called once all listeners are
@@ -566,11 +570,11 @@ class Agent:
             self._start(self._persistence.save_servers(servers))
 
 
-def _http_sockets(settings: HttpSettings | None) -> list[socket.socket]:
+def _http_sockets(settings: HttpSettings | None, deps: Deps) -> list[socket.socket]:
     """Bind the HTTP listeners. Raises: InUseError, but only if [http] is configured explicitly."""
     effective = settings or HttpSettings()
     try:
-        return [bind_http(address) for address in (effective.address, *effective.more_addresses) if address]
+        return [deps.bind_http(address) for address in (effective.address, *effective.more_addresses) if address]
     except InUseError as error:
         if settings is not None:
             raise

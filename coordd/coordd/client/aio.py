@@ -22,7 +22,7 @@ from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
 from coordd.client.core import PATIENCE_SECONDS, ClientCore
 from coordd.client.groups import CoreWithGroups
-from coordd.client.links import AllLinks
+from coordd.client.links import AllLinks, Connector
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError, TransportError
@@ -45,6 +45,7 @@ class AsyncClient(AsyncRequests):
     - `on_servers`: called with the known servers whenever they change.
     - `other_keys`: fallback public keys by numeric address, tried if a server rejects the key in
       `servers`.
+    - `connector`: opens the connections; for simulations.
 
     Raises: ConfigError if the servers are malformed.
     """
@@ -60,6 +61,7 @@ class AsyncClient(AsyncRequests):
         datacenter: str = "",
         on_servers: Callable[[Mapping[str, str]], None] | None = None,
         other_keys: Mapping[str, str] = MappingProxyType({}),
+        connector: Connector = Connection,
     ) -> None:
         self.timeout = settings.seconds(timeout)
         core = ClientCore(
@@ -75,6 +77,7 @@ class AsyncClient(AsyncRequests):
         self.agent = agent
         self._datacenter = datacenter
         self._on_servers = on_servers
+        self._connector = connector
         self._known: Mapping[str, str] = {}
         self._context: Context | None = None
         self._links: AllLinks | None = None
@@ -307,7 +310,7 @@ class AsyncClient(AsyncRequests):
         ending = threading.Thread(target=self._context.term, name="coordd-forgotten", daemon=True)
         self._if_forgotten = weakref.finalize(self, ending.start)
         self._if_forgotten.atexit = False
-        self._links = AllLinks(self._core, self._context, generate(), self._watch, self._unwatch)
+        self._links = AllLinks(self._core, self._context, generate(), self._watch, self._unwatch, self._connector)
         self.renewer.resume()
         self._turn_soon()
 
