@@ -206,7 +206,7 @@ class Backend:
 class Caller:
     """The client of one request. Methods raise CoorddError if the cluster refuses the request."""
 
-    __slots__ = ("_address", "_deadline", "_held", "_method", "cluster", "host", "token")
+    __slots__ = ("_address", "_deadline", "_held", "_method", "cluster", "host", "token", "user_agent")
 
     def __init__(
         self, cluster: Backend, token: str, budget_s: float = REQUEST_S, address: str = "", method: str = ""
@@ -217,6 +217,8 @@ class Caller:
         self._address = address
         self.host = other_host(address)
         """The client's address, or "" if the client runs on this host."""
+        self.user_agent = ""
+        """The `user-agent` header of a gRPC stream."""
         self._method = method
         self.token = token or cluster.default_token()
         self._deadline = time.monotonic() + budget_s

@@ -46,6 +46,13 @@ class EtcdError(Exception):
         self.text = text
 
 
+class ReconnectError(EtcdError):
+    """Ends a stream with the only status after which clients open a new one and resume."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(UNAVAILABLE, text)
+
+
 class _ErrorTemplate(NamedTuple):
     """An error with a fixed text. Call it to get an exception: each one needs its own traceback."""
 

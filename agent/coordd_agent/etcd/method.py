@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.chunks import Chunk
 from coordd_agent.etcd.connection.wire import Message, message_class
-from coordd_agent.etcd.errors import UNKNOWN, EtcdError, record_limit
+from coordd_agent.etcd.errors import UNKNOWN, EtcdError, ReconnectError, record_limit
 
 Unary = Callable[[Caller, Message], Awaitable[Message | bytes | Chunk]]
 Streaming = Callable[[Caller, AsyncIterator[Message]], AsyncIterator[Message]]
@@ -76,4 +76,5 @@ class Method(NamedTuple):
         record_limit(error)
         await caller.audit(request, error)
         status = caller.status(error)
-        return EtcdError(UNKNOWN, status.text) if self.errors_are_unknown else status
+        is_unknown = self.errors_are_unknown and not isinstance(error, ReconnectError)
+        return EtcdError(UNKNOWN, status.text) if is_unknown else status

@@ -220,6 +220,7 @@ class GrpcCall:
             self._end(error)
             return
         caller = self._caller(method)
+        caller.user_agent = self._stream.headers.get("user-agent", "")
         try:
             await caller.require_admission()
             self._held.acquire(STREAM_BYTES)
