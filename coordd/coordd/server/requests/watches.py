@@ -105,6 +105,8 @@ class Subscription:
     meanwhile."""
     stream: StreamState | None = None
     """Set if the subscription gets deltas instead of views."""
+    current_at: float | None = None
+    """The client has been sent all changes that were committed before this time."""
 
 
 Watch = BlockedRead | Subscription
@@ -183,6 +185,10 @@ class Watches:
             return self._blocked.holds(watch.waiter, watch)
         client = self._clients.get(watch.waiter.connection)
         return client is not None and client.subscriptions.get(watch.request.subscription) is watch
+
+    def subscriptions_of(self, connection: bytes) -> Collection[Subscription]:
+        client = self._clients.get(connection)
+        return client.subscriptions.values() if client is not None else ()
 
     def unsubscribe(self, connection: bytes, number: int) -> None:
         client = self._clients.get(connection)
