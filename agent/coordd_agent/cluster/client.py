@@ -57,6 +57,9 @@ class ClusterClient(Protocol):
 class StreamClient(Protocol):
     """The calls of `AsyncClient` that need no task."""
 
+    @property
+    def has_used_groups(self) -> bool: ...
+
     def post(
         self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float
     ) -> None: ...

@@ -127,6 +127,11 @@ class AsyncClient(AsyncRequests):
         return frozenset(self._core.first.servers.up)
 
     @property
+    def has_used_groups(self) -> bool:
+        """Whether any request has gone to a Raft group. If not, all revisions are the root cluster's."""
+        return self._core.has_used_groups
+
+    @property
     def cluster_id(self) -> str:
         """The cluster id, or "" until a server has reported it. Set it to the id saved from an
         earlier run to keep a single server of another cluster from being trusted."""

@@ -88,6 +88,7 @@ class CoreWithGroups:
         self._homes = KeyRouter()
         self.groups: dict[str, _Group] = {}
         """The groups in use, by cluster id."""
+        self.has_used_groups = False
         self._completed: list[tuple[Call, Result]] = []
         self._views: list[tuple[Subscription, View | RequestError]] = []
         self._trips: dict[Call, _RoutedCall] = {}
@@ -368,6 +369,7 @@ class CoreWithGroups:
     def _core_of(self, info: GroupInfo, now: float) -> ClientCore:
         if (group := self.groups.get(info.cluster_id)) is None:
             group = self.groups[info.cluster_id] = _Group(self._new_core(info, now), info)
+            self.has_used_groups = True
             self._doubt_groups(now)
         group.core.token = self.first.token
         return group.core

@@ -24,6 +24,7 @@ from coordd.messages.keyspace import KvOutcome
 from coordd.messages.lock import LostLock
 from coordd.messages.metrics_history import Histogram, Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
+from coordd.messages.renewals import Renewal, RenewalResult
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.types import Index, ServerId, Term
 
@@ -115,6 +116,9 @@ class RenewSession(Wire, frozen=True, tag="sr"):
     only_look: bool = False
     """Return what is left of the first session's TTL without renewing it. Servers from before
     feature level 5 renew it."""
+    batch: tuple[Renewal, ...] = ()
+    """Renew these sessions instead, each part with its own token. Reply: Renewed with `results`.
+    An older server ignores them, and replies `not-found` if `session` is ""."""
 
 
 class AgentBeat(Wire, frozen=True, tag="ab"):
@@ -316,6 +320,8 @@ class Renewed(Wire, frozen=True, tag="rw"):
     """The sessions that are gone or expiring. None if the server checked only the first session."""
     lost: tuple[LostLock, ...] = ()
     """Locks that an operator has taken from these sessions."""
+    results: tuple[RenewalResult, ...] = ()
+    """One result for each part of `RenewSession.batch`."""
 
 
 class HeartbeatAck(Wire, frozen=True, tag="bt"):
