@@ -26,6 +26,7 @@ store. Simulated are time (`clock`), links (`network`, `partitions`), the backgr
                  `history` and `linearizability` check responses; `oracle` is a model of the same log
                  `witness` rechecks a paranoid run, by `paranoid` after each step, and by `afterwards`,
                  `rerun` and `hearsay` at the end
+    agents/      real agents and clients on such servers
     summary, trace, run    reports
     bugs         bugs to plant, by `mutation`
     planted      the seeds that catch them

@@ -51,6 +51,13 @@ class Schedule:
         self.now = until
         return False
 
+    def run_until(self, stop: Callable[[], bool]) -> bool:
+        """Run until `stop` returns True. Return False if nothing is left to run before that."""
+        while self._heap:
+            if self.run(self._heap[0][0] + 1.0, stop):
+                return True
+        return False
+
     def _look(self) -> None:
         events, time = self._looked
         self._looked = self.events, self.now

@@ -287,7 +287,7 @@ class Server:
         self.writer.space_changed()
         self._continues = False
         """Whether a turn is scheduled for unfinished reads."""
-        parts = Parts(self._ports(), machine)
+        parts = self.parts = Parts(self._ports(), machine)
         self.node, self.snapshots, self.care, self._duties = parts.node, parts.snapshots, parts.care, parts.duties
         # No server greets others here, and all run this version.
         parts.levels.supported_by = lambda member: levels.SUPPORTED  # type: ignore[method-assign]

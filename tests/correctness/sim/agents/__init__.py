@@ -1,0 +1,21 @@
+"""Real servers, agents and clients in one thread, on virtual time and a virtual network.
+
+    async def test_dns_follows_the_catalog(cluster: Cluster) -> None:
+        agent = await cluster.start_agent("h1")
+        await cluster.client().write(Register("n1", "192.0.2.7", services=(web,)))
+        assert await agent.resolve("web.service.coord") == ["192.0.2.7"]
+
+A test that waits costs only the CPU time of the heartbeats in between. `fixtures` shows how to use
+the harness from pytest.
+
+    cluster        servers, agents and clients, and the controls for faults
+    host           one agent's process, and requests to its four listeners
+    server         a server that takes its requests from a socket, as the daemon does
+    loop           an asyncio event loop for each process, all on one schedule
+    system         replaces the process's clocks and sources of randomness
+    connections    ZeroMQ's connections between clients, agents and servers
+    sockets        an agent's TCP and UDP sockets
+    http, grpc     clients for those sockets
+
+Checks that open sockets or start programs don't work here, and neither does TLS.
+"""

@@ -1,0 +1,278 @@
+"""A simulated cluster with its agents and clients."""
+
+import asyncio
+import contextlib
+import dataclasses
+import hashlib
+import inspect
+import json
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any, Self, TextIO, TypeVar
+
+from zmq.utils import z85
+
+from coordd.client.aio import AsyncClient
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
+from coordd.raft.settings import RaftSettings
+from coordd.state.machine import Applied
+from coordd.types import Configuration, Index, Member, Term
+from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, ServerEntry
+from tests.correctness.sim.agents.connections import Switch, VirtualConnector
+from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.loop import running_loop
+from tests.correctness.sim.agents.server import ServerOptions, SocketServer
+from tests.correctness.sim.agents.system import virtual_system
+from tests.correctness.sim.checkers.invariants import Invariants
+from tests.correctness.sim.checkers.oracle import Oracle
+from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.trace import Trace
+from tests.correctness.sim.virtual.environment import Options, Surroundings, Tuning
+from tests.correctness.sim.virtual.network import Link, Network
+from tests.correctness.sim.virtual.partitions import between
+from tests.correctness.sim.world import NEVER, memory_directory
+
+T = TypeVar("T")
+
+MANAGEMENT_TOKEN = "management"
+CLIENT_HOST = "client"
+"""The host of `Cluster.client`, for partitions."""
+_PUBLIC_KEY = z85.encode(bytes(32)).decode()
+
+TUNING = Tuning(
+    RaftSettings(heartbeat_interval=0.1, election_timeout=0.3, max_election_timeout=3.0, lease_duration=0.24),
+    floors=(1.0,),
+    priorities=(0,),
+    broken=0.0,
+    write_latency=0.001,
+    apply_latency=0.0,
+    loop_latency=0.0003,
+    apply_entries=512,
+    checkpoint_ms=60_000,
+    checkpoint_entries=10_000,
+    scrub_seconds=NEVER,
+    compare_entries=1000,
+    compact_after_entries=10_000,
+    trailing_entries=1000,
+    chunk_bytes=1 << 20,
+    credits=8,
+    receivers=2,
+    idle_seconds=30.0,
+    keep_seconds=60.0,
+    wal_limit=1 << 24,
+    tail_bytes=1 << 20,
+)
+"""Close to a server's defaults."""
+
+
+class _NoModel(Oracle):
+    """Replaces the oracle's model of the state machine, which knows only some commands."""
+
+    def committed(self) -> None:
+        pass
+
+    def applied(self, first: Index, entries: Sequence[tuple[Term, bytes]], results: Sequence[Applied]) -> None:
+        pass
+
+
+class Cluster:
+    """The servers `s1`, `s2`, … and any number of agents, on the running `VirtualLoop`.
+
+    Inside `async with`, the cluster has a leader, and the process's clocks and randomness are
+    virtual. At the end, an exception that an agent did not expect is raised again.
+    """
+
+    def __init__(
+        self,
+        servers: int = 1,
+        *,
+        seed: int = 0,
+        options: ServerOptions | None = None,
+        tuning: Tuning = TUNING,
+        trace_file: TextIO | None = None,
+    ) -> None:
+        self.servers: dict[str, SocketServer] = {}
+        self.hosts: dict[str, Host] = {}
+        self.token = ""
+        """The default token of new clients and agents: the management token, once ACLs are enabled."""
+        self.errors: list[BaseException] = []
+        self.bootstraps = 0
+        self.chance = Chance(f"agents/{seed}")
+        self.schedule = running_loop().schedule
+        self.network = Network(self.schedule, self.chance.branch("network"), self._deliver)
+        self.switch = Switch(self.schedule, self.network, self.chance.branch("switch"))
+        self._addresses = {f"s{number}": f"192.0.2.{number}:8311" for number in range(1, servers + 1)}
+        self._seed = seed
+        self._options = options or ServerOptions()
+        self._tuning = tuning
+        self._trace_file = trace_file
+        self._clients: list[AsyncClient] = []
+
+    async def __aenter__(self) -> Self:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(virtual_system(running_loop(), self.chance))
+            self.directory = stack.enter_context(memory_directory())
+            self.trace = Trace(self._trace_file, str(self.directory))
+            self._internal_errors = INTERNAL_ERRORS.count
+            stack.push_async_callback(self._close)
+            await self.bootstrap()
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._stack.aclose()
+        if self.errors:
+            raise self.errors[0]
+        assert INTERNAL_ERRORS.count == self._internal_errors, "an agent has logged an internal error"
+
+    async def _close(self) -> None:
+        for client in self._clients:
+            client.close()
+        self._discard_servers()
+        for host in self.hosts.values():
+            await host.close()
+
+    # --- servers ------------------------------------------------------------------------------------------------------
+
+    async def bootstrap(self) -> None:
+        """Replace all servers by empty ones with the same addresses and keys, and wait until they
+        have formed a new cluster. It has no ACLs."""
+        self._discard_servers()
+        self.bootstraps += 1
+        chance, invariants = self.chance.branch(f"cluster-{self.bootstraps}"), Invariants()
+        around = Surroundings(
+            Options(self._seed, servers=len(self._addresses), reports=True),
+            self._tuning,
+            chance,
+            self.schedule,
+            self.network,
+            invariants,
+            _NoModel(invariants.ledger, lambda: self.schedule.now),
+            self.trace,
+            self.directory / f"cluster-{self.bootstraps}",
+        )
+        around.folder.mkdir()
+        members = []
+        for name, address in self._addresses.items():
+            server = self.servers[name] = SocketServer(
+                around, name, chance.branch(name), self.switch, address, self._options
+            )
+            server.is_up = lambda peer: self.servers[peer].up
+            server.start()
+            members.append(Member(server.id, address.replace(":8311", ":8310"), address, _PUBLIC_KEY, voter=True))
+        configuration = Configuration(f"{chance.getrandbits(128):032x}", "dc1", tuple(members))
+        for server in self.servers.values():
+            server.found(configuration)
+        await eventually(lambda: self.has_leader and self.leader.machine.feature_level >= self._options.level)
+
+    def _discard_servers(self) -> None:
+        for server in self.servers.values():
+            if server.up:
+                server.crash()
+
+    def _deliver(self, receiver: str, message: object) -> None:
+        self.servers[receiver].deliver(message)
+
+    @property
+    def has_leader(self) -> bool:
+        return any(server.leads for server in self.servers.values())
+
+    @property
+    def leader(self) -> SocketServer:
+        """The leader with the highest term. Raises: ValueError if there is none."""
+        return max((server for server in self.servers.values() if server.leads), key=lambda server: server.term)
+
+    @property
+    def followers(self) -> list[SocketServer]:
+        return [server for server in self.servers.values() if server is not self.leader]
+
+    def partition(self, names: Iterable[str], others: Iterable[str] | None = None) -> list[Link]:
+        """Cut servers or hosts off from `others`, by default from everything else. Return the links
+        for `network.reconnect`; `network.heal` ends all partitions."""
+        names, everything = list(names), [*self.servers, *self.hosts, CLIENT_HOST]
+        links = between(names, [name for name in (everything if others is None else others) if name not in names])
+        self.network.cut(links)
+        return links
+
+    # --- clients and agents -------------------------------------------------------------------------------------------
+
+    def client(self, token: str | None = None, *, host: str = CLIENT_HOST, **options: Any) -> AsyncClient:
+        """Return a client of the servers. It is closed with the cluster."""
+        seeds = [(address, _PUBLIC_KEY) for address in self._addresses.values()]
+        token, connector = self.token if token is None else token, VirtualConnector(self.switch, host)
+        self._clients.append(AsyncClient(seeds, token=token, connector=connector, **options))
+        return self._clients[-1]
+
+    def add_host(self, name: str, token: str | None = None, **settings: Any) -> Host:
+        """Return a new host whose agent is not started yet. `token` is the agent's own, and
+        `settings` are fields of `AgentSettings`. The HTTP API and etcd's API are on."""
+        directory = self.directory / name
+        directory.mkdir()
+        token_file = None
+        if token := self.token if token is None else token:
+            token_file = directory / "token"
+            token_file.touch(mode=0o600)
+            token_file.write_text(token)
+        defaults = AgentSettings(
+            node=name,
+            address=f"198.51.100.{len(self.hosts) + 1}",
+            data_dir=directory / "data",
+            local_socket=directory / "agent.sock",
+            services_dir=None,
+            token_file=token_file,
+            servers=tuple(ServerEntry(address=address, public_key=_PUBLIC_KEY) for address in self._addresses.values()),
+            http=HttpSettings(),
+            etcd=EtcdSettings(address="127.0.0.1:2379"),
+        )
+        self.hosts[name] = Host(
+            dataclasses.replace(defaults, **settings), self.switch, self.chance.branch(name), self.errors.append
+        )
+        return self.hosts[name]
+
+    async def start_agent(self, name: str = "h1", token: str | None = None, **settings: Any) -> Host:
+        """Add a host, and wait until its agent serves requests and has registered its node."""
+        host = self.add_host(name, token, **settings)
+        await host.start()
+        client = host.client()
+
+        async def is_registered() -> bool:
+            return (await client.info()).figures["last_sync_ms"] != -1
+
+        await eventually(is_registered)
+        client.close()
+        return host
+
+    # --- ACLs ---------------------------------------------------------------------------------------------------------
+
+    async def enable_acls(self) -> None:
+        """Bootstrap ACLs with `MANAGEMENT_TOKEN`. Everything else is then denied."""
+        await self.client("").write(AclBootstrap(accessor_of(MANAGEMENT_TOKEN), _hash(MANAGEMENT_TOKEN)))
+        self.token = MANAGEMENT_TOKEN
+
+    async def put_token(self, secret: str, rules: Mapping[str, object]) -> None:
+        """Create a token with a policy of the same name, or change its rules, such as
+        `{"key_prefix": {"app/": "write"}}`."""
+        client = self.client()
+        await client.write(AclPutPolicy(secret, json.dumps(rules)))
+        await client.write(AclPutToken(accessor_of(secret), _hash(secret), (secret,)))
+        client.close()
+
+
+def _hash(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode()).digest()
+
+
+def accessor_of(secret: str) -> str:
+    """Return the accessor of a token that `Cluster` has created."""
+    digits = _hash(secret).hex()
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:32]}"
+
+
+async def eventually(condition: Callable[[], T | Awaitable[T]], within_s: float = 30.0) -> T:
+    """Poll until `condition` returns a true value, and return it. Raises: TimeoutError."""
+    async with asyncio.timeout(within_s):
+        while True:
+            result: Any = condition()
+            if value := (await result if inspect.isawaitable(result) else result):
+                return value  # type: ignore[no-any-return]
+            await asyncio.sleep(0.02)

@@ -1,0 +1,1 @@
+from tests.correctness.sim.agents.fixtures import *  # noqa: F403

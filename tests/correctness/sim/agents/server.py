@@ -1,0 +1,151 @@
+"""A simulated server whose clients are real: it reads their requests from a socket, and drives
+`ClientHandler` in the same order as `server/daemon.py`."""
+
+import dataclasses
+from dataclasses import dataclass
+from typing import cast
+
+from coordd.messages import levels
+from coordd.messages.peer import AgentHeartbeats, PeerMessage
+from coordd.server.deps import Deps
+from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.runtime.tasks import Budget
+from coordd.server.settings import ClientSettings, LimitSettings, ServerSettings
+from coordd.state.machine import Machine
+from coordd.storage.log_store import LogStore
+from coordd.storage.writer import Completion, LogRead
+from coordd.transport.clients import ClientSocket
+from coordd.types import server_name
+from tests.correctness.sim.agents.connections import Switch, VirtualClientSocket
+from tests.correctness.sim.agents.loop import START
+from tests.correctness.sim.agents.system import EPOCH
+from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.virtual.clock import Clock
+from tests.correctness.sim.virtual.environment import Surroundings
+from tests.correctness.sim.virtual.server import Server
+
+TICK_S = 0.1
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServerOptions:
+    level: int = levels.SUPPORTED
+    """The feature level to which the cluster rises."""
+    limits: LimitSettings = dataclasses.field(default_factory=LimitSettings)
+    budget: Budget = dataclasses.field(default_factory=Budget)
+
+
+class SocketServer(Server):
+    """Faults: `crash` and `start`, `pause` and `resume`, and `socket.disconnect`."""
+
+    def __init__(
+        self, around: Surroundings, name: str, chance: Chance, switch: Switch, address: str, options: ServerOptions
+    ) -> None:
+        super().__init__(around, name, chance)
+        self.clock = Clock(around.schedule, START, 1.0, EPOCH + START)
+        self.address = address
+        self.options = options
+        self.socket: VirtualClientSocket
+        self._switch = switch
+
+    @property
+    def machine(self) -> Machine:
+        return self.node.machine
+
+    def _assemble(self, store: LogStore, machine: Machine) -> None:
+        self.cluster_id = store.identity.cluster_id
+        self.socket = VirtualClientSocket(self._switch, self.name, self.address, self._wake, lambda: self.paused)
+        super()._assemble(store, machine)
+        self.parts.levels.supported_by = lambda member: self.options.level  # type: ignore[method-assign]
+        self.node.on_configuration = self._configuration_changed
+
+    def _ports(self) -> Deps:
+        deps, socket = super()._ports(), cast(ClientSocket, self.socket)
+        answers = ClientAnswers(socket, deps.server_metrics, deps.answer_cache)
+        return dataclasses.replace(deps, requests=socket, answers=answers)
+
+    def _budget(self) -> Budget:
+        return dataclasses.replace(self.options.budget)
+
+    def _settings(self) -> ServerSettings:
+        return dataclasses.replace(
+            super()._settings(),
+            cluster_name="dc1",
+            client_address=self.address,
+            clients=ClientSettings(),
+            limits=self.options.limits,
+        )
+
+    def _close(self) -> None:
+        self.socket.close()
+        self.parts.clients.api.saving.close()
+        super()._close()
+
+    def _configuration_changed(self) -> None:
+        if self.node.configuration is not None:
+            self.cluster_id = self.node.configuration.cluster_id
+
+    def _leadership_changed(self) -> None:
+        self.parts.clients.leadership_changed()
+
+    def _machine_replaced(self) -> None:
+        super()._machine_replaced()
+        self.parts.clients.machine_replaced()
+
+    def _turn(self) -> None:
+        now, clients, node = self.now(), self.parts.clients, self.node
+        inbox, self._inbox = self._inbox, []
+        for action, arguments in inbox:
+            action(*arguments)
+        if self.socket.buffered:
+            clients.take_in(self.now)
+        elif not clients.full:
+            clients.caught_up = True
+        if now >= node.next_deadline:
+            node.tick(now)
+        if node.machine.applied < node.committed:
+            self._apply(now)
+        if clients.awake:
+            clients.publish(self.now)
+        if self.snapshots.active:
+            self._pass_snapshots(now)
+        if now >= self.care.scrubbing.next_at:
+            self.care.turn(now)
+        if now >= self._often_at:
+            self._tick(now)
+        is_behind = node.machine.applied < node.committed and node.behind
+        if clients.awake or is_behind or (self.socket.buffered and not clients.full):
+            self._wake()
+        self._set_timer()
+
+    def _apply(self, now: float) -> None:
+        batch = self.node.apply_some(self.care.entries_at_once(self.around.tuning.apply_entries), now)
+        if batch is not None:
+            self.parts.clients.applied(batch, self.now)
+            self.care.applied(batch, now)
+
+    def _tick(self, now: float) -> None:
+        self._often_at = now + TICK_S
+        self.parts.clients.tick(now)
+        self._pass_snapshots(now)
+        peers = [member.id for member in self.node.members if member.id != self.id]
+        self.node.check_links(frozenset(filter(self.reaches, peers)), now)
+        self.node.resync.turn(now)
+        self.parts.heartbeats.turn()
+        self.care.tick(now)
+
+    def _completed(self, completion: Completion) -> None:
+        if not (isinstance(completion, LogRead) and self.parts.log_reader.taken(completion)):
+            super()._completed(completion)
+
+    def _receive(self, message: PeerMessage) -> None:
+        if not isinstance(message, AgentHeartbeats):
+            super()._receive(message)
+        elif message.receiver == self.id:
+            self.parts.heartbeats.taken(message, self.now())
+
+    def send(self, message: PeerMessage) -> bool:
+        if isinstance(message, AgentHeartbeats):
+            receiver = message.receiver
+            return self.reaches(receiver) and self.around.network.send(self.name, server_name(receiver), message)
+        return super().send(message)

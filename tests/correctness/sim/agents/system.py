@@ -1,0 +1,37 @@
+"""Replaces the clocks and sources of randomness of the whole process, as libfaketime does.
+
+So code that newly reads a clock or draws an ID can't make a run irreproducible, unless it binds the
+function at import.
+"""
+
+import contextlib
+import os
+import random
+import time
+from collections.abc import Iterator
+from unittest import mock
+
+from tests.correctness.sim.agents.loop import VirtualLoop
+from tests.correctness.sim.randomness import Chance
+
+EPOCH = 1_800_000_000.0
+"""The Unix time at which the monotonic clock shows 0."""
+
+
+@contextlib.contextmanager
+def virtual_system(loop: VirtualLoop, chance: Chance) -> Iterator[None]:
+    """Make `time` follow the loop's clock, and derive `random`, `secrets` and `uuid` from `chance`."""
+    entropy, state = chance.branch("entropy"), random.getstate()
+    random.seed(chance.branch("random").getrandbits(64))
+    clocks = mock.patch.multiple(
+        time,
+        monotonic=loop.time,
+        clock_gettime=lambda clock: loop.time(),
+        time=lambda: EPOCH + loop.time(),
+        time_ns=lambda: int(EPOCH) * 10**9 + int(loop.time() * 1e9),
+    )
+    with clocks, mock.patch.object(os, "urandom", entropy.randbytes), mock.patch("random._urandom", entropy.randbytes):
+        try:
+            yield
+        finally:
+            random.setstate(state)
