@@ -183,7 +183,7 @@ class Stage:
 
     def start_http(self) -> Daemon:
         """Start a small HTTP server, which the check of the service asks."""
-        command = [sys.executable, "-m", "http.server", str(self.http_port), "--bind", "127.0.0.1"]
+        command = [sys.executable, "-P", "-m", "http.server", str(self.http_port), "--bind", "127.0.0.1"]
         self.report.command(command)
         site = self.folder / "site"
         site.mkdir()

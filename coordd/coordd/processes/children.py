@@ -30,6 +30,8 @@ from coordd.errors import CoorddError
 T = TypeVar("T")
 
 MODULES = {"coordctl": "coordd_cli.main", "coordd": "coordd.server.main", "coordd-agent": "coordd_agent.main"}
+PYTHON = (sys.executable, "-P")
+"""Runs Python without the current directory in `sys.path`, where any file could shadow a module."""
 GUARD = Path(__file__).with_name("guarded.py")
 SINGLE_SERVER_RAFT = {"heartbeat_ms": 30, "election_ms": 100}
 """[raft] settings for a single-server cluster, where short timeouts are safe."""
@@ -47,7 +49,7 @@ class ProcessError(CoorddError):
 
 def program(name: str) -> list[str]:
     """Return the command prefix that runs coordctl, coordd or coordd-agent."""
-    return [sys.executable, "-c", f"import sys; from {MODULES[name]} import main; sys.exit(main())"]
+    return [*PYTHON, "-c", f"import sys; from {MODULES[name]} import main; sys.exit(main())"]
 
 
 def daemon_command(name: str, config: Path) -> list[str]:

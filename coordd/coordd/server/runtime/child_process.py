@@ -3,11 +3,10 @@ when the other exits."""
 
 import socket
 import subprocess
-import sys
 from typing import Protocol
 
 from coordd.backoff import Backoff
-from coordd.processes.children import unset_environment
+from coordd.processes.children import PYTHON, unset_environment
 
 MAX_BACKOFF_SECONDS = 60.0
 _MIN_BACKOFF_SECONDS = 1.0
@@ -27,7 +26,7 @@ def start_child(module: str, *arguments: str) -> tuple[socket.socket, Process]:
     with theirs:
         try:
             process = subprocess.Popen(
-                [sys.executable, "-c", f"from {module} import main; main()", str(theirs.fileno()), *arguments],
+                [*PYTHON, "-c", f"from {module} import main; main()", str(theirs.fileno()), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
