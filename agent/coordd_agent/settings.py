@@ -197,8 +197,8 @@ class DnsSettings:
         maximum=30_000,
     )
     max_waiting: int = setting(
-        "maximum waiting queries; further ones are dropped",
-        default=256,
+        "maximum queries that wait for uncached data or a recursor; further ones are dropped",
+        default=4_096,
         unit="queries",
         minimum=1,
         maximum=65_536,

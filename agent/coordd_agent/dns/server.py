@@ -1,7 +1,8 @@
 """The DNS server's sockets. UDP and TCP share one port.
 
-In each UDP batch, packet cache hits are answered first. A query that needs a fetch gets a task;
-beyond `max_waiting` such tasks, these queries are dropped.
+In each UDP batch, packet cache hits are answered first. A query that needs a view or a recursor
+waits in a lane, which resolves a limited number at a time and queues the rest. Queries are dropped
+only while `max_waiting` of them are waiting, or once their clients have given up.
 
 Over TCP, each message has a two-byte length prefix.
 """
@@ -10,9 +11,12 @@ import asyncio
 import random
 import resource
 import socket
+from collections import deque
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
 from itertools import repeat
 from operator import itemgetter
+from typing import NamedTuple
 
 from coordd.errors import InUseError
 from coordd.settings.config import split_address
@@ -21,7 +25,13 @@ from coordd_agent.dns.packet_cache import MISS, VARIANTS
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 
-_UDP_BUFFER_BYTES = 1 << 20
+MAX_FETCHING, MAX_FORWARDING = 128, 256
+"""Concurrent UDP queries that wait for views, and for recursors. The former stay below the default
+size of the cache, so that a burst does not evict the views that it is waiting for."""
+MAX_QUEUED_S = 5.0
+"""A stub resolver's default timeout. A queued query is dropped after this time, or after
+`max_wait_ms` if that is longer."""
+_UDP_BUFFER_BYTES = 4 << 20
 _TCP_BACKLOG = 64
 _DESCRIPTORS_PER_CONNECTION = 16
 """TCP connections may use at most 1/N of the process's file descriptor limit."""
@@ -59,6 +69,25 @@ def _transport(is_loopback: bool) -> Transport:
     return Transport.LOOPBACK if is_loopback else Transport.UDP
 
 
+class _Queued(NamedTuple):
+    packet: bytes
+    sender: Sender
+    transport: Transport
+    expires_at: float
+
+
+@dataclass(slots=True)
+class _Lane:
+    """The waiting queries of one kind, so that a slow recursor does not delay catalog names."""
+
+    max_running: int
+    running: int = 0
+    queue: deque[_Queued] = field(default_factory=deque)
+
+    def __len__(self) -> int:
+        return self.running + len(self.queue)
+
+
 class DnsServer:
     """Serves DNS during an `async with` block, on bound sockets that it closes at the end."""
 
@@ -72,7 +101,7 @@ class DnsServer:
         self._udp, self._tcp = sockets
         self._datagrams = Datagrams(self._udp)
         self._start_task = start_task
-        self._waiting = 0
+        self._fetching, self._forwarding = _Lane(MAX_FETCHING), _Lane(MAX_FORWARDING)
         self._connections: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._is_closed = False
@@ -96,6 +125,8 @@ class DnsServer:
         self._is_closed = True
         asyncio.get_running_loop().remove_reader(self._udp.fileno())
         self._udp.close()
+        self._fetching.queue.clear()
+        self._forwarding.queue.clear()
         if self._server is not None:
             self._server.close()
         for task in tuple(self._connections):
@@ -125,19 +156,49 @@ class DnsServer:
     def _answer(self, packet: bytes, sender: Sender, transport: Transport) -> None:
         reply = self._resolver.reply(packet, transport, self._datagrams.host(sender))
         if isinstance(reply, PendingQuery):
-            if self._waiting >= self._resolver.settings.max_waiting:
-                self._resolver.counters.dropped += 1
-                return
-            self._waiting += 1
-            self._start_task(self._answer_later(reply, sender))
+            self._admit(reply, sender)
         elif reply is not None:
             self._send(reply, sender)
 
-    async def _answer_later(self, waiting: PendingQuery, sender: Sender) -> None:
+    def _admit(self, pending: PendingQuery, sender: Sender) -> None:
+        settings = self._resolver.settings
+        lane, other = (self._forwarding, self._fetching) if pending.forward else (self._fetching, self._forwarding)
+        if len(lane) + len(other) >= settings.max_waiting and not self._displace(other, lane):
+            self._resolver.counters.dropped += 1
+        elif lane.running < lane.max_running:
+            lane.running += 1
+            self._start_task(self._work(lane, pending, sender))
+        else:
+            expires_at = asyncio.get_running_loop().time() + max(MAX_QUEUED_S, settings.max_wait_ms / 1000)
+            lane.queue.append(_Queued(pending.packet, sender, pending.transport, expires_at))
+
+    def _displace(self, other: _Lane, lane: _Lane) -> bool:
+        """Drop the newest query of the other lane if that lane is longer, and return whether it was."""
+        if not other.queue or len(other) <= len(lane):
+            return False
+        other.queue.pop()
+        self._resolver.counters.dropped += 1
+        return True
+
+    async def _work(self, lane: _Lane, pending: PendingQuery, sender: Sender) -> None:
+        """Answer a query, and then the lane's queued ones."""
         try:
-            self._send(await self._resolver.complete(waiting), sender)
+            self._send(await self._resolver.complete(pending), sender)
+            while lane.queue:
+                await self._answer_queued(lane.queue.popleft())
+                await asyncio.sleep(0)  # many queued queries may be answered from the cache by now
         finally:
-            self._waiting -= 1
+            lane.running -= 1
+
+    async def _answer_queued(self, queued: _Queued) -> None:
+        if asyncio.get_running_loop().time() > queued.expires_at:
+            self._resolver.counters.dropped += 1
+        elif reply := await self._resolve(queued.packet, queued.transport, self._datagrams.host(queued.sender)):
+            self._send(reply, queued.sender)
+
+    async def _resolve(self, packet: bytes, transport: Transport, client: str) -> bytes | None:
+        reply = self._resolver.reply(packet, transport, client)
+        return await self._resolver.complete(reply) if isinstance(reply, PendingQuery) else reply
 
     def _send(self, reply: bytes, sender: Sender) -> None:
         self._resolver.counters.dropped += self._datagrams.send(reply, sender)
@@ -161,7 +222,7 @@ class DnsServer:
             while True:
                 async with asyncio.timeout(idle_s):
                     packet = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-                reply = await self._tcp_reply(packet, client)
+                reply = await self._resolve(packet, Transport.TCP, client)
                 if reply is None:
                     return
                 writer.write(len(reply).to_bytes(2, "big") + reply)
@@ -171,7 +232,3 @@ class DnsServer:
             return  # the client has closed the connection, or is too slow
         finally:
             writer.close()
-
-    async def _tcp_reply(self, packet: bytes, client: str) -> bytes | None:
-        reply = self._resolver.reply(packet, Transport.TCP, client)
-        return await self._resolver.complete(reply) if isinstance(reply, PendingQuery) else reply

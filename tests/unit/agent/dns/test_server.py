@@ -136,6 +136,42 @@ async def test_waiting_questions_are_bounded() -> None:
             one.cancel()
 
 
+async def test_queued_queries_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.dns.server.MAX_FETCHING", 1)
+    catalog = Unreachable()
+    catalog.unknown.add(ServiceHealth("big"))
+    async with serving(catalog, DnsSettings(max_wait_ms=600_000)) as (server, port):
+        asked = [asyncio.ensure_future(udp(port, question())) for _ in range(3)]
+        queue = server._fetching.queue
+        await eventually(lambda: len(queue) == 2)
+        queue[0] = queue[0]._replace(expires_at=float("-inf"))
+        catalog.reached.set()
+        await eventually(lambda: sum(task.done() for task in asked) == 2)
+        assert server._resolver.counters.dropped == 1
+        for task in asked:
+            task.cancel()
+
+
+async def test_stalled_recursor_leaves_room_for_catalog_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.dns.server.MAX_FORWARDING", 1)
+    answered = asyncio.Event()
+
+    async def forward(*_: object) -> None:
+        await answered.wait()
+
+    monkeypatch.setattr("coordd_agent.dns.recursors.Recursors.forward", forward)
+    catalog = large(2)
+    catalog.unknown.add(ServiceHealth("big"))
+    async with serving(catalog, DnsSettings(recursors=(f"{HOST}:{own_ports(1)[0]}",), max_waiting=4)) as (server, port):
+        asked = [asyncio.ensure_future(udp(port, question("example.org"))) for _ in range(5)]
+        await eventually(lambda: server._resolver.counters.dropped == 1)
+        assert len((await udp(port, question())).answer[0]) == 2
+        assert server._resolver.counters.dropped == 2
+        answered.set()
+        for task in asked:
+            task.cancel()
+
+
 async def test_tcp_pipelining() -> None:
     async with serving(large(5), DnsSettings()) as (_, port):
         reader, writer = await asyncio.open_connection(HOST, port)
