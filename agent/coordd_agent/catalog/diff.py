@@ -22,6 +22,7 @@ from coordd.messages.command import (
     Register,
     ServiceDefinition,
 )
+from coordd.messages.node_check import ALIVE
 from coordd.messages.query import CatalogEntry
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, RESERVED_CHECKS
 from coordd_agent.catalog.batches import Batch, atomic_groups, by_owner, pack, single_items
@@ -32,8 +33,6 @@ MIN_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
 _PERSISTENT_FACTOR = 4
 """A rejection is persistent once its backoff reaches this multiple of the minimum, which takes
 seven seconds."""
-_ALIVE = CheckDefinition(NODE_CHECK, "Serf Health Status", "passing", output="Agent alive and reachable")
-"""The node check as the leader writes it."""
 
 
 class LocalNode(msgspec.Struct, frozen=True):
@@ -154,7 +153,7 @@ def with_node_check(command: SyncCommand, catalog: CatalogCopy) -> SyncCommand:
     leader times only nodes that have it, and the agent may die before its first heartbeat."""
     if catalog.had_node_check or not isinstance(command, Register):
         return command
-    return msgspec.structs.replace(command, checks=(*command.checks, _ALIVE))
+    return msgspec.structs.replace(command, checks=(*command.checks, ALIVE))
 
 
 def item_of(command: SyncCommand) -> Item:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages.node_check import ALIVE, NODE_CHECK
 from coordd.messages.query import (
     Catalog,
     CatalogEntry,
@@ -26,7 +27,6 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceInfo,
 )
-from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.cluster.client import ClusterClient
@@ -114,17 +114,17 @@ class _Snapshot:
         return is_visible and service_id not in self._refused
 
     def _instance(self, service: ServiceInfo, cached: HealthEntry | None) -> HealthEntry:
-        checks = [*self._by_owner.get("", ()), *self._by_owner.get(service.service.id, ())]
+        node = self.entry.node
+        alive = CheckInfo(node.node, ALIVE, "", (), 0, 0)  # the agent that answers is alive
+        checks = [alive, *self._by_owner.get("", ()), *self._by_owner.get(service.service.id, ())]
+        checks.sort(key=lambda info: info.check.id)
         if cached is None:
-            return HealthEntry(self.entry.node, service, tuple(checks))
+            return HealthEntry(node, service, tuple(checks))
         definition, old = service.service, {info.check.id: info for info in cached.checks}
         if definition.enable_tag_override:
             definition = replace(definition, tags=cached.service.service.tags)
-        checks = [_updated(old.get(info.check.id), info) for info in checks]
-        if (alive := old.get(NODE_CHECK)) is not None:
-            checks.append(replace(alive, check=replace(alive.check, status="passing")))
-        checks.sort(key=lambda info: info.check.id)
-        return HealthEntry(cached.node, replace(cached.service, service=definition, later=service.later), tuple(checks))
+        updated = tuple(_updated(old.get(info.check.id), info) for info in checks)
+        return HealthEntry(cached.node, replace(cached.service, service=definition, later=service.later), updated)
 
 
 def _updated(cached: CheckInfo | None, local: CheckInfo) -> CheckInfo:

@@ -14,14 +14,13 @@ import msgspec
 
 from coordd.errors import ConfigError
 from coordd.messages.check import CheckSpec
+from coordd.messages.node_check import NODE_CHECK as NODE_CHECK
 from coordd.services.service import Field
 from coordd.settings.config import HOST_PORT, Format, Setting, build, make_table, raised_by
 
 MAX_DURATION_MS = 366 * 24 * 3600 * 1000
 MAX_RESULTS = 1_000
 """Upper limit on the consecutive results that a status change may require."""
-NODE_CHECK = "serfHealth"
-"""The check in which the leader records whether a node's agent is alive. The agent creates it."""
 RESERVED_CHECKS = frozenset({NODE_CHECK})
 CONFLICT_CHECK = "agentConflict"
 """Marks a node that two agents claim. It always passes, so that no service disappears."""

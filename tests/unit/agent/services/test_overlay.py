@@ -8,7 +8,6 @@ import pytest
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.query import Checks, Health, ListChecks, Query, QueryResult, ServiceHealth, TokenRules
-from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.catalog.overlay import LINGER_S, LocalOverlay
 from coordd_agent.services.registrations import remove_service, set_maintenance
 from tests.unit.agent.services.simulated_host import NODE, Host
@@ -35,14 +34,11 @@ def overlay_of(host: Host) -> LocalOverlay:
 
 
 def rows(result: QueryResult) -> object:
-    """Return a result without its indexes, and instances without `serfHealth`: one that is not cached has no copy of it."""
+    """Return a result without its indexes."""
     if isinstance(result, Checks):
         return [(info.node, info.check, info.service_name) for info in result.checks]
     assert isinstance(result, Health)
-    return [
-        (entry.node.node, entry.service.service, [info.check for info in entry.checks if info.check.id != NODE_CHECK])
-        for entry in result.entries
-    ]
+    return [(entry.node.node, entry.service.service, [info.check for info in entry.checks]) for entry in result.entries]
 
 
 @pytest.mark.parametrize("change", ["fail", "maintenance", "host-maintenance", "deregister", "move", "rename", "add"])
