@@ -21,7 +21,14 @@ resumable     A watch begins exactly at its start revision, unless that is compa
               cancels a watch for no other reason, and ends a stream only with a retryable code.
 bookmarkable  A progress response with the revision R follows all events up to R, and precedes all
               later ones.
+renewed       A lease lasts for its TTL from the sending of each renewal that was acknowledged, or
+              was sent in time.
+expiring      A lease that is not renewed expires within 3 s after its TTL.
+attached      All keys of a lease are deleted in one revision, and none is attached afterwards.
+exclusive     A lock never has two holders, and an election never two leaders. The oldest claim wins.
+served        The call with the oldest claim returns within 3 s, and no waiter fails without a fault.
 
+"In time" and the 3 s count only time in which the cluster was responsive (`timeline.py`).
 Revisions may have gaps. Watch responses are interpreted as etcd's Go client does.
 
 No search for a linearization is needed, because revisions give the order. One plain watch of all
@@ -36,15 +43,24 @@ On coordd, writes also bypass the agents, and the faults include partitions, res
 changes. Both agents must answer reads from their replicas. `--skip-read-index` plants a bug there,
 which the run must find.
 
-Not checked: leases, locks and Raft groups.
+Two workloads run one after the other, each with its own history: `keys` and `leases`.
 
-history.py   what clients saw, as plain data
-model.py     the sequential specification of the key-value store
-checks.py    one pure function for each guarantee
-activity.py  the minimum that a run must have done
-client.py    gRPC calls that record the history
-workload.py  clients and faults
-admin.py     requests in coordd's own protocol
-network.py   proxies that partition the processes
-targets.py   the processes of coordd and of etcd
+Not checked: Raft groups.
+
+history.py         what clients saw, as plain data
+model.py           the sequential specification of the key-value store
+timeline.py        when revisions were committed, and when endpoints were responsive
+checks.py          one pure function for each guarantee of keys and watches
+lease_checks.py    the same for leases, locks and elections
+activity.py        the minimum that a run must have done
+transport.py       calls and streams over gRPC
+client.py          key operations and watches that record the history
+keep_alive.py      lease renewals that record the history
+lease_clients.py   clients of leases, locks and elections, which the simulator runs too
+workload.py        the workload of keys
+lease_workload.py  the workload of leases
+faults.py          kills, pauses and partitions
+admin.py           requests in coordd's own protocol
+network.py         proxies that partition the processes
+targets.py         the processes of coordd and of etcd
 """

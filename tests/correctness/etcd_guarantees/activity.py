@@ -3,8 +3,10 @@
 from collections import Counter
 from collections.abc import Mapping
 
-from tests.correctness.etcd_guarantees.history import NO_ENDPOINT, History, Response
-from tests.correctness.etcd_guarantees.model import has_written
+from tests.correctness.etcd_guarantees.history import NO_ENDPOINT, Get, History, Response
+from tests.correctness.etcd_guarantees.lease_checks import IN_TIME_S, expiry_windows, lease_ends
+from tests.correctness.etcd_guarantees.model import ChangeLog, has_written
+from tests.correctness.etcd_guarantees.timeline import Timeline
 
 MINIMUM = {
     "writes": 300,
@@ -36,6 +38,15 @@ COORDD_MINIMUM = MINIMUM | {
     "restore": 1,
 }
 REPLICA_MINIMUM = COORDD_MINIMUM | {"replica reads of each agent": 200}
+LEASE_MINIMUM_BEFORE_FAULTS = {
+    "renewals in time": 50,
+    "timed expiries": 3,
+    "revocations": 2,
+    "locks after waiting": 5,
+    "elections after waiting": 5,
+    "leader reads": 3,
+}
+LEASE_MINIMUM = LEASE_MINIMUM_BEFORE_FAULTS | {"ranges in writing transactions": 30, "expired leases": 20}
 
 
 def activity(history: History, minimum: Mapping[str, int] = MINIMUM) -> dict[str, int]:
@@ -70,6 +81,34 @@ def activity(history: History, minimum: Mapping[str, int] = MINIMUM) -> dict[str
     return {name: counts[name] for name in minimum}
 
 
-def shortfalls(history: History, minimum: Mapping[str, int] = MINIMUM) -> list[str]:
-    counts = activity(history, minimum)
+def lease_activity(history: History) -> dict[str, int]:
+    """Count what a history has of each item of `LEASE_MINIMUM`."""
+    log, timeline = ChangeLog(history.changes), Timeline(history)
+    counts = Counter[str]()
+    ends = lease_ends(history, log)
+    for lease in history.leases:
+        counts["expired leases" if lease.revoked_at is None else "revocations"] += lease.id in ends
+        counts["renewals in time"] += sum(
+            timeline.responsive_s(renewal.start, renewal.start + lease.ttl / 2, renewal.endpoint) >= IN_TIME_S
+            for renewal in lease.renewals
+        )
+    for lease, last_renewal, last_seen in expiry_windows(history, log, timeline):
+        is_timed = timeline.responsive_s(last_renewal, last_seen) >= lease.ttl / 2
+        counts["timed expiries"] += is_timed and lease.revoked_at is None and lease.id in ends
+    acquired = [(claim, claim.acquired_at) for claim in history.claims if claim.acquired_at is not None]
+    for claim, acquired_at in acquired:
+        counts["elections after waiting" if claim.is_campaign else "locks after waiting"] += any(
+            other.name == claim.name and claim.start < (other.release_start or 0) < acquired_at for other, _ in acquired
+        )
+    counts["leader reads"] = len(history.leader_reads)
+    counts["ranges in writing transactions"] = sum(
+        isinstance(operation.outcome, Response)
+        and has_written(operation.request, operation.outcome)
+        and any(isinstance(action, Get) for action in operation.request.success)
+        for operation in history.operations
+    )
+    return {name: counts[name] for name in LEASE_MINIMUM}
+
+
+def shortfalls(counts: Mapping[str, int], minimum: Mapping[str, int]) -> list[str]:
     return [f"{name}: {counts[name]} of {required}" for name, required in minimum.items() if counts[name] < required]

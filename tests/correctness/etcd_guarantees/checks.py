@@ -9,7 +9,9 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from tests.correctness.etcd_guarantees.history import Event, Get, History, Operation, Response, Watch
+from tests.correctness.etcd_guarantees.lease_checks import LEASE_CHECKS
 from tests.correctness.etcd_guarantees.model import ChangeLog, has_written, in_range
+from tests.correctness.etcd_guarantees.timeline import Timeline
 
 RETRYABLE = ("UNAVAILABLE", "INTERNAL")
 """The gRPC codes after which etcd's Go client resumes the watches of a stream."""
@@ -17,9 +19,12 @@ RETRYABLE = ("UNAVAILABLE", "INTERNAL")
 
 def violations(history: History) -> dict[str, list[str]]:
     """Return the violations by the name of their guarantee. The result is empty for a correct history."""
-    log = ChangeLog(history.changes)
+    log = ChangeLog(history.changes, {claim.key for claim in history.claims})
     checks = linearizable, monotonic, authorized, ordered, unique, reliable, atomic, resumable, bookmarkable
-    return {check.__name__: messages for check in checks if (messages := list(check(history, log)))}
+    timeline = Timeline(history)
+    messages = {check.__name__: list(check(history, log)) for check in checks}
+    messages |= {check.__name__: list(check(history, log, timeline)) for check in LEASE_CHECKS}
+    return {name: messages[name] for name in messages if messages[name]}
 
 
 # --- key operations -----------------------------------------------------------------------------------------------------
@@ -29,15 +34,17 @@ def linearizable(history: History, log: ChangeLog) -> Iterator[str]:
     observations = [(operation.end, response.revision) for operation, response in _answered(history.operations)]
     observations += [(delivery.time, delivery.revision) for watch in history.watches for delivery in watch.deliveries]
     seen_before = _highest_before(observations)
-    unexplained = set(log.revisions)
+    unexplained = set(log.requested)
     for operation, response in _answered(history.operations):
         request, revision = operation.request, response.revision
         wrote = has_written(request, response)
         before = revision - 1 if wrote else revision
-        expected, events = log.execute(request, log.state_at(before), revision)
+        expected, events = log.execute(
+            request, log.state_before(revision) if wrote else log.state_at(revision), revision
+        )
         if response != expected:
-            yield f"{operation}: got {response}, expected {expected}"
-        elif wrote and events != log.events.get(revision):
+            yield f"{operation}: {_difference(response, expected)}"
+        elif wrote and events != log.requested.get(revision):
             yield f"{operation}: the change log has {log.events.get(revision)} at this revision"
         elif wrote and revision not in unexplained:
             yield f"{operation}: another write has the same revision"
@@ -60,6 +67,16 @@ def linearizable(history: History, log: ChangeLog) -> Iterator[str]:
         yield f"no request explains {log.events[revision]}, or a request took effect twice"
 
 
+def _difference(response: Response, expected: Response) -> str:
+    if response.succeeded == expected.succeeded:
+        for result, expected_result in zip(response.results, expected.results, strict=False):
+            extra, missing = set(result) - set(expected_result), set(expected_result) - set(result)
+            if extra or missing:
+                example = min(extra or missing, key=attrgetter("key"))
+                return f"a result has {len(extra)} keys too many and lacks {len(missing)}, such as {example}"
+    return f"got {response}, expected {expected}"
+
+
 def _unmatched(
     revisions: list[int], unknown: list[Operation], log: ChangeLog, seen_before: Callable[[float], int]
 ) -> list[int]:
@@ -75,13 +92,13 @@ def _unmatched(
     matched: dict[int, int] = {}
 
     def match(revision: int, visited: set[int]) -> bool:
-        events = log.events[revision]
+        events = log.requested[revision]
         value = next((event.current.value for event in events if event.current), None)
         for index in sorted(by_value.get(value, ()), key=matched.__contains__):
             operation = unknown[index]
             if index in visited or seen_before(operation.start) >= revision:
                 continue
-            if log.execute(operation.request, log.state_at(revision - 1), revision)[1] == events:
+            if log.execute(operation.request, log.state_before(revision), revision)[1] == events:
                 visited.add(index)
                 if index not in matched or match(matched[index], visited):
                     matched[index] = revision

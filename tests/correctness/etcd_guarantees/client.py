@@ -1,14 +1,13 @@
-"""A gRPC client of etcd's API that records all it sees in a history."""
+"""A client of etcd's API that records all it sees in a history."""
 
 import asyncio
-import time
+import itertools
 import zlib
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator
 from typing import Any
 
-import grpc
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
@@ -30,6 +29,7 @@ from tests.correctness.etcd_guarantees.history import (
     Watch,
     WatchRequest,
 )
+from tests.correctness.etcd_guarantees.transport import CallError, Responses, Transport
 
 LARGE = "*"
 """A value that ends with this character is padded to `LARGE_BYTES` on the wire."""
@@ -38,30 +38,36 @@ TIMEOUT_S = 5.0
 _ALL_WATCHES = -1
 _NO_PUT = 0
 _METHODS = {"range": "Range", "put": "Put", "delete_range": "DeleteRange", "txn": "Txn"}
-_OPTIONS = (
-    ("grpc.max_receive_message_length", -1),
-    ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 200),
-    ("grpc.http2.bdp_probe", 0),  # keeps windows small, so that a slow reader causes backpressure
-)
+_FAILURES: dict[str, Failure] = {"compacted": "compacted", "future revision": "future", "lease not found": "no lease"}
 
 
 class Client:
-    def __init__(self, addresses: Sequence[str], history: History, token: str = "") -> None:
+    def __init__(self, transport: Transport, history: History, token: str = "") -> None:
         self.history = history
+        self.endpoints = transport.endpoints
+        self._transport = transport
         self._token = token
-        self.endpoints = range(len(addresses))
-        self._channels = [grpc.aio.insecure_channel(address, _OPTIONS) for address in addresses]
-        self._epoch = time.monotonic()
+        self._clock = asyncio.get_running_loop().time
+        self._epoch = self._clock()
 
     def now(self) -> float:
-        return time.monotonic() - self._epoch
+        return self._clock() - self._epoch
 
     async def close(self) -> None:
-        for channel in self._channels:
-            await channel.close()
+        await self._transport.close()
+
+    async def call(
+        self, endpoint: int, method: str, request: Message, seconds: float | None = TIMEOUT_S, token: str = ""
+    ) -> Any:
+        """Make a call without recording it. Raises: CallError."""
+        data = await self._transport.call(endpoint, method, request.SerializeToString(), seconds, token or self._token)
+        response = wire.message_class(request.DESCRIPTOR.name.replace("Request", "Response")).FromString(data)
+        if term := response.header.raft_term:
+            self.history.terms.setdefault(term, self.now())
+        return response
+
+    def open(self, endpoint: int, method: str, requests: AsyncIterator[bytes]) -> Responses:
+        return self._transport.open(endpoint, method, requests, self._token)
 
     async def execute(
         self, endpoint: int, request: Request, seconds: float = TIMEOUT_S, reader_token: str = ""
@@ -70,35 +76,39 @@ class Client:
         start = self.now()
         outcome: Response | Failure
         try:
-            reply = await self._call(
-                endpoint, _METHODS[kind], message, f"{_METHODS[kind]}Response", seconds, reader_token
-            )
+            reply = await self.call(endpoint, f"etcdserverpb.KV/{_METHODS[kind]}", message, seconds, reader_token)
             outcome = _decode_response(kind, reply)
-        except grpc.aio.AioRpcError as error:
-            details = error.details() or ""
-            outcome = "compacted" if "compacted" in details else "future" if "future revision" in details else "unknown"
-            outcome = "denied" if error.code() == grpc.StatusCode.PERMISSION_DENIED else outcome
+        except CallError as error:
+            outcome = next((failure for text, failure in _FAILURES.items() if text in error.details), "unknown")
+            outcome = "denied" if error.code == "PERMISSION_DENIED" else outcome
         self.history.operations.append(Operation(endpoint, start, self.now(), request, outcome, bool(reader_token)))
         return outcome
 
     async def compact(self, endpoint: int, revision: int) -> None:
         start, acknowledged = self.now(), True
         try:
-            await self._call(endpoint, "Compact", wire.CompactionRequest(revision=revision), "CompactionResponse")
-        except grpc.aio.AioRpcError:
+            await self.call(endpoint, "etcdserverpb.KV/Compact", wire.CompactionRequest(revision=revision))
+        except CallError:
             acknowledged = False
         self.history.compactions.append(Compaction(start, revision, acknowledged))
 
     def open_stream(self, endpoint: int) -> "WatchStream":
         self.history.streams.append(record := Stream(endpoint))
-        return WatchStream(self._channels[endpoint], record, self.now, self._token)
+        return WatchStream(self, record)
 
-    async def _call(
-        self, endpoint: int, method: str, request: Message, reply: str, seconds: float = TIMEOUT_S, token: str = ""
-    ) -> Any:
-        call = self._channels[endpoint].unary_unary(f"/etcdserverpb.KV/{method}")
-        data = await call(request.SerializeToString(), timeout=seconds, metadata=_metadata(token or self._token))
-        return wire.message_class(reply).FromString(data)
+    async def record_changes(self, request: WatchRequest) -> None:
+        """Record the change log with a plain watch on a stream of its own, until cancelled."""
+        for endpoint in itertools.cycle(self.endpoints):
+            stream = self.open_stream(endpoint)
+            watch, recorded = stream.create(request), 0
+            try:
+                while await stream.read() and stream.watches:
+                    self.history.changes += [event for part in watch.deliveries[recorded:] for event in part.events]
+                    recorded = len(watch.deliveries)
+            finally:
+                stream.close()
+            request = replace(request, start_revision=watch.next_revision)
+            await asyncio.sleep(0.1)
 
 
 class Dispatcher:
@@ -141,14 +151,12 @@ class Dispatcher:
 
 
 class WatchStream(Dispatcher):
-    def __init__(self, channel: grpc.aio.Channel, record: Stream, clock: Callable[[], float], token: str) -> None:
+    def __init__(self, client: Client, record: Stream) -> None:
         super().__init__()
         self._record = record
-        self._clock = clock
+        self._clock = client.now
         self._requests: asyncio.Queue[Message | None] = asyncio.Queue()
-        self._call = channel.stream_stream("/etcdserverpb.Watch/Watch")(
-            self._serialized_requests(), metadata=_metadata(token)
-        )
+        self._call = client.open(record.endpoint, "etcdserverpb.Watch/Watch", self._serialized_requests())
 
     @property
     def watches(self) -> list[Watch]:
@@ -175,11 +183,8 @@ class WatchStream(Dispatcher):
         """Record the next response. Return False if the stream has ended."""
         try:
             data = await self._call.read()
-        except grpc.aio.AioRpcError as error:
-            self._record.status = error.code().name
-            return False
-        if not isinstance(data, bytes):
-            self._record.status = (await self._call.code()).name
+        except CallError as error:
+            self._record.status = error.code
             return False
         response = wire.WatchResponse.FromString(data)
         self.receive(response, self._clock())
@@ -188,16 +193,12 @@ class WatchStream(Dispatcher):
         return True
 
     def close(self) -> None:
-        self._call.cancel()
+        self._call.close()
         self._requests.put_nowait(None)
 
     async def _serialized_requests(self) -> AsyncIterator[bytes]:
         while (request := await self._requests.get()) is not None:
             yield request.SerializeToString()
-
-
-def _metadata(token: str) -> tuple[tuple[str, str], ...]:
-    return (("token", token),) if token else ()
 
 
 def _encode_request(request: Request) -> tuple[str, Message]:
@@ -221,8 +222,8 @@ def _encode_action(action: Action, *, serializable: bool = False) -> tuple[str, 
             return "range", wire.RangeRequest(
                 key=key, range_end=_encode_key(end), revision=revision, serializable=serializable
             )
-        case Put(_, value, prev_kv):
-            return "put", wire.PutRequest(key=key, value=_encode_value(value), prev_kv=prev_kv)
+        case Put(_, value, prev_kv, lease):
+            return "put", wire.PutRequest(key=key, value=_encode_value(value), prev_kv=prev_kv, lease=lease)
         case Delete(_, end):
             return "delete_range", wire.DeleteRangeRequest(key=key, range_end=_encode_key(end), prev_kv=True)
 
@@ -262,4 +263,6 @@ def _decode_pair(pair: Message) -> KeyValue:
     value = data.partition(b" ")[0].decode("latin-1")
     if data != _encode_value(value):
         value = f"corrupt: {len(data)} bytes, CRC {zlib.crc32(data):08x}"
-    return KeyValue(pair.key.decode("latin-1"), value, pair.create_revision, pair.mod_revision, pair.version)
+    return KeyValue(
+        pair.key.decode("latin-1"), value, pair.create_revision, pair.mod_revision, pair.version, pair.lease
+    )

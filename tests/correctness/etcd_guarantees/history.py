@@ -17,6 +17,7 @@ class KeyValue(Struct, frozen=True):
     create_revision: int
     mod_revision: int
     version: int
+    lease: int = 0
 
 
 class Get(Struct, frozen=True, tag=True):
@@ -30,9 +31,12 @@ class Put(Struct, frozen=True, tag=True):
     key: str
     value: str
     prev_kv: bool = True
+    lease: int = 0
 
 
 class Delete(Struct, frozen=True, tag=True):
+    """The range must have no key with a lease: the checks attribute those deletions to the lease."""
+
     key: str
     end: str = ""
 
@@ -63,7 +67,7 @@ class Response(Struct, frozen=True):
     succeeded: bool = True
 
 
-Failure: TypeAlias = Literal["compacted", "future", "denied", "unknown"]
+Failure: TypeAlias = Literal["compacted", "future", "denied", "no lease", "unknown"]
 
 
 class Operation(Struct, frozen=True):
@@ -156,13 +160,74 @@ class Stream(Struct):
     """The name of the gRPC code with which the stream failed, or "" if the client closed it."""
 
 
+class Renewal(Struct):
+    endpoint: int
+    start: float
+    """When the client wrote the request to its stream."""
+    end: float | None = None
+    """When the response arrived or the stream ended."""
+    ttl: int | None = None
+    """0 if the lease was not found, and None without a response."""
+
+
+class Lease(Struct):
+    """A lease whose grant was acknowledged."""
+
+    id: int
+    ttl: int
+    requested_at: float
+    granted_at: float
+    renewals: list[Renewal] = []
+    revoked_at: float | None = None
+    """When the client requested the revocation."""
+
+
+class Claim(Struct):
+    """A call of `Lock` or `Campaign`. No two claims have the same lease."""
+
+    endpoint: int
+    name: str
+    lease: int
+    start: float
+    is_campaign: bool = False
+    end: float | None = None
+    error: str = ""
+    release_start: float | None = None
+    release_end: float | None = None
+    """When `Unlock` or `Resign` was acknowledged."""
+
+    @property
+    def key(self) -> str:
+        return f"{self.name}/{self.lease:x}"
+
+    @property
+    def acquired_at(self) -> float | None:
+        return None if self.error else self.end
+
+
+class LeaderRead(Struct, frozen=True):
+    """A call of `Leader` that returned a leader."""
+
+    start: float
+    end: float
+    name: str
+    key: str
+
+
 class History(Struct):
     operations: list[Operation] = []
     streams: list[Stream] = []
     compactions: list[Compaction] = []
     changes: list[Event] = []
     """The change log: all events of all keys, from an empty store to the end of the run."""
+    leases: list[Lease] = []
+    claims: list[Claim] = []
+    leader_reads: list[LeaderRead] = []
     faults: list[tuple[float, str]] = []
+    outages: list[tuple[float, float]] = []
+    """The periods from the injection of a fault until the cluster had recovered."""
+    terms: dict[int, float] = {}
+    """When each Raft term first appeared in a response."""
     revocations: list[tuple[float, float]] = []
     """The periods from an acknowledged revocation until the request to grant the permission again."""
     replica_reads: dict[int, int] = {}

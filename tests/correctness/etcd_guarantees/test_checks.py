@@ -192,7 +192,7 @@ def test_unknown_deletions_are_matched_in_any_order() -> None:
 
 def test_empty_history_has_too_little_activity() -> None:
     assert violations(History()) == {}
-    assert len(shortfalls(History())) == len(MINIMUM)
+    assert len(shortfalls(activity(History()), MINIMUM)) == len(MINIMUM)
 
 
 def test_activity_counts_only_answered_requests() -> None:

@@ -1,4 +1,4 @@
-"""Concurrent clients and faults, which produce a history."""
+"""The workload of key operations and watches, with its faults."""
 
 import asyncio
 import itertools
@@ -9,9 +9,10 @@ from random import Random
 
 from msgspec.structs import replace
 
-from tests.correctness.etcd_guarantees.activity import shortfalls
+from tests.correctness.etcd_guarantees.activity import activity, shortfalls
 from tests.correctness.etcd_guarantees.admin import ADMIN_TOKEN, READER_TOKEN
 from tests.correctness.etcd_guarantees.client import LARGE, TIMEOUT_S, Client, WatchStream
+from tests.correctness.etcd_guarantees.faults import StalledError, deadline, find_leader, inject
 from tests.correctness.etcd_guarantees.history import (
     NO_ENDPOINT,
     Action,
@@ -29,18 +30,15 @@ from tests.correctness.etcd_guarantees.history import (
     WatchRequest,
 )
 from tests.correctness.etcd_guarantees.model import ChangeLog
-from tests.correctness.etcd_guarantees.targets import Coordd, Process, Target
+from tests.correctness.etcd_guarantees.targets import Coordd, Target
+from tests.correctness.etcd_guarantees.transport import GrpcTransport
 
 CLIENTS = 6
 STREAM_LIFETIMES_S = (1.0, 4.0, math.inf)
 """For each watcher, how long it keeps a stream before it resumes its watches on a new one."""
 WATCHES_PER_STREAM, FRAGMENTING_WATCHES = 6, 2
-DEADLINE_S = 120.0
-"""Time for anything that must happen eventually, on an overloaded machine."""
 MAX_OVERTIME_S = 600.0
 """How much longer than requested a run may take to reach its minimum of activity."""
-OUTAGE_S = 8.0
-"""Duration of a loss of quorum. It exceeds the 7 s after which servers give up a request."""
 _BURST = 12
 _LAGS = 3
 """How often one fault makes each pair of a follower and an agent lag."""
@@ -51,16 +49,14 @@ RANGES = (("a/", "a0"), ("b/", "b0"), ("a/1", "b/1"), ("a/", "b0"))
 LARGE_RANGE, ALL_KEYS = ("c/", "c0"), ("a", "z")
 
 
-class StalledError(Exception):
-    """The cluster did not recover, or a watch did not catch up."""
-
-
 class Workload:
     def __init__(self, target: Target, history: History, seed: int) -> None:
         self._target = target
         self._history = history
         self._seed = seed
-        self._client = Client(target.addresses, history, ADMIN_TOKEN if isinstance(target, Coordd) else "")
+        self._client = Client(
+            GrpcTransport(target.addresses), history, ADMIN_TOKEN if isinstance(target, Coordd) else ""
+        )
         self._writes_allowed = asyncio.Event()
         self._writes_allowed.set()
         self._writes_in_flight = 0
@@ -76,11 +72,8 @@ class Workload:
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
-                if isinstance(self._target, Coordd):
-                    async with _deadline("the cluster to start"):
-                        await self._target.prepare()
                 first = await self._until_answered(0, Get(*ALL_KEYS)) + 1
-                self._recorder = tasks.create_task(self._record_changes(first))
+                self._recorder = tasks.create_task(self._client.record_changes(WatchRequest(*ALL_KEYS, first)))
                 await self._recover()
                 watchers = [tasks.create_task(self._watch(lifetime)) for lifetime in STREAM_LIFETIMES_S]
                 writers = [self._use_keys(number) for number in range(CLIENTS)]
@@ -94,9 +87,6 @@ class Workload:
                 await self._finish(watchers)
                 self._recorder.cancel()
         finally:
-            if isinstance(self._target, Coordd):
-                self._target.admin.close()
-                self._target.network.close()
             await self._client.close()
 
     def _random(self, name: str) -> Random:
@@ -107,7 +97,7 @@ class Workload:
         await self._until_answered(0, Get(*ALL_KEYS))
         self._last_revision = await self._recover()
         with suppress(StalledError):  # the checks report what a watch has missed
-            async with _deadline("watches to catch up"):
+            async with deadline("watches to catch up"):
                 while not all(watcher.done() for watcher in watchers):
                     await self._until_answered(0, *(Put(key, next(self._values)) for key in (*KEYS, LARGE_KEYS[0])))
                     await self._until_answered(0, Delete(*ALL_KEYS))
@@ -118,13 +108,13 @@ class Workload:
 
     async def _wait_for_change_log(self) -> None:
         last, changes = await self._recover(), self._history.changes
-        async with _deadline("the change log to catch up"):
+        async with deadline("the change log to catch up"):
             while not changes or changes[-1].revision < last:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
     async def _until_answered(self, endpoint: int, *actions: Action) -> int:
         """Repeat a request until it succeeds, and return its revision."""
-        async with _deadline(f"a response of endpoint {endpoint}"):
+        async with deadline(f"a response of endpoint {endpoint}"):
             while not isinstance(outcome := await self._client.execute(endpoint, Request(actions)), Response):
                 for process in self._target.processes:
                     process.check_alive()
@@ -235,21 +225,6 @@ class Workload:
 
     # --- watches ------------------------------------------------------------------------------------------------------
 
-    async def _record_changes(self, first: int) -> None:
-        """Record the change log with a plain watch on a stream of its own."""
-        request, changes = WatchRequest(*ALL_KEYS, first), self._history.changes
-        for endpoint in itertools.cycle(self._client.endpoints):
-            stream = self._client.open_stream(endpoint)
-            watch, recorded = stream.create(request), 0
-            try:
-                while await stream.read() and stream.watches:
-                    changes += [event for delivery in watch.deliveries[recorded:] for event in delivery.events]
-                    recorded = len(watch.deliveries)
-            finally:
-                stream.close()
-            request = replace(request, start_revision=watch.next_revision)
-            await asyncio.sleep(0.1)
-
     async def _watch(self, lifetime: float) -> None:
         """Keep several watches on one stream, and resume them on a new stream whenever it ends."""
         random = self._random(f"watcher {lifetime}")
@@ -323,7 +298,10 @@ class Workload:
         for kind in itertools.chain.from_iterable(rounds):
             await asyncio.sleep(random.uniform(1.5, 2.5))
             overtime = self._client.now() - end
-            if overtime > MAX_OVERTIME_S or (overtime > 0 and not shortfalls(self._history, self._target.minimum)):
+            minimum = self._target.minimum
+            if overtime > MAX_OVERTIME_S or (
+                overtime > 0 and not shortfalls(activity(self._history, minimum), minimum)
+            ):
                 return
             self._history.faults.append((self._client.now(), kind))
             await self._inject(kind, random)
@@ -333,13 +311,6 @@ class Workload:
         match kind, self._target:
             case "lag_replicas", _:
                 await self._lag_replicas()
-            case "isolate_endpoint" | "isolate_leader", Coordd() as target:
-                # An agent stays with the isolated leader, which must not confirm its reads.
-                isolated = [random.choice(target.endpoints), *([await self._leader()] if "leader" in kind else [])]
-                ports = {port for process in isolated for port in await asyncio.to_thread(process.local_ports)}
-                target.network.isolate([process.name for process in isolated], ports)
-                await asyncio.sleep(random.uniform(2, 4))
-                target.network.heal()
             case "revoke_permission", Coordd() as target:
                 await target.admin.set_reader_access("deny")
                 revoked_at = self._client.now()
@@ -349,7 +320,7 @@ class Workload:
             case "restore", Coordd() as target:
                 await self._restore(target)
             case _:
-                await self._interrupt(kind, random)
+                await inject(self._target, kind, random)
 
     async def _restore(self, target: Coordd) -> None:
         """Restore an archive without keys while reads and watches continue. The history records that
@@ -371,30 +342,15 @@ class Workload:
             Operation(NO_ENDPOINT, start, self._client.now(), Request((Delete(*ALL_KEYS),)), deleted)
         )
         history.compactions.append(Compaction(start, revision + 1, acknowledged=False))
-        self._recorder = self._tasks.create_task(self._record_changes(revision + 1))
+        self._recorder = self._tasks.create_task(self._client.record_changes(WatchRequest(*ALL_KEYS, revision + 1)))
         await asyncio.sleep(0.3)
         self._writes_allowed.set()
-
-    async def _interrupt(self, kind: str, random: Random) -> None:
-        """Kill or pause processes, and bring them back after some time."""
-        victims = [random.choice(self._target.endpoints) if kind.endswith("endpoint") else await self._leader()]
-        duration = random.uniform(0.2, 2.5)
-        if kind == "lose_quorum":
-            victims.append(random.choice([server for server in self._target.servers if server not in victims]))
-            duration = OUTAGE_S
-        inject, repair = (Process.pause, Process.resume) if "pause" in kind else (Process.kill, Process.start)
-        for victim in victims:
-            victim.check_alive()
-            inject(victim)
-        await asyncio.sleep(duration)
-        for victim in victims:
-            repair(victim)
 
     async def _lag_replicas(self) -> None:
         """Provoke stale reads: pause a follower and an agent, write past them, and resume them while
         reads wait. Large values make catching up take several round trips."""
         target, execute = self._target, self._client.execute
-        leader = await self._leader()
+        leader = await find_leader(target)
         followers = [server for server in target.servers if server is not leader]
         agents = [[endpoint] for endpoint in target.endpoints if endpoint not in target.servers]
         for follower, agent in list(itertools.product(followers, agents or [[]])) * _LAGS:
@@ -411,12 +367,6 @@ class Workload:
             for victim in victims:
                 victim.resume()
             await reads
-
-    async def _leader(self) -> Process:
-        async with _deadline("a leader"):
-            while (leader := await asyncio.to_thread(self._target.leader)) is None:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
-        return leader
 
 
 async def _read_slowly(stream: WatchStream, random: Random) -> None:
@@ -437,12 +387,3 @@ async def _race(seconds: float, *work: Coroutine[None, None, None]) -> None:
     finally:
         for task in tasks:
             task.cancel()
-
-
-@asynccontextmanager
-async def _deadline(what: str) -> AsyncIterator[None]:
-    try:
-        async with asyncio.timeout(DEADLINE_S):
-            yield
-    except TimeoutError:
-        raise StalledError(f"timed out after {DEADLINE_S:g} s waiting for {what}") from None
