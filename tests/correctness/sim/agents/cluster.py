@@ -14,7 +14,7 @@ from zmq.utils import z85
 from coordd.client.aio import AsyncClient
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.raft.settings import RaftSettings
-from coordd.state.machine import Applied
+from coordd.state.machine import Applied, Machine
 from coordd.types import Configuration, Index, Member, Term
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, ServerEntry
@@ -97,6 +97,8 @@ class Cluster:
         """The default token of new clients and agents: the management token, once ACLs are enabled."""
         self.errors: list[BaseException] = []
         self.bootstraps = 0
+        self.on_applied: Callable[[Machine], None] = lambda machine: None
+        """Called with a server's state whenever that has advanced."""
         self.chance = Chance(f"agents/{seed}")
         self.schedule = running_loop().schedule
         self.network = Network(self.schedule, self.chance.branch("network"), self._deliver)
@@ -132,6 +134,10 @@ class Cluster:
         for host in self.hosts.values():
             await host.close()
 
+    def say(self, who: str, what: str, subject: object = None) -> None:
+        """Add a line to the trace."""
+        self.trace.say(self.schedule.now, who, what, subject)
+
     # --- servers ------------------------------------------------------------------------------------------------------
 
     async def bootstrap(self) -> None:
@@ -158,6 +164,7 @@ class Cluster:
                 around, name, chance.branch(name), self.switch, address, self._options
             )
             server.is_up = lambda peer: self.servers[peer].up
+            server.on_applied = lambda machine: self.on_applied(machine)
             server.start()
             members.append(Member(server.id, address.replace(":8311", ":8310"), address, _PUBLIC_KEY, voter=True))
         configuration = Configuration(f"{chance.getrandbits(128):032x}", "dc1", tuple(members))

@@ -2,6 +2,7 @@
 `ClientHandler` in the same order as `server/daemon.py`."""
 
 import dataclasses
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 
@@ -46,6 +47,7 @@ class SocketServer(Server):
         self.address = address
         self.options = options
         self.socket: VirtualClientSocket
+        self.on_applied: Callable[[Machine], None] = lambda machine: None
         self._switch = switch
 
     @property
@@ -121,6 +123,7 @@ class SocketServer(Server):
     def _apply(self, now: float) -> None:
         batch = self.node.apply_some(self.care.entries_at_once(self.around.tuning.apply_entries), now)
         if batch is not None:
+            self.on_applied(self.machine)
             self.parts.clients.applied(batch, self.now)
             self.care.applied(batch, now)
 

@@ -1,0 +1,130 @@
+"""Random faults of servers, agents and the network, for the two phases of a run.
+
+    faults = Faults(cluster, chance)
+    await faults.run(seconds)        # anything may be down; at the end everything is up again
+    healthy = await faults.heal()    # a majority and these hosts stay healthy, the rest may not
+
+Healing everything would hide an agent that waits for a server which never returns.
+"""
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Awaitable, Callable
+
+from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.server import SocketServer
+from tests.correctness.sim.randomness import Chance
+
+HEALTHY_HOSTS = 2
+"""The first hosts are healthy in the second phase. Any others are cut off from the servers."""
+_DURATIONS_S = (0.2, 1.0, 3.5, 8.0)
+
+Undo = Callable[[], object]
+
+
+class Faults:
+    def __init__(self, cluster: Cluster, chance: Chance) -> None:
+        self.counts: Counter[str] = Counter()
+        self._cluster = cluster
+        self._chance = chance
+        self._is_over = asyncio.Event()
+        self._affected: set[str] = set()
+        """Servers and hosts that have a fault. Each has at most one."""
+        self._server_faults: dict[str, Callable[[SocketServer], Undo]] = {
+            "crash": self._crash,
+            "freeze": self._freeze,
+            "cut off from its peers": lambda server: self._partition(server.name, list(cluster.servers)),
+            "cut off from everything": lambda server: self._partition(server.name, None),
+        }
+        self._host_faults: dict[str, Callable[[Host], Awaitable[None]]] = {
+            "pause": self._pause,
+            "restart": self._restart,
+            "cut off from servers": self._cut_off,
+        }
+
+    async def run(self, seconds: float) -> None:
+        """Inject faults for this long, and then end them."""
+        chance = self._chance
+        mean_interval_s = chance.choice([0.5, 1.5, 4.0])
+        asyncio.get_running_loop().call_later(seconds, self._is_over.set)
+        async with asyncio.TaskGroup() as tasks:
+            while not await self._sleep(chance.expovariate(1 / mean_interval_s)):
+                name = chance.choice([*self._cluster.servers, *self._cluster.hosts])
+                if name not in self._affected:
+                    self._affected.add(name)
+                    tasks.create_task(self._inject(name))
+
+    async def heal(self) -> list[Host]:
+        """Give a minority of the servers a permanent fault, or none, and return the healthy hosts."""
+        servers, hosts = list(self._cluster.servers.values()), list(self._cluster.hosts.values())
+        for server in self._chance.sample(servers, (len(servers) - 1) // 2):
+            if self._chance.happens(0.8):
+                kind = self._chance.choice(list(self._server_faults))
+                self._record(server.name, f"permanent {kind}")
+                self._server_faults[kind](server)
+        for host in hosts[HEALTHY_HOSTS:]:
+            self._record(host.name, "permanent cut off from servers")
+            self._cluster.partition([host.name])
+        return hosts[:HEALTHY_HOSTS]
+
+    async def _inject(self, name: str) -> None:
+        server = self._cluster.servers.get(name)
+        if server is None:
+            kind = self._chance.choice(list(self._host_faults))
+            self._record(name, kind)
+            await self._host_faults[kind](self._cluster.hosts[name])
+        elif self._chance.happens(0.15):
+            self._record(name, "connections reset")
+            server.socket.disconnect()
+        else:
+            kind = self._chance.choice(list(self._server_faults))
+            self._record(name, kind)
+            undo = self._server_faults[kind](server)
+            await self._wait_a_while()
+            undo()
+        self._cluster.say(name, "recovered")
+        self._affected.remove(name)
+
+    def _crash(self, server: SocketServer) -> Undo:
+        server.crash()
+        return server.start
+
+    def _freeze(self, server: SocketServer) -> Undo:
+        server.pause()
+        return server.resume
+
+    def _partition(self, name: str, others: list[str] | None) -> Undo:
+        links = self._cluster.partition([name], others)
+        return lambda: self._cluster.network.reconnect(links)
+
+    async def _pause(self, host: Host) -> None:
+        host.pause()
+        await self._wait_a_while()
+        host.resume()
+
+    async def _restart(self, host: Host) -> None:
+        await self._chance.choice([host.kill, host.stop])()
+        await self._wait_a_while()
+        await host.start()
+
+    async def _cut_off(self, host: Host) -> None:
+        servers = list(self._cluster.servers)
+        undo = self._partition(host.name, self._chance.sample(servers, self._chance.randint(1, len(servers))))
+        await self._wait_a_while()
+        undo()
+
+    async def _wait_a_while(self) -> None:
+        await self._sleep(self._chance.choice(_DURATIONS_S) * self._chance.uniform(0.5, 1.5))
+
+    async def _sleep(self, seconds: float) -> bool:
+        """Sleep, at most until the first phase is over. Return whether it is."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._is_over.wait()
+        return self._is_over.is_set()
+
+    def _record(self, name: str, kind: str) -> None:
+        self.counts[f"fault: {kind}"] += 1
+        self._cluster.say(name, f"fault: {kind}")
