@@ -175,7 +175,7 @@ class Cluster:
     def _discard_servers(self) -> None:
         for server in self.servers.values():
             if server.up:
-                server.crash()
+                server.discard()
 
     def _deliver(self, receiver: str, message: object) -> None:
         self.servers[receiver].deliver(message)
@@ -206,8 +206,8 @@ class Cluster:
     def client(self, token: str | None = None, *, host: str = CLIENT_HOST, **options: Any) -> AsyncClient:
         """Return a client of the servers. It is closed with the cluster."""
         seeds = [(address, _PUBLIC_KEY) for address in self._addresses.values()]
-        token, connector = self.token if token is None else token, VirtualConnector(self.switch, host)
-        self._clients.append(AsyncClient(seeds, token=token, connector=connector, **options))
+        options.setdefault("connector", VirtualConnector(self.switch, host))
+        self._clients.append(AsyncClient(seeds, token=self.token if token is None else token, **options))
         return self._clients[-1]
 
     def add_host(self, name: str, token: str | None = None, **settings: Any) -> Host:

@@ -37,8 +37,8 @@ class Switch:
         self.listeners: dict[str, VirtualClientSocket] = {}
         self.opened = 0
         """How many connections were opened."""
-        self.overhear: Callable[[str, str, bytes], None] = lambda sender, receiver, frame: None
-        """Called with each message that is sent, and the names of both hosts."""
+        self.overhear: Callable[[str, str, bytes, bool], None] = lambda sender, receiver, frame, is_request: None
+        """Called for each message that is sent, with the names of both hosts."""
 
 
 class _Endpoint:
@@ -47,14 +47,15 @@ class _Endpoint:
     peer: "_Endpoint"
 
     def __init__(
-        self, switch: Switch, host: str, gives_up_s: float, chance: Chance, on_frame: Callable[[bytes | None], None]
+        self, switch: Switch, host: str, chance: Chance, on_frame: Callable[[bytes | None], None], *, is_client: bool
     ) -> None:
         """`on_frame` gets each message, and None when the connection is lost."""
         self.host = host
         self.is_open = True
         self.unread = 0
         self._switch = switch
-        self._gives_up_s = gives_up_s
+        self._is_client = is_client
+        self._gives_up_s = CLIENT_GIVES_UP_S if is_client else SERVER_GIVES_UP_S
         self._chance = chance
         self._on_frame = on_frame
         self._in_flight: deque[tuple[float, bytes | None]] = deque()
@@ -63,7 +64,7 @@ class _Endpoint:
     def send(self, frame: bytes) -> bool:
         if not self.is_open or len(self._in_flight) + self.peer.unread >= MAX_UNREAD:
             return False
-        self._switch.overhear(self.host, self.peer.host, frame)
+        self._switch.overhear(self.host, self.peer.host, frame, self._is_client)
         self._transmit(frame)
         return True
 
@@ -142,7 +143,7 @@ class VirtualClientSocket:
                 self.buffered.append((connection, frame))
                 self._on_readable()
 
-        self._endpoints[connection] = _Endpoint(self._switch, self.host, SERVER_GIVES_UP_S, chance, on_frame)
+        self._endpoints[connection] = _Endpoint(self._switch, self.host, chance, on_frame, is_client=False)
         return self._endpoints[connection]
 
     def receive(self, max_messages: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
@@ -211,7 +212,7 @@ class VirtualConnection:
             switch.schedule.after(backoff_s, self._connect, min(2 * backoff_s, MAX_RECONNECT_S))
             return
         switch.opened += 1
-        self._endpoint = _Endpoint(switch, self._host, CLIENT_GIVES_UP_S, self._chance, self._on_frame)
+        self._endpoint = _Endpoint(switch, self._host, self._chance, self._on_frame, is_client=True)
         self._endpoint.peer = listener.accept(f"{self._host}/{switch.opened}".encode(), self._chance.branch("back"))
         self._endpoint.peer.peer = self._endpoint
         self._loop.notify(self.poll_target)

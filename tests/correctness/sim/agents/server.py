@@ -2,14 +2,18 @@
 `ClientHandler` in the same order as `server/daemon.py`."""
 
 import dataclasses
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 
 from coordd.messages import levels
+from coordd.messages.client import ReplyBody
+from coordd.messages.command import Command
 from coordd.messages.peer import AgentHeartbeats, PeerMessage
 from coordd.server.deps import Deps
 from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.tasks import Budget
 from coordd.server.settings import ClientSettings, LimitSettings, ServerSettings
 from coordd.state.machine import Machine
@@ -25,15 +29,16 @@ from tests.correctness.sim.virtual.clock import Clock
 from tests.correctness.sim.virtual.environment import Surroundings
 from tests.correctness.sim.virtual.server import Server
 
-TICK_S = 0.1
-
 
 @dataclass(frozen=True, kw_only=True)
 class ServerOptions:
     level: int = levels.SUPPORTED
     """The feature level to which the cluster rises."""
     limits: LimitSettings = dataclasses.field(default_factory=LimitSettings)
+    clients: ClientSettings = dataclasses.field(default_factory=ClientSettings)
     budget: Budget = dataclasses.field(default_factory=Budget)
+    tick_s: float = 0.1
+    """The interval of periodic work, which is most of an idle server's CPU time."""
 
 
 class SocketServer(Server):
@@ -53,6 +58,19 @@ class SocketServer(Server):
     @property
     def machine(self) -> Machine:
         return self.node.machine
+
+    def propose(self, command: Command, on_reply: Callable[[ReplyBody], None]) -> None:
+        """Propose a command without authorization, as the leader does with its own."""
+        self.parts.clients.writes.propose_for(command, Waiter(b"", 0, math.inf, then=on_reply), self.now())
+        self.parts.clients.awake = True
+        self._wake()
+
+    def discard(self) -> None:
+        """Exit for good. That is cheaper than `crash`, which copies the disk."""
+        for thread in (self.writer, self.worker, self.flusher):
+            thread.end()
+        self.writer.log.close()
+        self._end()
 
     def _assemble(self, store: LogStore, machine: Machine) -> None:
         self.cluster_id = store.identity.cluster_id
@@ -74,7 +92,7 @@ class SocketServer(Server):
             super()._settings(),
             cluster_name="dc1",
             client_address=self.address,
-            clients=ClientSettings(),
+            clients=self.options.clients,
             limits=self.options.limits,
         )
 
@@ -128,7 +146,7 @@ class SocketServer(Server):
             self.care.applied(batch, now)
 
     def _tick(self, now: float) -> None:
-        self._often_at = now + TICK_S
+        self._often_at = now + self.options.tick_s
         self.parts.clients.tick(now)
         self._pass_snapshots(now)
         peers = [member.id for member in self.node.members if member.id != self.id]
