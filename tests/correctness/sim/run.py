@@ -17,7 +17,7 @@ from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.world import World, memory_directory
 
-__all__ = ["Outcome", "replay_line", "run"]
+__all__ = ["Outcome", "replay_line", "run", "uncollected"]
 
 
 @dataclass
@@ -41,7 +41,7 @@ def run(options: Options, trace_file: TextIO | None = None, make_world: type[Wor
     started = time.process_time()
     failure = report = ""
     silent = SILENT_SECONDS if options.admit else auto_join.SILENT_SECONDS
-    with memory_directory() as directory, _uncollected(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
+    with memory_directory() as directory, uncollected(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
         world = make_world(options, directory, trace_file)
         try:
             world.run()
@@ -62,7 +62,7 @@ def run(options: Options, trace_file: TextIO | None = None, make_world: type[Wor
 
 
 @contextlib.contextmanager
-def _uncollected() -> Iterator[None]:
+def uncollected() -> Iterator[None]:
     """A run makes little garbage that counting references does not free: collecting it while it goes on takes time."""
     gc.disable()
     try:

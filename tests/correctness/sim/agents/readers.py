@@ -1,0 +1,230 @@
+"""Programs that follow a view through an agent, one class for each way to do so.
+
+A reader behaves as a real client does: it retries after an error, and lists again after a watch was
+cancelled. `current_at` says how fresh its knowledge is, and the simulation holds that against the
+contract. Readers themselves check what must hold even during faults.
+"""
+
+import asyncio
+import contextlib
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Sequence
+
+import dnslib
+
+from coordd.errors import CoorddError, DeniedError
+from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.errors import DENIED, PRECONDITION, UNAUTHENTICATED
+from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.grpc import GrpcError
+from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.http import Response
+from tests.correctness.sim.agents.views import ETCD_END, ETCD_PREFIX, REFUSED, View
+from tests.correctness.sim.randomness import Chance
+
+RETRY_S = 0.2
+POLL_S = 0.4
+AGE_TOLERANCE_S = 3.0
+"""By how much a response may be older than its `Age`: the 2 s in which a change may be under way,
+and 1 s of rounding."""
+_RANGE = {"key": ETCD_PREFIX.encode(), "range_end": ETCD_END.encode()}
+_DELETE = 1
+
+
+class UnavailableError(Exception):
+    """The agent has responded with an error that a retry may end."""
+
+
+class Reader(ABC):
+    kind: str
+    delay_s = 0.0
+    """How much later than the agent this reader may learn of a change."""
+
+    def __init__(
+        self, cluster: Cluster, hosts: Sequence[Host], view: View, chance: Chance, fail: Callable[["Reader", str], None]
+    ) -> None:
+        self.hosts = hosts
+        self.view = view
+        self.updates = 0
+        self.last_error = ""
+        self._cluster = cluster
+        self._chance = chance
+        self._fail = fail
+        self._shown: Hashable = None
+        self._excused_until = time.monotonic()
+
+    def __str__(self) -> str:
+        return f"{self.kind} of {self.view} at {'+'.join(host.name for host in self.hosts)}"
+
+    @property
+    def current_at(self) -> float:
+        """The last time at which the reader knew the current value."""
+        until = None if self._shown is None else self.view.current_until(self._shown)
+        return max(self._excused_until, min(time.monotonic(), until or 0.0))
+
+    async def run(self) -> None:
+        while True:
+            try:
+                await self._read()
+            except (UnavailableError, CoorddError, GrpcError, ConnectionError, TimeoutError) as error:
+                self.last_error = repr(error)
+                self._cluster.say("read", f"{self}: {self.last_error}")
+                self._excused_until, self._shown = self.current_at, None
+            await asyncio.sleep(self.delay_s or RETRY_S)
+
+    @abstractmethod
+    async def _read(self) -> None:
+        """Poll once, or follow the view for as long as possible."""
+
+    def _show(self, value: Hashable, not_before: float = 0.0) -> None:
+        """Accept a value, which must have been current at `not_before` or later."""
+        until = self.view.current_until(value)
+        if until is None:
+            self._fail(self, f"shows a value that never existed: {describe(value)}")
+        elif until < not_before:
+            self._fail(self, f"shows a value that is {not_before - until:.1f} s older than it claims")
+        if value != self._shown:
+            self.updates += 1
+            self._cluster.say("read", f"{self}: {describe(value)}")
+        self._excused_until, self._shown, self.last_error = self.current_at, value, ""
+
+    def _value_of(self, response: Response) -> Hashable:
+        """Raises: UnavailableError."""
+        if response.status == 403:
+            return REFUSED
+        if response.status not in (200, 404):
+            raise UnavailableError(response.status, response.text)
+        return self.view.subject.from_json(response.json if response.status == 200 else ())
+
+    async def _list(self) -> tuple[dict[str, bytes], int] | None:
+        """Show and return etcd's keys with their revision, or None if the agent refuses."""
+        began = time.monotonic()
+        try:
+            listed = await self.hosts[0].etcd("etcdserverpb.KV/Range", self.view.token, **_RANGE)
+        except GrpcError as error:
+            if error.code not in (DENIED, PRECONDITION, UNAUTHENTICATED):
+                raise
+            self._show(REFUSED)
+            return None
+        pairs = {pair.key.decode(): pair.value for pair in listed.kvs}
+        self._show(frozenset(pairs.items()), began)
+        return pairs, listed.header.revision
+
+
+class DnsReader(Reader):
+    kind, delay_s = "DNS", POLL_S
+
+    async def _read(self) -> None:
+        reply = await self.hosts[0].dns(self.view.subject.name, "SRV")
+        if reply.header.rcode not in (dnslib.RCODE.NOERROR, dnslib.RCODE.NXDOMAIN):
+            raise UnavailableError(dnslib.RCODE[reply.header.rcode])
+        self._show(frozenset((str(record.rdata.target).partition(".")[0], record.rdata.port) for record in reply.rr))
+
+
+class CachedReader(Reader):
+    kind, delay_s = "?cached", POLL_S
+
+    async def _read(self) -> None:
+        began = time.monotonic()
+        response = await self.hosts[0].http("GET", f"{self.view.subject.path}cached", token=self.view.token)
+        value, age_s = self._value_of(response), int(response.headers.get("age", 0))
+        self._show(value, 0.0 if value is REFUSED else began - age_s - AGE_TOLERANCE_S)
+
+
+class BlockingReader(Reader):
+    """Sends each request to the next of its agents, as behind a load balancer. Sometimes it takes
+    a break, so that the agent drops its subscription."""
+
+    kind = "blocking query"
+    _consistency = ""
+    _index = 0
+    _value: Hashable = None
+    """The value that came with `_index`."""
+
+    async def _read(self) -> None:
+        break_probability = self._chance.choice([0.0, 0.0, 0.2])
+        self._shown = self._value
+        while True:
+            await self._request(self._chance.choice(self.hosts))
+            pause_s = 0.05 if self._index else RETRY_S
+            if self._chance.happens(break_probability):
+                pause_s = self._chance.choice([1.0, 11.0])
+                self._excused_until = time.monotonic() + pause_s
+            await asyncio.sleep(pause_s)
+
+    async def _request(self, host: Host) -> None:
+        began, path = time.monotonic(), f"{self.view.subject.path}{self._consistency}index={self._index}"
+        response = await host.http("GET", path, token=self.view.token)
+        value = self._value_of(response)
+        self._show(value, 0.0 if self._consistency or value is REFUSED else began)
+        index = 0 if value is REFUSED else response.index
+        self._cluster.say("read", f"{self}: index {self._index} -> {index} from {host.name}")
+        if (
+            value != self._value
+            and 0 < index <= self._index
+            and not self._consistency
+            and self._cluster.bootstraps == 1
+        ):
+            self._fail(self, f"shows a new value with an old index: {index} after {self._index}")
+        self._index, self._value = index, value
+
+
+class StaleBlockingReader(BlockingReader):
+    kind = "stale blocking query"
+    _consistency = "stale&"
+
+
+class Subscriber(Reader):
+    """Subscribes on the local socket, as templates and `coordctl watch` do."""
+
+    kind = "subscriber"
+
+    async def run(self) -> None:
+        self._client = self.hosts[0].client(self.view.token)
+        await super().run()
+
+    async def _read(self) -> None:
+        try:
+            async with contextlib.aclosing(self._client.subscribe(self.view.subject.query)) as results:
+                async for result in results:
+                    self._show(self.view.subject.from_result(result.value))
+        except DeniedError:
+            self._show(REFUSED)
+
+
+class Watcher(Reader):
+    """Lists etcd's keys and then watches them, as Kubernetes does."""
+
+    kind = "etcd watch"
+
+    async def _read(self) -> None:
+        if (listed := await self._list()) is None:
+            return
+        pairs, revision = listed
+        with self.hosts[0].grpc("etcdserverpb.Watch/Watch", self.view.token) as call:
+            call.send(wire.WatchRequest(create_request={**_RANGE, "start_revision": revision + 1}).SerializeToString())
+            while (message := await call.receive()) is not None:
+                response = wire.WatchResponse.FromString(message)
+                if response.canceled:
+                    raise UnavailableError("cancelled", response.cancel_reason, response.compact_revision)
+                for event in response.events:
+                    if event.type == _DELETE:
+                        pairs.pop(event.kv.key.decode(), None)
+                    else:
+                        pairs[event.kv.key.decode()] = event.kv.value
+                if response.events:
+                    self._show(frozenset(pairs.items()))
+
+
+class RangeReader(Reader):
+    """Reads etcd's keys so often that the agent answers from a replica."""
+
+    kind, delay_s = "etcd range", POLL_S
+
+    async def _read(self) -> None:
+        await self._list()
+
+
+def describe(value: Hashable) -> str:
+    return " ".join(sorted(map(str, value))) or "nothing" if isinstance(value, frozenset) else str(value)

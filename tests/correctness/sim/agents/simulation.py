@@ -1,0 +1,244 @@
+"""One run with real agents, which checks "Progress" in docs/guarantees.md.
+
+First come random faults. Then a majority of the servers and two agents are healthy, other faults
+are permanent, and the workload continues. In that second phase, each reader on a healthy host must
+keep up with the oracle. Budgets, pages and rings are tiny, so that a small workload exceeds them.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import time
+import traceback
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TextIO
+from unittest import mock
+
+from coordd.errors import CoorddError
+from coordd.messages.codec import decode_reply
+from coordd.messages.local import decode_local_request
+from coordd.server.runtime.tasks import Budget
+from coordd.state.stream import catalog, changelog, key_log
+from coordd_agent.keys import replicas
+from coordd_agent.settings import DnsSettings
+from tests.correctness.sim.agents import readers, views
+from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, Cluster
+from tests.correctness.sim.agents.faults import HEALTHY_HOSTS, Faults
+from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.loop import VirtualLoop
+from tests.correctness.sim.agents.readers import Reader
+from tests.correctness.sim.agents.server import ServerOptions
+from tests.correctness.sim.agents.workload import TEAM, Workload
+from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.run import uncollected
+
+HEALTHY_S, FAILOVER_S, BOOTSTRAP_S = 2.0, 10.0, 20.0
+"""The contract: within what time a view shows a change in a healthy cluster, after the failure of a
+server, and after a new bootstrap."""
+FAULTS_S, STEADY_S = 8.0, 8.0
+"""How long the first phase lasts, and how long the second one goes on once all views must be current."""
+_CHECK_S = 0.1
+_PAUSE_S = 3.0
+
+_LISTS = (views.WEB, views.API, views.API, views.NODES, views.SERVICES, views.CRITICAL, views.KEYS)
+_READERS: tuple[tuple[type[Reader], tuple[views.Subject, ...]], ...] = (
+    (readers.DnsReader, views.DNS_SUBJECTS),
+    (readers.CachedReader, (views.WEB, views.API, views.SERVICES)),
+    (readers.BlockingReader, _LISTS),
+    (readers.StaleBlockingReader, _LISTS),
+    (readers.Subscriber, _LISTS),
+    (readers.Watcher, (views.ETCD_KEYS,)),
+    (readers.RangeReader, (views.ETCD_KEYS,)),
+)
+
+
+@dataclass
+class Outcome:
+    violations: dict[str, str] = field(default_factory=dict)
+    """The first violation of each reader or agent."""
+    counts: Counter[str] = field(default_factory=Counter)
+    cpu_s: float = 0.0
+
+    @property
+    def failure(self) -> str:
+        return "; ".join(f"{who} {what}" for who, what in self.violations.items())
+
+
+def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
+    """Run a seed. An exception of a server or an agent counts as a violation."""
+    began, outcome, chance = time.process_time(), Outcome(), Chance(f"progress/{seed}")
+    with uncollected(), _tiny_limits(chance.branch("limits")):
+        try:
+            with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+                runner.run(_run(seed, chance, outcome, trace_file))
+        except Exception as error:
+            outcome.violations["the run"] = f"raised {error!r}\n{''.join(traceback.format_exception(error))}"
+    outcome.cpu_s = time.process_time() - began
+    return outcome
+
+
+@contextlib.contextmanager
+def _tiny_limits(chance: Chance) -> Iterator[None]:
+    with (
+        mock.patch.object(catalog, "MAX_ENTRIES", chance.choice([2, 4, 4, 128])),
+        mock.patch.object(changelog, "MAX_ENTRIES", chance.choice([16, 64, 32_768])),
+        mock.patch.object(key_log, "MAX_BYTES", chance.choice([1024, 8 << 20])),
+        mock.patch.object(replicas, "READS_PER_PAGE", 2),
+    ):
+        yield
+
+
+async def _run(seed: int, chance: Chance, outcome: Outcome, trace_file: TextIO | None) -> None:
+    tuning = chance.branch("tuning")
+    budget = Budget(query=tuning.choice([60, 150, 400, 12_000]), slice=tuning.choice([100, 5000]))
+    compaction = {"checkpoint_entries": 40, "compact_after_entries": 50, "trailing_entries": 10}
+    async with Cluster(
+        3,
+        seed=seed,
+        options=ServerOptions(budget=budget),
+        tuning=dataclasses.replace(TUNING, **(compaction if tuning.happens(0.3) else {})),
+        trace_file=trace_file,
+    ) as cluster:
+        with _tracing(cluster, frames=trace_file is not None):
+            await _Simulation(cluster, chance, outcome).run()
+
+
+class _Simulation:
+    def __init__(self, cluster: Cluster, chance: Chance, outcome: Outcome) -> None:
+        self._cluster = cluster
+        self._chance = chance
+        self._outcome = outcome
+        self._workload = Workload(cluster, chance.branch("workload"))
+        self._faults = Faults(cluster, chance.branch("faults"))
+        self._oracle = views.Oracle(
+            time.monotonic, lambda view: cluster.say("true", f"{view}: {readers.describe(view.value)}")
+        )
+        self._readers: list[Reader] = []
+        self._current_from: dict[str, float] = {}
+        """For each healthy host, the time from which its views must be current."""
+
+    async def run(self) -> None:
+        cluster = self._cluster
+        dns_tokens = self._add_hosts()
+        self._readers = [self._new_reader(kind, subjects, dns_tokens) for kind, subjects in _READERS]
+        self._readers += [self._new_reader(*self._chance.choice(_READERS[2:5]), dns_tokens) for _ in range(2)]
+        cluster.on_applied = self._oracle.applied
+        await self._workload.provision()
+        for host in cluster.hosts.values():
+            await host.start()
+        background = [*self._workload.writers(), *(reader.run() for reader in self._readers)]
+        background += [self._check_readers(), *map(self._check_watchdog, cluster.hosts.values())]
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(work) for work in background]
+            await self._faults.run(FAULTS_S)
+            await self._second_phase()
+            for task in tasks:
+                task.cancel()
+        counts = self._outcome.counts
+        counts.update(self._workload.counts + self._faults.counts)
+        for reader in self._readers:
+            counts[f"updates: {reader.kind}"] += reader.updates
+        for server in cluster.servers.values():
+            counts["long queries"] += server.node.observed.long_queries
+
+    def _add_hosts(self) -> dict[str, str]:
+        """Add the hosts, and return the token that each uses for DNS."""
+        team_file = self._cluster.directory / "team-token"
+        team_file.touch(mode=0o600)
+        team_file.write_text(TEAM)
+        tokens = {}
+        for number in range(1, HEALTHY_HOSTS + 1 + self._chance.happens(0.2)):
+            token = tokens[f"h{number}"] = self._chance.choice([MANAGEMENT_TOKEN, TEAM])
+            dns = DnsSettings(token_file=team_file if token == TEAM else None)
+            self._cluster.add_host(f"h{number}", MANAGEMENT_TOKEN, dns=dns)
+        return tokens
+
+    def _new_reader(
+        self, kind: type[Reader], subjects: tuple[views.Subject, ...], dns_tokens: dict[str, str]
+    ) -> Reader:
+        chance = self._chance.branch(self._chance.getrandbits(64))
+        hosts = list(self._cluster.hosts.values())
+        alternates = issubclass(kind, readers.BlockingReader) and chance.happens(0.6)
+        hosts = hosts[:HEALTHY_HOSTS] if alternates else [chance.choice(hosts)]
+        token = (
+            dns_tokens[hosts[0].name] if kind is readers.DnsReader else chance.choice([MANAGEMENT_TOKEN, TEAM, TEAM])
+        )
+        return kind(self._cluster, hosts, self._oracle.view(chance.choice(subjects), token), chance, self._fail)
+
+    async def _second_phase(self) -> None:
+        chance, current_from = self._chance.branch("second phase"), 0.0
+        if chance.happens(0.25):
+            self._cluster.say("user", "new bootstrap")
+            self._outcome.counts["new bootstrap"] += 1
+            self._oracle.forget_indexes()
+            await self._cluster.bootstrap()
+            current_from = time.monotonic() + BOOTSTRAP_S
+            await self._workload.provision()
+        healthy = await self._faults.heal()
+        current_from = max(current_from, time.monotonic() + FAILOVER_S)
+        self._current_from = {host.name: current_from for host in healthy}
+        await asyncio.sleep(current_from - time.monotonic())
+        if chance.happens(0.3):
+            host = chance.choice(healthy)
+            self._cluster.say(host.name, "fault: pause")
+            self._current_from[host.name] = time.monotonic() + _PAUSE_S + HEALTHY_S
+            host.pause()
+            asyncio.get_running_loop().call_later(_PAUSE_S, host.resume)
+        await asyncio.sleep(STEADY_S)
+
+    async def _check_readers(self) -> None:
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            for reader in self._readers:
+                if all(host.name in self._current_from for host in reader.hosts):
+                    current_from = max(self._current_from[host.name] for host in reader.hosts)
+                    if time.monotonic() > max(current_from, reader.current_at + HEALTHY_S) + reader.delay_s:
+                        behind_s = time.monotonic() - reader.current_at
+                        self._fail(reader, f"is {behind_s:.1f} s behind {reader.last_error}".strip())
+
+    async def _check_watchdog(self, host: Host) -> None:
+        client = host.client(MANAGEMENT_TOKEN)
+        while True:
+            await asyncio.sleep(1.0)
+            with contextlib.suppress(CoorddError):
+                metrics = (await client.info()).figures
+                if metrics.get("view_restarts"):
+                    self._fail(f"the watchdog of {host.name}", "has restarted a view")
+
+    def _fail(self, who: object, what: str) -> None:
+        if str(who) not in self._outcome.violations:
+            self._outcome.violations[str(who)] = f"{what} (at {self._cluster.schedule.now:.1f} s)"
+            self._cluster.say("FAIL", f"{who} {what}")
+
+
+class _LogTracer(logging.Handler):
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__()
+        self._cluster = cluster
+
+    def emit(self, record: logging.LogRecord) -> None:
+        loop = asyncio._get_running_loop()
+        host = next((name for name, host in self._cluster.hosts.items() if host.up and host.loop is loop), "")
+        self._cluster.say(host, f"log: {record.getMessage()} {getattr(record, 'facts', '')}")
+
+
+@contextlib.contextmanager
+def _tracing(cluster: Cluster, *, frames: bool) -> Iterator[None]:
+    """Add the agents' logs to the trace, and with `frames` all messages from and to clients."""
+
+    def overhear(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:
+        message = decode_local_request(frame) if is_request else decode_reply(frame)
+        if type(message.body).__name__ != "Info":  # it has the process's memory usage
+            cluster.say(sender, f"to {receiver}", message)
+
+    if frames:
+        cluster.switch.overhear = overhear
+    handler = _LogTracer(cluster)
+    logging.getLogger().addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.getLogger().removeHandler(handler)

@@ -1,0 +1,165 @@
+"""The writes of a run, which never stop.
+
+The service `web` is large and always in a rolling deployment. Everything else is small, and changes
+back and forth, so that results return to earlier content. The token `team` sees the nodes `a…`, and
+not the nodes `b…`, unless the operator has just changed its policy.
+"""
+
+import asyncio
+import contextlib
+import io
+import itertools
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+
+from coordd.backups.archive_file import ArchiveWriter
+from coordd.client import archives
+from coordd.errors import CoorddError
+from coordd.messages.client import TransferRequest
+from coordd.messages.command import (
+    CheckDefinition,
+    CheckStatus,
+    Command,
+    Deregister,
+    KvDelete,
+    KvPut,
+    Register,
+    ServiceDefinition,
+)
+from coordd.messages.groups import AddGroup, MoveKeys, RemoveGroup
+from coordd.messages.keyspace import SetHistory
+from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.views import ETCD_PREFIX
+from tests.correctness.sim.randomness import Chance
+
+TEAM = "team"
+_TEAM_RULES = {
+    "service_prefix": {"": "read"},
+    "node_prefix": {"a": "read"},
+    "key_prefix": {"app/": "read", "app/secret/": "deny", ETCD_PREFIX: "read"},
+}
+_POLICY_CHANGES = (
+    {},
+    {"node_prefix": {"a0": "read", "a1": "read"}},
+    {"node_prefix": {"": "read"}, "key_prefix": {"": "read"}},
+    {"key_prefix": {"app/": "read", "app/flag": "deny"}},
+)
+_TIMEOUT_S = 1.0
+_OUTAGE_S = 3.5
+"""How long etcd's API is off for the keys: longer than a watch may stay silent."""
+
+
+class Workload:
+    def __init__(self, cluster: Cluster, chance: Chance) -> None:
+        self.counts: Counter[str] = Counter()
+        self._cluster = cluster
+        self._chance = chance
+        self._nodes = [f"{'ab'[number % 3 == 2]}{number}" for number in range(chance.choice([4, 12, 24]))]
+        self._versions = itertools.count(1)
+
+    async def provision(self) -> None:
+        """Fill an empty cluster, and take a backup of it."""
+        self._cluster.token = ""
+        await self._cluster.enable_acls()
+        await self._cluster.put_token(TEAM, _TEAM_RULES)
+        self._client = self._cluster.client()
+        commands = [SetHistory(), _instance("api", "a0", next(self._versions), "v1"), KvPut("app/name", b"")]
+        await asyncio.gather(*map(self._client.write, [*commands, *map(self._deployment, self._nodes)]))
+        writer = ArchiveWriter(io.BytesIO())
+        self._backup = writer.unpacked(await self._client.follow(archives.save(writer)))
+        # A new cluster's index must stay below the lost one's, or it would end a stall by itself.
+        self._rate = self._chance.choice([4.0, 12.0]) if self._cluster.bootstraps == 1 else 1.5
+
+    def writers(self) -> list[Coroutine[None, None, None]]:
+        return [
+            self._deploy(),
+            self._write_keys(),
+            self._operate(),
+            self._alternate(_instance("api", "a1", 1, "v1", "new"), Deregister("a1", service_id="api")),
+            self._alternate(_instance("api", "b9", 1, "v1"), Deregister("b9")),
+            self._alternate(_health("a0", "critical"), _health("a0", "passing")),
+            self._alternate(KvPut("app/flag", b""), KvDelete("app/flag")),
+            self._alternate(KvPut("app/secret/key", b""), KvDelete("app/secret/key")),
+        ]
+
+    async def _write(self, command: Command) -> None:
+        with contextlib.suppress(CoorddError):
+            await self._client.write(command, numbered=False, timeout=_TIMEOUT_S)
+            self.counts["writes"] += 1
+
+    def _deployment(self, node: str) -> Register:
+        return _instance("web", node, next(self._versions), "canary" if node in self._nodes[:3] else "stable")
+
+    async def _deploy(self) -> None:
+        chance = self._chance.branch("deploy")
+        for node in itertools.cycle(self._nodes):
+            nodes = chance.sample(self._nodes, len(self._nodes) // 2) if chance.happens(0.02) else [node]
+            remove = chance.happens(0.1)
+            await asyncio.gather(
+                *(
+                    self._write(Deregister(node, service_id="web") if remove else self._deployment(node))
+                    for node in nodes
+                )
+            )
+            await asyncio.sleep(chance.uniform(0.5, 1.5) / self._rate)
+
+    async def _write_keys(self) -> None:
+        chance = self._chance.branch("keys")
+        while True:
+            key = ETCD_PREFIX + chance.choice(["a", "b", "c", "logs/d"])
+            await self._write(KvDelete(key) if chance.happens(0.2) else KvPut(key, b"%d" % next(self._versions)))
+            await asyncio.sleep(chance.expovariate(1.0))
+
+    async def _alternate(self, change: Command, undo: Command) -> None:
+        chance = self._chance.branch(change)
+        for command in itertools.cycle([change, undo]):
+            await asyncio.sleep(chance.choice([0.1, 1.0, 4.0, 10.0]) * chance.uniform(0.5, 1.5))
+            await self._write(command)
+
+    # --- the operator -------------------------------------------------------------------------------------------------
+
+    async def _operate(self) -> None:
+        chance = self._chance.branch("operator")
+        operations: dict[str, Callable[[], Awaitable[object]]] = {
+            "policy change": lambda: self._cluster.put_token(TEAM, _TEAM_RULES | chance.choice(_POLICY_CHANGES)),
+            "leadership transfer": lambda: self._client.request(TransferRequest()),
+            "restore": lambda: self._client.follow(archives.restore(self._backup.meta.info, self._backup.chunks())),
+            "history off": self._disable_history,
+            "move to a Raft group": self._move_keys,
+        }
+        names = chance.sample(list(operations), 3)
+        while True:
+            await asyncio.sleep(chance.uniform(0.5, 5.0))
+            name = chance.choice(names)
+            self._cluster.say("user", name)
+            with contextlib.suppress(CoorddError):
+                await operations[name]()
+                self.counts[name] += 1
+
+    async def _disable_history(self) -> None:
+        await self._write(SetHistory(enabled=False))
+        await asyncio.sleep(_OUTAGE_S)
+        await self._write(SetHistory())
+
+    async def _move_keys(self) -> None:
+        """Move a part of the watched keys to a group, and take them back. The group has no servers,
+        so the leader is made to propose the commands without asking it."""
+        self._propose(AddGroup("logs", "dc1", "secret"), MoveKeys(f"{ETCD_PREFIX}logs/", "logs"))
+        await asyncio.sleep(_OUTAGE_S)
+        self._propose(RemoveGroup("logs", lost=True))
+
+    def _propose(self, *commands: Command) -> None:
+        if self._cluster.has_leader:
+            leader = self._cluster.leader
+            for command in commands:
+                leader.act(leader.life, leader.parts.clients.writes.propose, command, leader.now())
+
+
+def _instance(service: str, node: str, port: int, *tags: str) -> Register:
+    definition = ServiceDefinition(service, service, tags, port=port)
+    check = CheckDefinition(f"{service}-alive", "alive", "passing", service)
+    return Register(node, "203.0.113.1", services=(definition,), checks=(check,))
+
+
+def _health(node: str, status: CheckStatus) -> Register:
+    return Register(node, "203.0.113.1", checks=(CheckDefinition("disk", "disk", status),))
