@@ -10,12 +10,12 @@ from typing import IO
 
 import msgspec
 
-from coordd.backups.archive_file import pad
+from coordd.backups.archive_file import append_digest
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError, HistoryOffError
 from coordd.messages.client import Body, Info, InfoRequest, Ok, ReplyBody, ServerInfo, TransferRequest
 from coordd.messages.keyspace import GetHistory, HistoryInfo, ReadRange
-from coordd.types import server_name
+from coordd.types import Index, server_name
 from coordd_agent.cluster import backups
 from coordd_agent.etcd.caller import Backend, Caller, numeric_id
 from coordd_agent.etcd.connection import wire
@@ -133,38 +133,38 @@ async def _defragment(caller: Caller, request: Message) -> Message:
     return wire.DefragmentResponse()
 
 
-async def _hash(caller: Caller) -> tuple[Message, int, int]:
-    """Return a header, the hash of the state, and the revision of the last compaction."""
+async def _hash_keys(caller: Caller, revision: Index) -> tuple[Message, int, Index]:
+    """Return a header, the hash of the keys at a revision, and the revision of the last compaction.
+
+    The revision 0 means the current one. For it, fall back to the hash of the whole state if a single
+    range read cannot cover all keys: the caller lacks permission, some keys are in other Raft
+    groups, or the history is disabled.
+    """
     metrics = (await _info(caller)).figures
     history = await caller.read(GetHistory(), HistoryInfo)
-    digest = hashlib.sha256(str(metrics["state_digest"]).encode()).digest()
-    return await caller.header(history.revision), int.from_bytes(digest[:4], "big"), history.compacted
-
-
-async def _hash_state(caller: Caller, request: Message) -> Message:
-    header, digest, _ = await _hash(caller)
-    return wire.HashResponse(header=header, hash=digest)
-
-
-async def _hash_kv(caller: Caller, request: Message) -> Message:
-    """Hash the keys at a revision, where 0 means the current one.
-
-    For revision 0, fall back to the state hash if a single range read cannot cover all keys: the
-    caller lacks permission, some keys are in other Raft groups, or the history is disabled.
-    """
-    header, digest, compacted = await _hash(caller)
-    revision = max(request.revision, 0)
+    header = await caller.header(history.revision)
     try:
         cursor, first, header.revision = await open_range(caller, ReadRange("", "", revision=revision))
     except (DeniedError, ConflictError, HistoryOffError):
         if revision:
             raise
-    else:
-        digest = 0
-        async for page in cursor.pages(first):
-            for pair in page.pairs:
-                fields = (pair.key, pair.value, pair.create_index, pair.modify_index, pair.version)
-                digest = zlib.crc32(msgspec.msgpack.encode(fields), digest)
+        state_digest = hashlib.sha256(str(metrics["state_digest"]).encode()).digest()
+        return header, int.from_bytes(state_digest[:4], "big"), history.compacted
+    digest = 0
+    async for page in cursor.pages(first):
+        for pair in page.pairs:
+            fields = (pair.key, pair.value, pair.create_index, pair.modify_index, pair.version)
+            digest = zlib.crc32(msgspec.msgpack.encode(fields), digest)
+    return header, digest, history.compacted
+
+
+async def _hash(caller: Caller, request: Message) -> Message:
+    header, digest, _ = await _hash_keys(caller, 0)
+    return wire.HashResponse(header=header, hash=digest)
+
+
+async def _hash_kv(caller: Caller, request: Message) -> Message:
+    header, digest, compacted = await _hash_keys(caller, max(request.revision, 0))
     return wire.HashKVResponse(header=header, hash=digest, compact_revision=compacted)
 
 
@@ -184,9 +184,6 @@ async def _move_leader(caller: Caller, request: Message) -> Message:
 
 
 _CHUNK_BYTES = 32 * 1024
-_BLOCK_BYTES, _CHECKSUM_BYTES = 512, 32
-"""Block and checksum sizes. `etcdctl snapshot save` requires whole blocks followed by a
-checksum."""
 
 
 async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
@@ -199,7 +196,7 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
         await backups.save(send, packed)
         caller.reset_deadline()
         await caller.audit()
-        remaining = await asyncio.to_thread(_pad, packed)
+        remaining = await asyncio.to_thread(_finish_snapshot, packed)
         # Send at least two chunks, because clients keep reading only while `remaining_bytes` is
         # above 0.
         size = min(_CHUNK_BYTES, remaining // 2)
@@ -208,9 +205,9 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
             yield wire.SnapshotResponse(remaining_bytes=remaining, blob=chunk)
 
 
-def _pad(packed: IO[bytes]) -> int:
-    """Pad and rewind the archive, and return its size."""
-    pad(packed, _BLOCK_BYTES, _CHECKSUM_BYTES)
+def _finish_snapshot(packed: IO[bytes]) -> int:
+    """Append the digest to the archive, rewind it, and return its size."""
+    append_digest(packed)
     packed.flush()
     size = packed.seek(0, 2)
     packed.seek(0)
@@ -226,7 +223,7 @@ METHODS = (
     Method("etcdserverpb.Maintenance/Status", "maintenance/status", "StatusRequest", _status),
     Method("etcdserverpb.Maintenance/Alarm", "maintenance/alarm", "AlarmRequest", _alarm),
     Method("etcdserverpb.Maintenance/Defragment", "maintenance/defragment", "DefragmentRequest", _defragment),
-    Method("etcdserverpb.Maintenance/Hash", "maintenance/hash", "HashRequest", _hash_state),
+    Method("etcdserverpb.Maintenance/Hash", "maintenance/hash", "HashRequest", _hash),
     Method("etcdserverpb.Maintenance/HashKV", "maintenance/hashkv", "HashKVRequest", _hash_kv),
     Method("etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "MoveLeaderRequest", _move_leader),
     Method("etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "SnapshotRequest", _snapshot, is_stream=True),

@@ -8,6 +8,8 @@ tools can verify such a file and read its index, but only coordd understands its
 at the end, as the comment of an empty gzip member. It also covers padding bits, because a disk that
 flips those can't be trusted either.
 
+A snapshot from etcd's API is such a file, padded to whole blocks and followed by its SHA-256.
+
 **Raft groups.** Each group has its own archive. They follow the root cluster's chunks in
 `state.bin`, because Consul's tools accept no other file and nothing after the tar. `Meta.groups`
 has their lengths, and `archive_of` extracts one. In files of the first format they follow the root
@@ -25,7 +27,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from typing import IO, Annotated, Any, NamedTuple
+from typing import IO, Annotated, Any, NamedTuple, cast
 
 import msgspec
 
@@ -44,6 +46,7 @@ MAX_BYTES = 16 * 1024**3
 _META_BYTES = 512 * 1024
 _PIECE = 1024 * 1024
 _LENGTH = struct.Struct(">I")
+_ETCD_BLOCK_BYTES, _DIGEST_BYTES = 512, 32
 _LEVEL = 1
 """gzip level. Level 6 would be a tenth smaller, and take twice as long."""
 
@@ -185,8 +188,7 @@ def write(into: IO[bytes], meta: Meta, state: IO[bytes]) -> None:
 
 
 def pad(file: IO[bytes], block: int, rest: int) -> None:
-    """Pad the archive so that its size modulo `block` equals `rest`, as etcd's snapshots
-    require."""
+    """Pad the archive so that its size modulo `block` equals `rest`."""
     packed = file.seek(0, io.SEEK_END) - _SEAL_BYTES
     file.seek(packed)
     file.write(_seal("-" * ((rest - packed - 2 * len(_seal("")) - 64) % block)))
@@ -195,12 +197,45 @@ def pad(file: IO[bytes], block: int, rest: int) -> None:
     file.write(_seal(digest))
 
 
+def append_digest(file: IO[bytes]) -> None:
+    """Pad the archive to whole blocks and append its SHA-256, as in etcd's snapshots."""
+    pad(file, _ETCD_BLOCK_BYTES, 0)
+    digest = _sum_of(file)
+    file.seek(0, io.SEEK_END)
+    file.write(bytes.fromhex(digest))
+
+
 def _seal(comment: str) -> bytes:
     """Return an empty gzip member with this comment, usually a digest."""
     return b"\x1f\x8b\x08\x10\0\0\0\0\0\xff" + comment.encode() + b"\0\x03\0" + bytes(8)
 
 
 _SEAL_BYTES = len(_seal("0" * 64))
+_SEAL_END = _seal("")[-11:]
+
+
+def _without_digest(source: IO[bytes]) -> IO[bytes]:
+    """Return a view of the archive in a file from `append_digest`, and any other file as it is."""
+    position, size = source.tell(), source.seek(0, io.SEEK_END) - _DIGEST_BYTES
+    source.seek(max(0, size - len(_SEAL_END)))
+    tail = source.read()
+    source.seek(position)
+    has_digest = not size % _ETCD_BLOCK_BYTES and tail.startswith(_SEAL_END) and not tail.endswith(_SEAL_END)
+    return cast(IO[bytes], _Head(source, size)) if has_digest else source
+
+
+class _Head:
+    """A read-only view of the first bytes of a file."""
+
+    def __init__(self, inner: IO[bytes], size: int) -> None:
+        self._inner, self._size = inner, size
+
+    def read(self, size: int = -1) -> bytes:
+        left = max(0, self._size - self._inner.tell())
+        return self._inner.read(left if size < 0 else min(size, left))
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        return self._inner.seek(self._size + offset) if whence == io.SEEK_END else self._inner.seek(offset, whence)
 
 
 class _Hashed:
@@ -321,8 +356,9 @@ class Archive:
 def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
     """Unpack an archive into `spool` and verify all of it. Raises: InvalidError, with Consul's text
     where Consul has one."""
+    packed = _without_digest(source)
     try:
-        sums, meta_text, size = _unpack(source, spool)
+        sums, meta_text, size = _unpack(packed, spool)
     except (tarfile.TarError, zlib.error, EOFError, OSError) as error:
         raise InvalidError(f"failed to read snapshot file: {error}") from error
     digests = {"meta.json": hashlib.sha256(meta_text).hexdigest(), "state.bin": _sum_of(spool)}
@@ -339,7 +375,9 @@ def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
         )
     if meta.state_size != size:
         raise InvalidError("the snapshot is truncated")
-    _check_seal(source)
+    _check_seal(packed)
+    if packed is not source and bytes.fromhex(_sum_of(packed)) != source.read():
+        raise InvalidError("failed checking integrity of snapshot: the file does not match its SHA-256")
     return Archive(meta, spool, _check_chunks(Archive(meta, spool)))
 
 
@@ -347,7 +385,7 @@ def read_meta(source: IO[bytes]) -> Meta:
     """Return an archive's metadata without verifying it. Raises: InvalidError."""
     try:
         with (
-            gzip.GzipFile(fileobj=source, mode="rb") as unpacked,
+            gzip.GzipFile(fileobj=_without_digest(source), mode="rb") as unpacked,
             closing(tarfile.open(fileobj=unpacked, mode="r|")) as tar,
         ):
             first = tar.next()
@@ -407,7 +445,7 @@ def _extract_from_state(backup: IO[bytes], extent: range) -> IO[bytes]:
     """Copy a part of `state.bin` to a temporary file. Raises: InvalidError."""
     try:
         with (
-            gzip.GzipFile(fileobj=backup, mode="rb") as unpacked,
+            gzip.GzipFile(fileobj=_without_digest(backup), mode="rb") as unpacked,
             closing(tarfile.open(fileobj=unpacked, mode="r|")) as tar,
         ):
             state = next((tar.extractfile(member) for member in tar if member.name == "state.bin"), None)
