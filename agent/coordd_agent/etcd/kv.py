@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from coordd.client.request_types import expect
 from coordd.errors import InvalidError
+from coordd.messages.client import Consistency
 from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import (
     MAX_OPERATIONS,
@@ -146,7 +147,7 @@ async def _delete(caller: Caller, request: Message) -> bytes | Chunk:
 async def _txn(caller: Caller, request: Message) -> bytes:
     _validate_txn_size(request)
     choice = _to_txn(request)
-    outcome = await (caller.read_kv(choice) if _only_reads(choice) else caller.change(choice))
+    outcome = await (caller.read_kv(choice, _consistency(request)) if _only_reads(choice) else caller.change(choice))
     result = expect(outcome.result, TxnResult)
     if not _RESULTS_OF_WRITES.issuperset(map(type, result.results)):
         result = await _complete_results(caller, request, choice, outcome)
@@ -181,7 +182,7 @@ async def _complete_results(caller: Caller, request: Message, choice: Choice, ou
                 if _may_modify(before, operation):
                     raise EtcdError(EXHAUSTED, "coordd: the transaction is done, but its answer is too large")
                 revision = min(outcome.revision, outcome.index - 1)
-        cursor = Cursor(caller, replace(operation, revision=operation.revision or revision))
+        cursor = Cursor(caller, replace(operation, revision=operation.revision or revision), _consistency(request))
         results[position] = await collect(cursor, result, _order(op_request.request_range))
     return _with_results(chosen, iter(results))
 
@@ -335,6 +336,13 @@ def _compare(request: Message) -> Compare:
     if operand < 0:  # every stored number is greater than a negative one
         operand, operator = _MAX_INT64, _MIRRORED_OPERATORS[operator]
     return Compare(key, attribute, operator, operand, end=end)
+
+
+def _consistency(txn: Message) -> Consistency:
+    """Return `stale` for a transaction that consists of serializable ranges. Unlike in etcd, one
+    that only compares is linearizable."""
+    op_requests = [*txn.success, *txn.failure]
+    return "stale" if op_requests and all(op.request_range.serializable for op in op_requests) else "default"
 
 
 def _only_reads(operation: Operation) -> bool:

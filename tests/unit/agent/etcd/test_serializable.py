@@ -74,3 +74,15 @@ async def test_restarted_agent_serves_serializable_range_without_leader(
     etcd.cluster = Backend(etcd.requests, etcd.cluster.authorizers)
     lose_leader(etcd, monkeypatch)
     assert (await etcd.call("Range", key=b"k", serializable=True)).count == 1
+
+
+async def test_transaction_needs_no_leader_if_all_its_ranges_are_serializable(
+    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await etcd.call("Put", key=b"k")
+    lose_leader(etcd, monkeypatch)
+    serializable, linearizable = ({"request_range": {"key": b"k", "serializable": flag}} for flag in (True, False))
+    assert (await etcd.call("Txn", success=[serializable])).responses[0].response_range.count == 1
+    for fields in ({"success": [serializable], "failure": [linearizable]}, {"compare": [{"key": b"k"}]}):
+        with pytest.raises(EtcdError, match="no leader"):
+            await etcd.call("Txn", **fields)
