@@ -4,21 +4,21 @@ headers."""
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Container
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Container, Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from coordd.access.authorizer import Authorizer
+from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.errors import (
     CoorddError,
     DeniedError,
     FutureRevisionError,
-    NoLeaderError,
-    NotLeaderError,
     OutcomeUnknownError,
-    TimedOutError,
     request_error,
 )
 from coordd.messages.client import (
@@ -41,6 +41,7 @@ from coordd.messages.keyspace import (
     GetHistory,
     HistoryInfo,
     KvChange,
+    KvEvents,
     KvOutcome,
     KvRead,
     Operation,
@@ -74,6 +75,8 @@ REQUEST_S = 7.0
 """Timeout of a non-blocking request, as in etcd."""
 LEADER_TIMEOUT_S = 2.0
 """Timeout for the leader on a read that can fall back to another server."""
+LEADERLESS_S = 1.0
+"""How long new watches don't wait for the leader after it has failed to answer."""
 LEADER_CACHE_TTL_S = 5.0
 """How long the leader's identity is cached."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
@@ -89,6 +92,18 @@ R = TypeVar("R")
 def numeric_id(identity: str) -> int:
     """Map a coordd id to a number, because etcd's ids are numeric."""
     return int.from_bytes(hashlib.sha256(identity.encode()).digest()[:8], "big") >> 1 or 1
+
+
+@contextmanager
+def _suppress_transient() -> Iterator[None]:
+    """Suppress timeouts and retryable errors."""
+    try:
+        yield
+    except TimeoutError:
+        pass
+    except CoorddError as error:
+        if not error.retryable:
+            raise
 
 
 class Backend:
@@ -138,6 +153,7 @@ class Backend:
         self.revision: Index = 0
         """The highest revision in any response to this agent."""
         self.id = ""
+        self._leaderless_until = float("-inf")
         self.endpoints = Endpoints(requests, own_token, endpoint)
         self.servers: tuple[ServerInfo, ...] = ()
         self.leader = 0
@@ -158,6 +174,18 @@ class Backend:
 
     def observe_revision(self, revision: Index) -> None:
         self.revision = max(self.revision, revision)
+
+    def observe_events(self, group: int, events: KvEvents) -> None:
+        """Observe the revision of a page, unless a new cluster has replaced the page's source."""
+        if group or not events.is_of_another(self.id):
+            self.observe_revision(events.revision)
+
+    @property
+    def is_leaderless(self) -> bool:
+        return time.monotonic() < self._leaderless_until
+
+    def suspect_leader(self) -> None:
+        self._leaderless_until = time.monotonic() + LEADERLESS_S
 
     def encoded_header(self, revision: Index) -> bytes:
         """Return the encoded `header` field, which is field 1 of every response. Appending the
@@ -278,10 +306,26 @@ class Caller:
     async def ask(self, body: Body, server: str = "") -> ReplyBody:
         return await self.cluster.requests.ask(body, self.token, time_left(self._deadline), server)
 
+    async def retry(self, request: Callable[[], Awaitable[R]]) -> R:
+        """Repeat an idempotent request after transient errors, each time with a new deadline."""
+        policy = RetryPolicy()
+        while True:
+            self.reset_deadline()
+            try:
+                return await request()
+            except CoorddError as error:
+                await asyncio.sleep(policy.delay_after(error))
+
     async def next_page(self, body: Read) -> Page:
-        """Return the next changes as soon as there are any, or an empty page after the wait."""
-        self.reset_deadline()
-        return await self.cluster.pages.next(body, self.token, body.wait_ms / 1000 + REQUEST_S)
+        """Return the next changes as soon as there are any, or an empty page after the wait. Without
+        a leader, any server answers a read that does not wait."""
+        pages = self.cluster.pages
+        if body.waits:
+            return await pages.next(body, self.token, body.wait_ms / 1000 + REQUEST_S)
+        if not self.cluster.is_leaderless:
+            with _suppress_transient():
+                return await pages.next(body, self.token, LEADER_TIMEOUT_S)
+        return await pages.next(replace(body, consistency="stale"), self.token, REQUEST_S)
 
     async def read(self, query: Query, kind: type[R], consistency: Consistency = "default") -> R:
         return request_types.expect((await self.find(query, consistency)).value, kind)
@@ -300,7 +344,7 @@ class Caller:
         if consistency != "stale":
             return self._observe(await self.read(query, KvOutcome, consistency))
         if not reported:
-            with suppress(TimeoutError, NoLeaderError, NotLeaderError, TimedOutError):
+            with _suppress_transient():
                 async with asyncio.timeout(min(LEADER_TIMEOUT_S, time_left(self._deadline) / 2)):
                     return await self.read_kv(operation)
         try:

@@ -64,8 +64,9 @@ class EventBuffer:
             for change in changes
             if not change.is_identical
         ]
-        if events:
+        if events or not self.is_live:
             self._wake()
+        if events:
             self._owner.append(self, events)
 
     def feed_closed(self) -> None:
@@ -137,7 +138,7 @@ class EventBuffers:
         buffer.users -= 1
         if not buffer.users:
             self.forget(buffer)
-            buffer.feed.remove(buffer)
+            buffer.feed.remove(buffer, linger=True)
 
     def forget(self, buffer: EventBuffer) -> None:
         if self._buffers.get(buffer.name) is buffer:
@@ -188,6 +189,8 @@ class EventReader:
     ) -> None:
         self._buffers, self._token, self._query, self._history = buffers, token, query, history
         self.buffer = buffers.acquire(token, query)
+        self.skips_buffer = False
+        """Whether the next page must come from the history."""
 
     def close(self) -> None:
         if self.buffer is not None:
@@ -202,6 +205,12 @@ class EventReader:
                 return
             self._reopen()
 
+    async def sync(self) -> None:
+        """Let the leader confirm the buffer's feed, or start another feed if that one closes."""
+        if self.buffer is not None and self.buffer.feed.state is not None:
+            await self.buffer.feed.sync()
+        await self.start()
+
     def _reopen(self) -> None:
         self.close()
         self.buffer = self._buffers.acquire(self._token, self._query)
@@ -215,6 +224,9 @@ class EventReader:
         a buffer. Raises: CoorddError."""
         query = read.query
         assert isinstance(query, ListKvEvents)
+        if self.skips_buffer:
+            first_page, self.skips_buffer = await self._history(Read(query)), False
+            return first_page
         deadline = time.monotonic() + read.wait_ms / 1000
         while True:
             page = None if query.place else self.peek(query.revision)
@@ -224,8 +236,9 @@ class EventReader:
                 if page is not None and page.changes.revision > query.revision:
                     return page
                 self._reopen()
-                await self.start()
                 page = None
+            if self.buffer is not None and self.buffer.feed.state is None:
+                await self.start()
             if (buffer := self.buffer) is None or not buffer.is_live:
                 return await self._history(read)
             if page is None:

@@ -6,15 +6,19 @@ client dies, its lease expires and its claim is deleted.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import NamedTuple
 
 from coordd.client.request_types import expect
-from coordd.errors import CoorddError
+from coordd.errors import CompactedError, CoorddError, HistoryOffError
+from coordd.messages.command import KvDelete
 from coordd.messages.keyspace import (
     Choice,
     Compare,
     DeleteRange,
+    KvEvent,
     KvOutcome,
     KvPair,
     ListKvEvents,
@@ -31,7 +35,7 @@ from coordd_agent.etcd.errors import LEASE_NOT_FOUND, UNKNOWN, EtcdError
 from coordd_agent.etcd.keys import bytes_of, key_of, key_value, range_of, session_of
 from coordd_agent.etcd.lease import grant
 from coordd_agent.etcd.method import Method
-from coordd_agent.etcd.watch import next_change
+from coordd_agent.etcd.watch import follow
 
 DEFAULT_LEASE_TTL_S = 60
 """TTL of the lease that is granted to a client that supplies none."""
@@ -44,8 +48,8 @@ class Claim(NamedTuple):
 
 
 async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
-    """Create a claim and wait until it is the oldest. On cancellation the key is deleted, unless it
-    already existed. Raises: EtcdError if the lease has expired."""
+    """Create a claim and wait until it is the oldest. The wait outlasts transient errors. If it fails
+    or is cancelled, the key is deleted. Raises: EtcdError if the lease has expired."""
     prefix = key_of(name + b"/")
     lease = lease or await grant(caller, DEFAULT_LEASE_TTL_S)
     key = f"{prefix}{lease & (1 << 64) - 1:x}"
@@ -53,6 +57,7 @@ async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
     put_task = asyncio.ensure_future(
         caller.change(Choice(is_absent, (Put(key, value, session_of(lease)),), (ReadRange(key),)))
     )
+    predecessor: KvPair | None = None
     try:
         outcome = await asyncio.shield(put_task)
         txn_result = expect(outcome.result, TxnResult)
@@ -63,13 +68,15 @@ async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
             own_claim = Claim(key, lease, existing.create_index)
             if value != existing.value:
                 await update_claim(caller, own_claim, Put(key, value, session_of(lease)))
-        while (predecessor := await _predecessor(caller, prefix, own_claim)) is not None:
-            await _wait_for_deletion(caller, predecessor)
-    except asyncio.CancelledError:
+        while True:
+            predecessor, revision = await caller.retry(partial(_predecessor, caller, prefix, own_claim))
+            if predecessor is None:
+                return own_claim
+            await _wait_for_event(caller, ListKvEvents(predecessor.key, None, revision), lambda event: event.deleted)
+    except (asyncio.CancelledError, CoorddError):
         caller.reset_deadline()
-        await asyncio.shield(asyncio.ensure_future(_abandon_claim(caller, put_task, key, lease)))
+        await asyncio.shield(asyncio.ensure_future(_abandon_claim(caller, put_task, key, predecessor)))
         raise
-    return own_claim
 
 
 async def update_claim(caller: Caller, own_claim: Claim, operation: Put | DeleteRange) -> bool:
@@ -89,9 +96,9 @@ async def oldest_claim(caller: Caller, name: bytes) -> tuple[KvPair | None, Inde
     return next(iter(expect(outcome.result, Range).pairs), None), outcome.revision
 
 
-async def _predecessor(caller: Caller, prefix: str, own_claim: Claim) -> tuple[KvPair, Index] | None:
-    """Return the claim just before this one. Raises: EtcdError if this claim's key is gone."""
-    caller.reset_deadline()
+async def _predecessor(caller: Caller, prefix: str, own_claim: Claim) -> tuple[KvPair | None, Index]:
+    """Return the claim just before this one, and the revision at which it was read. Raises:
+    EtcdError if this claim's key is gone."""
     earlier = ReadRange(
         *claims_range(prefix), limit=1, by="create", descending=True, keys_only=True, most_create=own_claim.created - 1
     )
@@ -99,27 +106,43 @@ async def _predecessor(caller: Caller, prefix: str, own_claim: Claim) -> tuple[K
     txn_result = expect(outcome.result, TxnResult)
     if not txn_result.succeeded:
         raise LEASE_NOT_FOUND()
-    pairs = expect(txn_result.results[0], Range).pairs
-    return (pairs[0], outcome.revision) if pairs else None
+    return next(iter(expect(txn_result.results[0], Range).pairs), None), outcome.revision
 
 
-async def _wait_for_deletion(caller: Caller, predecessor: tuple[KvPair, Index]) -> None:
-    """Wait until a key is deleted, ignoring updates."""
-    pair, revision = predecessor
-    deleted = False
-    while not deleted:
-        changes = await next_change(caller, ListKvEvents(pair.key, None, revision))
-        revision, deleted = changes.revision, any(event.deleted for event in changes.events)
+async def _wait_for_event(caller: Caller, query: ListKvEvents, matches: Callable[[KvEvent], bool]) -> None:
+    """Wait until a matching event has happened, or may have. The caller must read the keys again."""
+    with suppress(CompactedError):
+        async with aclosing(follow(caller, query)) as pages:
+            async for page in pages:
+                may_be_new_cluster = page.changes.revision < query.revision
+                if may_be_new_cluster or any(map(matches, page.changes.events)):
+                    return
 
 
-async def _abandon_claim(caller: Caller, put_task: "asyncio.Task[KvOutcome]", key: str, lease: int) -> None:
-    """Delete a claim's key, even if its put is still in flight."""
-    try:
+async def _abandon_claim(
+    caller: Caller, put_task: "asyncio.Task[KvOutcome]", key: str, predecessor: KvPair | None
+) -> None:
+    """Delete a claim's key, even if its put is still in flight.
+
+    A key from an earlier call is deleted only while its predecessor exists: that call may have the
+    lock otherwise. There is only one attempt, because a late one could delete the key after the
+    client has acquired the lock with it. After an error, the key lasts as long as its lease.
+    """
+    with suppress(CoorddError):
         outcome = await put_task
-        if expect(outcome.result, TxnResult).succeeded:
-            await withdraw(caller, Claim(key, lease, outcome.revision))
-    except CoorddError:
-        return  # the key is deleted when its lease expires
+        txn_result = expect(outcome.result, TxnResult)
+        if txn_result.succeeded:
+            conditions = [Compare(key, "create", "=", outcome.revision)]
+        elif predecessor is not None:
+            (own,) = expect(txn_result.results[0], Range).pairs
+            conditions = [Compare(pair.key, "create", "=", pair.create_index) for pair in (own, predecessor)]
+        else:
+            return
+        try:
+            await caller.change(Choice(tuple(conditions), (DeleteRange(key),)))
+        except HistoryOffError:
+            if txn_result.succeeded:
+                await caller.write(KvDelete(key, cas=outcome.revision))
 
 
 def claims_range(prefix: str) -> tuple[str, str | None]:
@@ -172,12 +195,11 @@ async def _observe(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIte
     request = await anext(requests)
     sent_revision, prefix = 0, key_of(request.name + b"/")
     while True:
-        caller.reset_deadline()
-        leader, revision = await oldest_claim(caller, request.name)
+        leader, revision = await caller.retry(partial(oldest_claim, caller, request.name))
         if leader is not None and leader.modify_index != sent_revision:
             sent_revision = leader.modify_index
             yield wire.LeaderResponse(header=await caller.header(revision), kv=key_value(leader))
-        await next_change(caller, ListKvEvents(*claims_range(prefix), revision))
+        await _wait_for_event(caller, ListKvEvents(*claims_range(prefix), revision), lambda event: True)
 
 
 def _leader_claim(request: Message) -> Claim:

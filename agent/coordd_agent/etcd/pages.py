@@ -87,7 +87,7 @@ class Pages:
         """Authorize the token again before it gets a cached page. Raises: CoorddError."""
         assert isinstance(body.query, ListKvEvents)
         probe = replace(body.query, revision=AFTER_ALL_REVISIONS, place=0, previous=False)
-        await self._requests.ask(Read(probe), token, budget_s)
+        await self._requests.ask(Read(probe, body.consistency), token, budget_s)
 
     async def _fetch(self, body: Read, token: str, budget_s: float) -> Page:
         try:
@@ -107,7 +107,7 @@ class Pages:
             raise BusyError("too many watches poll at once")
         self._polls += 1
         try:
-            return await self._requests.ask(Read(body.query), token, budget_s)
+            return await self._requests.ask(Read(body.query, body.consistency), token, budget_s)
         finally:
             self._polls -= 1
 

@@ -8,6 +8,9 @@ A progress response with the revision R applies to all watches of its stream: cl
 them at R + 1. So every event up to R must precede the response, and no later event may. Watches
 advance independently, so the stream sets a barrier at R. It holds back later events until all
 watches have reached R and the response is queued.
+
+Clients match `created` responses to their requests by order. So a stream finds the start of
+several watches concurrently (`watch_start.py`), and answers in the order of the requests.
 """
 
 import asyncio
@@ -15,52 +18,42 @@ import contextlib
 import math
 import time
 from bisect import bisect_right
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
+from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
 from coordd.client.request_types import expect
 from coordd.client.routing import cluster_of
-from coordd.errors import (
-    BusyError,
-    CompactedError,
-    CoorddError,
-    DeniedError,
-    InvariantError,
-    NoLeaderError,
-    NotLeaderError,
-    RequestError,
-    TimedOutError,
-)
+from coordd.errors import CompactedError, ConflictError, CoorddError, DeniedError, HistoryOffError, RequestError
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, GetHistory, HistoryInfo, KvEvents, ListKvEvents
 from coordd.types import Index
 from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import EtcdError
+from coordd_agent.etcd.errors import UNAUTHENTICATED, EtcdError, ReconnectError
 from coordd_agent.etcd.event_buffers import EventReader
-from coordd_agent.etcd.keys import ALL, range_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event, Page
+from coordd_agent.etcd.watch_start import NewWatch, Start
 from coordd_agent.limits import record_refusal
 
 MAX_WATCHES = 100_000
 """Maximum number of watches on one stream."""
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
-RETRY_DELAY_S = 0.2
-"""Delay before a retry after an error."""
+MAX_PENDING_REQUESTS, _MAX_PENDING_REQUEST_BYTES = 128, 8 * 1024
+"""A stream stops reading while this many requests wait for their response, or a larger one does."""
 _PARALLEL_READS = 16
 """Maximum number of concurrent reads for the progress requests of one stream."""
 _NO_WATCH = -1
 _STATUS_NAMES = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
-
-T = TypeVar("T")
 
 
 async def follow(
@@ -71,22 +64,16 @@ async def follow(
 ) -> AsyncGenerator[Page]:
     """Yield every page of changes after the query's position, by default from the history.
 
-    An empty page reports the cluster's revision at least every `wait_ms`. Leader changes and server
-    restarts do not stop the iteration. Raises: CompactedError, including when the keys move to
-    another cluster with unrelated revisions; DeniedError.
+    An empty page reports the cluster's revision at least every `wait_ms`. Transient errors do not
+    stop the iteration. Raises: CompactedError, including when the keys move to another cluster with
+    unrelated revisions; any other permanent CoorddError.
     """
     index = max(1, query.revision)
     cluster: int | None = None
     cluster_id = ""
     while True:
-        try:
-            page = await (next_page or caller.next_page)(Read(query, index=index, wait_ms=wait_ms))
-        except (CompactedError, DeniedError):
-            raise
-        except CoorddError:
-            await asyncio.sleep(RETRY_DELAY_S)
-            continue
-        caller.cluster.observe_revision(page.changes.revision)
+        page = await caller.retry(partial(next_page or caller.next_page, Read(query, index=index, wait_ms=wait_ms)))
+        caller.cluster.observe_events(page.cluster, page.changes)
         if cluster not in (None, page.cluster) or page.changes.is_of_another(cluster_id):
             raise CompactedError("the keys are in another cluster now", str(page.changes.revision))
         cluster, cluster_id = page.cluster, page.changes.cluster or cluster_id
@@ -95,15 +82,6 @@ async def follow(
         if page.changes.revision >= query.revision:
             query = replace(query, revision=page.changes.revision, place=page.changes.place)
         index = 0 if page.changes.more else max(1, page.changes.revision)
-
-
-async def next_change(caller: Caller, query: ListKvEvents) -> KvEvents:
-    """Return the first page with changes. Raises: as `follow`."""
-    async with contextlib.aclosing(follow(caller, query)) as pages:
-        async for page in pages:
-            if page.events:
-                return page.changes
-    raise InvariantError("follow() returned unexpectedly")
 
 
 class _Timeline:
@@ -149,11 +127,9 @@ class _Watch:
         request: Message,
         query: ListKvEvents,
         timeline: _Timeline,
-        compacted: Index,
         reader: EventReader,
     ) -> None:
-        """Watch from the query's position. The watch fails if it meets an event older than
-        `compacted`, the compaction revision when it started. It closes `reader` when it ends."""
+        """Watch from the query's position, and close `reader` at the end."""
         self.reader = reader
         self.watch_id = watch_id
         self.query = query
@@ -161,8 +137,8 @@ class _Watch:
         self.position = query.revision
         """The revision up to which all events are queued for the client."""
         self._stream = stream
-        self._request = request
-        self._compacted = compacted
+        self._replays = reader.skips_buffer
+        self.request = request
         self._filters = frozenset(request.filters)
         self._progress_s = stream.caller.cluster.progress_s if request.progress_notify else math.inf
         self._progress_at = time.monotonic() + self._progress_s
@@ -173,22 +149,22 @@ class _Watch:
 
     async def _run(self) -> None:
         pending: list[Event] = []
+        compacted: Index | None = None  # as of the first page: later compactions don't affect the watch
         try:
             wait_ms = min(WAIT_MS, int(self._progress_s * 1000)) if self._progress_s < math.inf else WAIT_MS
-            next_page = partial(self.reader.next_page, reports_progress=self._request.progress_notify)
+            next_page = partial(self.reader.next_page, reports_progress=self.request.progress_notify)
             async for page in follow(self._stream.caller, self.query, wait_ms, next_page):
                 if not self.timeline.is_source(page.cluster, page.changes):  # `follow` trusts its first page
                     raise CompactedError("the keys are in another cluster now", str(page.changes.revision))
-                if page.events and page.events[0].revision < self._compacted:
-                    raise CompactedError("the watch begins before the compaction", str(self._compacted))
+                compacted = page.changes.compacted if compacted is None else compacted
+                if page.events and page.events[0].revision < compacted and self._replays:
+                    raise CompactedError("the watch begins before the compaction", str(compacted))
                 if page.changes.revision < self.query.revision:
                     continue  # a progress notification must not name a revision in the future
                 pending += self._filter(page.events)
                 await self._send(pending, max(self.position, _complete_revision(page.changes)))
-        except CompactedError as error:
-            await self._stream.close(self, compact_revision=int(error.hint or 0))
-        except RequestError as error:
-            await self._stream.close(self, cancel_reason=await self._stream.refusal(self._request, error))
+        except CoorddError as error:
+            await self._stream.fail(self, error)
 
     def _filter(self, events: Sequence[Event]) -> Sequence[Event]:
         """Return the events that pass the filters. Each filter is the number of an event type to
@@ -211,7 +187,7 @@ class _Watch:
             self.timeline.sent = max(self.timeline.sent, header.revision)
             await self._stream.enqueue(
                 _EncodedResponse(wire.WatchResponse(header=header, watch_id=self.watch_id, fragment=more), part)
-                for part, more in (_fragments(events) if self._request.fragment else ((events, False),))
+                for part, more in (_fragments(events) if self.request.fragment else ((events, False),))
             )
             self._progress_at = time.monotonic() + self._progress_s
             if header.revision == revision:
@@ -237,7 +213,7 @@ class _Watch:
         """
         query = replace(self.query, revision=self.position, previous=False)
         while self.position < revision and self._stream.has(self):
-            if (result := await self._stream.try_read(query, consistency)) is None:
+            if (result := await self._stream.try_read(self, query, consistency)) is None:
                 return False
             page = expect(result.value, KvEvents)
             if not self.timeline.includes(result) or not (page.more or page.revision >= revision):
@@ -306,12 +282,16 @@ class _Stream:
         self._watches: dict[int, _Watch] = {}
         self._timelines: list[_Timeline] = []
         self._tasks: set[asyncio.Task[None]] = set()
+        self._pending: deque[Callable[[], Awaitable[None]]] = deque()
+        """The responses to requests that wait for a new watch, in order. The first one is running."""
+        self._drained = asyncio.Event()
+        self._new_watches: set[NewWatch] = set()
         self._next_id = 0
         self._progress_requests = 0
         """Number of progress requests that are not answered yet."""
 
     async def responses(self, requests: AsyncIterator[Message]) -> AsyncGenerator[Message]:
-        self.start(lambda: self._read(requests))
+        self.start(partial(self._read, requests))
         try:
             while not isinstance(entry := await self._queue.get(), Exception):
                 responses, dequeued = entry
@@ -323,6 +303,8 @@ class _Stream:
         finally:
             for task in self._tasks:
                 task.cancel()
+            for new in self._new_watches:
+                new.reader.close()
 
     def start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Run `work` until the stream ends. An exception in it ends the stream."""
@@ -349,7 +331,7 @@ class _Stream:
         return dequeued
 
     async def header(self, revision: Index | None = None) -> Message:
-        return await self._retry(lambda: self.caller.header(revision))
+        return await self.caller.retry(partial(self.caller.header, revision))
 
     async def refusal(self, request: Message, error: Exception) -> str:
         """Write a refused watch to the audit log, and return its `cancel_reason`."""
@@ -366,88 +348,153 @@ class _Stream:
             del self._watches[watch.watch_id]
             await self._send(header, watch.watch_id, canceled=True, **fields)
 
-    async def try_read(self, query: ListKvEvents, consistency: Consistency) -> ReadResult | None:
-        """Return the result of a read for a progress request, or None after an error. An error that
-        lasts closes the affected watch when that watch reads."""
+    async def fail(self, watch: _Watch, error: CoorddError) -> None:
+        """Cancel a watch after a permanent error. Raises: ReconnectError to end the whole stream.
+
+        etcd's Go client drops the `cancel_reason` of a running watch, and closes its channel without
+        an error. It does report a compaction, and the refusal of a watch that it resumes on a new
+        stream. A new stream also makes clients log in again.
+        """
+        if isinstance(error, CompactedError):
+            await self.close(watch, compact_revision=int(error.hint or 0))
+            return
+        reason, status = await self.refusal(watch.request, error), self.caller.status(error)
+        is_go = "grpc-go" in self.caller.user_agent
+        refuses_new_watch = isinstance(error, DeniedError | ConflictError | HistoryOffError)
+        if status.code == UNAUTHENTICATED or not isinstance(error, RequestError) or (is_go and refuses_new_watch):
+            raise ReconnectError(f"coordd: a watch has failed: {status.text}") from error
+        await self.close(watch, cancel_reason=reason, compact_revision=watch.position + 1 if is_go else 0)
+
+    async def try_read(self, watch: _Watch, query: ListKvEvents, consistency: Consistency) -> ReadResult | None:
+        """Return the result of a read for a progress request, or None after an error. A permanent
+        error cancels the watch, except for a compaction: the watch's buffer may have the events."""
         self.caller.reset_deadline()
         try:
             return await self.caller.find(query, consistency)
-        except CoorddError:
+        except CoorddError as error:
+            if not error.retryable and not isinstance(error, CompactedError) and self.has(watch):
+                watch.task.cancel()
+                await self.fail(watch, error)
             return None
 
     def _send(self, header: Message, watch: int, **fields: object) -> Awaitable[None]:
         return self.enqueue([wire.WatchResponse(header=header, watch_id=watch, **fields)])
 
-    async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request while the cluster is busy or has no leader. Raises: other CoorddErrors.
-
-        etcd serves watches without a leader, so its clients treat any error as final.
-        """
-        while True:
-            self.caller.reset_deadline()
-            try:
-                return await request()
-            except (BusyError, NoLeaderError, NotLeaderError, TimedOutError):
-                await asyncio.sleep(RETRY_DELAY_S)
-
     # --- requests -----------------------------------------------------------------------------------------------------
 
     async def _read(self, requests: AsyncIterator[Message]) -> None:
-        async for request in requests:
-            match request.WhichOneof("request_union"):
-                case "create_request":
-                    await self._create(request.create_request)
-                case "cancel_request":
-                    if (watch := self._watches.get(request.cancel_request.watch_id)) is not None:
-                        watch.task.cancel()
-                        await self.close(watch)
-                case "progress_request":
-                    await self._request_progress()
-
-    async def _create(self, request: Message) -> None:
-        with contextlib.ExitStack() as cleanup:
-            await self._create_with(request, cleanup)
-
-    async def _create_with(self, request: Message, cleanup: contextlib.ExitStack) -> None:
-        """Create a watch. `cleanup` closes its reader unless the watch starts."""
-        caller = self.caller
         try:
+            async for request in requests:
+                await self._handle(request)
+                is_full = len(self._pending) >= MAX_PENDING_REQUESTS
+                if self._pending and (is_full or request.ByteSize() > _MAX_PENDING_REQUEST_BYTES):
+                    await self._drained.wait()
+        except EtcdError:
+            if self._pending:  # an unreadable request ends the stream after the earlier ones are answered
+                await self._drained.wait()
+            raise
+
+    async def _handle(self, request: Message) -> None:
+        match request.WhichOneof("request_union"):
+            case "create_request":
+                await self._begin_creation(request.create_request)
+            case "cancel_request" if self._is_established(request.cancel_request.watch_id):
+                await self._cancel(request.cancel_request.watch_id)
+            case "cancel_request":
+                await self._in_order(partial(self._cancel, request.cancel_request.watch_id))
+            case "progress_request":
+                await self._in_order(self._request_progress)
+
+    def _is_established(self, watch_id: int) -> bool:
+        """Return whether this id names a running watch, and no pending request reuses it."""
+        return watch_id in self._watches and not any(0 != new.request.watch_id == watch_id for new in self._new_watches)
+
+    async def _in_order(self, respond: Callable[[], Awaitable[None]], *, waits: bool = False) -> None:
+        """Run `respond` after the pending responses. With `waits`, never run it in the calling task."""
+        if not self._pending and not waits:
+            await respond()
+            return
+        self._pending.append(respond)
+        if len(self._pending) == 1:
+            self._drained.clear()
+            self.start(self._drain)
+
+    async def _drain(self) -> None:
+        while self._pending:
+            await self._pending[0]()
+            self._pending.popleft()
+        self._drained.set()
+
+    async def _cancel(self, watch_id: int) -> None:
+        if (watch := self._watches.get(watch_id)) is not None:
+            watch.task.cancel()
+            await self.close(watch)
+
+    async def _begin_creation(self, request: Message) -> None:
+        try:
+            new = NewWatch(self.caller, request)
+        except EtcdError as error:
+            await self._in_order(partial(self._refuse, request, error))
+            return
+        self._new_watches.add(new)
+        if (start := new.start_from_feed()) is not None:
+            await self._in_order(partial(self._create, new, start))
+            return
+        outcome: Start | CoorddError
+
+        async def ask_servers() -> None:
+            nonlocal outcome
+            try:
+                outcome = await new.start_from_servers()
+            except CoorddError as error:
+                outcome = error
+
+        async def respond() -> None:
+            await asking
+            await self._create(new, outcome)
+
+        asking = self.start(ask_servers)
+        await self._in_order(respond, waits=True)
+
+    async def _refuse(self, request: Message, error: Exception) -> None:
+        reason = await self.refusal(request, error)
+        await self._send(await self.header(), _NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+
+    async def _create(self, new: NewWatch, start: Start | CoorddError) -> None:
+        request = new.request
+        try:
+            if isinstance(start, CoorddError):
+                raise start
             watch_id = self._allocate_id(request.watch_id)
-            if request.range_end and request.range_end != ALL and request.range_end <= request.key:
-                raise EtcdError(0, "mvcc: watcher range is empty")
-            key, end = range_of(request.key or ALL, request.range_end)
-            query = ListKvEvents(key, end, previous=request.prev_kv)
-            reader = EventReader(caller.cluster.events, caller.token, query, caller.next_page)
-            cleanup.callback(reader.close)
-            await reader.start()  # first, so that the buffer has every event after `current`
-            result = await self._retry(lambda: caller.find(ListKvEvents(key, end, AFTER_ALL_REVISIONS)))
-            current = expect(result.value, KvEvents)
         except (CoorddError, EtcdError) as error:
-            reason = await self.refusal(request, error)
-            await self._send(await self.header(), _NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+            self._discard(new)
+            await self._refuse(request, error)
             return
         await self.caller.audit(request)
-        self.caller.cluster.observe_revision(current.revision)
-        header = await self.header(current.revision)
+        self.caller.cluster.observe_events(*start)
+        revision = start.present.revision
+        header = await self.header(revision)
         created = wire.WatchResponse(header=header, watch_id=watch_id, created=True)
-        if (current.restored or cluster_of(result.index)) and request.start_revision > current.revision + 1:
-            # The cluster was restored from an archive, or the keys moved to another Raft group. The
-            # client's revision predates that, so any key may differ.
-            compacted = wire.WatchResponse(
-                header=header, watch_id=watch_id, canceled=True, compact_revision=current.revision
-            )
+        if start.is_unrelated_to(request.start_revision):
+            self._discard(new)
+            compacted = wire.WatchResponse(header=header, watch_id=watch_id, canceled=True, compact_revision=revision)
             await self.enqueue([created, compacted])
             return
-        timeline = next((candidate for candidate in self._timelines if candidate.includes(result)), None)
+        timeline = next((candidate for candidate in self._timelines if candidate.is_source(*start)), None)
         if timeline is None:
-            self._timelines.append(timeline := _Timeline(cluster_of(result.index), current.cluster))
+            self._timelines.append(timeline := _Timeline(start.group, start.present.cluster))
         await timeline.wait_for_no_barrier()
-        timeline.sent = max(timeline.sent, current.revision)
-        position = request.start_revision - 1 if request.start_revision > 0 else current.revision
-        query = replace(query, revision=position)
-        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, current.compacted, reader)
-        cleanup.pop_all()
+        timeline.sent = max(timeline.sent, revision)
+        position = request.start_revision - 1 if request.start_revision else revision
+        new.reader.skips_buffer = position < revision  # only the servers know whether past events are compacted
+        query = replace(new.query, revision=position)
+        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, new.reader)
+        self._new_watches.remove(new)
         await self.enqueue([created])
+
+    def _discard(self, new: NewWatch) -> None:
+        self._new_watches.remove(new)
+        new.reader.close()
 
     def _allocate_id(self, requested_id: int) -> int:
         """Return the id for a new watch: the requested id, or the next free one for 0. Raises:
@@ -467,24 +514,32 @@ class _Stream:
     # --- progress requests --------------------------------------------------------------------------------------------
 
     async def _request_progress(self) -> None:
-        if self._watches:
-            self._progress_requests += 1
-            if self._progress_requests == 1:
-                self.start(self._answer_progress_requests)
-            return
-        self.caller.reset_deadline()
-        with contextlib.suppress(CoorddError, TimeoutError):
-            async with asyncio.timeout(LEADER_TIMEOUT_S):
-                self.caller.cluster.observe_revision((await self.caller.read(GetHistory(), HistoryInfo)).revision)
-        await self._send(await self.header(), _NO_WATCH)
+        self._progress_requests += 1
+        if self._progress_requests == 1:
+            self.start(self._answer_progress_requests)
 
     async def _answer_progress_requests(self) -> None:
         """Answer all pending requests with one round of reads, and repeat until none is left."""
         while count := self._progress_requests:
-            for timeline in {watch.timeline for watch in self._watches.values()}:
+            is_answered = not self._watches and await self._report_revision(count)
+            for timeline in () if is_answered else list(self._timelines):
+                backoff = Backoff(MIN_RETRY_S, MAX_RETRY_S)
                 while not await self._report_progress(timeline, count):  # noqa: ASYNC110  a retry
-                    await asyncio.sleep(RETRY_DELAY_S)
+                    await asyncio.sleep(backoff.next_with_jitter())
             self._progress_requests -= count
+
+    async def _report_revision(self, count: int) -> bool:
+        """Send `count` progress responses on a stream without watches. Return False if a watch was
+        created meanwhile."""
+        self.caller.reset_deadline()
+        with contextlib.suppress(CoorddError, TimeoutError):
+            async with asyncio.timeout(LEADER_TIMEOUT_S):
+                self.caller.cluster.observe_revision((await self.caller.read(GetHistory(), HistoryInfo)).revision)
+        header = await self.header()
+        if self._watches:
+            return False
+        await self.enqueue(repeat(wire.WatchResponse(header=header, watch_id=_NO_WATCH), count))
+        return True
 
     async def _report_progress(self, timeline: _Timeline, count: int) -> bool:
         """Send `count` progress responses for the watches of one cluster. Return False if that is not
@@ -518,9 +573,9 @@ class _Stream:
         result = None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEADER_TIMEOUT_S):
-                result = await self.try_read(query, "default")
+                result = await self.try_read(watch, query, "default")
         consistency: Consistency = "default" if result else "stale"
-        result = result or await self.try_read(query, "stale")
+        result = result or await self.try_read(watch, query, "stale")
         if result is None or not watch.timeline.includes(result):
             return None
         revision = expect(result.value, KvEvents).revision

@@ -13,19 +13,26 @@ arrived before it was sent, repairs a gap between pushes, and resumes after a re
                   sync (90, 90]    the leader no longer has (61, 90]: the feed closes
 
 A closed feed never reopens. Its listeners fall back to the servers, and may then open a new one.
+
+A feed may cover more than its listeners need. It closes when the writes that it discards cost more
+than a subscription for each listener would, and its range is then followed only on request.
 """
 
 import asyncio
+import logging
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from coordd.backoff import RetryPolicy
 from coordd.client.routing import cluster_of
-from coordd.errors import BusyError, CoorddError, NoLeaderError, NotLeaderError, RequestError, TimedOutError
+from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult, ReplyBody, View
 from coordd.messages.key_bytes import ByteRange, byte_range, bytes_of, ordered_part
 from coordd.messages.key_index import KeyIndex, Selector, selector_of
@@ -34,6 +41,8 @@ from coordd.messages.stream import Delta
 from coordd.types import Index
 from coordd_agent.cluster.client import StreamClient
 from coordd_agent.future import Future
+
+log = logging.getLogger(__name__)
 
 MAX_FEEDS, MAX_FEEDS_PER_TOKEN = 1024, 256
 """Feeds share the connection's limit of subscriptions with DNS and blocking queries."""
@@ -45,9 +54,19 @@ IDLE_SYNC_S = 30.0
 """A feed syncs at least this often, so that the revision of a quiet range stays recent."""
 REFUSED_S = 30.0
 """How long a range is not tried again after the servers have refused it."""
+LINGER_S = 5.0
+"""How long a feed stays open after its last watch, so that the next one can start without a server."""
+WATCHDOG_S = 10.0
+"""How long a write that a sync has brought may be missing from the subscription."""
+MAX_DISCARDED_BYTES, MAX_DISCARDED_BYTES_PER_LISTENER = 64 * 1024, 8 * 1024
+"""Their sum limits the writes without a listener within `_DISCARD_WINDOW_S`."""
+WASTEFUL_S = 300.0
+"""How long a range that has exceeded that limit does not serve narrower ranges."""
+_DISCARD_WINDOW_S = 10.0
+_CHANGE_BYTES = 128
+"""The cost of a write without its key and values."""
 _MAX_REFUSALS = 1024
 _MAX_BOUND_LENGTH = 4096
-_TRANSIENT = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
 
 
 class KeyRange(NamedTuple):
@@ -68,7 +87,8 @@ class KeyRange(NamedTuple):
 
 class Listener(Protocol):
     def changed(self, changes: Sequence[KeyChange]) -> None:
-        """Handle the writes of one delta to the listener's range."""
+        """Handle the writes of one delta to the listener's range. There may be none if the history
+        was just disabled."""
 
     def feed_closed(self) -> None: ...
 
@@ -90,15 +110,7 @@ class Refusals:
 
 
 class Feed:
-    def __init__(
-        self,
-        cluster: StreamClient,
-        token: str,
-        keys: KeyRange,
-        previous: bool,
-        on_close: Callable[["Feed", float], None],
-    ) -> None:
-        """`on_close` also gets the seconds for which the range should not be tried again."""
+    def __init__(self, owner: "Feeds", cluster: StreamClient, token: str, keys: KeyRange, previous: bool) -> None:
         self.token, self.keys, self.previous = token, keys, previous
         self.bounds = keys.to_bytes()
         self.state: KeyDelta | None = None
@@ -108,32 +120,46 @@ class Feed:
         self.is_closed = False
         self.is_healthy = False
         """Whether the feed is open and its last sync has succeeded."""
-        self.synced_at = 0.0
-        self._cluster, self._on_close = cluster, on_close
+        self.synced_at = -math.inf
+        """When the last successful sync was sent. The listeners have all writes from before then."""
+        self._owner, self._cluster = owner, cluster
         self._query = ListKvEvents(*keys, AFTER_ALL_REVISIONS, previous=previous, after_index=AFTER_ALL_REVISIONS)
         self._listeners: dict[Listener, tuple[Selector, ByteRange]] = {}
         self._index: KeyIndex[Listener] = KeyIndex()
-        self._pushed_early: Index = 0
-        """The index of the last push that arrived before the reply to the first sync."""
+        self._pushed: Index = 0
+        """The index of the last push."""
+        self._discarded_bytes, self._discarded_since = 0, time.monotonic()
+        self._retry = RetryPolicy()
+        self._sent_at = 0.0
         self._sent: Future[bool] | None = None
         self._next: Future[bool] | None = None
         self._unsubscribe: Callable[[], None] | None = None
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        self._linger: asyncio.TimerHandle | None = None
+        self._watchdog: asyncio.TimerHandle | None = None
         self.started = self.sync()
         """The result of the first sync. The feed closes if it fails."""
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._listeners
+
     def add(self, listener: Listener, keys: KeyRange) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
         selector = selector_of(*keys)
         self._listeners[listener] = selector, keys.to_bytes()
         self._index.add(selector, listener)
 
-    def remove(self, listener: Listener) -> None:
-        """Remove a listener. The feed closes with its last one."""
+    def remove(self, listener: Listener, *, linger: bool = False) -> None:
+        """Remove a listener. The feed closes with its last one, or with `linger` after `LINGER_S`."""
         if (entry := self._listeners.pop(listener, None)) is not None:
             self._index.remove(entry[0], listener)
-            if not self._listeners:
-                self._close()
+            if self.is_idle and linger:
+                self._linger = self._loop.call_later(LINGER_S, self.close)
+            elif self.is_idle:
+                self.close()
 
     def sync(self) -> Future[bool]:
         """Return a future that becomes True once the listeners have every write that was
@@ -146,7 +172,7 @@ class Feed:
 
     def _send_next(self) -> None:
         if self._sent is None and self._next is not None:
-            self._sent, self._next = self._next, None
+            self._sent, self._next, self._sent_at = self._next, None, time.monotonic()
             self._send()
 
     def _send(self) -> None:
@@ -160,7 +186,7 @@ class Feed:
             if self._unsubscribe is None:
                 self._unsubscribe = self._cluster.listen(self._query, self._on_push, token=self.token)
         except CoorddError as error:
-            self._close(SYNC_S)
+            self.close(SYNC_S)
             self._on_reply(position, error)
 
     def _on_reply(self, position: Index, reply: ReplyBody | CoorddError) -> None:
@@ -169,29 +195,32 @@ class Feed:
         elif type(reply) is ReadResult and type(delta := reply.value) is KeyDelta:
             if self.state is None:
                 self.state, self.group = delta, cluster_of(reply.index)
-                if delta.index < self._pushed_early:
+                if delta.index < self._pushed:
                     self.sync()
             if delta.index < position or not self._apply(delta):
-                self._close()
-            elif delta.more:
-                self._send()
+                self.close()
+            elif not self.is_closed:
+                self._expect_push(delta)
+                if delta.more:
+                    self._send()
+                else:
+                    self.synced_at = self._sent_at
+                    self._retry.reset()
+                    self._finish(True)
                 return
-            else:
-                self.synced_at = time.monotonic()
-                self._finish(True)
-                return
-        elif isinstance(reply, _TRANSIENT) or (isinstance(reply, CoorddError) and not isinstance(reply, RequestError)):
-            if self.state is None:
-                self._close(SYNC_S)
-        else:  # denied, in several Raft groups, or the reply of an older server
-            self._close(REFUSED_S)
+        elif not (isinstance(reply, CoorddError) and reply.retryable):
+            self.close(REFUSED_S)  # denied, in several Raft groups, or the reply of an older server
+        elif self.state is None:
+            self.close(SYNC_S)
+        else:
+            self._set_timer(self._retry.delay_after(reply))
         self._finish(False)
 
     def _finish(self, succeeded: bool) -> None:
         sent, self._sent = self._sent, None
-        self.is_healthy = succeeded and not self.is_closed
-        if not self.is_closed and (self._timer is None or not succeeded):
-            self._set_timer(IDLE_SYNC_S if succeeded else SYNC_S)
+        self.is_healthy = succeeded
+        if succeeded and self._timer is None:
+            self._set_timer(IDLE_SYNC_S)
         self._send_next()
         if sent is not None:
             sent.set_result(succeeded)
@@ -205,12 +234,29 @@ class Feed:
         self._timer = None
         self.sync()
 
+    def _expect_push(self, synced: KeyDelta) -> None:
+        """Start the watchdog if a sync has overtaken the subscription. Identical puts wake no subscription."""
+        if self._watchdog is None and synced.changes:
+            revision = max((change.revision for change in synced.changes if not change.is_identical), default=0)
+            if revision > self._pushed:
+                self._watchdog = self._loop.call_later(WATCHDOG_S, self._check_pushed, revision)
+
+    def _check_pushed(self, revision: Index) -> None:
+        self._watchdog = None
+        if self._pushed >= revision or not self.is_healthy or self._unsubscribe is None:
+            return
+        self._owner.watchdog_restarts += 1
+        log.warning("key subscription is stalled; subscribing again", extra={"facts": {"missing_index": revision}})
+        self._unsubscribe()
+        self._unsubscribe = None
+        self.sync()
+
     def _on_push(self, message: Delta | View | CoorddError) -> None:
         if isinstance(message, CoorddError) or type(message.value) is not KeyDelta:
-            self._close(REFUSED_S)
-        elif self.state is None:
-            self._pushed_early = message.value.index
-        elif not self.is_closed and not self._apply(message.value):
+            self.close(REFUSED_S)
+            return
+        self._pushed = message.value.index
+        if self.state is not None and not self.is_closed and not self._apply(message.value):
             self.sync()
 
     def _apply(self, delta: KeyDelta) -> bool:
@@ -223,35 +269,61 @@ class Feed:
             return True
         self.state = replace(delta, changes=()) if delta.changes else delta
         batches: dict[Listener, list[KeyChange]] = {}
+        if state.revision and not delta.revision:
+            batches = {listener: [] for listener in self._listeners}
+        discarded = 0
         for change in delta.changes:
             if change.revision > state.index:
-                key = bytes_of(change.pair.key)
+                key, is_used = bytes_of(change.pair.key), False
                 for listener in self._index.find(change.pair.key):
                     if self._listeners[listener][1].has(key):
                         batches.setdefault(listener, []).append(change)
+                        is_used = True
+                if not is_used:
+                    discarded += _size(change)
         for listener, changes in batches.items():
             if listener in self._listeners:
                 listener.changed(changes)
+        if discarded:
+            self._count_discarded(discarded)
         return True
 
-    def _close(self, refused_s: float = 0.0) -> None:
+    def _count_discarded(self, size: int) -> None:
+        if (now := time.monotonic()) - self._discarded_since > _DISCARD_WINDOW_S:
+            self._discarded_bytes, self._discarded_since = 0, now
+        self._discarded_bytes += size
+        if self._discarded_bytes > MAX_DISCARDED_BYTES + MAX_DISCARDED_BYTES_PER_LISTENER * len(self._listeners):
+            self._owner.wasteful.add((self.token, self.keys), WASTEFUL_S)
+            self.close()
+
+    def close(self, refused_s: float = 0.0) -> None:
+        """Close the feed, and do not follow its range again for `refused_s`."""
         if self.is_closed:
             return
         self.is_closed, self.is_healthy = True, False
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._linger, self._watchdog):
+            if timer is not None:
+                timer.cancel()
         if self._unsubscribe is not None:
             self._unsubscribe()
-        self._on_close(self, refused_s)
+        self._owner.forget(self, refused_s)
         listeners, self._listeners, self._index = self._listeners, {}, KeyIndex()
         for listener in listeners:
             listener.feed_closed()
+
+
+def _size(change: KeyChange) -> int:
+    previous = len(change.previous.value) if change.previous else 0
+    return _CHANGE_BYTES + len(change.pair.key) + len(change.pair.value) + previous
 
 
 class Feeds:
     """All feeds of an agent."""
 
     def __init__(self, cluster: StreamClient) -> None:
+        self.watchdog_restarts = 0
+        self.wasteful = Refusals()
+        """The tokens and ranges whose feeds have discarded too many writes."""
         self._cluster = cluster
         self._by_token: dict[str, list[Feed]] = {}
         self._count = 0
@@ -259,6 +331,10 @@ class Feeds:
 
     def __len__(self) -> int:
         return self._count
+
+    @property
+    def has_used_groups(self) -> bool:
+        return self._cluster.has_used_groups
 
     def open(self, token: str, keys: KeyRange, *, previous: bool = False) -> Feed | None:
         """Return a feed that covers the range, or None at a limit or after a recent refusal. The
@@ -269,17 +345,28 @@ class Feeds:
         for feed in feeds:
             if feed.previous >= previous and feed.bounds.holds(bounds):
                 return feed
-        if self._count >= MAX_FEEDS or len(feeds) >= MAX_FEEDS_PER_TOKEN:
-            return None
         for candidate in _candidates(keys, feeds):
-            if (token, candidate) not in self._refusals:
-                feed = Feed(self._cluster, token, candidate, previous, self._on_close)
+            if (token, candidate) not in self._refusals and (
+                candidate == keys or (token, candidate) not in self.wasteful
+            ):
+                if not self._make_room(feeds):
+                    return None
+                feed = Feed(self, self._cluster, token, candidate, previous)
                 self._by_token.setdefault(token, []).append(feed)
                 self._count += 1
                 return feed
         return None
 
-    def _on_close(self, feed: Feed, refused_s: float) -> None:
+    def _make_room(self, own: Sequence[Feed]) -> bool:
+        """Return whether a token with these feeds may open another. At a limit, close an idle feed."""
+        if len(own) < MAX_FEEDS_PER_TOKEN and self._count < MAX_FEEDS:
+            return True
+        feeds = own if len(own) >= MAX_FEEDS_PER_TOKEN else chain.from_iterable(self._by_token.values())
+        if (idle := next((feed for feed in feeds if feed.is_idle), None)) is not None:
+            idle.close()
+        return idle is not None
+
+    def forget(self, feed: Feed, refused_s: float) -> None:
         self._count -= 1
         self._by_token[feed.token].remove(feed)
         if not self._by_token[feed.token]:

@@ -27,6 +27,7 @@ class Streamed(Etcd):
         self.subscriptions: dict[Callable[[Any], None], tuple[ListKvEvents, str]] = {}
         self.is_pushing = True
         """If False, deltas are lost on their way."""
+        self.has_used_groups = False
         self.is_old = False
         """Whether the server ignores `after_index`."""
         self.replicas = Replicas(self)

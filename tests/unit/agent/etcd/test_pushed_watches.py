@@ -3,7 +3,6 @@
 import asyncio
 import hashlib
 import json
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -11,52 +10,14 @@ import pytest
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, KvDelete, KvPut
 from coordd_agent.etcd import event_buffers
-from coordd_agent.etcd.caller import Caller
-from coordd_agent.etcd.connection import wire
-from coordd_agent.etcd.watch import METHODS
 from coordd_agent.keys import feeds
 from tests.unit.agent.etcd.streamed import Streamed
+from tests.unit.agent.etcd.watch_client import Stream
 from tests.unit.agent.fakes import eventually
 
-(WATCH,) = METHODS
 
-
-class Stream:
-    """A client's watch stream, which it reads only on demand."""
-
-    def __init__(self, etcd: Streamed, token: str = "") -> None:
-        self._requests: asyncio.Queue[Any] = asyncio.Queue()
-        self._responses = WATCH.run(Caller(etcd.cluster, token), self._send())
-
-    async def _send(self) -> AsyncIterator[Any]:
-        while True:
-            yield await self._requests.get()
-
-    async def __aenter__(self) -> "Stream":
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        await self._responses.aclose()
-
-    async def next(self) -> Any:
-        return wire.WatchResponse.FromString((await asyncio.wait_for(anext(self._responses), 60)).SerializeToString())
-
-    async def create(self, **fields: Any) -> Any:
-        self._requests.put_nowait(wire.WatchRequest(create_request=fields))
-        return await self.next()
-
-    async def progress(self) -> Any:
-        self._requests.put_nowait(wire.WatchRequest(progress_request={}))
-        return await self.next()
-
-    async def values(self, count: int) -> list[bytes]:
-        values: list[bytes] = []
-        while len(values) < count:
-            values += [event.kv.value for event in (await self.next()).events]
-        return values
-
-
-async def test_events_are_pushed_without_reading_the_history() -> None:
+async def test_events_are_pushed_without_reading_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feeds, "LINGER_S", 0)
     etcd = Streamed()
     async with Stream(etcd) as stream:
         await stream.create(key=b"a", prev_kv=True)

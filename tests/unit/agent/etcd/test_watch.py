@@ -9,6 +9,7 @@ import pytest
 from h2.events import DataReceived
 from msgspec.structs import replace
 
+from coordd.backoff import MIN_RETRY_S
 from coordd.errors import BusyError, CoorddError, DeniedError, NoAnswerError, NoLeaderError
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, Written
@@ -20,7 +21,7 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.json_form import to_json
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError
 from coordd_agent.etcd.pages import Pages
-from coordd_agent.etcd.watch import METHODS, RETRY_DELAY_S
+from coordd_agent.etcd.watch import METHODS
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.test_grpc import Client, NoAuthorizers, framed
 from tests.unit.agent.fakes import eventually
@@ -224,7 +225,7 @@ async def test_watch_without_capacity_or_leader_starts_later(
     error: type[CoorddError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when that takes longer than a request may. etcd refuses no watch then."""
-    monkeypatch.setattr("coordd_agent.etcd.caller.REQUEST_S", 1.5 * RETRY_DELAY_S)
+    monkeypatch.setattr("coordd_agent.etcd.caller.REQUEST_S", 1.5 * MIN_RETRY_S)
 
     class Refusing(History):
         refused = 0

@@ -11,7 +11,7 @@ from coordd.messages.stream import Delta
 from coordd.types import Configuration
 from coordd_agent.keys import feeds
 from tests.unit.agent.etcd.streamed import Streamed
-from tests.unit.agent.etcd.test_pushed_watches import Stream
+from tests.unit.agent.etcd.watch_client import Stream
 from tests.unit.agent.fakes import eventually
 
 

@@ -230,7 +230,7 @@ async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -
 
     intercept_reads(etcd, compacted)
     async with open_stream(etcd) as stream:
-        old = await stream.create(b"old", start_revision=1)
+        old = await stream.create(b"old")
         await stream.create(b"key")
         revision = await put(etcd, b"other")
         stream.request_progress()

@@ -1,0 +1,115 @@
+"""Lock, Campaign and Observe outlast compaction and outages, and a failed wait leaves no key."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+
+from coordd.errors import CompactedError, CoorddError, InternalError, NoAnswerError
+from coordd.messages.client import Read
+from coordd.messages.keyspace import KvRead, ListKvEvents, SetHistory
+from coordd.messages.query import KvList
+from coordd_agent.etcd import lock
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.errors import EtcdError
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.watch_client import before_reads
+from tests.unit.agent.fakes import eventually
+
+OUTAGES = [(ListKvEvents, CompactedError), (KvRead, NoAnswerError)]
+
+
+def fail_once(etcd: Etcd, query: type, error: type[CoorddError]) -> list[CoorddError]:
+    """Fail the next read with this kind of query. The returned list is empty after that."""
+    errors = [error("injected")]
+
+    async def fail(read: Read) -> None:
+        if errors and isinstance(read.query, query):
+            raise errors.pop()
+
+    before_reads(etcd, fail)
+    return errors
+
+
+async def acquire(etcd: Etcd, method: str, lease: int) -> Any:
+    return await etcd.call(method, name=b"job", lease=lease)
+
+
+async def hold(etcd: Etcd, method: str) -> None:
+    """Grant the leases 1 and 2, and acquire the lock with the first."""
+    for lease in (1, 2):
+        await etcd.call("LeaseGrant", ID=lease, TTL=60)
+    await acquire(etcd, method, 1)
+
+
+async def wait_until_blocked(etcd: Etcd) -> None:
+    await eventually(lambda: isinstance(body := etcd.state.bodies[-1], Read) and body.waits)
+
+
+def claims(etcd: Etcd) -> list[str]:
+    reply: Any = etcd.state.answer(Read(KvList("job/", keys_only=True)))
+    return [key for key in reply.value.keys if key != "job/.lock"]
+
+
+@pytest.mark.parametrize("method", ["Lock", "Campaign"])
+@pytest.mark.parametrize(("query", "error"), OUTAGES)
+async def test_waiter_keeps_its_place(etcd: Etcd, method: str, query: type, error: type[CoorddError]) -> None:
+    await hold(etcd, method)
+    errors = fail_once(etcd, query, error)
+    waiter = asyncio.ensure_future(acquire(etcd, method, 2))
+    await eventually(lambda: not errors)
+    await wait_until_blocked(etcd)
+    assert not waiter.done()
+    await etcd.call("Unlock", key=b"job/1")
+    await asyncio.wait_for(waiter, 60)
+    assert claims(etcd) == ["job/2"]
+
+
+@pytest.mark.parametrize(("query", "error"), OUTAGES)
+async def test_observer_continues(etcd: Etcd, query: type, error: type[CoorddError]) -> None:
+    async def request() -> AsyncIterator[Any]:
+        yield wire.message_class("LeaderRequest")(name=b"job")
+
+    await hold(etcd, "Campaign")
+    errors = fail_once(etcd, query, error)
+    (observe,) = (method for method in lock.METHODS if method.name.endswith("/Observe"))
+    async with aclosing(observe.run(Caller(etcd.cluster, ""), request())) as leaders:
+        assert (await anext(leaders)).kv.key == b"job/1"
+        following = asyncio.ensure_future(anext(leaders))
+        await eventually(lambda: not errors)
+        await etcd.call("Unlock", key=b"job/1")
+        await acquire(etcd, "Campaign", 2)
+        assert (await asyncio.wait_for(following, 60)).kv.key == b"job/2"
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_failed_wait_deletes_its_key(etcd: Etcd, is_repeated: bool) -> None:
+    """A repeated call finds the key that an agent has left when it died."""
+    await hold(etcd, "Lock")
+    if is_repeated:
+        await etcd.call("Put", key=b"job/2", lease=2)
+    fail_once(etcd, ListKvEvents, InternalError)
+    with pytest.raises(EtcdError, match="injected"):
+        await asyncio.wait_for(acquire(etcd, "Lock", 2), 60)
+    assert claims(etcd) == ["job/1"]
+
+
+async def test_failed_call_of_the_holder_keeps_the_lock(etcd: Etcd) -> None:
+    await hold(etcd, "Lock")
+    fail_once(etcd, KvRead, InternalError)
+    with pytest.raises(EtcdError, match="injected"):
+        await acquire(etcd, "Lock", 1)
+    assert claims(etcd) == ["job/1"]
+
+
+async def test_waiter_fails_and_deletes_its_key_when_the_history_is_disabled(etcd: Etcd) -> None:
+    await hold(etcd, "Lock")
+    waiter = asyncio.ensure_future(acquire(etcd, "Lock", 2))
+    await wait_until_blocked(etcd)
+    await etcd.state.apply(SetHistory(enabled=False))
+    with pytest.raises(EtcdError, match="keeps no history"):
+        await asyncio.wait_for(waiter, 60)
+    assert claims(etcd) == ["job/1"]

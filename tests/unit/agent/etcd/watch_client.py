@@ -1,0 +1,87 @@
+"""A client of etcd's Watch service, and faults of the cluster behind it."""
+
+import asyncio
+import hashlib
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, cast
+
+from coordd.errors import NoLeaderError
+from coordd.messages.client import Body, Read, ReplyBody
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.watch import METHODS
+from tests.unit.agent.etcd.served import Etcd
+
+(WATCH,) = METHODS
+GO = "grpc-go/1.71.1"
+
+
+class Stream:
+    """A client's watch stream, which it reads only on demand."""
+
+    def __init__(self, etcd: Etcd, token: str = "", user_agent: str = "") -> None:
+        self._requests: asyncio.Queue[Any] = asyncio.Queue()
+        self.caller = Caller(etcd.cluster, token)
+        self.caller.user_agent = user_agent
+        self._responses = WATCH.run(self.caller, self._send())
+
+    async def _send(self) -> AsyncIterator[Any]:
+        while True:
+            yield await self._requests.get()
+
+    async def __aenter__(self) -> "Stream":
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._responses.aclose()
+
+    def send(self, **fields: Any) -> None:
+        self._requests.put_nowait(wire.WatchRequest(**fields))
+
+    async def next(self) -> Any:
+        return wire.WatchResponse.FromString((await asyncio.wait_for(anext(self._responses), 60)).SerializeToString())
+
+    async def create(self, **fields: Any) -> Any:
+        self.send(create_request=fields)
+        return await self.next()
+
+    async def progress(self) -> Any:
+        self.send(progress_request={})
+        return await self.next()
+
+    async def values(self, count: int) -> list[bytes]:
+        values: list[bytes] = []
+        while len(values) < count:
+            response = await self.next()
+            assert not response.canceled
+            values += [event.kv.value for event in response.events]
+        return values
+
+
+def before_reads(etcd: Etcd, hook: Callable[[Read], Awaitable[None]]) -> None:
+    """Await `hook` before the cluster answers a read. The hook may delay the read, or raise its error."""
+    original = etcd.state._reply
+
+    async def reply(body: Body, token: str) -> ReplyBody:
+        if isinstance(body, Read):
+            await hook(body)
+        return await original(body, token)
+
+    cast(Any, etcd.state)._reply = reply
+
+
+async def require_stale(read: Read) -> None:
+    """Fail like a cluster without a quorum."""
+    if read.consistency != "stale":
+        raise NoLeaderError("no leader")
+
+
+async def add_reader(etcd: Etcd, prefix: str) -> str:
+    """Enable access control, and return a token with the policy `reader`, which may read a prefix."""
+    await etcd.cluster.refresh()
+    etcd.state.run(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    etcd.state.run(AclPutPolicy("reader", json.dumps({"key_prefix": {prefix: "read"}})))
+    etcd.state.run(AclPutToken("reader", hashlib.sha256(b"secret").digest(), ("reader",)))
+    return "secret"
