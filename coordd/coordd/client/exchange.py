@@ -40,6 +40,7 @@ from coordd.errors import (
 from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Request, Write, Written
 from coordd.messages.codec import encode_request, wrap_for_forwarding
 from coordd.messages.command import Failure
+from coordd.messages.join import NOT_A_CLIENT_PORT
 
 _NO_EFFECT = ("not-leader", "no-leader", "busy", "timed-out")
 _LOST = "the connection was lost before the response arrived"
@@ -280,10 +281,10 @@ class Exchange:
         if code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         elif code in _NO_EFFECT:
-            call.refusal, self._last_refusal = (
-                _more_informative(call.refusal, error),
-                _more_informative(self._last_refusal, error),
-            )
+            # A join port gets requests while a listed server is slow, and its error says nothing about that.
+            if error.text != NOT_A_CLIENT_PORT or not self._servers.reaches_listed:
+                call.refusal = _more_informative(call.refusal, error)
+                self._last_refusal = _more_informative(self._last_refusal, error)
             call.refusals += 1
             if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.doubt is None:
                 self._numbering.release(call)
@@ -370,8 +371,12 @@ class Exchange:
         return call
 
     def _deadline_error(self, call: Call) -> RequestError:
+        # A follower has named the leader, which got the request and is still working on it.
+        is_at_leader = isinstance(call.refusal, NotLeaderError) and call.refusal.hint in call.attempts.values()
         if call.may_have_taken_effect:
-            return _unknown(call, call.refusal)
+            return _unknown(call, None if is_at_leader else call.refusal)
+        if is_at_leader:
+            return NoAnswerError("no response from the leader before the deadline")
         # A write that never got a number was not sent. Its error is that of the registration.
         refusal = call.refusal if call.tries else self._last_refusal
         if isinstance(refusal, BusyError | NoLeaderError | TimedOutError):

@@ -14,6 +14,8 @@ from coordd.messages.entry import UNREADABLE
 
 MAX_JOIN_BYTES = 64 * 1024
 """Largest message on the join port. A configuration with a hundred members fits."""
+NOT_A_CLIENT_PORT = "this is a join port: send requests to a client port"
+"""The text of the error for any other request. Clients recognize it, so it must not change."""
 
 
 class Greeting(msgspec.Struct, frozen=True, array_like=True, tag="gr"):

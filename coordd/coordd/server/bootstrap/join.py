@@ -20,6 +20,7 @@ from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinReje
 from coordd.messages.client import Reply, Request, Servers, ServersRequest
 from coordd.messages.codec import encode_reply
 from coordd.messages.join import (
+    NOT_A_CLIENT_PORT,
     Greeting,
     GreetingAnswer,
     decode_greeting_answer,
@@ -166,7 +167,7 @@ class JoinPort:
         servers = self._operator.overview.servers()
         if isinstance(request.body, ServersRequest) and servers.servers:
             return Reply(request.id, servers)
-        return Reply(request.id, error_body(NoLeaderError("this is a join port: send requests to a client port")))
+        return Reply(request.id, error_body(NoLeaderError(NOT_A_CLIENT_PORT)))
 
     def _hear(self, message: BootstrapMessage | JoinRequest) -> list[BootstrapReply | Servers | JoinRejected]:
         if not isinstance(message, JoinRequest):
