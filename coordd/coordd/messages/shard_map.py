@@ -15,7 +15,17 @@ from typing import NamedTuple
 from coordd.errors import ConflictError, InvalidError, RequestError
 from coordd.messages.command import Command, Expect, KvDelete, KvDeleteTree, KvPut, Look, Step, Transaction
 from coordd.messages.key_bytes import ByteRange, byte_range, bytes_of
-from coordd.messages.keyspace import Compare, KvChange, KvRead, ListKvEvents, Operation, Put, parts, prefix_end
+from coordd.messages.keyspace import (
+    Compare,
+    KvChange,
+    KvRead,
+    ListKvEvents,
+    Operation,
+    Put,
+    ReadRange,
+    parts,
+    prefix_end,
+)
 from coordd.messages.query import KvGet, KvList, Query, ReadTransaction
 
 _NON_KEY_STATE = ByteRange(b"", b"\0")
@@ -48,7 +58,7 @@ class ShardMap:
         lock is lost. Without `explain`, errors have the texts of feature levels 8 to 11."""
         owner: _Shard | None = None
         has_others = False
-        for keys in reach(item):
+        for keys in (_NON_KEY_STATE,) if _lists_lease(item) else reach(item):
             has_others = has_others or keys is _NON_KEY_STATE
             home = next((shard for shard in self._homes if shard.keys.holds(keys)), _HERE)
             inside = next(
@@ -86,6 +96,11 @@ class ShardMap:
 
 
 _HERE = _Shard(ByteRange(b"", b""), "", "")
+
+
+def _lists_lease(item: Command | Query) -> bool:
+    """Return whether a query reads only the keys of a lease. Such keys never move to a group."""
+    return isinstance(item, KvRead) and isinstance(item.operation, ReadRange) and bool(item.operation.lease)
 
 
 def _cuts(home: ByteRange, keys: ByteRange) -> bool:

@@ -206,3 +206,11 @@ def test_change_follower_is_notified_that_the_keys_moved(world: World) -> None:
     for client, since in zip((world.main, world.local), told, strict=True):
         assert isinstance(since, int)
         assert next(iter(client.changes(MOVED, since=since))).events[0].pair.value == b"2"
+
+
+def test_lease_is_renewed_and_lists_its_keys_while_a_group_exists(world: World) -> None:
+    world.move()
+    lease = world.api.ask("lease/grant", {"TTL": 600})["ID"]
+    world.api.put("leased", "v", lease=int(lease))
+    assert world.api.ask("lease/keepalive", {"ID": lease})["result"]["TTL"] == "600"
+    assert world.api.ask("lease/timetolive", {"ID": lease, "keys": True})["keys"] == ["bGVhc2Vk"]
