@@ -26,6 +26,7 @@ _SECRET_OF = {
     RegisterClient: "id",
     ExpireClients: "clients",
     local.RegisterService: "checks",
+    wire.RenewSession: "batch",
 }
 """Secret fields of specific messages: sealing keys, tokens, client ids (with which anybody could
 use up the client's sequence numbers), and checks, whose URLs may contain passwords. `run` in

@@ -9,7 +9,7 @@ Each loop iteration
 
   1. handles messages from other servers,
   2. handles results from other threads,
-  3. handles client requests, and proposes their writes as one batch,
+  3. handles client requests, renewals and heartbeats first, and proposes their writes as one batch,
   4. applies committed entries and replies to their clients (`consensus/apply_schedule.py`),
   5. evaluates reads and watches.
 
@@ -343,7 +343,7 @@ class Daemon:
         timer = TurnTimer(self._observed, lambda: time.thread_time() + self._budget.waited)
         while self._stopping_since is None or not self._finished(self._stopping_since):
             # Under backpressure, queued requests must not wake the loop.
-            if self._polling_clients is self._clients.full:
+            if self._polling_clients is not self._clients.accepts_input:
                 self._polling_clients = not self._polling_clients
                 (poller.register if self._polling_clients else poller.unregister)(self._client_socket)
             self._turn(poller.poll(self._sleep()))
@@ -393,6 +393,8 @@ class Daemon:
         now = clock()
         if (behind and self._apply_schedule.is_due(now)) or self._clients.awake or self._small_writes.waiting:
             return 0.0
+        if self._clients.has_backlog:
+            return 0.0
         due = min(self._node.next_deadline, self._often_at, self._care.scrubbing.next_at, now + _LONGEST_SLEEP)
         if behind:
             due = min(due, self._apply_schedule.due_at)
@@ -417,9 +419,10 @@ class Daemon:
             self._peers.take_in(clock)
         if self._wakeup in ready:
             self._take_in_results()
-        if not self._sources_without_requests.issuperset(ready) and self._apply_schedule.end_delay():
+        has_backlog = self._clients.has_backlog
+        if (has_backlog or not self._sources_without_requests.issuperset(ready)) and self._apply_schedule.end_delay():
             self._apply(clock())
-        if self._client_socket in ready:
+        if has_backlog or self._client_socket in ready:
             self._clients.take_in(clock)
             if self._client_socket.unsent:
                 self._client_socket.flush()

@@ -442,7 +442,10 @@ class Mailbox:
 
     def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         for _ in self.frames[:max_messages]:
-            yield self.frames.pop(0)
+            connection, frame = self.frames.pop(0)
+            yield connection, frame
+            if (max_bytes := max_bytes - len(frame)) <= 0:
+                break
 
     @property
     def drained(self) -> bool:
@@ -539,7 +542,8 @@ class Desk:
                 if not (isinstance(completion, LogRead) and self.log_reader.taken(completion)):
                     self.world.node.completed(completion, self.world.now)
             answered = self.world.let_peers_answer()
-            if not (jobs or answered or self.world.node.behind or self.side.reads.unfinished or self.mailbox.frames):
+            has_requests = self.mailbox.frames or self.side.has_backlog or self.side.api.renewals.unfinished
+            if not (jobs or answered or self.world.node.behind or self.side.reads.unfinished or has_requests):
                 self.side.publish(self.clock)
                 return
         raise AssertionError("it never settles")

@@ -63,7 +63,7 @@ def test_rule_101_what_follows_a_slow_write_in_a_turn_happens_after_it(monkeypat
         return True
 
     loop._small_writes.write.side_effect = write
-    loop._clients.awake = loop._snapshots.active = False
+    loop._clients.awake = loop._clients.has_backlog = loop._snapshots.active = False
     loop._node.machine.applied, loop._node.committed = 0, 1
     loop._care.scrubbing.next_at = loop._node.next_deadline = float("inf")
     monkeypatch.setattr(daemon, "clock", lambda: time_now[0])

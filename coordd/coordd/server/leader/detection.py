@@ -8,6 +8,9 @@ nodes, sessions and clients run on a `DetectorClock`:
     age of the backlog    up to 0.5 s    up to 20 s    longer
     speed of the clock    1              0             1/4
 
+The backlog consists of the unread requests in the socket, and the renewals and heartbeats in any
+queue of the server. Other requests that were read ahead don't count (`requests/inbox.py`).
+
 The clock never runs faster than real time, so nothing expires early. It keeps running under
 permanent overload, so a dead node is still detected, and a dead holder's lock is still released.
 The 20 s are an allowance that refills gradually, so an overload with short breaks can't slow the
@@ -58,10 +61,11 @@ class DetectorClock:
             self._read_at = now
         return self._read_at - self._paused
 
-    def caught_up(self, now: float) -> None:
-        """Record that no request is waiting."""
+    def caught_up(self, now: float, waiting_since: float = math.inf) -> None:
+        """Record that no renewal or heartbeat is waiting, except those that arrived from
+        `waiting_since` on."""
         self.read(now)
-        self._caught_up_at = now
+        self._caught_up_at = max(self._caught_up_at, min(now, waiting_since))
 
     def is_behind(self, now: float) -> bool:
         return GRACE_SECONDS < now - self._caught_up_at < math.inf

@@ -145,13 +145,14 @@ class LeaderDuties:
             if self._node.machine.has_ending_sessions:
                 self._grant_due_locks(now, wall)
 
-    def tick(self, now: float, wall: float, *, caught_up: bool = True) -> None:
-        """Propose the commands that are due. `caught_up` is whether the queue of client requests
-        has been empty since the last tick."""
+    def tick(self, now: float, wall: float, *, caught_up: bool = True, waiting_since: float = math.inf) -> None:
+        """Propose the commands that are due. `caught_up` is whether the client socket has been empty
+        since the last tick. `waiting_since` is the arrival of the oldest renewal or heartbeat that
+        has left the socket and still waits."""
         if caught_up:
-            self._clock.caught_up(now)
+            self._clock.caught_up(now, waiting_since)
             if now >= self._follower_behind_until:
-                self._node_clock.caught_up(now)
+                self._node_clock.caught_up(now, waiting_since)
         own_time, node_time = self._clock.read(now), self._node_clock.read(now)
         self._adapt_to_fleet(node_time)
         if not self._term or not self._node.ready:

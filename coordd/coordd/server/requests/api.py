@@ -27,13 +27,10 @@ from coordd.messages import client as wire
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FollowLog, SaveRequest
 from coordd.messages.codec import decode_request, request_id, unwrap_forwarded
-from coordd.messages.command import (
-    DestroySession,
-)
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
 from coordd.messages.footprint import ALL_KEYS, Footprint
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import ListSessions, ReadTransaction, ServiceHealth, Sessions, TokenRules
+from coordd.messages.query import ReadTransaction, ServiceHealth, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd.server.consensus.node import Node
@@ -43,8 +40,10 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay, Position
 from coordd.server.requests.audit import open_log
 from coordd.server.requests.backup import Saving
+from coordd.server.requests.inbox import Inbox
 from coordd.server.requests.operator import Operator
 from coordd.server.requests.reads import DOUBT_SECONDS, Reads
+from coordd.server.requests.renewals import Renewals
 from coordd.server.requests.timing import RequestTimer
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
@@ -54,8 +53,6 @@ from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, nothing
 
 _LONGEST_BUDGET_MS = 3_600_000
-_MAX_RENEWED = 1000
-"""How many sessions may be renewed together with the first one. Each is looked up in the state."""
 _TOO_MANY_VALUES = InvalidError(f"the request has more than {MAX_VALUES} values: split it into smaller requests")
 _LARGEST_FOR_A_LEADER = 16 * 1024
 """Maximum size in bytes of a request that is held until an election ends."""
@@ -105,7 +102,8 @@ class Api:
         self._audit = open_log(deps.settings.audit)
         self._timer = RequestTimer(deps.clock)
         deps.server_metrics.durations["request_duration_seconds"] = self._timer.durations
-        self._source = deps.requests.sender
+        self.inbox = Inbox(deps.requests)
+        self.renewals = Renewals(node, deps, reads, duties, self._must_lead)
         self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name)
         self._position = Position(deps.me)
         self._handlers: dict[type, Callable[[wire.Request, Any, Waiter, float], wire.ReplyBody | None]] = {
@@ -142,7 +140,7 @@ class Api:
             return
         size, deadline = len(frame), now + min(request.budget_ms, _LONGEST_BUDGET_MS) / 1000
         waiter = Waiter(connection, request.id, deadline, None, None, None, request.token, memory_of(request, size))
-        source = self._source() if self._audit else ""
+        source = self.inbox.sender() if self._audit else ""
         try:
             _check_lengths(request, size)
         except InvalidError as error:
@@ -194,12 +192,14 @@ class Api:
     def _with_audit(self, waiter: Waiter, request: wire.Request, source: str) -> Waiter:
         if self._audit is None:
             return waiter
+        return waiter._replace(audit=self._audit.asked(request, self._accessor(request.token), source), source=source)
+
+    def _accessor(self, token: str) -> str:
         try:
-            identity = self._authority.find(request.token)
+            identity = self._authority.find(token)
         except NoLeaderError:
             identity = None
-        accessor = identity[1].accessor if identity is not None else "unknown token"
-        return waiter._replace(audit=self._audit.asked(request, accessor, source))
+        return identity[1].accessor if identity is not None else "unknown token"
 
     def _answer(
         self, request: wire.Request, waiter: Waiter, now: float, *, may_wait: bool = False
@@ -339,52 +339,15 @@ class Api:
     def _renew_session(
         self, request: wire.Request, body: wire.RenewSession, waiter: Waiter, now: float
     ) -> wire.ReplyBody | None:
-        """Renew sessions, after confirming that this server was still leader when the request
-        arrived. A new leader gives every session a full TTL from the start of its term, and would
-        not know of a later renewal."""
-        self._must_lead()
-        if len(body.others) > _MAX_RENEWED:
-            raise InvalidError(f"at most {_MAX_RENEWED} additional sessions can be renewed per request")
-        sessions = body.session, *body.others
-        if body.only_look:
-            self._require_seen(request.token, body.session)
-        denied = set(sessions) if body.only_look else self._not_renewable(request.token, sessions)
+        if not body.batch:
+            return self.renewals.renew(request.token, body, waiter, now)
+        return self.renewals.renew_batch(body.batch, waiter, now, partial(self._audit_denial, waiter))
 
-        def renew(session: str, at: float) -> int | None:
-            return self._duties.renew(session, at) if session not in denied else None
-
-        def renewed(at: float) -> wire.Renewed:
-            self._must_lead()
-            ttl_ms = self._duties.left_ms(body.session, at) if body.only_look else renew(body.session, at)
-            lost = self._node.machine.lost_locks(each for each in sessions if each not in denied)
-            if body.others and not body.only_look:
-                gone = tuple(each for each in body.others if renew(each, at) is None)
-                return wire.Renewed(ttl_ms or 0, gone if ttl_ms else (body.session, *gone), lost)
-            if ttl_ms is None:
-                raise NotFoundError(f"session {body.session} does not exist, has no TTL, or is expiring")
-            return wire.Renewed(ttl_ms, lost=lost)
-
-        return self._reads.confirm(waiter, renewed, now)
-
-    def _require_seen(self, token: str, session: str) -> None:
-        """Raise NotFoundError if the session does not exist or the token may not see it."""
-        _, authorizer = self._authority.of(token)
-        sessions = self._node.machine.query(ListSessions(id=session), authorizer).value
-        if not isinstance(sessions, Sessions) or not sessions.sessions:
-            raise NotFoundError(f"session {session} does not exist")
-
-    def _not_renewable(self, token: str, sessions: tuple[str, ...]) -> set[str]:
-        """Return the sessions that the token may not renew. Raises: DeniedError if it may renew
-        none, or if the local state may be too stale to decide."""
-        denied: dict[str, DeniedError] = {}
-        for session in sessions:
-            try:
-                self._authority.require(token, DestroySession(session))
-            except DeniedError as error:
-                denied[session] = error
-        if denied and (len(denied) == len(set(sessions)) or not self._reads.is_current()):
-            raise next(iter(denied.values()))
-        return set(denied)
+    def _audit_denial(self, waiter: Waiter, token: str, session: str, error: DeniedError) -> None:
+        """Log a denied part of a batch as a request of its own."""
+        if self._audit is not None:
+            request = wire.Request(wire.PROTOCOL_VERSION, waiter.request, token, 0, wire.RenewSession(session))
+            self._audit.asked(request, self._accessor(token), waiter.source)(error_body(error))
 
     def _agent_heartbeat(
         self, request: wire.Request, body: wire.AgentBeat, waiter: Waiter, now: float

@@ -1,11 +1,12 @@
 """The part of a server that serves clients. In each loop iteration the daemon calls
 
-1. `take_in`: handle requests, propose their writes as one batch, and start their reads,
+1. `take_in`: handle requests, propose their writes as one batch, and start their reads. Under a
+   backlog, renewals and heartbeats come first (`inbox.py`),
 2. `applied`: reply to the writes whose entries were applied,
 3. `publish`: run the leader's duties, wake the watches of changed data, and reply to reads.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import ParamSpec
 
 import msgspec
@@ -114,7 +115,7 @@ class ClientHandler:
         """The applied index, and the last time it advanced or the write queue had capacity."""
         self._stuck = False
         self.caught_up = True
-        """Whether the queue of requests has been empty since the last tick."""
+        """Whether the socket has been empty since the last tick."""
         self.awake = True
         """Whether something has happened since the last `publish` that may concern waiting clients
         or the leader's duties."""
@@ -135,6 +136,7 @@ class ClientHandler:
         )
         self.writes = Writes(node, deps, self.proposals, self.reads, duties, levels, self.gateway, self.coordinator)
         self.api = Api(node, deps, self.writes, self.reads, self.watches, duties, operator, heartbeats, self.gateway)
+        self._inbox, self._renewals = self.api.inbox, self.api.renewals
         node.on_reads = self.reads_ready
         node.on_leadership = self.leadership_changed
         node.on_machine = self.machine_replaced
@@ -147,31 +149,58 @@ class ClientHandler:
 
     @property
     def full(self) -> bool:
-        """Return whether backpressure applies: requests stay unread because too many writes await
-        commit. If nothing commits for a while, this becomes false again and only writes are
-        rejected."""
+        """Return whether backpressure applies: only renewals and heartbeats are handled, because
+        too many writes await commit. If nothing commits for a while, this becomes false again and
+        only writes are rejected."""
         return len(self.proposals) >= self.proposals.limit and not self._stuck
 
+    @property
+    def accepts_input(self) -> bool:
+        """Return whether `take_in` would read the socket or make room for that."""
+        return not (self.full and self._inbox.is_full)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Return whether `take_in` has work even if the socket is empty."""
+        return bool(self._inbox.urgent or (self._inbox.ordinary and not self.full))
+
     def take_in(self, clock: Callable[[], float]) -> None:
-        """Handle received requests, propose their writes as one batch, and start their reads. The
-        clock is read for each request: a lease that was valid before the request arrived proves
-        nothing (rule 60)."""
-        if self.full:
-            return
+        """Handle received requests, propose their writes as one batch, and start their reads."""
+        inbox = self._inbox
+        end = clock() + SLICE_SECONDS
+        if inbox or self.full:
+            self._handle_urgent(clock)
+            if not self.full:
+                self._handle(inbox.take(inbox.ordinary, _MESSAGES, _BYTES), clock)
+        else:
+            self._handle(self._socket.iter_messages(_MESSAGES, _BYTES), clock)
+            if self._socket.drained:
+                self.caught_up = True
+            else:
+                self._handle_urgent(clock)
         now = clock()
-        end = now + SLICE_SECONDS
-        for connection, frame in self._socket.iter_messages(_MESSAGES, _BYTES):
-            now = clock()
-            self.api.handle(connection, frame, now)
-            if now >= end:
-                break
-        self.caught_up |= self._socket.drained
         if self.proposals.batch:
             self._propose(now)
+        if self._renewals.unfinished:
+            self.awake = True
         if self.reads.unfinished:
             self.awake = True
             if now < end:
                 self.reads.turn(clock)
+
+    def _handle_urgent(self, clock: Callable[[], float]) -> None:
+        self.caught_up |= self._inbox.read_ahead(clock())
+        self._handle(self._inbox.take(self._inbox.urgent, _MESSAGES, _BYTES), clock)
+
+    def _handle(self, requests: Iterable[tuple[bytes, bytes]], clock: Callable[[], float]) -> None:
+        """Handle requests for one time slice. The clock is read for each request: a lease that was
+        valid before the request arrived proves nothing (rule 60)."""
+        end = clock() + SLICE_SECONDS
+        for connection, frame in requests:
+            now = clock()
+            self.api.handle(connection, frame, now)
+            if now >= end:
+                break
 
     def send_permissions(self, request: Request, then: Callable[[ReplyBody], None], now: float) -> None:
         self.api.send_permissions(request, then, now)
@@ -184,6 +213,7 @@ class ClientHandler:
         """Queue confirmed read indexes. The node calls this in the middle of a step."""
         self.awake = True
         self.reads.told(ready)
+        self._renewals.reads_ready(ready)
 
     def applied(self, batch: AppliedBatch, clock: Callable[[], float]) -> None:
         """Reply to the writes whose entries were just applied.
@@ -210,6 +240,9 @@ class ClientHandler:
         now = clock()
         self._attempt(self._duties.turn, self._changes, now, self._wall())
         self._changes = set()
+        if self._renewals.unfinished:
+            self._renewals.turn(clock)
+            self.awake |= self._renewals.unfinished
         if self.reads.intents.waiting and self.reads.intents.turn():
             self.awake = True
         if self.coordinator.admitted:
@@ -227,7 +260,9 @@ class ClientHandler:
             self._moved_on = applied, now
         self._stuck = now - self._moved_on[1] >= _HOLD_UP_SECONDS
         caught_up, self.caught_up = self.caught_up, False
-        self._attempt(self._duties.tick, now, self._wall(), caught_up=caught_up)
+        self._renewals.expire(now)
+        waiting_since = min(self._inbox.urgent_since, self._renewals.waiting_since)
+        self._attempt(self._duties.tick, now, self._wall(), caught_up=caught_up, waiting_since=waiting_since)
         self._attempt(self.coordinator.tick, now)
         self.reads.intents.expire(now)
         self._propose(now)

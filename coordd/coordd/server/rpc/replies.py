@@ -29,6 +29,8 @@ class Waiter(NamedTuple):
     token: str = ""
     size: int = 0
     """Bytes of memory that the request keeps allocated while it waits."""
+    source: str = ""
+    """The client's host, if there is an audit log."""
 
     def __repr__(self) -> str:  # without the token, which is a secret
         return f"Waiter({self.connection!r}, {self.request}, {self.deadline})"

@@ -826,7 +826,7 @@ def test_clients_are_held_up_while_too_many_writes_wait(make_desk: MakeDesk) -> 
     assert desk.side.full
     number = desk.put_in(write(c.KvPut("a", b"2")))
     desk.turn()
-    assert desk.mailbox.frames  # not even looked at
+    assert (len(desk.side.proposals), desk.told.to(number)) == (16, [])
     desk.world.answering = True
     for _ in range(10):
         desk.world.persist()

@@ -120,7 +120,7 @@ def test_a_server_without_a_cluster_says_how_to_found_one(leaderless: Desk, monk
 
 def test_number_of_reads_waiting_for_a_leader_is_bounded(leaderless: Desk) -> None:
     numbers = [leaderless.put_in(Read(KvGet("a"))) for _ in range(4097)]
-    while leaderless.mailbox.frames:
+    while leaderless.mailbox.frames or leaderless.side.has_backlog:
         leaderless.side.take_in(leaderless.clock)
     assert [len(leaderless.told.to(number)) for number in (numbers[0], numbers[4095], numbers[4096])] == [0, 0, 1]
 
@@ -159,7 +159,7 @@ def test_rule_101_loop_iteration_ends_in_time_and_the_next_one_continues(
     slow_queries(desk, 0.004)
     numbers = [desk.put_in(ask(number)) for number in range(50)]
     turns = 0
-    while desk.mailbox.frames or desk.side.reads.unfinished:
+    while desk.mailbox.frames or desk.side.has_backlog or desk.side.reads.unfinished:
         began, turns = desk.now, turns + 1
         desk.turn()
         assert desk.now - began < 0.02
@@ -276,7 +276,7 @@ def test_rule_60_a_lease_that_ended_before_a_request_came_confirms_no_session(
 
     def late(*limits: int) -> Iterator[tuple[bytes, bytes]]:
         desk.world.now += 0.25  # the process stood still before it looked
-        return take(*limits)
+        yield from take(*limits)
 
     monkeypatch.setattr(desk.mailbox, "iter_messages", late)
     number = desk.put_in(RenewSession("s"))

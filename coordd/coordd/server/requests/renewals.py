@@ -1,0 +1,211 @@
+"""Renews sessions on the leader, without waiting for reads, writes or the state.
+
+A renewal changes only a timer in memory (`leader/expiry.py`). The leader must still confirm that it
+led when the request arrived: a new leader gives every session a full TTL from the start of its
+term, and would not know of a later renewal. A valid lease confirms that at once. Otherwise the
+renewal waits for a read index, in a queue of its own. Unlike a read, it does not wait until that
+index is applied, so it is answered between the slices of a long entry.
+
+An agent sends the renewals of all its clients as one batch (`messages/renewals.py`). Each part is
+authorized with its own token, and a denial affects only the session that it concerns.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import DeniedError, InvalidError, NoLeaderError, NotFoundError, RequestError, TimedOutError
+from coordd.messages.client import Renewed, RenewSession
+from coordd.messages.command import DestroySession
+from coordd.messages.query import ListSessions, SessionInfo, Sessions
+from coordd.messages.renewal_replies import not_renewable, reply_of
+from coordd.messages.renewals import DENIED, GONE, MAX_SESSIONS, Renewal, RenewalResult
+from coordd.quotas import Caller
+from coordd.raft.output import ReadReady
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Deps
+from coordd.server.leader.duties import LeaderDuties
+from coordd.server.requests.reads import Reads
+from coordd.server.rpc.quotas import RequestQuota, caller_of
+from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.runtime.fair_queue import FairQueue
+from coordd.server.runtime.time_slices import begin_slice, until
+
+_MAX_WAITING = 16_384
+
+Denials = dict[str, DeniedError]
+"""The sessions that a token may not renew."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Waiting:
+    waiter: Waiter
+    caller: Caller
+    since: float
+    renew: Callable[[float], Renewed]
+
+
+class Renewals:
+    """One server's session renewals. Its read indexes have negative numbers, and those of `Reads`
+    positive ones."""
+
+    def __init__(
+        self, node: Node, deps: Deps, reads: Reads, duties: LeaderDuties, must_lead: Callable[[], None]
+    ) -> None:
+        """`must_lead` raises the error for a client unless this server is a ready leader."""
+        self._node = node
+        self._answers = deps.answers
+        self._authority = reads.authority
+        self._is_current = reads.is_current
+        self._duties = duties
+        self._must_lead = must_lead
+        self._quota = RequestQuota(_MAX_WAITING, "waiting renewals")
+        self._next: list[_Waiting] = []
+        """Requests that will share the next read index."""
+        self._confirming: dict[int, list[_Waiting]] = {}
+        self._number = 0
+        self._ready: list[ReadReady] = []
+        self._confirmed: FairQueue[_Waiting] = FairQueue()
+
+    def renew(self, token: str, body: RenewSession, waiter: Waiter, now: float) -> Renewed | None:
+        """Return the reply to a request without a batch, or None if it follows later. Raises:
+        RequestError."""
+        self._must_lead()
+        if len(body.others) >= MAX_SESSIONS:
+            raise InvalidError(f"at most {MAX_SESSIONS - 1} additional sessions can be renewed per request")
+        if body.only_look:
+            if not self._describe(body.session, self._authority.of(token)[1]):
+                raise NotFoundError(f"session {body.session} does not exist")
+            return self._confirm(waiter, partial(self._time_left, body.session), now)
+        sessions = body.session, *body.others
+        denials = self._denials(token, sessions)
+        if denials and (denials.keys() >= set(sessions) or not self._is_current()):
+            raise next(iter(denials.values()))
+        return self._confirm(waiter, partial(self._renew_sessions, Renewal(token, sessions), denials), now)
+
+    def renew_batch(
+        self, batch: tuple[Renewal, ...], waiter: Waiter, now: float, on_denied: Callable[[str, str, DeniedError], None]
+    ) -> Renewed | None:
+        """Like `renew`, for a batch. `on_denied(token, session, error)` is called for the first
+        denial of each part."""
+        self._must_lead()
+        if sum(max(1, len(part.sessions), len(part.describe)) for part in batch) > MAX_SESSIONS:
+            raise InvalidError(f"at most {MAX_SESSIONS} sessions can be renewed per request")
+        denials = [self._denials(part.token, part.sessions) for part in batch]
+        for part, denied in zip(batch, denials, strict=True):
+            if denied:
+                on_denied(part.token, *next(iter(denied.items())))
+
+        def renew(at: float) -> Renewed:
+            results = (self._renew_part(part, denied, at) for part, denied in zip(batch, denials, strict=True))
+            return Renewed(0, results=tuple(results))
+
+        return self._confirm(waiter, renew, now)
+
+    def _denials(self, token: str, sessions: tuple[str, ...]) -> Denials:
+        try:
+            if self._authority.of(token)[1].unrestricted:
+                return {}
+        except DeniedError as error:
+            return dict.fromkeys(sessions, error.with_traceback(None))
+        denials: Denials = {}
+        for session in dict.fromkeys(sessions):
+            try:
+                self._authority.require(token, DestroySession(session))
+            except DeniedError as error:
+                denials[session] = error.with_traceback(None)
+        return denials
+
+    # --- replies ------------------------------------------------------------------------------------------------------
+
+    def _renew_part(self, part: Renewal, denials: Denials, now: float) -> RenewalResult:
+        renew = self._duties.renew
+        ttls_ms = tuple(DENIED if session in denials else renew(session, now) or GONE for session in part.sessions)
+        lost = self._node.machine.lost_locks(session for session in part.sessions if session not in denials)
+        if not part.describe or (identity := self._authority.find(part.token)) is None:
+            return RenewalResult(ttls_ms, lost)
+        described = (info for session in part.describe for info in self._describe(session, identity[1]))
+        return RenewalResult(ttls_ms, lost, tuple(described))
+
+    def _renew_sessions(self, part: Renewal, denials: Denials, now: float) -> Renewed:
+        reply = reply_of(part.sessions, self._renew_part(part, denials, now))
+        if isinstance(reply, NotFoundError):
+            raise reply
+        return reply
+
+    def _time_left(self, session: str, now: float) -> Renewed:
+        if (left_ms := self._duties.left_ms(session, now)) is None:
+            raise not_renewable(session)
+        return Renewed(left_ms)
+
+    def _describe(self, session: str, authorizer: Authorizer) -> tuple[SessionInfo, ...]:
+        """Return the session if it exists and the token may read it."""
+        if not session:  # the query would list all sessions
+            return ()
+        result = self._node.machine.query(ListSessions(id=session), authorizer).value
+        return result.sessions if isinstance(result, Sessions) else ()
+
+    # --- confirmation of leadership -----------------------------------------------------------------------------------
+
+    def _confirm(self, waiter: Waiter, renew: Callable[[float], Renewed], now: float) -> Renewed | None:
+        if self._node.raft.lease_valid(now):
+            return renew(now)
+        standing = self._authority.standing(waiter.token)
+        caller = caller_of(waiter, waiter.token, standing)
+        self._quota.admit(caller, waiter.size, trusted=standing == "management")
+        self._next.append(_Waiting(waiter, caller, now, renew))
+        return None
+
+    def reads_ready(self, ready: list[ReadReady]) -> None:
+        """Queue read indexes for `turn`. The node calls this in the middle of a step."""
+        self._ready += (read for read in ready if read.read < 0)
+
+    @property
+    def unfinished(self) -> bool:
+        """Return whether `turn` has work that it can do without waiting."""
+        return bool(self._next or self._ready or self._confirmed)
+
+    @property
+    def waiting_since(self) -> float:
+        """Return when the oldest waiting renewal arrived, or infinity if there is none."""
+        queued = chain(self._next, *self._confirming.values(), self._confirmed)
+        return min((waiting.since for waiting in queued), default=math.inf)
+
+    def turn(self, clock: Callable[[], float]) -> None:
+        """Request a read index for new renewals, and answer confirmed ones within a time slice."""
+        if self._next:
+            self._number -= 1
+            self._confirming[self._number], self._next = self._next, []
+            self._node.read(self._number, clock())
+        ready, self._ready = self._ready, []
+        for read in ready:
+            for waiting in self._confirming.pop(read.read, ()):
+                if read.index is None:
+                    self._finish(waiting, NoLeaderError("no quorum has confirmed this leader: try again"))
+                else:
+                    self._confirmed.push(waiting, ("", waiting.waiter.connection))
+        for waiting in until(begin_slice(clock), self._confirmed.serve(clock)):
+            try:
+                self._must_lead()
+                outcome: Renewed | RequestError = waiting.renew(clock())
+            except Exception as error:
+                outcome = self._node.to_request_error(error)
+            self._finish(waiting, outcome)
+
+    def expire(self, now: float) -> None:
+        """Fail the unconfirmed renewals whose clients have stopped waiting."""
+        for number, batch in list(self._confirming.items()):
+            if timely := [waiting for waiting in batch if waiting.waiter.deadline > now]:
+                self._confirming[number] = timely
+            else:
+                del self._confirming[number]
+            for waiting in batch:
+                if waiting.waiter.deadline <= now:
+                    self._finish(waiting, TimedOutError("deadline exceeded before a quorum confirmed this leader"))
+
+    def _finish(self, waiting: _Waiting, outcome: Renewed | RequestError) -> None:
+        self._quota.finish(waiting.caller, waiting.waiter.size)
+        self._answers.answer(waiting.waiter, outcome if isinstance(outcome, Renewed) else error_body(outcome))
