@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.client.request_types import expect
 from coordd.errors import DeniedError, InvalidError, NotFoundError
 from coordd.messages import levels
 from coordd.messages.acl_query import Login
@@ -42,7 +43,8 @@ from coordd.messages.client import (
     Written,
 )
 from coordd.messages.command import Command, DestroySession, Transaction, command_decoder
-from coordd.messages.query import Query
+from coordd.messages.query import ListSessions, Query, Sessions
+from coordd.messages.renewals import DENIED, GONE, Renewal, RenewalResult
 from coordd.server.requests.logins import login_command
 from coordd.state.access.scopes import narrowed
 from coordd.state.keys.transactions import visible
@@ -60,6 +62,8 @@ class OneServer:
         self.healthy = True
         self.supported = levels.SUPPORTED
         """The feature level of the servers' version. They can't read a command with a later field."""
+        self.reads_batches = True
+        """False for servers of a version that ignores `RenewSession.batch`."""
 
     def run(self, command: Command, client: int = 0, number: int = 0, lowest: int = 0) -> Any:
         self.world.time = time.time_ns()
@@ -100,6 +104,8 @@ class OneServer:
                 if isinstance(body, Subscribe):
                     return View(body.subscription, found.index, 0, found.value, filtered=found.filtered)
                 return ReadResult(found.index, found.value, filtered=found.filtered)
+            case RenewSession(batch=batch) if batch and self.reads_batches:
+                return Renewed(0, results=tuple(map(self._renew, batch)))
             case RenewSession(session=session):
                 if not body.only_look:
                     self.require(token, DestroySession(session))
@@ -126,6 +132,27 @@ class OneServer:
             case BootstrapRequest() | Keepalive() | RemoveServersRequest() | TransferRequest():
                 return Ok(1)
         raise InvalidError(f"the test says nothing about {type(body).__name__}")
+
+    def _renew(self, part: Renewal) -> RenewalResult:
+        machine = self.world.machine
+
+        def ttl_ms(session: str) -> int:
+            try:
+                self.require(part.token, DestroySession(session))
+            except DeniedError:
+                return DENIED
+            return next((alive.ttl_ms for alive in machine.sessions_alive({session})), GONE)
+
+        ttls_ms = {session: ttl_ms(session) for session in part.sessions}
+        described = [
+            info
+            for session in part.describe
+            if ttls_ms[session] != DENIED
+            for info in expect(
+                machine.query(ListSessions(id=session), self.permissions(part.token)[1]).value, Sessions
+            ).sessions
+        ]
+        return RenewalResult(tuple(ttls_ms.values()), described=tuple(described))
 
     def _write(self, body: Write, token: str) -> Any:
         command = command_decoder.decode(body.command)
