@@ -2,7 +2,7 @@
 
 The agent handles requests about its own services and checks, and forwards everything else to the
 cluster with the caller's token. Identical reads are coalesced (`shared_reads.py`). Blocking queries
-wait in the agent, on a shared subscription.
+wait in the agent, on a shared subscription. Session renewals have their own lane (`renewals.py`).
 
 Beyond `MAX_REQUESTS`, the local socket and Consul's API apply backpressure by rejecting requests,
 and their clients retry. etcd's clients don't, so their requests are queued (`Requests.queued`).
@@ -21,9 +21,19 @@ from coordd.access.authorizer import ALLOW_ALL
 from coordd.backoff import time_to_work
 from coordd.client import request_types
 from coordd.errors import CoorddError, InvalidError, NoLeaderError, TimedOutError
-from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, Write, Written
+from coordd.messages.client import (
+    Body,
+    Read,
+    ReadResult,
+    RenewSession,
+    ReplyBody,
+    Servers,
+    ServersRequest,
+    Write,
+    Written,
+)
 from coordd.messages.command import Failure
-from coordd.messages.local import LocalBody
+from coordd.messages.local import LocalBody, UpdateTtlCheck
 from coordd.messages.query import ListNodes, Query, ResolveToken, ServiceHealth
 from coordd.quotas import Held
 from coordd.types import Index
@@ -37,6 +47,7 @@ from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.local_requests import LocalRequests
+from coordd_agent.requests.renewals import RenewalLane
 
 MAX_REQUESTS = 1024
 """Limit on concurrent requests, excluding blocking queries."""
@@ -109,6 +120,8 @@ class Requests:
         maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Remote) else MAX_REQUESTS
         self._open = TokenQuota("requests", maximum, "requests at once", authorizers, _REQUEST_BYTES)
         self._waits = TokenQuota("waiting_reads", MAX_WAITING, "reads that wait for a change", authorizers, QUERY_BYTES)
+        self._check_updates = TokenQuota("check_updates", MAX_REQUESTS, "check updates", authorizers, _REQUEST_BYTES)
+        self.renewals = RenewalLane(cluster, authorizers, start_task)
         self._queues = False
         self._cluster = cluster
         self._subscriptions = subscriptions
@@ -137,6 +150,12 @@ class Requests:
         that must handle it. Raises: RequestError, or TransportError once the agent stops."""
         if isinstance(body, Read) and body.waits:
             return await self._wait(body, token, budget_s)
+        if isinstance(body, UpdateTtlCheck) and self._local is not None:
+            return await self._update_check(self._local, body, token, budget_s)
+        if isinstance(body, RenewSession):
+            renewed = (await self.renewals.renew(body, token, budget_s)).reply
+            if renewed is not None:
+                return _unwrap(renewed)
         held, budget_s = await self._admit(body, token, budget_s)
         if isinstance(body, Read):
             shared = self._reads.join(body, token, budget_s)
@@ -152,6 +171,16 @@ class Requests:
             return reply
         finally:
             self._open.release(held)
+
+    async def _update_check(self, local: LocalRequests, body: UpdateTtlCheck, token: str, budget_s: float) -> ReplyBody:
+        """Report a TTL check's result, under a quota that reads and writes can't exhaust."""
+        size = encoded_size(body)
+        await self._check_updates.authenticate(token, size)
+        held = self._check_updates.acquire(token, size)
+        try:
+            return await local.answer(body, await self._authorizers.of(token), budget_s)
+        finally:
+            self._check_updates.release(held)
 
     def join(self, body: Read, token: str, budget_s: float) -> Future[ReadResult | CoorddError]:
         """Like `ask` for a read, but without a task per caller. Callers that share a read share one
@@ -204,7 +233,7 @@ class Requests:
             return held, budget_s
         deadline = time.monotonic() + budget_s
         if self._queues:
-            # Each kind of request has a lane, so keepalives and health probes don't wait for a burst of writes.
+            # Each kind of request has a lane, so reads don't wait for a burst of writes.
             held = await self._open.wait(token, size, type(body.query if isinstance(body, Read) else body), budget_s)
         else:
             await self._open.authenticate(token, size)
