@@ -19,8 +19,12 @@ from coordd.state.stream.feed import Changes, Page
 from coordd.state.topics import Topic, fold
 from coordd.types import Index
 
-MAX_ENTRIES, MAX_BYTES = 128, 256 * 1024
-"""A page or a batch of changes ends when it has reached one of these limits."""
+MAX_ENTRIES, MAX_ROWS, MAX_BYTES = 128, 384, 256 * 1024
+"""A page or a chunk of changes ends when it has reached one of these limits. An instance takes a row
+for itself, its node and each check, and `MAX_ROWS` take about half of the query budget."""
+MAX_TOUCHES = 1_024
+"""A chunk of changes also ends after this many touches, including those that the token may not see."""
+_TOUCH_COST = 2
 
 Q = TypeVar("Q", ServiceHealth, ListNodes)
 E = TypeVar("E")
@@ -57,38 +61,46 @@ class _CatalogFeed(ABC, Generic[Q, E]):
     def page(self, rows: Rows, query: Q, authorizer: Authorizer, cursor: str) -> Page:
         position = Position(max(self.version(rows, query), self._floor(rows, query)))
         keys = self._keys(rows, query, authorizer, cursor)
-        entries, size = [], 0
+        entries, size, row_count = [], 0, 0
         for key in keys:
             if (entry := self._entry(rows, query, authorizer, key)) is not None:
                 entries.append(entry)
                 size += len(_encode(entry))
-            if size >= MAX_BYTES:
-                return Page(self._result(entries), key, position)
-        return Page(self._result(entries), keys[-1] if len(keys) == MAX_ENTRIES else "", position)
+                row_count += _row_count(entry)
+            if size >= MAX_BYTES or row_count >= MAX_ROWS:
+                return Page(self._result(entries), key, position, size)
+        return Page(self._result(entries), keys[-1] if len(keys) == MAX_ENTRIES else "", position, size)
 
     def changes(self, rows: Rows, query: Q, authorizer: Authorizer, position: Position) -> Changes | None:
         floor = self._floor(rows, query)
         complete = position.index - 1 if position.key else position.index
-        touches = rows.changelog.after(self._topic(query), position)
-        if touches is None or complete < min(floor, self.version(rows, query)):
+        if complete < min(floor, self.version(rows, query)):
             return None
         entries: dict[str, E | None] = {}
-        changed = size = 0
+        changed = size = row_count = 0
         more = False
-        for touch in touches:
-            if key := self._visible_key(query, authorizer, touch.key):
-                if more := len(entries) == MAX_ENTRIES or size >= MAX_BYTES:
-                    break
-                entries[key] = self._entry(rows, query, authorizer, key)
-                size += len(_encode(entries[key]))
+        for number, touch in enumerate(rows.changelog.after(self._topic(query), position)):
+            rows.meter.spend(_TOUCH_COST)
+            key = self._visible_key(query, authorizer, touch.key)
+            is_full = len(entries) == MAX_ENTRIES or size >= MAX_BYTES or row_count >= MAX_ROWS
+            if more := number == MAX_TOUCHES or (is_full and bool(key)):
+                break
+            if key:
+                entry = entries[key] = self._entry(rows, query, authorizer, key)
+                size += len(_encode(key if entry is None else entry))
+                row_count += _row_count(entry)
                 changed = touch.index
             position = touch
         value = self._result(entry for entry in entries.values() if entry is not None)
         removed = tuple(key for key, entry in entries.items() if entry is None)
-        return Changes(value, removed, changed, position if more else Position(max(position.index, floor)), more)
+        return Changes(value, removed, changed, position if more else Position(max(position.index, floor)), more, size)
 
     def _floor(self, rows: Rows, query: Q) -> Index:
         return max(rows.changelog.floor(self._topic(query)), rows.restored_at)
+
+
+def _row_count(entry: object) -> int:
+    return 2 + len(entry.checks) if isinstance(entry, HealthEntry) else 1
 
 
 class InstanceFeed(_CatalogFeed[ServiceHealth, HealthEntry]):

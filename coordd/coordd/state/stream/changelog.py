@@ -7,16 +7,16 @@ is evicted, and the *floor* of its topic rises: readers from before the floor ne
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from coordd.state.stream.topic_history import TopicHistory
 from coordd.state.topics import Topic
 from coordd.types import Index, Term
 
 MAX_ENTRIES, MAX_BYTES = 32_768, 4 << 20
 """Limits for the number of touches, and for the length of their keys."""
-MAX_BACKLOG = 4_096
-"""A reader that is further behind gets a snapshot, which costs no more."""
 MAX_FLOORS = 16_384
 MAX_TERMS = 1_024
 
@@ -35,30 +35,45 @@ class Touch(NamedTuple):
     key: str
 
 
+@dataclass(slots=True)
+class _TopicLog:
+    last: dict[str, Index] = field(default_factory=dict)
+    """The index of each key's last touch."""
+    touches: list[Position] = field(default_factory=list)
+    """Sorted. Up to half of them are superseded or evicted, and differ from `last`."""
+
+    def compact(self) -> None:
+        if len(self.touches) > 2 * len(self.last):
+            self.touches = [touch for touch in self.touches if self.last.get(touch.key) == touch.index]
+
+
 class Changelog:
     """The touches after the index `start`, at which the state was opened."""
 
     def __init__(self, start: Index = 0, term: Term = 0) -> None:
         self._ring: OrderedDict[tuple[Topic, str], None] = OrderedDict()
-        self._by_topic: dict[Topic, dict[str, Index]] = {}
-        """The keys of each topic, in the order of their last touch."""
+        self._by_topic: dict[Topic, _TopicLog] = {}
         self._bytes = 0
         self._floors: OrderedDict[Topic, Index] = OrderedDict()
         self._floor = start
         """The floor of topics that have none of their own."""
         self._terms = [(start, term)]
         """The first index of each term."""
+        self.topics = TopicHistory()
 
     def __len__(self) -> int:
         return len(self._ring)
 
     def record(self, touches: Iterable[Touch]) -> None:
-        """Add touches, in the order of their indexes."""
-        for index, topic, key in touches:
-            keys = self._by_topic.setdefault(topic, {})
-            if keys.pop(key, None) is None:
+        """Add all touches of some entries, which follow those that were recorded before."""
+        for index, topic, key in sorted(dict.fromkeys(touches)):
+            if (log := self._by_topic.get(topic)) is None:
+                log = self._by_topic[topic] = _TopicLog()
+            if key not in log.last:
                 self._bytes += len(key)
-            keys[key] = index
+            log.last[key] = index
+            log.touches.append(Position(index, key))
+            log.compact()
             self._ring[topic, key] = None
             self._ring.move_to_end((topic, key))
         while len(self._ring) > MAX_ENTRIES or self._bytes > MAX_BYTES:
@@ -67,9 +82,11 @@ class Changelog:
     def _evict(self) -> None:
         (topic, key), _ = self._ring.popitem(last=False)
         self._bytes -= len(key)
-        self._floors[topic] = self._by_topic[topic].pop(key)
+        log = self._by_topic[topic]
+        self._floors[topic] = log.last.pop(key)
         self._floors.move_to_end(topic)
-        if not self._by_topic[topic]:
+        log.compact()
+        if not log.last:
             del self._by_topic[topic]
         if len(self._floors) > MAX_FLOORS:
             self._floor = self._floors.popitem(last=False)[1]
@@ -78,18 +95,24 @@ class Changelog:
         """Return the index after which all touches of a topic are known."""
         return self._floors.get(topic, self._floor)
 
-    def after(self, topic: Topic, position: Position) -> list[Position] | None:
-        """Return the touches of a topic after a position in order, or None if there are too many.
-        They are complete only if the position is not before the floor."""
-        touches: list[Position] = []
-        for key, index in reversed(self._by_topic.get(topic, {}).items()):
-            if index < position.index or (index == position.index and not position.key):
-                break
-            if len(touches) == MAX_BACKLOG:
-                return None
-            if (index, key) > position:
-                touches.append(Position(index, key))
-        return sorted(touches)
+    def after(self, topic: Topic, position: Position) -> Iterator[Position]:
+        """Yield the touches of a topic after a position, in order. They are complete only if the
+        position is not before the floor."""
+        log = self._by_topic.get(topic) or _TopicLog()
+        first = bisect_right(log.touches, position if position.key else Position(position.index + 1))
+        for offset in range(first, len(log.touches)):
+            touch = log.touches[offset]
+            if log.last.get(touch.key) == touch.index:
+                yield touch
+
+    def copy(self, topics: Iterable[Topic]) -> "Changelog":
+        """Return a read-only copy of the touches and floors of these topics."""
+        copied = Changelog()
+        for topic in topics:
+            log = self._by_topic.get(topic) or _TopicLog()
+            copied._by_topic[topic] = _TopicLog(log.last.copy(), log.touches.copy())
+            copied._floors[topic] = self.floor(topic)
+        return copied
 
     def record_term(self, index: Index, term: Term) -> None:
         """Record the term of an applied entry."""

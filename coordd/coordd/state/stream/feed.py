@@ -26,6 +26,8 @@ class Page(NamedTuple):
     """Where the next page begins, or "" after the last one. It never leaves the server."""
     position: Position
     """The page includes all changes up to here."""
+    size: int = 0
+    """The encoded bytes of the entries."""
 
 
 class Changes(NamedTuple):
@@ -37,6 +39,8 @@ class Changes(NamedTuple):
     """The index of the last of these changes, or 0 if there is none that the token may see."""
     position: Position
     more: bool
+    size: int = 0
+    """The encoded bytes of the entries and the removed keys."""
 
 
 class Feed(Protocol):

@@ -6,11 +6,11 @@ from coordd.access.authorizer import Authorizer
 from coordd.errors import request_error
 from coordd.messages.keyspace import ListKvEvents
 from coordd.messages.query import ListNodes, Query, ServiceHealth
-from coordd.state import groups
+from coordd.state import groups, queries
 from coordd.state.limits import Refused
 from coordd.state.rows import Rows
 from coordd.state.stream.catalog import InstanceFeed, NodeFeed
-from coordd.state.stream.changelog import Position
+from coordd.state.stream.changelog import Changelog, Position
 from coordd.state.stream.feed import Changes, Feed, Page
 from coordd.state.stream.keys import KeyFeed
 from coordd.types import Index
@@ -42,6 +42,14 @@ class Feeds:
 
     def changes(self, query: Query, authorizer: Authorizer, position: Position) -> Changes | None:
         return _FEEDS[type(query)].changes(self._rows, query, authorizer, position)
+
+    def copy_changelog(self, query: Query) -> Changelog:
+        """Return the part of the changelog that a snapshot of the current state needs for a query."""
+        return self._rows.changelog.copy(queries.topics(query))
+
+    def use_changelog(self, changelog: Changelog) -> None:
+        """Give a snapshot the result of `copy_changelog`, so that it can read changes."""
+        self._rows.changelog = changelog
 
     def history(self, index: Index) -> int | None:
         """Return `Checkpoint.history` for an index, or None if it is too old or not yet applied."""

@@ -87,13 +87,34 @@ def test_page_of_hidden_proxies_does_not_end_the_snapshot(limit: str, monkeypatc
     assert world.machine.feeds.version(query) == world.index
 
 
-def test_reader_with_a_large_backlog_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(changelog, "MAX_BACKLOG", 2)
-    world, reader = World(), Reader(ListNodes())
-    for names, snapshots in (("a", 1), ("bc", 1), ("def", 2)):
-        for name in names:
-            world.node(name)
-        assert (reader.read(world.machine), reader.snapshots) == (world.value(ListNodes()), snapshots)
+def test_large_backlog_is_read_in_chunks_without_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog, "MAX_TOUCHES", 100)
+    world, reader = World(), Reader(ServiceHealth("web"))
+    reader.read(world.machine)
+    for node in range(9):
+        world.done(
+            c.Register(f"n{node}", "10.0.0.1", services=tuple(c.ServiceDefinition(f"s{n}", "web") for n in range(500)))
+        )
+    assert (reader.read(world.machine), reader.snapshots) == (world.value(ServiceHealth("web")), 1)
+
+
+def test_copy_of_the_changelog_misses_later_touches_and_keeps_the_floor() -> None:
+    world, query = World(), ListNodes()
+    world.node("a")
+    copy = world.machine.feeds.copy_changelog(query)
+    world.node("b")
+    assert [touch.key for touch in copy.after(("nodes",), Position(0))] == ["a"]
+    world.machine.feeds.use_changelog(Changelog(world.index).copy([("nodes",)]))
+    assert world.machine.feeds.changes(query, ALLOW_ALL, Position(0)) is None
+
+
+def test_superseded_touches_are_skipped_and_dropped() -> None:
+    log, topic = Changelog(), ("a",)
+    log.record([Touch(1, topic, "z"), Touch(1, topic, "y"), Touch(1, topic, "z")])
+    for index in range(2, 100):
+        log.record([Touch(index, topic, "x")])
+        assert list(log.after(topic, Position(1, "y"))) == [Position(1, "z"), Position(index, "x")]
+    assert len(log._by_topic[topic].touches) <= 6
 
 
 def test_ring_evicts_the_oldest_touch_and_raises_only_the_floor_of_its_topic(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,9 +122,9 @@ def test_ring_evicts_the_oldest_touch_and_raises_only_the_floor_of_its_topic(mon
     monkeypatch.setattr(changelog, "MAX_FLOORS", 1)
     log, a, b, quiet = Changelog(5), ("a",), ("b",), ("quiet",)
     log.record([Touch(6, a, "x"), Touch(7, a, "y"), Touch(8, a, "x"), Touch(9, b, "x")])
-    assert (len(log), log.floor(a), log.floor(b), log.after(a, Position(7))) == (2, 7, 5, [Position(8, "x")])
+    assert (len(log), log.floor(a), log.floor(b), [*log.after(a, Position(7))]) == (2, 7, 5, [Position(8, "x")])
     log.record([Touch(10, b, "y"), Touch(11, b, "z")])
-    assert (log.floor(a), log.floor(b), log.floor(quiet), log.after(a, Position(8))) == (8, 9, 8, [])
+    assert (log.floor(a), log.floor(b), log.floor(quiet), [*log.after(a, Position(8))]) == (8, 9, 8, [])
 
 
 def test_ring_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
