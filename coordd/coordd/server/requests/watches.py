@@ -3,7 +3,8 @@
 A query depends on *topics*, such as one key or one service. A change to a topic wakes its watches,
 and their queries are evaluated again. Each watch also has the topic of its token, so an ACL change
 wakes only the watches of the tokens that it affects. A replaced state wakes all. Watches of the
-timeline, which changes constantly, wake at most once a second.
+timeline, which changes constantly, wake at most once a second. A large number of watches is woken
+in slices, over several loop iterations.
 
 - A blocking read gets one reply.
 - A subscription receives *views*: each is the complete current result, with the index of the
@@ -17,10 +18,12 @@ programs on its host. A subscription expires after `idle` seconds without a keep
 can cancel a blocking read. Both are dropped when their connection is lost.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 
 from coordd.access.authorizer import Authorizer
+from coordd.errors import RequestError
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
@@ -37,6 +40,8 @@ _MAX_CREDIT = 64
 """Maximum views in flight per subscription."""
 _MANY_TOPICS = 2_000
 """If more topics change at once, they are not matched to prefixes: all watches of prefixes wake."""
+MAX_WOKEN = 1_024
+"""How many watches one call wakes. That takes about 3 ms."""
 _SELDOM_SECONDS = 1.0
 _SILENT_SECONDS = 12.0
 """Clients send a keepalive every 10 seconds."""
@@ -58,6 +63,17 @@ class BlockedRead:
 
 
 @dataclass(slots=True)
+class BatchCursor:
+    """A subscription's place in a cached batch of chunks (`stream.py`)."""
+
+    key: Hashable
+    applied: Index
+    current_at: float | None
+    """The batch has all changes that were committed before this time."""
+    sent: int = 0
+
+
+@dataclass(slots=True)
 class StreamState:
     """What a subscriber of deltas has been sent."""
 
@@ -76,10 +92,34 @@ class StreamState:
     changed: Index = 0
     more: bool = True
     """This and the three fields before: as in the last `Delta`."""
+    target: Index = 0
+    """The feed's version when the subscriber began to catch up, or 0."""
+    is_outpaced: bool = False
+    """Whether the view will not complete one chunk at a time, because of new writes."""
+    batch: BatchCursor | None = None
+    error: RequestError | None = None
+    """Why the task that reads a batch has failed."""
 
     def restart(self, whose: Authorizer | None, applied: Index) -> None:
         """Start over with a snapshot."""
         self.whose, self.cursor, self.restarted_at = whose, "", applied
+        self.target, self.batch = 0, None
+
+    def lose_position(self, applied: Index) -> None:
+        """Start over, because the changelog has dropped changes that the subscriber lacks."""
+        self.is_outpaced = self.more and self.sequence > 0
+        self.restart(self.whose, applied)
+
+    def advance(self, cursor: str | None, position: Position, behind: Index | None) -> None:
+        """Move past a chunk. `behind` is the feed's version, or None if the view is complete."""
+        self.cursor, self.position = cursor, position
+        if self.batch is not None:
+            self.batch.sent += 1
+        if behind is None:
+            self.target, self.is_outpaced, self.batch = 0, False, None
+        elif cursor is None:
+            self.target = self.target or behind
+            self.is_outpaced |= position.index > self.target
 
 
 @dataclass(slots=True, eq=False)
@@ -130,6 +170,11 @@ class Watches:
         self._topics_of = topics_of
         self._by_topic: dict[Topic, dict[Watch, None]] = {}
         """Watches by topic, in the order of their arrival, in which they are woken."""
+        self._seldom_by_topic: dict[Topic, dict[Watch, None]] = {}
+        """The same for watches of the timeline, except for the topics of their tokens."""
+        self._all: dict[Watch, None] = {}
+        self._backlog: dict[Watch, None] = {}
+        """Watches that a later slice wakes."""
         self._prefix_lengths: dict[int, int] = {}
         """Number of watches for each length of a watched key prefix. Only these lengths have to be
         tried when a key changes."""
@@ -144,6 +189,8 @@ class Watches:
         """Watches that must be evaluated."""
         self.throttled: FairQueue[Subscription] = FairQueue()
         """Subscriptions whose snapshots wait for the rate limit."""
+        self._parked: dict[Owner, dict[Subscription, None]] = {}
+        """The owners that have a task, each with its subscriptions that wait for the task's end."""
 
     def __len__(self) -> int:
         return len(self.quota)
@@ -187,8 +234,14 @@ class Watches:
         return client is not None and client.subscriptions.get(watch.request.subscription) is watch
 
     def subscriptions_of(self, connection: bytes) -> Collection[Subscription]:
-        client = self._clients.get(connection)
-        return client.subscriptions.values() if client is not None else ()
+        """Return a connection's subscriptions. Those in the backlog are woken first, so that they
+        are `dirty`."""
+        if (client := self._clients.get(connection)) is None:
+            return ()
+        for subscription in client.subscriptions.values() if self._backlog else ():
+            if subscription in self._backlog:
+                self.wake(subscription)
+        return client.subscriptions.values()
 
     def unsubscribe(self, connection: bytes, number: int) -> None:
         client = self._clients.get(connection)
@@ -267,8 +320,9 @@ class Watches:
 
     def _add(self, watch: Watch) -> None:
         self.quota.admit(_caller(watch), watch.waiter.size, trusted=watch.standing == "management")
+        self._all[watch] = None
         for topic in watch.topics:
-            self._by_topic.setdefault(topic, {})[watch] = None
+            self._table_of(watch, topic).setdefault(topic, {})[watch] = None
             if topic[0] == KV_PREFIX:
                 length = len(topic[1])
                 self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
@@ -278,20 +332,26 @@ class Watches:
         self.due.discard(watch)
         if isinstance(watch, Subscription):
             self.throttled.discard(watch)
+            self._parked.get(owner_of(watch), {}).pop(watch, None)
         else:
             del self._timeouts[int(watch.until)][watch]
             if not self._timeouts[int(watch.until)]:
                 del self._timeouts[int(watch.until)]
         self._later.pop(watch, None)
+        self._backlog.pop(watch, None)
+        del self._all[watch]
         for topic in watch.topics:
-            watches = self._by_topic[topic]
-            watches.pop(watch, None)
-            if not watches:
-                del self._by_topic[topic]
+            table = self._table_of(watch, topic)
+            table[topic].pop(watch, None)
+            if not table[topic]:
+                del table[topic]
             if topic[0] == KV_PREFIX:
                 self._prefix_lengths[len(topic[1])] -= 1
                 if not self._prefix_lengths[len(topic[1])]:
                     del self._prefix_lengths[len(topic[1])]
+
+    def _table_of(self, watch: Watch, topic: Topic) -> dict[Topic, dict[Watch, None]]:
+        return self._seldom_by_topic if watch.seldom and topic[0] != TOKEN else self._by_topic
 
     # --- waking -------------------------------------------------------------------------------------------------------
 
@@ -303,19 +363,18 @@ class Watches:
         if ALL_TOKENS in topics or ("groups",) in topics:
             self.wake_all()
             return
+        watched = self._watched(topics)
         # Sorted, so that a simulation does not depend on the hash seed.
-        for topic in sorted(self._by_topic.keys() & self._watched(topics)):
-            for watch in self._by_topic[topic]:
-                if watch.seldom and topic[0] != TOKEN:
-                    self._later[watch] = None
-                else:
-                    self.wake(watch)
+        self._wake_groups(self._by_topic[topic] for topic in sorted(self._by_topic.keys() & watched))
+        for topic in sorted(self._seldom_by_topic.keys() & watched) if self._seldom_by_topic else ():
+            self._later.update(self._seldom_by_topic[topic])
 
-    def _watched(self, topics: Collection[Topic]) -> Iterable[Topic]:
+    def _watched(self, topics: Collection[Topic]) -> Collection[Topic]:
         """Return the topics whose watches these changes may concern."""
         if len(topics) > _MANY_TOPICS:
             changed = topics if isinstance(topics, set) else set(topics)
-            return [topic for topic in self._by_topic if topic[0] == KV_PREFIX or topic in changed]
+            watched = (*self._by_topic, *self._seldom_by_topic)
+            return [topic for topic in watched if topic[0] == KV_PREFIX or topic in changed]
         if not self._prefix_lengths:
             return topics
         keys = [topic[1] for topic in topics if topic[0] == KV]
@@ -323,14 +382,32 @@ class Watches:
         return [*topics, *((KV_PREFIX, prefix) for prefix in dict.fromkeys(prefixes))]
 
     def wake_all(self) -> None:
-        for watches in list(self._by_topic.values()):
-            for watch in watches:
-                self.wake(watch)
+        self._wake_groups((self._all,))
 
     def wake_blocked(self) -> None:
         """Wake all blocking reads after leadership is lost, so that they are redirected."""
-        for blocked in self._blocked:
-            self.make_due(blocked)
+        self._wake_groups((dict.fromkeys(self._blocked),))
+
+    def _wake_groups(self, groups: Iterable[dict[Watch, None]]) -> None:
+        """Wake the groups that fit one slice, and add the others to the backlog. So a small group
+        does not wait for a large one."""
+        room = MAX_WOKEN
+        for watches in groups:
+            if len(watches) > room:
+                self._backlog.update(watches)
+                continue
+            room -= len(watches)
+            for watch in watches:
+                self.wake(watch)
+        if not self.due:
+            self._wake_backlog()
+
+    def _wake_backlog(self) -> None:
+        """Wake a slice of the backlog. Even subscriptions without credit become due, because the
+        loop goes on without waiting only while a watch is due."""
+        for watch in list(islice(self._backlog, MAX_WOKEN)):
+            self.wake(watch)
+            self.make_due(watch)
 
     def make_due(self, watch: Watch) -> None:
         self.due.push(watch, owner_of(watch))
@@ -338,8 +415,23 @@ class Watches:
     def throttle(self, subscription: Subscription) -> None:
         self.throttled.push(subscription, owner_of(subscription))
 
+    def park(self, subscription: Subscription) -> bool:
+        """Let a subscription wait for the task of its owner. Return True if there is none yet: the
+        caller must then start one, and `unpark` the owner when it ends."""
+        owner = owner_of(subscription)
+        is_first = owner not in self._parked
+        self._parked.setdefault(owner, {})[subscription] = None
+        return is_first
+
+    def is_parked(self, subscription: Subscription) -> bool:
+        return bool(self._parked) and subscription in self._parked.get(owner_of(subscription), ())
+
+    def unpark(self, owner: Owner) -> None:
+        self._wake_groups((dict.fromkeys(self._parked.pop(owner)),))
+
     def wake(self, watch: Watch) -> None:
         """Make a watch due, unless it is a subscription without credit."""
+        self._backlog.pop(watch, None)
         if isinstance(watch, Subscription):
             watch.dirty = True
             if watch.credit <= 0:
@@ -355,13 +447,14 @@ class Watches:
         if self._later and self._later_at <= now:
             later, self._later = self._later, {}
             self._later_at = now + _SELDOM_SECONDS
-            for watch in later:
-                self.wake(watch)
+            self._wake_groups((later,))
+        self._wake_backlog()
         for connection in [c for c, client in self._clients.items() if now - client.heard > self.idle]:
             self.forget(connection)
 
     def take_due(self, limit: int, clock: Callable[[], float] = float) -> Iterator[Watch]:
         """Yield the next watches to evaluate. Those that the caller doesn't take stay due."""
+        self._wake_backlog()
         return self.due.serve(clock, limit)
 
 

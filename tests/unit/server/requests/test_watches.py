@@ -6,6 +6,7 @@ from coordd.errors import BusyError
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import KvGet, KvList, ListNodes, ListServices, Query, ServiceHealth
 from coordd.messages.timeline import ListTimeline
+from coordd.server.requests import watches as watches_module
 from coordd.server.requests.watches import BlockedRead, Standing, Subscription, Watches
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.queries import topics
@@ -377,3 +378,54 @@ def test_blocked_read_is_found_without_scanning_all_others(w: Watches, monkeypat
     assert w.holds(first)
     block(w, 1, KvGet("a"))
     assert not w.holds(first)
+
+
+# --- slices -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def crowded(w: Watches, monkeypatch: pytest.MonkeyPatch) -> Watches:
+    """Twenty idle subscriptions to one key, of which a slice wakes four."""
+    monkeypatch.setattr(watches_module, "MAX_WOKEN", 4)
+    for number in range(20):
+        subscribe(w, number, KvGet("a"), credit=number // 10, connection=b"%d" % number)
+    for watch in w.take_due(1000):
+        expect(Subscription, watch).dirty = False
+    return w
+
+
+@pytest.mark.parametrize("topic", [ALL_TOKENS, ("groups",), token_topic(""), ("kv", "a")])
+def test_many_watches_are_woken_in_slices_without_waiting_for_a_tick(crowded: Watches, topic: Topic) -> None:
+    crowded.changed([topic])
+    assert len(crowded.due) == 4
+    woken: list[int] = []
+    while crowded.due:
+        woken += due(crowded, 2)
+    assert woken == list(range(20))
+
+
+def test_repeated_changes_do_not_starve_the_end_of_the_backlog(crowded: Watches) -> None:
+    woken: set[int] = set()
+    for _ in range(10):
+        crowded.wake_all()
+        woken.update(due(crowded, 2))
+    assert len(woken) == 20
+
+
+def test_single_watch_does_not_wait_for_the_backlog(crowded: Watches) -> None:
+    block(crowded, 99, KvGet("b"), token="other", standing="known")
+    crowded.changed([("kv", "a"), ("kv", "b")])
+    assert 99 in due(crowded, 2)
+
+
+def test_subscription_in_the_backlog_is_listed_as_dirty(crowded: Watches) -> None:
+    crowded.wake_all()
+    assert [subscription.dirty for subscription in crowded.subscriptions_of(b"19")] == [True]
+
+
+def test_backlog_continues_at_the_tick_if_all_due_watches_are_removed(crowded: Watches) -> None:
+    crowded.wake_all()
+    for number in (0, 1, 2, 3, 4):
+        crowded.gone(b"%d" % number)
+    crowded.tick(1.0)
+    assert [watch.waiter.request for watch in crowded.due] == [5, 6, 7, 8]
