@@ -64,7 +64,7 @@ def describe(subject: object) -> str:
                 f"{name}={describe(value)}" for name, value in values if value not in (None, False, [], ())
             )
             return f"{type(subject).__name__}({shown})"
-        case bytes() | memoryview():
+        case bytes() | memoryview() | msgspec.Raw():
             return f"<{len(subject)} bytes>"
         case str():
             return server_name(ServerId(subject)) if len(subject) < 64 else f"{subject[:60]}…"

@@ -103,7 +103,7 @@ class Reader(ABC):
         try:
             listed = await self.hosts[0].etcd("etcdserverpb.KV/Range", self.view.token, **_RANGE)
         except GrpcError as error:
-            if error.code not in (DENIED, PRECONDITION, UNAUTHENTICATED):
+            if error.code not in (DENIED, PRECONDITION, UNAUTHENTICATED) and "no history" not in error.text:
                 raise
             self._show(REFUSED)
             return None

@@ -117,9 +117,9 @@ class SocketServer(Server):
         inbox, self._inbox = self._inbox, []
         for action, arguments in inbox:
             action(*arguments)
-        if self.socket.buffered:
+        if self.socket.buffered or clients.has_backlog:
             clients.take_in(self.now)
-        elif not clients.full:
+        elif clients.accepts_input:
             clients.caught_up = True
         if now >= node.next_deadline:
             node.tick(now)
@@ -134,7 +134,7 @@ class SocketServer(Server):
         if now >= self._often_at:
             self._tick(now)
         is_behind = node.machine.applied < node.committed and node.behind
-        if clients.awake or is_behind or (self.socket.buffered and not clients.full):
+        if clients.awake or is_behind or clients.has_backlog or (self.socket.buffered and clients.accepts_input):
             self._wake()
         self._set_timer()
 
