@@ -1,5 +1,6 @@
 """etcd's API of a real agent: the same keys for all, and watches that miss nothing whatever ends."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -160,6 +161,27 @@ def test_watch_sends_every_change_once_under_faults() -> None:
     assert [value for _, value in seen if value != "past"] == [*map(str, range(CHANGES)), "last"]
     assert [revision for revision, _ in seen] == sorted({revision for revision, _ in seen})
     assert len(breaks) <= CHANGES // 40, "a watch outlives all but its agent"
+
+
+def test_watch_and_serializable_transaction_need_no_quorum() -> None:
+    with Cluster(3) as cluster:
+        api = Api(cluster)
+        try:
+            wait_for(lambda: _works(api), "the history of keys")
+            revision = api.put("w/a", "1").header.revision
+            survivor = cluster.leader()
+            for server in cluster.servers:
+                if server is not survivor:
+                    server.kill()
+            with contextlib.suppress(grpc.RpcError):  # until the leader's lease is over
+                while True:
+                    api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"a"), timeout=1)
+            assert next(api.watch("w/", revision)).kv.value == b"1"
+            txn = wire.TxnRequest(success=[{"request_range": {"key": b"w/a", "serializable": True}}])
+            assert api.method("KV/Txn", "TxnResponse")(txn, timeout=PATIENCE).responses[0].response_range.count == 1
+        finally:
+            api.channel.close()
+            api.agent.kill()
 
 
 def _written_unseen(cluster: Cluster, api: Api) -> bool:
