@@ -4,8 +4,7 @@ import asyncio
 import time
 
 from coordd.errors import CoorddError, NoLeaderError, NotLeaderError, TimedOutError
-from coordd.messages.client import Read
-from coordd.messages.query import ResolveToken
+from coordd.messages.client import RenewSession
 from coordd_agent.requests.dispatch import Requests
 
 PROBE_TIMEOUT_S = 2.0
@@ -36,7 +35,9 @@ class Health:
 
     async def _probe(self) -> bool:
         try:
-            await self._requests.ask(Read(ResolveToken()), "", PROBE_TIMEOUT_S)  # requires no permission
+            # Renewing no session needs no permission, and the leader confirms its quorum for it. A
+            # read would also wait for a long entry, and make a busy leader look absent.
+            await self._requests.ask(RenewSession(""), "", PROBE_TIMEOUT_S)
             return True
         except (NoLeaderError, NotLeaderError, TimedOutError):
             return False

@@ -1,7 +1,6 @@
 """etcd's Lease service. A lease is a session without a node, whose keys are deleted with it."""
 
 import secrets
-from collections.abc import AsyncIterator
 
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, NotFoundError
@@ -13,7 +12,9 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import LEASE_NOT_FOUND, PRECONDITION, TTL_TOO_LARGE, EtcdError
+from coordd_agent.etcd.keepalive import keep_alive
 from coordd_agent.etcd.keys import bytes_of, lease_of, session_of
+from coordd_agent.etcd.kv import DELETE_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
 
@@ -44,16 +45,11 @@ async def revoke(caller: Caller, lease: int) -> None:
     caller.cluster.observe_revision((await caller.read(GetHistory(), HistoryInfo)).revision)
 
 
-async def keep_alive(caller: Caller, lease: int) -> int:
-    """Renew a lease. Returns its TTL in seconds, or 0 if the lease does not exist."""
-    return await _remaining_ttl(caller, RenewSession(session_of(lease))) or 0
-
-
-async def _remaining_ttl(caller: Caller, request: RenewSession) -> int | None:
+async def _remaining_ttl(caller: Caller, session: str) -> int | None:
     """Return a lease's remaining TTL in seconds, rounded down as in etcd, or None if it does not
     exist."""
     try:
-        return expect(await caller.ask(request), Renewed).ttl_ms // 1000
+        return expect(await caller.ask(RenewSession(session, only_look=True)), Renewed).ttl_ms // 1000
     except NotFoundError:
         return None
 
@@ -68,18 +64,10 @@ async def _revoke(caller: Caller, request: Message) -> Message:
     return wire.LeaseRevokeResponse(header=await caller.header())
 
 
-async def _keep_alive(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
-    async for request in requests:
-        caller.reset_deadline()
-        ttl_s = await keep_alive(caller, request.ID)
-        await caller.audit(request)
-        yield wire.LeaseKeepAliveResponse(header=await caller.header(), ID=request.ID, TTL=ttl_s)
-
-
 async def _time_to_live(caller: Caller, request: Message) -> Message:
     session = session_of(request.ID)
     sessions = (await caller.read(ListSessions(id=session), Sessions)).sessions
-    remaining_s = await _remaining_ttl(caller, RenewSession(session, only_look=True)) if sessions else None
+    remaining_s = await _remaining_ttl(caller, session) if sessions else None
     if remaining_s is None:
         return wire.LeaseTimeToLiveResponse(header=await caller.header(), ID=request.ID, TTL=-1)
     keys = []
@@ -99,9 +87,20 @@ async def _leases(caller: Caller, request: Message) -> Message:
 
 METHODS = (
     Method("etcdserverpb.Lease/LeaseGrant", "lease/grant", "LeaseGrantRequest", _grant),
-    Method("etcdserverpb.Lease/LeaseRevoke", "lease/revoke kv/lease/revoke", "LeaseRevokeRequest", _revoke),
     Method(
-        "etcdserverpb.Lease/LeaseKeepAlive", "lease/keepalive", "LeaseKeepAliveRequest", _keep_alive, is_stream=True
+        "etcdserverpb.Lease/LeaseRevoke",
+        "lease/revoke kv/lease/revoke",
+        "LeaseRevokeRequest",
+        _revoke,
+        seconds=DELETE_S,
+    ),
+    Method(
+        "etcdserverpb.Lease/LeaseKeepAlive",
+        "lease/keepalive",
+        "LeaseKeepAliveRequest",
+        keep_alive,
+        is_stream=True,
+        burst=1024,
     ),
     Method(
         "etcdserverpb.Lease/LeaseTimeToLive",

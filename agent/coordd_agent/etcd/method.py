@@ -41,6 +41,8 @@ class Method(NamedTuple):
     disconnects."""
     errors_are_unknown: bool = False
     """Whether all errors have the code 2 (`UNKNOWN`), as they do in etcd for some methods."""
+    burst: int = 1
+    """Requests of a stream that are read before other work on the event loop gets its turn."""
 
     async def answer(
         self, caller: Caller, request: Message, parse: Callable[[str, bytes], Message] | None = None

@@ -5,11 +5,14 @@ import uuid
 
 import msgspec
 
-from coordd.errors import InvalidError, NotFoundError
-from coordd.messages.client import RenewSession
+from coordd.client.request_types import expect
+from coordd.errors import CoorddError, InvalidError, NotFoundError
+from coordd.messages.client import Read as ReadBody
+from coordd.messages.client import ReadResult, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.query import Catalog, ListSessions, NodeCatalog, SessionInfo, Sessions
 from coordd.services.check_kinds import NODE_CHECK
+from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Read, Request, Write
 from coordd_agent.consul.schemas import Identity, Session
 from coordd_agent.httpserver.errors import HttpError
@@ -185,16 +188,30 @@ def _destroy(request: Request) -> Write[bool]:
 
 
 async def _renew(request: Request) -> Answer[list[Session]]:
-    session = _id(request)
-    known = await request.cluster.find(ListSessions(id=session), Sessions)
+    session, cluster = _id(request), request.cluster
+    body = RenewSession(session)
+    cluster.judged = True
+    reply, known = await cluster.requests.renewals.renew(body, cluster.token, REQUEST_S, describe=True)
     try:
-        # Send the request even if the session is not visible or has no TTL: the servers authorize
-        # the renewal first.
-        await request.cluster.request(RenewSession(session))
+        if reply is None:
+            await cluster.request(body)
+        elif isinstance(reply, CoorddError):
+            raise reply.with_traceback(None)
     except NotFoundError as error:
-        if not known.sessions or known.sessions[0].ttl_ms:
+        known = (await cluster.find(ListSessions(id=session), Sessions)).sessions if known is None else known
+        if not known or known[0].ttl_ms:
             raise HttpError(404, f"Session id '{session}' not found") from error
-    return Answer(_sessions(known))
+    if known is None:
+        known = await _describe_renewed(cluster, session)
+    return Answer([_session(info) for info in known])
+
+
+async def _describe_renewed(cluster: Caller, session: str) -> tuple[SessionInfo, ...]:
+    """Read a session that an older server has just renewed. A stale read comes first, because it
+    does not wait for a long entry."""
+    query = ListSessions(id=session)
+    stale = expect((await cluster.ask(ReadBody(query, "stale"), ReadResult)).value, Sessions)
+    return stale.sessions or (await cluster.find(query, Sessions)).sessions
 
 
 ENDPOINTS = (

@@ -78,7 +78,7 @@ class JsonGateway:
     async def _stream(self, method: Method, caller: Caller, incoming: Incoming) -> Reply:
         """Serve a streaming method. The first response determines the HTTP status; a later error is
         sent as a line of the body."""
-        responses = method.run(caller, _iter_requests(read_all(method.request, incoming.body)))
+        responses = method.run(caller, _iter_requests(read_all(method.request, incoming.body), method.burst))
         try:
             await caller.require_admission()
             first = await anext(responses, None)
@@ -114,12 +114,13 @@ async def _chunked(first: Chunk, held: Held) -> AsyncGenerator[bytes]:
     yield b"]," + msgspec.json.encode(fields)[1:]
 
 
-async def _iter_requests(requests: Iterator[Message]) -> AsyncIterator[Message]:
+async def _iter_requests(requests: Iterator[Message], burst: int) -> AsyncIterator[Message]:
     """Yield the requests in a body. Raises: EtcdError if a request is malformed."""
     try:
-        for request in requests:
+        for count, request in enumerate(requests, 1):
             yield request
-            await asyncio.sleep(0)  # yield to the event loop: a body may hold thousands of requests
+            if not count % burst:
+                await asyncio.sleep(0)  # yield to the event loop: a body may hold thousands of requests
     except JsonFormError as error:
         raise EtcdError(UNKNOWN, str(error)) from error
 

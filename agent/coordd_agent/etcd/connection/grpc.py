@@ -149,17 +149,20 @@ class GrpcCall:
             self._messages.append(bytes(buffer[5 : 5 + size]))
             del buffer[: 5 + size]
 
-    async def _requests(self, kind: str) -> AsyncIterator[Message]:
+    async def _requests(self, method: Method) -> AsyncIterator[Message]:
         """Yield the requests of a streaming call as they arrive. Raises: EtcdError."""
+        count = 0
         while True:
             while self._messages:
                 data = self._messages.popleft()
                 self._held.release(5 + len(data))
-                message = _decoded(kind, data)
+                message = _decoded(method.request, data)
                 if len(self._messages) < MAX_WAITING:
                     self._stream.replenish_window()
                 yield message
-                await asyncio.sleep(0)  # yield to the event loop: thousands of messages may arrive at once
+                count += 1
+                if not count % method.burst:
+                    await asyncio.sleep(0)  # yield to the event loop: thousands of messages may arrive at once
             if self._ended:
                 return
             self._data_ready = asyncio.Event()
@@ -224,7 +227,7 @@ class GrpcCall:
         try:
             await caller.require_admission()
             self._held.acquire(STREAM_BYTES)
-            async with aclosing(method.run(caller, self._requests(method.request))) as responses:
+            async with aclosing(method.run(caller, self._requests(method))) as responses:
                 async for response in responses:
                     try:
                         await self._send_message(_framed(response))

@@ -1,0 +1,238 @@
+"""The agent's lane for renewals, and etcd's keepalive stream on top of it."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+import pytest
+
+from coordd.client import ClientRequest
+from coordd.errors import BusyError, DeniedError, NoLeaderError, NotFoundError, TimedOutError
+from coordd.messages.client import Body, Read, Renewed, RenewSession
+from coordd.messages.command import CreateSession
+from coordd.messages.local import UpdateTtlCheck
+from coordd.messages.query import KvGet
+from coordd.messages.renewals import MAX_SESSIONS, Renewal
+from coordd_agent.etcd import keepalive
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.keys import session_of
+from coordd_agent.requests import dispatch, renewals
+from tests.unit.agent.consul.served import Guarded, Served, StateCluster
+from tests.unit.agent.etcd.served import Etcd
+
+
+class Gate:
+    """Holds back a cluster's replies to requests of one type until `opened` is set."""
+
+    def __init__(self, cluster: StateCluster, monkeypatch: pytest.MonkeyPatch, kind: type = RenewSession) -> None:
+        self.opened = asyncio.Event()
+        self.requests: list[Any] = []
+        ask = cluster.ask
+
+        async def ask_later(request: ClientRequest[Any]) -> Any:
+            if isinstance(request.body, kind):
+                self.requests.append(request.body)
+                await self.opened.wait()
+            return await ask(request)
+
+        monkeypatch.setattr(cluster, "ask", ask_later)
+
+
+async def settle() -> None:
+    for _ in range(20):
+        await asyncio.sleep(0)
+
+
+def create(cluster: StateCluster, session: str, ttl_s: int = 10, owner: str = "") -> None:
+    cluster.world.done(CreateSession(session, "", "", ttl_s * 1000, 0, "delete", (), owner=owner))
+
+
+async def new_token(served: Guarded) -> tuple[str, str]:
+    """Return the secret of a token without permissions, and a session that it owns."""
+    token = await served.made("/v1/acl/token")
+    create(served.cluster, session := f"of-{token['AccessorID']}", owner=token["AccessorID"])
+    return token["SecretID"], session
+
+
+async def keepalives(leases: Iterable[int]) -> AsyncIterator[wire.Message]:
+    for lease in leases:
+        yield wire.LeaseKeepAliveRequest(ID=lease)
+
+
+async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message], token: str = "") -> list[tuple[int, int]]:
+    encoded = [response async for response in keepalive.keep_alive(Caller(etcd.cluster, token), requests)]
+    return [(response.ID, response.TTL) for response in map(wire.LeaseKeepAliveResponse.FromString, encoded)]
+
+
+async def test_waiting_renewals_of_all_tokens_share_one_request() -> None:
+    served = await Guarded().begin()
+    (one, first), (two, second) = await new_token(served), await new_token(served)
+    served.cluster.bodies.clear()
+    calls = [(RenewSession(first), one), (RenewSession(second), two), (RenewSession("gone", (first,)), one)] * 2
+    replies = await asyncio.gather(*(served.requests.ask(body, token, 60) for body, token in calls))
+    assert replies == [Renewed(10_000), Renewed(10_000), Renewed(0, ("gone",))] * 2
+    assert served.cluster.bodies == [RenewSession("", batch=(Renewal(one, (first, "gone")), Renewal(two, (second,))))]
+
+
+async def test_denied_or_invalid_renewal_affects_only_its_caller() -> None:
+    served = await Guarded().begin()
+    (one, first), (two, _) = await new_token(served), await new_token(served)
+    calls = [(first, two), (first, "unknown"), (first, "x" * 5_000), ("ü" * 5_000, one), (first, one)]
+    asked = (served.requests.ask(RenewSession(session), token, 60) for session, token in calls)
+    replies = await asyncio.gather(*asked, return_exceptions=True)
+    assert list(map(type, replies)) == [DeniedError, DeniedError, DeniedError, NotFoundError, Renewed]
+
+
+async def test_renewal_does_not_join_one_that_was_already_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    etcd = Etcd()
+    create(etcd.state, "s")
+    gate, calls = Gate(etcd.state, monkeypatch), []
+    for _ in range(5):
+        calls.append(asyncio.create_task(etcd.requests.ask(RenewSession("s"), "", 60)))
+        await settle()
+    gate.opened.set()
+    assert await asyncio.gather(*calls) == [Renewed(10_000)] * 5
+    assert len(gate.requests) == 3, "two were in flight, and the others waited together"
+
+
+async def test_token_with_many_renewals_does_not_crowd_out_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(renewals, "MAX_RENEWALS", 8_000)
+    monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
+    served = await Guarded().begin()
+    (greedy, own), (other, session) = await new_token(served), await new_token(served)
+    await served.requests.ask(RenewSession(own), greedy, 60)
+    gate = Gate(served.cluster, monkeypatch)
+    bodies = [RenewSession(f"{call}", tuple(f"{call}-{n}" for n in range(499))) for call in range(20)]
+    flood = [asyncio.create_task(served.requests.ask(body, greedy, 60)) for body in bodies]
+    await settle()
+    renewal = asyncio.create_task(served.requests.ask(RenewSession(session), other, 60))
+    await settle()
+    gate.opened.set()
+    assert await renewal == Renewed(10_000)
+    await asyncio.gather(*flood)
+    assert Renewal(other, (session,)) in gate.requests[2].batch
+    assert max(sum(len(part.sessions) for part in request.batch) for request in gate.requests) <= MAX_SESSIONS
+
+
+async def test_lost_requests_do_not_block_the_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(renewals, "_OVERDUE_S", 0.01)
+    etcd = Etcd()
+    create(etcd.state, "s")
+    with monkeypatch.context() as patch:
+        gate = Gate(etcd.state, patch)
+        for _ in range(2):
+            outcome = await etcd.requests.renewals.submit(RenewSession("s"), "", time.monotonic() + 60)
+            await settle()
+    assert await etcd.requests.ask(RenewSession("s"), "", 60) == Renewed(10_000)
+    gate.opened.set()
+    await outcome
+
+
+async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    etcd = Etcd()
+    gate = Gate(etcd.state, monkeypatch)
+    with pytest.raises(TimedOutError):
+        await etcd.requests.ask(RenewSession("s"), "", 0.01)
+    gate.opened.set()
+    etcd.state.fault = NoLeaderError("no leader")
+    with pytest.raises(NoLeaderError):
+        await etcd.requests.ask(RenewSession("s"), "", 60)
+
+
+async def test_full_request_quota_blocks_no_renewal_or_ttl_update(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatch, "MAX_REQUESTS", 4)
+    served = Served()
+    session = await served.session(TTL="10s")
+    assert (await served.put("/v1/agent/check/register", {"Name": "beat", "TTL": "10s"})).status == 200
+    assert (await served.put("/v1/agent/check/pass/beat")).status == 200
+    gate = Gate(served.cluster, monkeypatch, Read)
+    reads = [asyncio.create_task(served.requests.ask(Read(KvGet(f"{n}")), "", 60)) for n in range(4)]
+    await settle()
+    with pytest.raises(BusyError):
+        await served.requests.ask(Read(KvGet("more")), "", 60)
+    bodies: list[Body | UpdateTtlCheck] = [RenewSession(session), UpdateTtlCheck("beat", "warning", "")]
+    for body in bodies:
+        await served.requests.ask(body, "", 60)
+    assert served.agent.registry.checks["beat"].status == "warning"
+    assert (await served.put("/v1/agent/check/pass/beat")).status == 200
+    assert (await served.put(f"/v1/session/renew/{session}")).json[0]["ID"] == session
+    gate.opened.set()
+    await asyncio.gather(*reads)
+
+
+@pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
+@pytest.mark.parametrize("is_remote", [False, True], ids=["local", "remote"])
+async def test_consul_renewal_returns_the_session(reads_batches: bool, is_remote: bool) -> None:
+    served = Served()
+    served.cluster.token = "the agent's secret"
+    there = served.cluster.joined["dc2"] = Served().cluster
+    cluster, query = (there, "?dc=dc2") if is_remote else (served.cluster, "")
+    cluster.reads_batches = reads_batches
+    for ttl in ("15s", ""):
+        session = (await served.put(f"/v1/session/create{query}", {"Node": "here", "TTL": ttl})).json["ID"]
+        renewed = await served.put(f"/v1/session/renew/{session}{query}")
+        assert renewed.json == (await served.get(f"/v1/session/info/{session}{query}")).json
+        assert renewed.json[0]["TTL"] == ttl
+        await served.put(f"/v1/session/destroy/{session}{query}")
+        assert (await served.put(f"/v1/session/renew/{session}{query}")).status == 404
+
+
+async def test_remote_batch_does_not_carry_the_agents_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    served = Served()
+    served.cluster.token = "the agent's secret"
+    there = served.cluster.joined["dc2"] = Served().cluster
+    tokens, answer = list[str](), there.answer
+    await served.get("/v1/session/list?dc=dc2")
+
+    def record(body: Body, token: str = "") -> object:
+        tokens.append(token)
+        return answer(body, token)
+
+    monkeypatch.setattr(there, "answer", record)
+    await served.put("/v1/session/renew/00000000-0000-4000-8000-000000000001?dc=dc2")
+    assert tokens == [""]
+
+
+@pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
+async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(reads_batches: bool) -> None:
+    etcd = Etcd()
+    etcd.state.reads_batches = reads_batches
+    create(etcd.state, session_of(1), 10)
+    create(etcd.state, session_of(2), 20)
+    assert await responses(etcd, keepalives([2, 1, 3, 0] * 50)) == [(2, 20), (1, 10), (3, 0), (0, 0)] * 50
+    sent = [body for body in etcd.state.bodies if isinstance(body, RenewSession)]
+    assert sent[0].batch == (Renewal("", tuple(map(session_of, (2, 1, 3, 0)))),)
+    assert len(sent) == (1 if reads_batches else 5)
+    assert not etcd.cluster.memory
+
+
+async def test_stream_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keepalive, "MAX_PIPELINED", 10)
+    etcd = Etcd()
+    gate, leases = Gate(etcd.state, monkeypatch), iter(range(1, 101))
+    stream = asyncio.create_task(responses(etcd, keepalives(leases)))
+    await settle()
+    assert next(leases) <= 13
+    gate.opened.set()
+    assert len(await stream) == 99
+
+
+async def test_stream_continues_while_the_memory_quota_is_exhausted() -> None:
+    etcd = Etcd()
+    create(etcd.state, session_of(1))
+    etcd.cluster.memory.maximum = 0
+    assert await responses(etcd, keepalives([1, 2, 1])) == [(1, 10), (2, 0), (1, 10)]
+
+
+async def test_cancelled_stream_releases_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    etcd = Etcd()
+    gate = Gate(etcd.state, monkeypatch)
+    stream = asyncio.create_task(responses(etcd, keepalives(range(1, 10_000))))
+    await settle()
+    assert etcd.cluster.memory
+    stream.cancel()
+    gate.opened.set()
+    await settle()
+    assert not etcd.cluster.memory

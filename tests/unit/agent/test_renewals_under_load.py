@@ -1,0 +1,163 @@
+"""Renewals reach a busy leader in time: the agent's handlers and a real server, in virtual time."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from coordd.client import ClientRequest
+from coordd.errors import request_error
+from coordd.messages.client import Body, Error, Read, ReplyBody
+from coordd.messages.codec import decode_request
+from coordd.messages.command import CreateSession, KvDeleteTree, KvPut, Register, Step, Transaction
+from coordd.messages.query import KvList
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.keys import session_of
+from coordd_agent.etcd.lease import METHODS
+from tests.unit.agent.consul.served import Served, StateCluster
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.server.builders import write
+from tests.unit.server.support import Desk, upgrade
+
+KEEP_ALIVE = next(method for method in METHODS if method.name.endswith("KeepAlive"))
+LEASES = range(1, 201)
+SESSION = "00000000-0000-4000-8000-000000000001"
+
+
+class BusyLeader:
+    """The leader of three servers, on which reads and writes take virtual time."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.desk = desk = Desk(directory, 3)
+        desk.lead()
+        upgrade(desk)
+        self.cost_s: dict[type, float] = {}
+        self._monkeypatch = monkeypatch
+        self._replies: dict[int, asyncio.Future[ReplyBody]] = {}
+        self._load: dict[int, Body] = {}
+        handle = desk.side.api.handle
+
+        def handle_slowly(connection: bytes, frame: bytes, now: float) -> None:
+            handle(connection, frame, now)
+            desk.world.now += self.cost_s.get(type(decode_request(frame).body), 0.0)
+
+        monkeypatch.setattr(desk.side.api, "handle", handle_slowly)
+
+    def serve(self, cluster: StateCluster) -> None:
+        """Send an agent's requests to this server."""
+
+        async def ask(request: ClientRequest[Any]) -> Any:
+            reply = self._replies[self.desk.put_in(request.body)] = asyncio.get_running_loop().create_future()
+            if isinstance(body := await reply, Error):
+                raise request_error(body.code, body.text)
+            return request.result(body)
+
+        self._monkeypatch.setattr(cluster, "ask", ask)
+
+    def repeat(self, body: Body, clients: int, cost_s: float) -> None:
+        """Let clients repeat a request on the agent's connection."""
+        self.cost_s[type(body)] = cost_s
+        self._load |= {self.desk.put_in(body): body for _ in range(clients)}
+
+    async def turn(self) -> None:
+        desk = self.desk
+        for _ in range(10):
+            await asyncio.sleep(0)
+        desk.turn()
+        desk.world.persist()
+        desk.world.let_peers_answer()
+        desk.side.tick(desk.now)
+        told, desk.told.bodies = desk.told.bodies, []
+        for waiter, body in told:
+            if (load := self._load.pop(waiter.request, None)) is not None:
+                self._load[desk.put_in(load)] = load
+            elif (reply := self._replies.pop(waiter.request, None)) is not None and not reply.done():
+                reply.set_result(body)
+
+    async def run_until(self, condition: Callable[[], bool], turns: int = 2_000) -> None:
+        for _ in range(turns):
+            if condition():
+                return
+            await self.turn()
+        raise AssertionError("the condition was not met")
+
+
+@pytest.fixture
+def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BusyLeader]:
+    leader = BusyLeader(tmp_path, monkeypatch)
+    yield leader
+    leader.desk.close()
+
+
+async def _keepalives() -> AsyncIterator[wire.Message]:
+    for lease in LEASES:
+        yield wire.LeaseKeepAliveRequest(ID=lease)
+
+
+@pytest.mark.parametrize(
+    ("load", "clients", "cost_s"),
+    [(Read(KvList("data/"), "stale"), 2, 0.06), (write(KvPut("a", b"v")), 64, 0.001)],
+    ids=["listers", "writers"],
+)
+async def test_leases_of_one_stream_outlive_other_clients_load(
+    leader: BusyLeader, load: Body, clients: int, cost_s: float
+) -> None:
+    desk, etcd = leader.desk, Etcd()
+    await etcd.cluster.refresh()
+    leader.serve(etcd.state)
+    for lease in LEASES:
+        desk.put_in(write(CreateSession(session_of(lease), "", "etcd", 10_000, 0, "delete", ())))
+    desk.run()
+    desk.pass_time(7.0)
+    leader.repeat(load, clients, cost_s)
+
+    async def renew_all() -> list[tuple[int, int]]:
+        responses = KEEP_ALIVE.run(Caller(etcd.cluster, ""), _keepalives())
+        return [(response.ID, response.TTL) for response in [KEEP_ALIVE.decoded(raw) async for raw in responses]]
+
+    stream, began = asyncio.create_task(renew_all()), desk.now
+    await leader.run_until(lambda: stream.done() or desk.now > began + 3.0)
+    assert stream.done(), "the client's deadline for its leases has passed"
+    assert stream.result() == [(lease, 10) for lease in LEASES]
+
+
+async def _begin_long_entry(leader: BusyLeader) -> None:
+    desk = leader.desk
+    for first in range(0, 1_000, 50):
+        desk.write(Transaction(tuple(Step(change=KvPut(f"big/{first + n}", b"v")) for n in range(50))))
+    desk.world.budget.entry, desk.world.budget.slice = 100, 1
+    desk.put_in(write(KvDeleteTree("big/")))
+    await leader.run_until(lambda: desk.world.node.is_applying_long_entry)
+
+
+@pytest.mark.parametrize("has_lease", [True, False])
+async def test_consul_session_is_renewed_during_a_long_entry(
+    leader: BusyLeader, monkeypatch: pytest.MonkeyPatch, has_lease: bool
+) -> None:
+    desk, served = leader.desk, Served()
+    leader.serve(served.cluster)
+    desk.write(Register("here", "10.0.0.1"))
+    desk.write(CreateSession(SESSION, "here", "job", 10_000, 0, node_checks=()))
+    await _begin_long_entry(leader)
+    monkeypatch.setattr(desk.world, "apply", lambda: None)  # the entry lasts as long as the test
+    if not has_lease:
+        monkeypatch.setattr(desk.world.node.raft, "lease_valid", lambda now: False)
+    renewal = asyncio.create_task(served.put(f"/v1/session/renew/{SESSION}"))
+    await leader.run_until(renewal.done, turns=10)
+    assert [(session["ID"], session["Name"], session["TTL"]) for session in cast(Any, renewal.result().json)] == [
+        (SESSION, "job", "10s")
+    ]
+
+
+async def test_leader_probe_succeeds_during_a_long_entry(leader: BusyLeader, monkeypatch: pytest.MonkeyPatch) -> None:
+    """etcd's Go client requires a leader for its keepalive stream."""
+    etcd = Etcd()
+    leader.serve(etcd.state)
+    await _begin_long_entry(leader)
+    monkeypatch.setattr(leader.desk.world, "apply", lambda: None)
+    probe = asyncio.create_task(etcd.cluster.health.has_leader())
+    await leader.run_until(probe.done, turns=10)
+    assert probe.result()
