@@ -9,6 +9,7 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from tests.support.certificates import sign_itself
+from tests.unit.agent.support.fixtures import *  # noqa: F403
 
 
 @pytest.fixture(scope="session")

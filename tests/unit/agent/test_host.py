@@ -1,6 +1,5 @@
 """What the catalog hears about a host, and at which address others reach it."""
 
-import asyncio
 import math
 import random
 from collections.abc import Mapping
@@ -8,20 +7,20 @@ from collections.abc import Mapping
 import pytest
 
 from coordd.errors import ConflictError
-from coordd.messages.client import AgentBeat, HeartbeatAck, ReadResult
-from coordd.messages.command import CheckDefinition
+from coordd.messages.client import AgentBeat, HeartbeatAck
+from coordd.messages.command import CheckDefinition, NodeStatus, Register, SetNodeStatus
 from coordd.messages.coordinate import ORIGIN, Coordinate, UpdateCoordinates, moved, round_trip
-from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, ListNodes, NodeInfo, Nodes, Query, QueryResult
 from coordd.server.leader.heartbeats import Position as ServerPosition
 from coordd.types import ServerId
 from coordd.version import version
 from coordd_agent.catalog import host as module
 from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S, Position
 from coordd_agent.catalog.host import Host, describe_node
-from coordd_agent.settings import AgentSettings, HttpSettings, ServerEntry
-from tests.unit.agent.fakes import FakeCluster, eventually, running
+from coordd_agent.settings import AgentSettings, HttpSettings
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.settings import SERVERS
+from tests.unit.agent.support.tasks import eventually, running
 
-SERVERS = (ServerEntry(address="10.9.0.1:1", public_key="k" * 40),)
 LISTED = ("10.9.0.1:1", "10.9.0.2:1")
 
 
@@ -113,25 +112,14 @@ def test_before_a_server_is_reached_it_is_the_address_towards_those_that_are_kno
     assert Host(AgentSettings(node="h1", servers=SERVERS), "id", LISTED).node.address == "10.9.0.5"
 
 
-class _Catalog(FakeCluster):
-    """Has three other nodes with the same address: two with an agent, of which one is alive."""
-
-    async def read(self, query: Query) -> ReadResult:
-        await asyncio.sleep(0)
-        return ReadResult(1, self._answer(query))
-
-    def _answer(self, query: Query) -> QueryResult:
-        nodes = {one: NodeInfo(one, "10.0.2.15", one and f"id-{one}", {}, {}, 1, 1) for one in ("h1", "h2", "dead")}
-        by_hand = NodeInfo("by-hand", "10.0.2.15", "", {}, {}, 1, 1)
-        if isinstance(query, ListNodes):
-            return Nodes((*nodes.values(), by_hand, NodeInfo("h9", "10.0.0.9", "id-h9", {}, {}, 1, 1)))
-        alive = CheckDefinition("serfHealth", "", "critical" if query.node == "dead" else "passing")
-        return Catalog((CatalogEntry(nodes[query.node], (), (CheckInfo(query.node, alive, "", (), 1, 1),)),))
-
-
-async def test_duplicate_host_address_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+async def test_duplicate_host_address_is_reported(cluster: UnitCluster, caplog: pytest.LogCaptureFixture) -> None:
+    for node, status in {"h1": "passing", "h2": "passing", "dead": "critical"}.items():
+        cluster.world.done(Register(node, "10.0.2.15", f"id-{node}"))
+        cluster.world.done(SetNodeStatus(cluster.world.term, (NodeStatus(node, status),)))
+    cluster.world.done(Register("by-hand", "10.0.2.15", checks=(CheckDefinition("serfHealth", "", "passing"),)))
+    cluster.world.done(Register("h9", "10.0.0.9", "id-h9"))
     host = Host(AgentSettings(node="h1", address="10.0.2.15", servers=SERVERS), "id-h1", ())
-    async with running(host.watch_duplicates(_Catalog())):
+    async with running(host.watch_duplicates(cluster.agent_client)):
         host.check_duplicates_soon()
         await eventually(lambda: "10.0.2.15" in caplog.text)
     assert "h2 has the address 10.0.2.15 too" in caplog.text
@@ -180,36 +168,36 @@ def test_invalid_input_does_not_move_the_coordinate() -> None:
     assert server.coordinate is ORIGIN
 
 
-async def test_catalog_gets_coordinate_updates_rarely_and_only_after_moves() -> None:
-    cluster = FakeCluster()
+async def test_coordinate_is_written_rarely_and_only_after_a_move(cluster: UnitCluster) -> None:
     now = 100.0
-    position = Position("n1", cluster, lambda: now)
+    position = Position("n1", cluster.agent_client, lambda: now)
     await position.report(1.0)
-    assert cluster.commands == []
+    assert cluster.proxy.commands == []
     for _ in range(20):
         position.answered(HeartbeatAck(1000, "s1", ORIGIN), 0.010)
     heartbeat = position.added_to(AgentBeat("n1"))
     assert (heartbeat.node, heartbeat.measured_server, heartbeat.round_trip_us) == ("n1", "s1", 10_000)
     await position.report(1.0)
-    assert cluster.commands == []
+    assert cluster.proxy.commands == []
     now += 15.0
     await position.report(1.0)
-    assert cluster.commands == [UpdateCoordinates((("n1", heartbeat.coordinate or ORIGIN),))]
+    assert cluster.proxy.commands == [UpdateCoordinates((("n1", heartbeat.coordinate or ORIGIN),))]
     for _ in range(20):
         position.answered(HeartbeatAck(1000, "s1", ORIGIN), 0.100)
     await position.report(1.0)
     now += MIN_REPORT_INTERVAL_S
-    cluster.fault = lambda thing: ConflictError("not until every server has been upgraded")
+    cluster.proxy.error = ConflictError("not until every server has been upgraded")
+    assert len(cluster.proxy.commands) == 1
     await position.report(1.0)
-    assert len(cluster.commands) == 1
-    cluster.up()
+    cluster.proxy.error = None
+    cluster.proxy.requests.clear()
     for _ in range(2):
         now += MIN_REPORT_INTERVAL_S
         await position.report(1.0)
-    assert len(cluster.commands) == 2
+    assert len(cluster.proxy.commands) == 1
 
 
-async def test_released_server_reports_no_coordinate() -> None:
-    position = Position("n1", FakeCluster())
+async def test_released_server_reports_no_coordinate(cluster: UnitCluster) -> None:
+    position = Position("n1", cluster.agent_client)
     position.answered(HeartbeatAck(1000), 0.010)
     assert position.added_to(AgentBeat("n1")) == AgentBeat("n1", coordinate=ORIGIN)

@@ -5,22 +5,26 @@ from collections.abc import Callable
 
 import pytest
 
+from coordd.errors import NoLeaderError
 from coordd.messages import levels
 from coordd.messages.command import Deregister, NodeStatus, Register, SetNodeStatus
 from coordd.messages.query import CheckInfo
 from coordd.server.leader.expiry import HeartbeatTimers
+from coordd.server.settings import ClientSettings
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.catalog.anti_entropy import AntiEntropy
-from tests.unit.agent.services.simulated_host import NODE, Cluster
-from tests.unit.agent.test_sync import WEB, registered, syncing
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.registry import NODE, WEB, registered, syncing
+from tests.unit.agent.support.tasks import eventually
 
 
-def node_check(cluster: Cluster) -> CheckInfo:
-    (info,) = (info for info in cluster.entry().checks if info.check.id == NODE_CHECK)
+def node_check(cluster: UnitCluster) -> CheckInfo:
+    (info,) = (info for info in cluster.entry(NODE.name).checks if info.check.id == NODE_CHECK)
     return info
 
 
-async def sync(cluster: Cluster) -> None:
+async def sync(cluster: UnitCluster) -> None:
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
 
@@ -28,19 +32,19 @@ async def sync(cluster: Cluster) -> None:
 @pytest.mark.parametrize("level", [2, levels.SUPPORTED])
 @pytest.mark.parametrize("was_external", [False, True])
 @pytest.mark.parametrize("writes", [1, 2])
-async def test_node_fails_if_its_agent_dies_before_any_heartbeat(level: int, was_external: bool, writes: int) -> None:
-    cluster = Cluster(level)
+async def test_node_fails_if_its_agent_dies_before_any_heartbeat(
+    start_cluster: StartCluster, level: int, was_external: bool, writes: int
+) -> None:
+    cluster = await start_cluster(level, clients=ClientSettings())
     if was_external:
         cluster.world.done(Register(NODE.name, NODE.address, NODE.node_id))
-    cluster.writes_left = writes
+    cluster.proxy.on_request = lambda request: NoLeaderError() if len(cluster.proxy.commands) > writes else None
     await sync(cluster)
-    assert len(cluster.commands) == writes
-    timers = HeartbeatTimers(cluster.world.term, cluster.world.machine.nodes_alive(), 5.0, 100.0, 0.0)
-    assert timers.due(5.0) is not None
+    assert bool(cluster.entry(NODE.name).services) == (writes == 2)
+    await eventually(lambda: node_check(cluster).check.status == "critical")
 
 
-async def test_agent_writes_the_same_check_as_the_leader() -> None:
-    cluster = Cluster(levels.SUPPORTED)
+async def test_agent_writes_the_same_check_as_the_leader(cluster: UnitCluster) -> None:
     await sync(cluster)
     from_agent = node_check(cluster)
     timers = HeartbeatTimers(cluster.world.term, {NODE.name: None}, 5.0, 100.0, 0.0)
@@ -49,19 +53,19 @@ async def test_agent_writes_the_same_check_as_the_leader() -> None:
     assert node_check(cluster) == from_agent
 
 
-async def test_claim_does_not_revive_a_failed_node() -> None:
+async def test_claim_does_not_revive_a_failed_node(cluster: UnitCluster) -> None:
     """The first heartbeat does, after the catalog has the current check results."""
-    cluster = Cluster(levels.SUPPORTED)
     cluster.world.done(Register(NODE.name, NODE.address, NODE.node_id))
     cluster.world.done(SetNodeStatus(cluster.world.term, (NodeStatus(NODE.name, "critical"),)))
     await sync(cluster)
-    assert cluster.entry().services
+    assert cluster.entry(NODE.name).services
     assert node_check(cluster).check.status == "critical"
 
 
 @pytest.mark.parametrize("noticed_by", [AntiEntropy.node_unknown, AntiEntropy.request_full_sync])
-async def test_deregistered_node_returns_with_its_check(noticed_by: Callable[[AntiEntropy], None]) -> None:
-    cluster = Cluster(levels.SUPPORTED)
+async def test_deregistered_node_returns_with_its_check(
+    cluster: UnitCluster, noticed_by: Callable[[AntiEntropy], None]
+) -> None:
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
         cluster.world.done(Deregister(NODE.name))
@@ -70,12 +74,10 @@ async def test_deregistered_node_returns_with_its_check(noticed_by: Callable[[An
     assert node_check(cluster).check.status == "passing"
 
 
-async def test_shutdown_does_not_recreate_a_deregistered_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(levels.SUPPORTED)
+async def test_shutdown_does_not_recreate_a_deregistered_node(cluster: UnitCluster) -> None:
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
         cluster.world.done(Deregister(NODE.name))
-        monkeypatch.setattr(cluster.world, "done", cluster.world.failed)
         await anti_entropy.shut_down()
-    assert len(cluster.commands) == 3
-    assert cluster.entry() is None
+    assert len(cluster.proxy.commands) == 3
+    assert cluster.entry(NODE.name) is None

@@ -1,19 +1,15 @@
-"""Anti-entropy: the difference is closed by few commands, whatever the catalog says, and retried when refused."""
+"""Anti-entropy reconciles any catalog with few commands, and retries rejected ones."""
 
 import asyncio
-import contextlib
 import os
 import random
-from collections.abc import AsyncIterator
-from typing import Any
 
 import msgspec
 import pytest
 
-from coordd.client.request_types import ClientRequest
-from coordd.errors import ConflictError, DeniedError, InvalidError
+from coordd.errors import DeniedError
 from coordd.messages import levels
-from coordd.messages.client import Written
+from coordd.messages.client import Request
 from coordd.messages.command import (
     AgentRun,
     CheckDefinition,
@@ -21,12 +17,13 @@ from coordd.messages.command import (
     CheckStatus,
     Deregister,
     LaterFields,
+    NodeStatus,
     Register,
     ServiceDefinition,
-    command_decoder,
+    SetNodeStatus,
 )
 from coordd.messages.local import CheckSpec
-from coordd.messages.query import NodeCatalog, NodeInfo
+from coordd.messages.query import NodeCatalog
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import (
@@ -45,17 +42,12 @@ from coordd_agent.catalog.diff import (
 from coordd_agent.services.registrations import register, set_maintenance
 from coordd_agent.services.registry import Registry, catalog_check
 from coordd_agent.settings import SyncSettings
-from tests.unit.agent.fakes import FakeCluster, eventually, put_service, running
-
-NODE = LocalNode("h1", "10.0.0.1", "id-1")
-WEB = ServiceDefinition("web", "web", port=80)
-
-
-def registered(*services: ServiceDefinition) -> Registry:
-    registry = Registry()
-    for service in services:
-        put_service(registry, service, [CheckSpec(tcp="h:1")])
-    return registry
+from tests.correctness.sim.agents.cluster import accessor_of
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.proxy import query_of, reject_commands_above
+from tests.unit.agent.support.registry import NODE, WEB, new_anti_entropy, put_service, registered, syncing
+from tests.unit.agent.support.tasks import eventually, running
 
 
 def test_a_new_node_comes_in_one_command_with_its_services_and_checks() -> None:
@@ -145,10 +137,9 @@ def test_the_catalogs_own_tags_stay_if_allowed() -> None:
     assert difference(NODE, registry, CatalogCopy(NODE, {"web": theirs}, {})) == []
 
 
-def test_the_leaders_own_check_is_left_alone() -> None:
-    fake = FakeCluster()
-    asyncio.run(fake.write(Register("h1", "10.0.0.1", "id-1", checks=(CheckDefinition("serfHealth", "", "passing"),))))
-    assert difference(NODE, Registry(), catalog_copy(fake.entry())) == []
+async def test_node_check_is_left_to_the_leader(cluster: UnitCluster) -> None:
+    cluster.world.done(Register("h1", "10.0.0.1", "id-1", checks=(CheckDefinition("serfHealth", "", "passing"),)))
+    assert difference(NODE, Registry(), catalog_copy(cluster.entry("h1"))) == []
 
 
 def test_random_catalogs_become_equal() -> None:
@@ -203,183 +194,184 @@ def test_apart_keeps_a_service_with_its_checks() -> None:
 # --- the task ---------------------------------------------------------------------------------------------------------
 
 
-def a_syncer(cluster: FakeCluster, registry: Registry, **settings: float) -> AntiEntropy:
-    syncer = AntiEntropy(NODE, registry, cluster, SyncSettings(**settings), AgentRun("run1"))
-    registry._on_change = lambda ids: syncer.changed()
-    return syncer
+def services_in(cluster: UnitCluster) -> dict[str, ServiceDefinition]:
+    entry = cluster.entry(NODE.name)
+    return {info.service.id: info.service for info in entry.services} if entry else {}
 
 
-@contextlib.asynccontextmanager
-async def syncing(cluster: FakeCluster, registry: Registry, **settings: float) -> AsyncIterator[AntiEntropy]:
-    syncer = a_syncer(cluster, registry, **settings)
-    async with running(syncer.run()):
-        yield syncer
+def checks_in(cluster: UnitCluster) -> dict[str, CheckDefinition]:
+    entry = cluster.entry(NODE.name)
+    return {info.check.id: info.check for info in entry.checks} if entry else {}
 
 
-async def test_changes_are_pushed_and_folded() -> None:
-    cluster, registry = FakeCluster(), Registry()
-    async with syncing(cluster, registry) as syncer:
+def catalog_reads(cluster: UnitCluster) -> int:
+    return cluster.proxy.queries.count(NodeCatalog(NODE.name))
+
+
+async def authorize_agent(cluster: UnitCluster, **policies: str) -> None:
+    """Let the agent write its node and read all services. `policies` are further ones, by service."""
+    if not cluster.token:
+        await cluster.enable_acls()
+    await cluster.put_token(
+        "agent", {"node": {NODE.name: "write"}, "service_prefix": {"": "read"}, "service": policies}
+    )
+    cluster.agent_client.token = "agent"
+
+
+async def test_changes_are_pushed_in_batches(cluster: UnitCluster) -> None:
+    registry = Registry()
+    before = cluster.world.index
+    async with syncing(cluster, registry) as anti_entropy:
         put_service(registry, WEB, [CheckSpec(tcp="h:1")])
-        pushed = await syncer.push(60)
-        assert (pushed.index, pushed.problem) == (2, "")  # the claim came first
-        assert cluster.services == {"web": WEB}
-        written = len(cluster.commands)
+        pushed = await anti_entropy.push(60)
+        assert (pushed.index, pushed.problem) == (before + 2, "")  # the claim came first
+        assert services_in(cluster) == {"web": WEB}
+        written = len(cluster.proxy.commands)
         for number in range(50):
             registry.report("service:web", "passing" if number % 2 else "critical", "")
-        await syncer.push(60)
-        assert len(cluster.commands) <= written + 2
-        assert cluster.checks["service:web"].status == "passing"
-        assert cluster.reads == 1
-        assert syncer.unsynced == 0
+        await anti_entropy.push(60)
+        assert len(cluster.proxy.commands) <= written + 2
+        assert checks_in(cluster)["service:web"].status == "passing"
+        assert catalog_reads(cluster) == 1
+        assert anti_entropy.unsynced == 0
 
 
-async def test_awaited_change_is_not_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_awaited_change_is_not_delayed(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.catalog.anti_entropy.DEBOUNCE_S", 60.0)
-    cluster, registry = FakeCluster(), Registry()
-    async with syncing(cluster, registry) as syncer:
-        await eventually(lambda: syncer.synced_at is not None)
+    registry = Registry()
+    async with syncing(cluster, registry) as anti_entropy:
+        await eventually(lambda: anti_entropy.synced_at is not None)
         put_service(registry, WEB, [])
         await asyncio.sleep(0)
-        assert (await syncer.push(60)).problem == ""
-        assert "web" in cluster.services
+        assert (await anti_entropy.push(60)).problem == ""
+        assert "web" in services_in(cluster)
 
 
-async def test_without_servers_it_says_so_and_comes_back() -> None:
-    cluster, registry = FakeCluster(), Registry()
-    cluster.down()
-    async with syncing(cluster, registry) as syncer:
+async def test_outage_is_reported_and_repaired(cluster: UnitCluster) -> None:
+    registry = Registry()
+    await cluster.disconnect()
+    async with syncing(cluster, registry) as anti_entropy:
         put_service(registry, WEB, [])
-        pushed = await syncer.push(60)
+        pushed = await anti_entropy.push(60)
         assert pushed.index == 0
-        assert pushed.problem == "no server can be reached"
-        assert syncer.unsynced == -1
-        cluster.up()
-        await eventually(lambda: syncer.problem == "" and "web" in cluster.services)
+        assert pushed.problem == "the agent has not reached a server yet"
+        await eventually(lambda: "no server could be reached" in anti_entropy.problem)
+        assert anti_entropy.unsynced == -1
+        await cluster.reconnect()
+        await eventually(lambda: anti_entropy.problem == "" and "web" in services_in(cluster))
 
 
-async def test_agent_without_saved_results_resumes_from_the_catalog() -> None:
+async def test_agent_without_saved_results_resumes_from_the_catalog(cluster: UnitCluster) -> None:
     """Else each new container of an agent would take its host's services out of DNS until their checks have run."""
-    cluster, before, now = FakeCluster(), registered(WEB), registered(WEB)
+    before, now = registered(WEB), registered(WEB)
     put_service(before, ServiceDefinition("job", "job"), [CheckSpec(ttl_ms=1000)])
     put_service(now, ServiceDefinition("job", "job"), [CheckSpec(ttl_ms=1000)])
     for key in before.checks:
         before.report(key, "passing", "fine")
     for command in difference(NODE, before, CatalogCopy(None, {}, {})):
-        await cluster.write(command)
-    async with syncing(cluster, now) as syncer:
-        await eventually(lambda: syncer.synced_at is not None)
-        shown = catalog_copy(cluster.entry()).checks
+        cluster.world.done(command)
+    async with syncing(cluster, now) as anti_entropy:
+        await eventually(lambda: anti_entropy.synced_at is not None)
+        shown = checks_in(cluster)
         assert (shown["service:web"].status, shown["service:job"].status) == ("passing", "critical")
         now.report("service:web", "critical", "refused")
-        syncer.changed()
-        await eventually(lambda: catalog_copy(cluster.entry()).checks["service:web"].status == "critical")
+        anti_entropy.changed()
+        await eventually(lambda: checks_in(cluster)["service:web"].status == "critical")
 
 
-async def test_external_changes_are_repaired() -> None:
-    cluster, registry = FakeCluster(), registered(WEB)
+async def test_external_changes_are_repaired(cluster: UnitCluster) -> None:
+    registry = registered(WEB)
     async with syncing(cluster, registry, interval_s=0.05):
-        await eventually(lambda: "web" in cluster.services)
-        cluster.services = {"stranger": ServiceDefinition("stranger", "stranger")}
-        await eventually(lambda: set(cluster.services) == {"web"})
+        await eventually(lambda: "web" in services_in(cluster))
+        cluster.world.done(Deregister(NODE.name, service_id="web"))
+        cluster.world.done(
+            Register(NODE.name, "", services=(ServiceDefinition("other", "other"),), skip_node_update=True)
+        )
+        await eventually(lambda: set(services_in(cluster)) == {"web"})
 
 
-async def test_waiter_gets_more_time_once_there_is_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiter_gets_more_time_once_there_is_a_connection(cluster: UnitCluster) -> None:
     """An agent that has just started has none yet."""
-    monkeypatch.setattr("coordd_agent.catalog.anti_entropy._DISCONNECTED_TIMEOUT_S", 0.01)
-    cluster, registry = FakeCluster(), registered(WEB)
-    connected, cluster.connected = cluster.connected, frozenset()
-    syncer = a_syncer(cluster, registry)
+    registry = registered(WEB)
+    await cluster.disconnect()
+    anti_entropy = new_anti_entropy(cluster, registry)
     async with running() as group:
-        pushing = group.create_task(syncer.push(60))
+        pushing = group.create_task(anti_entropy.push(60))
         await asyncio.sleep(0)
-        cluster.connected = connected
-        await asyncio.sleep(0.05)
-        group.create_task(syncer.run())
+        await cluster.reconnect()
+        await asyncio.sleep(5)
+        group.create_task(anti_entropy.run())
         assert (await pushing).problem == ""
 
 
-async def test_externally_changed_tags_stay_until_the_service_is_registered_again() -> None:
+async def test_externally_changed_tags_stay_until_the_service_is_registered_again(cluster: UnitCluster) -> None:
     tagged = ServiceDefinition("pg", "pg", tags=("replica",), enable_tag_override=True)
-    cluster, registry = FakeCluster(), registered(tagged)
-    async with syncing(cluster, registry, interval_s=0.05) as syncer:
-        await eventually(lambda: "pg" in cluster.services)
-        cluster.services = {"pg": msgspec.structs.replace(tagged, tags=("theirs",))}
-        reads = cluster.reads
-        await eventually(lambda: cluster.reads > reads + 2)
-        assert cluster.services["pg"].tags == ("theirs",)
+    registry = registered(tagged)
+    async with syncing(cluster, registry, interval_s=0.05) as anti_entropy:
+        await eventually(lambda: "pg" in services_in(cluster))
+        retagged = msgspec.structs.replace(tagged, tags=("theirs",))
+        cluster.world.done(Register(NODE.name, "", services=(retagged,), skip_node_update=True))
+        reads = catalog_reads(cluster)
+        await eventually(lambda: catalog_reads(cluster) > reads + 2)
+        assert services_in(cluster)["pg"].tags == ("theirs",)
         put_service(registry, msgspec.structs.replace(tagged, tags=("primary",)), [])
-        await syncer.push(60)
-        assert cluster.services["pg"].tags == ("primary",)
+        await anti_entropy.push(60)
+        assert services_in(cluster)["pg"].tags == ("primary",)
 
 
-async def test_one_denied_service_does_not_hold_up_the_others(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+async def test_denied_service_does_not_block_the_others(
+    cluster: UnitCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd_agent.catalog.diff.MIN_BACKOFF_S", 0.01)
-    cluster, registry = FakeCluster(), registered(WEB, ServiceDefinition("secret", "secret"))
-    attempts: list[object] = []
+    registry = registered(WEB, ServiceDefinition("secret", "secret"))
+    await authorize_agent(cluster, web="write")
 
-    def deny(thing: object) -> DeniedError | None:
-        named = isinstance(thing, Register) and any(one.id == "secret" for one in thing.services)
-        attempts.extend([thing] if named else [])
-        return DeniedError("service:write on secret is denied") if named else None
+    def attempts() -> int:
+        registrations = (command for command in cluster.proxy.commands if isinstance(command, Register))
+        return sum(service.id == "secret" for command in registrations for service in command.services)
 
-    cluster.fault = deny
-    async with syncing(cluster, registry) as syncer:
-        assert (await syncer.push(60)).problem == "service:write on secret is denied"
-        assert set(cluster.services) == {"web"}
-        assert syncer.denied
-        assert (await syncer.push(60, "web")).problem == ""
-        assert (await syncer.push(60, "secret")).problem == "service:write on secret is denied"
-        await eventually(lambda: len(attempts) >= 5)
-        assert cluster.reads == 1
+    denial = f"permission denied: token with AccessorID '{accessor_of('agent')}' lacks permission 'service:write' on \"secret\""
+    async with syncing(cluster, registry) as anti_entropy:
+        assert (await anti_entropy.push(60)).problem == denial
+        assert set(services_in(cluster)) == {"web"}
+        assert anti_entropy.denied
+        assert (await anti_entropy.push(60, "web")).problem == ""
+        assert (await anti_entropy.push(60, "secret")).problem == denial
+        await eventually(lambda: attempts() >= 5)
+        assert catalog_reads(cluster) == 1
         assert sum("not up to date" in record.message for record in caplog.records) == 1
-        cluster.fault = lambda thing: None
-        syncer.request_full_sync()
-        await eventually(lambda: set(cluster.services) == {"web", "secret"})
-        assert not syncer.denied
+        await authorize_agent(cluster, web="write", secret="write")
+        anti_entropy.request_full_sync()
+        await eventually(lambda: set(services_in(cluster)) == {"web", "secret"})
+        assert not anti_entropy.denied
 
 
-@pytest.mark.parametrize("patience", [0.0, 60.0])
-async def test_an_agent_that_replaces_another_says_nothing_at_first(
-    patience: float, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("grace_s", [0.0, 60.0])
+async def test_node_conflict_is_reported_only_after_a_grace_period(
+    cluster: UnitCluster, grace_s: float, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The former one counts as alive for some seconds after its end."""
-    monkeypatch.setattr("coordd_agent.catalog.anti_entropy._CONFLICT_GRACE_S", patience)
-    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_BACKOFF_S", 0.01)
-    cluster, registry = FakeCluster(), registered(WEB)
-    cluster.node = NodeInfo("h1", "10.0.0.9", "another", {}, {}, 1, 1)
-    tried: list[object] = []
-
-    def refuse(thing: object) -> ConflictError | None:
-        is_claim = isinstance(thing, Register) and thing.run is not None
-        tried.extend([thing] if is_claim else [])
-        return ConflictError("node h1 belongs to the agent at 10.0.0.9, which lives") if is_claim else None
-
-    cluster.fault = refuse
-    async with syncing(cluster, registry) as syncer:
-        await eventually(lambda: len(tried) >= 3)
-        assert "belongs to the agent" in syncer.problem
-        assert (CONFLICT_CHECK in cluster.checks) == ("belongs to the agent" in caplog.text) == (patience == 0.0)
+    """A replaced agent counts as alive for a few seconds after it has exited."""
+    monkeypatch.setattr("coordd_agent.catalog.anti_entropy._CONFLICT_GRACE_S", grace_s)
+    cluster.world.done(Register("h1", "10.0.0.9", "another", run=AgentRun("run0")))
+    cluster.world.done(SetNodeStatus(cluster.world.term, (NodeStatus("h1", "passing"),)))
+    async with syncing(cluster, registered(WEB)) as anti_entropy:
+        await eventually(lambda: sum(command.run is not None for command in cluster.proxy.commands) >= 3)
+        assert "belongs to the agent" in anti_entropy.problem
+        assert (CONFLICT_CHECK in checks_in(cluster)) == ("belongs to the agent" in caplog.text) == (grace_s == 0.0)
 
 
 @pytest.mark.parametrize("event", ["dies", "maintenance", "moves", "warns"])
-async def test_a_service_that_no_token_may_change_does_not_mislead_others(
-    event: str, monkeypatch: pytest.MonkeyPatch
+async def test_service_that_no_token_may_update_is_withdrawn_if_misleading(
+    cluster: UnitCluster, event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The program's own token has ended, and that of the agent is for the node alone."""
+    """The service's own token is revoked, and the agent's token may write only the node."""
     monkeypatch.setattr("coordd_agent.catalog.diff.MIN_BACKOFF_S", 0.01)
-    cluster, registry = FakeCluster(), Registry()
+    registry = Registry()
     put_service(registry, WEB, [CheckSpec(tcp="h:1")])
     registry.report("service:web", "passing", "")
-    async with syncing(cluster, registry) as syncer:
-        assert (await syncer.push(60)).problem == ""
-
-        def deny(thing: object) -> DeniedError | None:
-            of_service = isinstance(thing, Register) and (thing.services or any(c.service_id for c in thing.checks))
-            return DeniedError("service:write on web is denied") if of_service else None
-
-        cluster.fault = deny
+    async with syncing(cluster, registry) as anti_entropy:
+        assert (await anti_entropy.push(60)).problem == ""
+        await authorize_agent(cluster)
         match event:
             case "dies":
                 registry.report("service:web", "critical", "refused")
@@ -389,42 +381,38 @@ async def test_a_service_that_no_token_may_change_does_not_mislead_others(
                 put_service(registry, msgspec.structs.replace(WEB, port=81), [CheckSpec(tcp="h:1")])
             case _:
                 registry.report("service:web", "warning", "slow")
-        assert "denied" in (await syncer.push(60)).problem
-        assert "web" in cluster.services, "it may be well in a moment"
-        await eventually(lambda: REFUSED_CHECK in cluster.checks)
-        assert "denied" in syncer.refusal_of("web"), "`services list --local` names it"
+        assert "denied" in (await anti_entropy.push(60)).problem
+        assert "web" in services_in(cluster), "it may be well in a moment"
+        await eventually(lambda: REFUSED_CHECK in checks_in(cluster))
+        assert "denied" in anti_entropy.refusal_of("web"), "`services list --local` names it"
         if event == "warns":
             await asyncio.sleep(0.2)
-        await eventually(lambda: ("web" in cluster.services) == (event == "warns"))
-        assert "web" not in cluster.checks[REFUSED_CHECK].output
-        cluster.fault = lambda thing: None
-        syncer.request_full_sync()
-        await eventually(lambda: "web" in cluster.services and REFUSED_CHECK not in cluster.checks)
+        await eventually(lambda: ("web" in services_in(cluster)) == (event == "warns"))
+        assert "web" not in checks_in(cluster)[REFUSED_CHECK].output
+        await authorize_agent(cluster, web="write")
+        anti_entropy.request_full_sync()
+        await eventually(lambda: "web" in services_in(cluster) and REFUSED_CHECK not in checks_in(cluster))
 
 
 @pytest.mark.parametrize("supported", [1, 2, 3])
-async def test_servers_of_an_earlier_level_take_what_they_know(supported: int) -> None:
+async def test_older_servers_get_only_the_fields_that_they_know(start_cluster: StartCluster, supported: int) -> None:
     """Agents may be upgraded before the servers."""
-
-    def unreadable(thing: object) -> InvalidError | None:
-        later = isinstance(thing, Register) and levels.level_of(thing) > supported
-        return InvalidError("unreadable command: Expected `array` of at most length 12, got 13") if later else None
-
-    cluster, registry = FakeCluster(), Registry()
-    cluster.fault = unreadable
+    cluster, registry = await start_cluster(supported), Registry()
+    cluster.proxy.on_request = reject_commands_above(supported)
     registry.adopt(register(registry.registered, WEB, later={"region": "r"}))
-    async with syncing(cluster, registry) as syncer:
-        assert (await syncer.push(60)).problem == ""
-        assert cluster.services == {"web": WEB}
-        assert all(isinstance(one, Register) and (one.run is not None) == (supported > 1) for one in cluster.commands)
+    async with syncing(cluster, registry) as anti_entropy:
+        assert (await anti_entropy.push(60)).problem == ""
+        assert services_in(cluster) == {"web": WEB}
+    accepted = [command for command in cluster.proxy.commands if levels.level_of(command) <= supported]
+    assert {(type(command), command.run is not None) for command in accepted} == {(Register, supported > 1)}
 
 
-async def test_reads_that_fail_are_tried_again() -> None:
-    cluster, registry = FakeCluster(), registered(WEB)
+async def test_failed_reads_are_retried(cluster: UnitCluster) -> None:
+    registry = registered(WEB)
     failures = iter([DeniedError("no"), None])
-    cluster.fault = lambda thing: next(failures, None) if isinstance(thing, NodeCatalog) else None
+    cluster.proxy.on_request = lambda request: next(failures, None) if query_of(request) else None
     async with syncing(cluster, registry):
-        await eventually(lambda: "web" in cluster.services)
+        await eventually(lambda: "web" in services_in(cluster))
 
 
 def test_catalog_gets_the_deregistration_timeout_of_a_critical_service() -> None:
@@ -444,100 +432,85 @@ def test_catalog_gets_the_deregistration_timeout_of_a_critical_service() -> None
     assert difference(NODE, registry, copy) == []
 
 
-async def test_a_node_that_is_unknown_is_claimed_again_though_nothing_differs() -> None:
-    cluster, registry = FakeCluster(), registered(WEB)
-    async with syncing(cluster, registry) as syncer:
-        await eventually(lambda: "web" in cluster.services)
-        written = len(cluster.commands)
-        syncer.request_full_sync()
-        await syncer.push(60)
-        assert len(cluster.commands) == written
-        syncer.node_unknown()
-        await eventually(lambda: len(cluster.commands) > written)
-    (command,) = cluster.commands[written:]
+async def test_unknown_node_is_claimed_again_even_if_nothing_differs(cluster: UnitCluster) -> None:
+    registry = registered(WEB)
+    async with syncing(cluster, registry) as anti_entropy:
+        await eventually(lambda: "web" in services_in(cluster))
+        written = len(cluster.proxy.commands)
+        anti_entropy.request_full_sync()
+        await anti_entropy.push(60)
+        assert len(cluster.proxy.commands) == written
+        anti_entropy.node_unknown()
+        await eventually(lambda: len(cluster.proxy.commands) > written)
+    (command,) = cluster.proxy.commands[written:]
     assert (command.services, command.run) == ((), AgentRun("run1"))
 
 
-async def test_cached_catalog_entry_may_be_invalidated_at_any_moment() -> None:
-    """As by reloads close together: they ended the agent."""
-    cluster, registry = FakeCluster(), registered(WEB, ServiceDefinition("db", "db"))
-    syncer = a_syncer(cluster, registry)
-    doubts = 0
+async def test_cached_catalog_entry_may_be_invalidated_at_any_moment(cluster: UnitCluster) -> None:
+    """Reloads in quick succession do that."""
+    registry = registered(WEB, ServiceDefinition("db", "db"))
+    anti_entropy = new_anti_entropy(cluster, registry)
+    invalidations = 0
 
-    def doubt(thing: object) -> None:
-        nonlocal doubts
-        if doubts < 20:
-            doubts += 1
-            syncer.request_full_sync()
+    def invalidate(request: Request) -> None:
+        nonlocal invalidations
+        if invalidations < 20:
+            invalidations += 1
+            anti_entropy.request_full_sync()
 
-    cluster.fault = doubt
-    async with running(syncer.run()):
-        await eventually(lambda: doubts == 20 and set(cluster.services) == {"web", "db"} and not syncer.problem)
-        assert cluster.reads > 1, "what was read before the doubt was believed"
+    cluster.proxy.on_request = invalidate
+    async with running(anti_entropy.run()):
+        await eventually(
+            lambda: invalidations == 20 and set(services_in(cluster)) == {"web", "db"} and not anti_entropy.problem
+        )
+        assert catalog_reads(cluster) > 1, "an entry that was read before the invalidation was kept"
 
 
-async def test_at_its_end_the_host_is_in_maintenance_until_the_next_run() -> None:
-    cluster, registry = FakeCluster(), registered(WEB)
+async def test_shutdown_puts_the_host_in_maintenance_until_the_next_run(cluster: UnitCluster) -> None:
+    registry = registered(WEB)
     for _ in range(2):
-        async with syncing(cluster, registry) as syncer:
-            await eventually(lambda: set(cluster.checks) == {NODE_CHECK, "service:web"})
-            await syncer.shut_down()
-        assert cluster.checks["_node_maintenance"].status == "critical"
+        async with syncing(cluster, registry) as anti_entropy:
+            await eventually(lambda: set(checks_in(cluster)) == {NODE_CHECK, "service:web"})
+            await anti_entropy.shut_down()
+        assert checks_in(cluster)["_node_maintenance"].status == "critical"
 
 
 @pytest.mark.parametrize("why", ["left", "empty", "down", "unclaimed", "maintenance"])
-async def test_shutdown_writes_nothing_needless_or_forbidden(why: str) -> None:
-    cluster, registry = FakeCluster(), registered(*[WEB] * (why != "empty"))
+async def test_shutdown_writes_nothing_needless_or_forbidden(cluster: UnitCluster, why: str) -> None:
+    registry = registered(*[WEB] * (why != "empty"))
     if why == "maintenance":
         registry.adopt(set_maintenance(registry.registered, "", "a new disk"))
-    syncer = a_syncer(cluster, registry)
+    anti_entropy = new_anti_entropy(cluster, registry)
     async with running() as group:
         if why != "unclaimed":
-            group.create_task(syncer.run())
-            await eventually(lambda: syncer.synced_at is not None)
+            group.create_task(anti_entropy.run())
+            await eventually(lambda: anti_entropy.synced_at is not None)
         if why == "left":
-            syncer.stop()
+            anti_entropy.stop()
         if why == "down":
-            cluster.down()
-        written = len(cluster.commands)
-        await syncer.shut_down()
-        assert len(cluster.commands) == written
+            await cluster.disconnect()
+        written = len(cluster.proxy.commands)
+        await anti_entropy.shut_down()
+        assert len(cluster.proxy.commands) == written
 
 
-class _OwnersCluster(FakeCluster):
-    """Lets services in with their owner's token alone."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.fault = lambda thing: (
-            DeniedError("no")
-            if isinstance(thing, Register) and (thing.services or any(check.service_id for check in thing.checks))
-            else None
-        )
-
-    async def ask(self, ask: ClientRequest[Any]) -> Any:
-        fault, self.fault = self.fault, lambda thing: None
-        try:
-            return ask.result(Written(await self.write(command_decoder.decode(ask.body.command))))
-        finally:
-            self.fault = fault
-
-
-async def test_what_is_registered_with_its_owners_token_is_counted_and_spares_outputs() -> None:
-    cluster, registry = _OwnersCluster(), Registry()
+async def test_write_with_a_service_token_sets_the_index_and_throttles_outputs(cluster: UnitCluster) -> None:
+    registry = Registry()
+    await authorize_agent(cluster)
+    await cluster.put_token("owner", {"node": {NODE.name: "read"}, "service": {"web": "write"}})
     registry.adopt(register(registry.registered, WEB, [CheckSpec(tcp="h:1")], token="owner"))
-    syncer = AntiEntropy(NODE, registry, cluster, SyncSettings(), AgentRun("run1"))
-    async with running(syncer.run()):
-        pushed = await syncer.push(10, "web")
-        assert (pushed.problem, pushed.index) == ("", cluster._index)
+    anti_entropy = AntiEntropy(NODE, registry, cluster.agent_client, SyncSettings(), AgentRun("run1"))
+    async with running(anti_entropy.run()):
+        pushed = await anti_entropy.push(10, "web")
+        assert (pushed.problem, pushed.index) == ("", cluster.world.index)
         registry.report("service:web", "critical", "first")
-        syncer.changed()
-        await syncer.push(10)
-        written = len(cluster.commands)
+        anti_entropy.changed()
+        await anti_entropy.push(10)
+        written = len(cluster.proxy.commands)
         registry.report("service:web", "critical", "second")
-        syncer.changed()
-        await syncer.push(10)
-        assert len(cluster.commands) == written
+        anti_entropy.changed()
+        await anti_entropy.push(10)
+        assert len(cluster.proxy.commands) == written
 
 
 # --- what the catalog refuses is left alone for pauses that grow, unless it was changed ---

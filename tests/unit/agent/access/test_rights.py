@@ -1,5 +1,6 @@
-"""The agent's token and its heartbeats: what is said about them, and how often."""
+"""The agent's tokens and heartbeats, their log messages, and rate limits."""
 
+import asyncio
 from functools import partial
 from pathlib import Path
 
@@ -7,11 +8,23 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
-from coordd.errors import BusyError, ConfigError, ConflictError, CoorddError, DeniedError, NoLeaderError, NotFoundError
-from coordd.messages.client import AgentBeat
-from coordd.messages.command import ServiceDefinition
+from coordd.errors import (
+    BusyError,
+    ConfigError,
+    ConflictError,
+    NotFoundError,
+    RequestError,
+)
+from coordd.messages.acl import AclConfigure
+from coordd.messages.client import AgentBeat, Request
+from coordd.messages.command import (
+    AclDeleteToken,
+    AgentRun,
+    Deregister,
+    Register,
+    ServiceDefinition,
+)
 from coordd.messages.local import CheckSpec
-from coordd.messages.query import TokenRules
 from coordd.quotas import OverShareError
 from coordd_agent.access import local_permissions
 from coordd_agent.access.tokens import OwnToken, Tokens, read_token
@@ -19,64 +32,72 @@ from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.httpserver.rate_limit import MAX_BUCKETS, RateLimiter, other_host
 from coordd_agent.services.registrations import NO_REGISTRATIONS, register
 from coordd_agent.settings import AgentSettings, EtcdSettings
-from tests.unit.agent.fakes import FakeCluster, eventually, running
-from tests.unit.agent.test_host import SERVERS
-
-OFF = TokenRules("", False, False, ())
-ANONYMOUS = TokenRules("", True, False, ())
-VALID = TokenRules("accessor", True, False, ())
+from tests.correctness.sim.agents.cluster import accessor_of
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.settings import SERVERS
+from tests.unit.agent.support.tasks import eventually, running
 
 
-async def test_each_state_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = FakeCluster()
-    cluster.rules = OFF
+async def test_each_token_state_is_logged_once(cluster: UnitCluster, caplog: pytest.LogCaptureFixture) -> None:
     answers: list[str] = []
-    permissions = OwnToken(cluster, lambda: answers.append(permissions.state))
+    permissions = OwnToken(cluster.agent_client, lambda: answers.append(permissions.state))
+
+    async def revalidate() -> str:
+        before = len(answers)
+        permissions.ask_again()
+        await eventually(lambda: len(answers) > before)
+        return answers[-1]
+
     async with running(permissions.run()):
         await eventually(lambda: permissions.acl_enabled is False)
         assert not answers
-        for rules, state in ((OFF, "anonymous"), (ANONYMOUS, "anonymous"), (VALID, "valid"), (VALID, "valid")):
-            cluster.rules = rules
-            before = len(answers)
-            permissions.ask_again()
-            await eventually(lambda before=before: len(answers) > before)
-            assert answers[-1] == state
+        assert await revalidate() == "anonymous"
+        await cluster.enable_acls()
+        assert await revalidate() == "anonymous"
+        await cluster.put_token("agent", {})
+        cluster.agent_client.token = "agent"
+        assert [await revalidate(), await revalidate()] == ["valid", "valid"]
         assert permissions.trusted()
         assert permissions.default_policy == "deny"
-        cluster.rules = TokenRules("accessor", True, False, (), "allow")
-        permissions.ask_again()
-        await eventually(lambda: permissions.default_policy == "allow")
-        cluster.fault = lambda thing: DeniedError("no such token")
-        permissions.ask_again()
-        await eventually(lambda: permissions.state == "denied")
+        cluster.world.done(AclConfigure(default="allow"))
+        await revalidate()
+        assert permissions.default_policy == "allow"
+        cluster.world.done(AclDeleteToken(accessor_of("agent")))
+        assert await revalidate() == "denied"
         assert not permissions.trusted()
-    said = [record.message.split(":")[0] for record in caplog.records if record.levelname == "WARNING"]
-    assert said == ["everything is allowed", "the agent has no token", "the agent's token is not valid"]
+    warnings = [record.message.split(":")[0] for record in caplog.records if record.levelname == "WARNING"]
+    assert warnings == ["everything is allowed", "the agent has no token", "the agent's token is not valid"]
 
 
-@pytest.mark.parametrize("first", [ANONYMOUS, OFF, VALID])
-async def test_agent_started_without_a_token_trusts_the_permissions_it_receives(first: TokenRules) -> None:
-    cluster = FakeCluster()
-    cluster.rules = first
-    permissions = OwnToken(cluster, lambda: None)
+@pytest.mark.parametrize("first", ["anonymous", "no-acls", "valid"])
+async def test_agent_started_without_a_token_trusts_the_permissions_it_receives(
+    cluster: UnitCluster, first: str
+) -> None:
+    if first != "no-acls":
+        await cluster.enable_acls()
+    cluster.agent_client.token = cluster.token if first == "valid" else ""
+    permissions = OwnToken(cluster.agent_client, lambda: None)
     async with running(permissions.run()):
         await eventually(lambda: permissions.state != "unknown")
-        cluster.rules = ANONYMOUS
+        if first == "no-acls":
+            await cluster.enable_acls()
+        cluster.agent_client.token = ""
         permissions.ask_again()
         await eventually(lambda: permissions.state == "anonymous" and permissions.acl_enabled is True)
-        # Else the token was lost, or access control was switched on: the agent goes on with what it knew.
-        assert permissions.trusted() is (first is ANONYMOUS)
+        # Otherwise the token was lost, or ACLs were enabled: the agent keeps its last results.
+        assert permissions.trusted() is (first == "anonymous")
 
 
-async def test_without_servers_nothing_is_concluded() -> None:
-    cluster = FakeCluster()
-    cluster.down()
-    cluster.rules = VALID
-    permissions = OwnToken(cluster, lambda: None)
+async def test_token_state_is_unknown_without_servers(cluster: UnitCluster) -> None:
+    await cluster.enable_acls()
+    cluster.agent_client.token = cluster.token
+    await cluster.disconnect()
+    permissions = OwnToken(cluster.agent_client, lambda: None)
     async with running(permissions.run()):
         permissions.ask_again()
+        await asyncio.sleep(15)
         assert permissions.state == "unknown"
-        cluster.up()
+        await cluster.reconnect()
         await eventually(lambda: permissions.state == "valid")
 
 
@@ -110,69 +131,69 @@ def test_a_token_that_others_may_read_is_warned_of(tmp_path: Path, caplog: pytes
     assert "secret" not in message
 
 
-def beating(cluster: FakeCluster, told: list[str]) -> Heartbeats:
-    notes = {f"on_{what}": partial(told.append, what) for what in ("unknown", "denied", "conflict")}
-    return Heartbeats(AgentBeat("h1"), cluster, on_accepted=lambda at: None, **notes)
+CLAIM = Register("h1", "10.0.0.1", "id-1", run=AgentRun("run1"))
 
 
-async def test_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
+def new_heartbeats(cluster: UnitCluster, events: list[str]) -> Heartbeats:
+    callbacks = {f"on_{event}": partial(events.append, event) for event in ("unknown", "denied", "conflict")}
+    return Heartbeats(AgentBeat("h1", "id-1", "run1"), cluster.agent_client, on_accepted=lambda at: None, **callbacks)
+
+
+async def test_heartbeat_rejections_are_reported_and_logged_once(
+    cluster: UnitCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO")
-    cluster = FakeCluster()
-    told: list[str] = []
-    heartbeats = beating(cluster, told)
+    cluster.world.done(CLAIM)
+    events: list[str] = []
+    heartbeats = new_heartbeats(cluster, events)
     async with running(heartbeats.run()):
-        # The server tells an interval of 100 ms.
-        await eventually(lambda: sum(isinstance(one, AgentBeat) for one in cluster.asked) >= 4)
+        await eventually(lambda: sum(isinstance(body, AgentBeat) for body in cluster.proxy.bodies) >= 4)
         assert heartbeats.accepted_at is not None
-        cluster.fault = lambda thing: NotFoundError("no such node")
-        await eventually(lambda: told.count("unknown") >= 2)
-        cluster.fault = lambda thing: ConflictError("it belongs to another agent")
-        await eventually(lambda: "conflict" in told)
-        cluster.fault = lambda thing: DeniedError("node:write is needed")
-        await eventually(lambda: "denied" in told)
-        cluster.fault = lambda thing: NoLeaderError("none")
-        cluster.up()
+        cluster.world.done(Deregister("h1"))
+        await eventually(lambda: events.count("unknown") >= 2)
+        cluster.world.done(Register("h1", "10.0.0.2", "id-2", run=AgentRun("run2")))
+        await eventually(lambda: "conflict" in events)
+        await cluster.enable_acls()
+        await eventually(lambda: "denied" in events)
+        await asyncio.sleep(5)
+        cluster.world.done(Deregister("h1"))
+        cluster.world.done(CLAIM)
+        cluster.agent_client.token = cluster.token
         await eventually(lambda: any("taken again" in record.message for record in caplog.records))
-    assert told.count("denied") == 1
+    assert events.count("denied") == 1
     assert sum("not taken" in record.message for record in caplog.records) == 1
 
 
 @pytest.mark.parametrize("refusal", [NotFoundError("no such node"), ConflictError("it belongs to another agent")])
 async def test_server_lagging_behind_a_registration_causes_no_warning(
-    caplog: pytest.LogCaptureFixture, refusal: CoorddError
+    cluster: UnitCluster, caplog: pytest.LogCaptureFixture, refusal: RequestError
 ) -> None:
-    cluster = FakeCluster()
-    told: list[str] = []
-    heartbeats = beating(cluster, told)
+    cluster.world.done(CLAIM)
+    events: list[str] = []
+    heartbeats = new_heartbeats(cluster, events)
 
-    def refuse_once(thing: object) -> CoorddError:
-        cluster.up()
+    def reject_once(request: Request) -> RequestError | None:
+        if not isinstance(request.body, AgentBeat):
+            return None
+        cluster.proxy.on_request = None
         return refusal
 
     async with running(heartbeats.run()):
         await eventually(lambda: heartbeats.accepted_at is not None)
-        taken_at = heartbeats.accepted_at
-        cluster.fault = refuse_once
-        await eventually(lambda: cluster.fault is not refuse_once and heartbeats.accepted_at != taken_at)
-    assert ("conflict" in told, caplog.messages) == (False, [])
+        accepted_at = heartbeats.accepted_at
+        cluster.proxy.on_request = reject_once
+        await eventually(lambda: cluster.proxy.on_request is None and heartbeats.accepted_at != accepted_at)
+    assert ("conflict" in events, caplog.messages) == (False, [])
 
 
-async def test_a_heartbeat_follows_at_once_when_the_node_has_become_ours() -> None:
-    """The first one came before the registration, and counted for nobody."""
-    cluster = FakeCluster()
-    refused: list[object] = []
-
-    def refuse(thing: object) -> CoorddError:
-        refused.append(thing)
-        return NotFoundError("no such node")
-
-    cluster.fault = refuse
-    heartbeats = beating(cluster, [])
-    async with running() as group:
-        heartbeats.interval = 3600.0
-        group.create_task(heartbeats.run())
-        await eventually(lambda: bool(refused))
-        cluster.up()
+async def test_heartbeat_follows_a_claim_at_once(cluster: UnitCluster) -> None:
+    """The first heartbeat came before the registration, and was rejected."""
+    events: list[str] = []
+    heartbeats = new_heartbeats(cluster, events)
+    heartbeats.interval = 3600.0
+    async with running(heartbeats.run()):
+        await eventually(lambda: "unknown" in events)
+        cluster.world.done(CLAIM)
         heartbeats.heartbeat_now()
         await eventually(lambda: heartbeats.accepted_at is not None)
 

@@ -5,14 +5,20 @@ import inspect
 import os
 import random
 from collections.abc import Coroutine
-from typing import get_args
+from typing import cast, get_args
 
-import msgspec
 import pytest
 
 from coordd.messages.check import CheckSpec
-from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition
-from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, NodeCatalog, NodeInfo, ServiceInfo
+from coordd.messages.command import (
+    CheckDefinition,
+    CheckStatus,
+    Deregister,
+    NodeStatus,
+    Register,
+    ServiceDefinition,
+    SetNodeStatus,
+)
 from coordd.services.check_kinds import SCRIPTS_OFF
 from coordd_agent.checks.schedule import (
     FIRST_RESULT_S,
@@ -23,6 +29,7 @@ from coordd_agent.checks.schedule import (
     run_check,
     shorten,
 )
+from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.services.registrations import (
     FileContent,
     LocalCheck,
@@ -35,9 +42,11 @@ from coordd_agent.services.registrations import (
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings
-from tests.unit.agent.fakes import FakeCluster, eventually, put_service, running
 from tests.unit.agent.listening import answering, listening
 from tests.unit.agent.skipped_time import run_without_waiting
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.registry import put_service
+from tests.unit.agent.support.tasks import eventually, running
 
 Reports = list[tuple[str, CheckStatus, str]]
 
@@ -169,6 +178,8 @@ def test_ttl_runs_out_unless_renewed_and_comes_back() -> None:
 
 
 WEB = ServiceDefinition("web", "web")
+NO_CLIENT = cast(ClusterClient, None)
+"""Only an alias of another node needs a client."""
 
 
 @pytest.mark.parametrize(
@@ -185,7 +196,7 @@ async def test_scripts_run_only_where_the_setting_allows(
     file = FileContent("x.toml", (db,), (LocalCheck(CheckSpec(id="of-host", script=("true",), interval_ms=100)),))
     registry.adopt(apply_files(registry.registered, [file])[0])
     async with running() as group:
-        CheckRunner(registry, CheckSettings(scripts=setting), group.create_task, FakeCluster(), "h1").reconcile(0.0)
+        CheckRunner(registry, CheckSettings(scripts=setting), group.create_task, NO_CLIENT, "h1").reconcile(0.0)
         await eventually(lambda: all(one.has_result for one in registry.checks.values()))
     found = registry.checks
     assert (found["service:db"].status, found["own"].status) == (status_in_file, status_by_request)
@@ -201,7 +212,7 @@ async def test_a_changed_check_runs_soon() -> None:
         hourly = CheckSpec(tcp=f"127.0.0.1:{port}", interval_ms=3_600_000)
         put_service(registry, WEB, [hourly])
         registry.report("service:web", "critical", "known")
-        runner = CheckRunner(registry, CheckSettings(), group.create_task, FakeCluster(), "h1")
+        runner = CheckRunner(registry, CheckSettings(), group.create_task, NO_CLIENT, "h1")
         runner.reconcile(0.0)
         await asyncio.sleep(0)
         put_service(registry, WEB, [CheckSpec(http=f"http://127.0.0.1:{port}/", interval_ms=3_600_000)])
@@ -219,7 +230,7 @@ async def test_a_check_that_was_registered_as_passing_runs_in_its_turn() -> None
             started.append(inspect.getcoroutinelocals(work)["soon"])
             return group.create_task(work)
 
-        runner = CheckRunner(registry, CheckSettings(), start, FakeCluster(), "h1")
+        runner = CheckRunner(registry, CheckSettings(), start, NO_CLIENT, "h1")
         for status in get_args(CheckStatus):
             spec = CheckSpec(id=status, tcp="127.0.0.1:1", interval_ms=3_600_000, status=status)
             put_service(registry, ServiceDefinition(status, status), [spec])
@@ -248,7 +259,7 @@ async def test_a_check_with_a_saved_result_runs_soon_after_the_agents_start(stat
             started.append(inspect.getcoroutinelocals(work)["soon"])
             return group.create_task(work)
 
-        CheckRunner(registry, CheckSettings(), start, FakeCluster(), "h1").reconcile(0.0)
+        CheckRunner(registry, CheckSettings(), start, NO_CLIENT, "h1").reconcile(0.0)
     assert started == [True]
 
 
@@ -268,7 +279,7 @@ async def test_an_alias_follows_the_worst_check_of_its_target() -> None:
     put_service(registry, WEB, [CheckSpec(alias="db")])
     registry.adopt(add_check(registry.registered, CheckSpec(id="self", name="self", alias_node="H1")))
     async with running() as group:
-        runner = CheckRunner(registry, CheckSettings(), group.create_task, FakeCluster(), "h1")
+        runner = CheckRunner(registry, CheckSettings(), group.create_task, NO_CLIENT, "h1")
         runner.reconcile(0.0)
         # A check of the host that counted itself would never leave critical.
         await eventually(lambda: alias(registry, "self") == ("passing", "No checks found."))
@@ -285,15 +296,8 @@ async def test_an_alias_follows_the_worst_check_of_its_target() -> None:
         await eventually(lambda: alias(registry) == ("critical", "Service db could not be found on this node"))
 
 
-async def test_an_alias_of_another_node_follows_the_catalog() -> None:
-    registry, cluster = Registry(), FakeCluster()
-    node = NodeInfo("h2", "10.0.0.2", "", {}, {}, 1, 1)
-    service = ServiceInfo("h2", ServiceDefinition("db", "db"), 1, 1)
-
-    def catalog(*checks: CheckDefinition) -> Catalog:
-        return Catalog((CatalogEntry(node, (service,), tuple(CheckInfo("h2", one, "", (), 1, 1) for one in checks)),))
-
-    alive = CheckDefinition("serfHealth", "Serf Health Status", "passing")
+async def test_alias_of_another_node_follows_the_catalog(cluster: UnitCluster) -> None:
+    registry, world = Registry(), cluster.world
     other = CheckDefinition("c", "other", "critical", "other")
     own = CheckDefinition("d", "own", "warning", "db", "slow")
     put_service(
@@ -301,16 +305,17 @@ async def test_an_alias_of_another_node_follows_the_catalog() -> None:
         WEB,
         [CheckSpec(alias="db", alias_node="h2"), CheckSpec(alias_node="h2"), CheckSpec(alias="no", alias_node="h2")],
     )
-    cluster.values[NodeCatalog("h2")] = catalog(alive, other, own)
+    services = (ServiceDefinition("db", "db"), ServiceDefinition("other", "other"))
+    world.done(Register("h2", "10.0.0.2", services=services, checks=(other, own)))
+    world.done(SetNodeStatus(world.term, (NodeStatus("h2", "passing"),)))
     async with running() as group:
-        CheckRunner(registry, CheckSettings(), group.create_task, cluster, "h1").reconcile(0.0)
+        CheckRunner(registry, CheckSettings(), group.create_task, cluster.agent_client, "h1").reconcile(0.0)
         await eventually(lambda: alias(registry) == ("warning", 'Aliased check "own" failing: slow'))
         await eventually(lambda: alias(registry, "service:web:2") == ("passing", "All checks passing."))
         await eventually(lambda: alias(registry, "service:web:3")[1] == "Service no could not be found on node h2")
-        dead = msgspec.structs.replace(alive, status="critical", output="Agent not live or unreachable")
-        cluster.push(NodeCatalog("h2"), catalog(dead, own))
+        world.done(SetNodeStatus(world.term, (NodeStatus("h2", "critical", "Agent not live or unreachable"),)))
         for check_id in ("service:web", "service:web:2"):
             text = 'Aliased check "Serf Health Status" failing: Agent not live or unreachable'
             await eventually(lambda check_id=check_id, text=text: alias(registry, check_id) == ("critical", text))
-        cluster.push(NodeCatalog("h2"), Catalog(()))
+        world.done(Deregister("h2"))
         await eventually(lambda: alias(registry, "service:web:2") == ("critical", "There is no node h2"))

@@ -2,15 +2,16 @@
 
 import asyncio
 import contextlib
+import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any, NamedTuple
 
 import pytest
 
-from coordd.client import request_types
+from coordd.client import ClientRequest, request_types
 from coordd.errors import BusyError, CoorddError, NoPathError, TimedOutError
 from coordd.messages.client import Read, ReadResult, Written
-from coordd.messages.command import KvPut, Register, ServiceDefinition
+from coordd.messages.command import AclBootstrap, KvPut, Register, ServiceDefinition
 from coordd.messages.query import KvGet, KvPairs, ListNodes, ServiceHealth
 from coordd.quotas import OF_CONNECTION, OverShareError
 from coordd.server import gateway
@@ -20,11 +21,30 @@ from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.limits import REFUSALS
 from coordd_agent.requests import datacenters, dispatch
 from coordd_agent.requests.dispatch import Requests
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import Served, StateCluster
 from tests.unit.agent.fakes import eventually, running
-from tests.unit.agent.limits.test_token_cache import PausableCluster
 
 PUT = request_types.write_body(KvPut("k", b"1"))
+
+
+class PausableCluster(StateCluster):
+    """Answers only while `running` is set. `received` has the token of each request."""
+
+    def __init__(self, *, acl: bool = True) -> None:
+        super().__init__()
+        self.running = asyncio.Event()
+        self.running.set()
+        self.received: list[str | None] = []
+        if acl:
+            self.enable_acl()
+
+    def enable_acl(self) -> None:
+        self.world.done(AclBootstrap("management", hashlib.sha256(b"root").digest()))
+
+    async def ask(self, ask: ClientRequest[Any]) -> Any:
+        self.received.append(ask.token)
+        await self.running.wait()
+        return await super().ask(ask)
 
 
 class Agent(NamedTuple):

@@ -1,126 +1,86 @@
-"""An agent's registry, checks and anti-entropy on simulated time, against the real replicated state.
+"""An agent's registry, checks and anti-entropy on virtual time, with a simulated server.
 
 The parts are connected as in `Agent`. The disk is a dictionary, and probes return `Host.health`.
 """
 
 import asyncio
 import contextlib
-import selectors
-from collections.abc import Callable, Coroutine
+import json
+import math
+import time
+from collections.abc import Callable, Coroutine, Iterator, Set
+from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 from unittest.mock import patch
 
-from coordd.errors import DeniedError, NoLeaderError
+from coordd.errors import InternalError, OutcomeUnknownError, RequestError
+from coordd.messages import levels
 from coordd.messages.check import CheckSpec
-from coordd.messages.client import ReadResult
-from coordd.messages.command import AgentRun, CheckStatus, Command, Done, RaiseFeatureLevel, Register
-from coordd.messages.query import Catalog, CatalogEntry, NodeCatalog, Query
-from coordd.messages.versioned_fields import without_dispensable
+from coordd.messages.client import Read, ReplyBody, Request, Write, Written
+from coordd.messages.command import (
+    AclBootstrap,
+    AclPutPolicy,
+    AclPutToken,
+    AgentRun,
+    CheckStatus,
+    Command,
+    Done,
+    ServiceDefinition,
+)
+from coordd.messages.query import CatalogEntry
 from coordd_agent.catalog.anti_entropy import AntiEntropy
-from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.checks.schedule import Outcome
 from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrar import Change, CriticalServices, Registrar
-from coordd_agent.services.registrations import FileContent
+from coordd_agent.services.registrations import FileContent, register
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.services.services_files import Files
 from coordd_agent.settings import CheckSettings, SyncSettings
-from tests.unit.state.world import World
+from tests.correctness.sim.agents.loop import VirtualLoop
+from tests.unit.agent.support.cluster import UnitCluster, secret_hash
+from tests.unit.agent.support.proxy import command_of
+from tests.unit.agent.support.registry import NODE
 
-NODE = LocalNode("h1", "10.0.0.1", "id-1")
+T = TypeVar("T")
+
+SHOP = ServiceDefinition("shop", "shop", port=80)
+TTL = CheckSpec(id="ttl", ttl_ms=10_000, status="passing")
 DISK_S = 0.05
 """Duration of each call in a thread."""
-_EPOCH = 1_800_000_000.0
+_TICK_S = 20.0
+"""Anti-entropy needs none of the server's periodic work."""
 
 
-class _Selector(selectors.DefaultSelector):
-    now = 0.0
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        assert timeout is not None, "deadlock: no task waits for a timer"
-        self.now += timeout
-        return []
-
-
-class _Loop(asyncio.SelectorEventLoop):
-    def __init__(self) -> None:
-        self._clock = _Selector()
-        super().__init__(self._clock)
-
-    def time(self) -> float:
-        return self._clock.now
-
+class _SlowDiskLoop(VirtualLoop):
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         result = func(*args)
         return self.create_task(asyncio.sleep(DISK_S, result))
 
 
-class Cluster:
-    """One server. `after_write` is called after each applied command."""
-
-    def __init__(self, level: int) -> None:
-        self.world = World()
-        self.world.done(RaiseFeatureLevel(self.world.term, level))
-        self.level = level
-        self.token = ""
-        self.writes_left = float("inf")
-        """The reply to the last write is lost, and an outage begins."""
-        self.denied: set[str] = set()
-        """Names of services that the agent's token may not register."""
-        self.commands: list[Command] = []
-        self.after_write: Callable[[], None] = lambda: None
-
-    @property
-    def connected(self) -> frozenset[str]:
-        return frozenset({"127.0.0.1:1"} if self.writes_left > 0 else ())
-
-    def entry(self) -> CatalogEntry | None:
-        return next(iter(self.world.get(Catalog, NodeCatalog(NODE.name)).entries), None)
-
-    async def read(self, query: Query) -> ReadResult:
-        self._require_connection()
-        return ReadResult(self.world.index, self.world.value(query))
-
-    async def write(self, command: Command, **options: object) -> Done:
-        self._require_connection()
-        command = without_dispensable(command, self.level)
-        required = self.world.machine.required(command) if isinstance(command, Register) else ()
-        if names := self.denied & {one.name for one in required if one.resource == "service"}:
-            raise DeniedError(f"service:write on {min(names)} is denied")
-        done = self.world.done(command)
-        self.commands.append(command)
-        self.after_write()
-        self.writes_left -= 1
-        self._require_connection()
-        return done
-
-    def _require_connection(self) -> None:
-        if not self.connected:
-            raise NoLeaderError("no server can be reached")
-
-
 class Host:
     """A host whose agent can be stopped, killed and started again. Call `close` at the end."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
+    def __init__(self, level: int = levels.SUPPORTED) -> None:
         self.disk: dict[str, bytes] = {}
         self.files: dict[str, FileContent] = {}
         self.health: dict[str, CheckStatus] = {}
         """What a probe returns, by check id. The default is critical."""
         self.on_adopt: Callable[[], None] = lambda: None
         self.on_probe: Callable[[str, CheckStatus], None] = lambda check_id, status: None
-        self._loop = _Loop()
+        self.after_write: Callable[[Command], None] = lambda command: None
+        self.writes_left = math.inf
+        """The reply to the last write is lost, and then each request fails at once."""
+        self.denied: Set[str] = frozenset()
+        """The services that the agent's token may not register; see `deny`."""
+        self._errors: list[BaseException] = []
+        self._loop = _SlowDiskLoop()
+        self._loop.set_exception_handler(lambda loop, context: self._errors.append(context["exception"]))
         self._tasks: list[asyncio.Task[None]] = []
         self._is_running = False
-        clock = SimpleNamespace(monotonic=self._loop.time, time=self._wall_time)
         self._patches = contextlib.ExitStack()
         for name, value in {
-            "catalog.anti_entropy.time": clock,
-            "services.registrar.time": clock,
             "services.registrar.read_files": lambda folder: self._files(),
             "services.runner.probe_of": lambda kind: self._probe,
             "services.persistence.DirectoryLock": lambda folder: None,
@@ -128,17 +88,59 @@ class Host:
             "services.persistence.write_durably": lambda path, content: self.disk.update({path.name: content}),
         }.items():
             self._patches.enter_context(patch(f"coordd_agent.{name}", value))
+        self.cluster = self.run(self._start_cluster(level))
+        self.cluster.proxy.on_request, self.cluster.proxy.on_reply = self._on_request, self._on_reply
+        self.cluster.agent_client.token = "agent"
+        self._started_at = self._loop.time()
+
+    async def _start_cluster(self, level: int) -> UnitCluster:
+        return await UnitCluster(level, tick_s=_TICK_S).__aenter__()
+
+    def _on_request(self, request: Request) -> RequestError | None:
+        # The client would retry a transient error, and then send a command that is seconds old.
+        is_call = isinstance(request.body, Read | Write)
+        return InternalError("injected outage") if is_call and self.writes_left <= 0 else None
+
+    def _on_reply(self, request: Request, reply: ReplyBody) -> ReplyBody | RequestError:
+        if not (isinstance(reply, Written) and isinstance(reply.result, Done)):
+            return reply
+        self.after_write(cast(Command, command_of(request)))
+        self.writes_left -= 1
+        return reply if self.writes_left > 0 else OutcomeUnknownError("injected loss of a reply")
+
+    def deny(self, services: Set[str]) -> None:
+        """Let the agent's token write everything in the catalog but these services."""
+        world = self.cluster.world
+        if not world.machine.acl_enabled:
+            world.done(AclBootstrap("management", secret_hash("management")))
+        rules = {
+            "node_prefix": {"": "write"},
+            "service_prefix": {"": "write"},
+            "service": dict.fromkeys(services, "read"),
+        }
+        world.done(AclPutPolicy("agent", json.dumps(rules)))
+        world.done(AclPutToken("agent", secret_hash("agent"), ("agent",)))
+        self.denied = services
+
+    def entry(self) -> CatalogEntry:
+        entry = self.cluster.entry(NODE.name)
+        assert entry is not None
+        return entry
 
     @property
     def now(self) -> float:
-        return self._loop.time()
+        """The seconds since the cluster has started."""
+        return self._loop.time() - self._started_at
 
-    def run(self, work: Coroutine[Any, Any, object]) -> None:
-        self._loop.run_until_complete(work)
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        result = self._loop.run_until_complete(work)
+        if self._errors:
+            raise self._errors.pop()
         for task in self._tasks:
             if task.done() and not task.cancelled():
                 task.result()
         self._tasks = [task for task in self._tasks if not task.done()]
+        return result
 
     def wait(self, seconds: float) -> None:
         self.run(asyncio.sleep(seconds))
@@ -147,22 +149,22 @@ class Host:
         self.run(self.registrar.change(change))
 
     def report(self, check_id: str, status: CheckStatus) -> None:
-        self.registry.report_ttl(check_id, status, "reported", self._wall_time())
+        self.registry.report_ttl(check_id, status, "reported", time.time())
         self.runner.renew(check_id)
 
     def start(self) -> None:
-        cluster, keeper = cast(Any, self.cluster), Persistence(Path("data"))
+        cluster, keeper = self.cluster.agent_client, Persistence(Path("data"))
         self.registry = Registry(self._registry_changed, keeper.save_results_soon)
         run = keeper.new_run()
         keeper.begin_run(run)
         self.anti_entropy = AntiEntropy(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
         self.runner = CheckRunner(self.registry, CheckSettings(), self._start_task, cluster, NODE.name)
         if results := keeper.results:
-            self.registry.restore_results(results, self._wall_time())
+            self.registry.restore_results(results, time.time())
         self.registrar = Registrar(self.registry, keeper, None, self._files())
         self._critical = CriticalServices(self.registry, self.registrar)
         self._is_running = True
-        self.runner.reconcile(self._wall_time())
+        self.runner.reconcile(time.time())
         for work in (keeper.run(self.registry.saved_results), self.registrar.run(), self._critical.run()):
             self._start_task(work)
         self._start_task(self.anti_entropy.run())
@@ -178,8 +180,9 @@ class Host:
         self.disk = saved
 
     def close(self) -> None:
-        with self._patches, contextlib.closing(self._loop), contextlib.closing(self.cluster.world):
+        with self._patches, contextlib.closing(self._loop):
             self._cancel_tasks()
+            self._loop.run_until_complete(self.cluster.__aexit__())
 
     def _cancel_tasks(self) -> None:
         self._is_running = False
@@ -200,9 +203,9 @@ class Host:
         if not self._is_running:
             return
         if not checks:
-            self.runner.reconcile(self._wall_time())
+            self.runner.reconcile(time.time())
         self.runner.checks_changed()
-        self._critical.changed(checks, self.now)
+        self._critical.changed(checks, time.monotonic())
 
     async def _probe(self, spec: CheckSpec, network: object) -> Outcome:
         status = self.health.get(spec.id, "critical")
@@ -212,5 +215,18 @@ class Host:
     def _files(self) -> Files:
         return Files([content for _, content in sorted(self.files.items())], {})
 
-    def _wall_time(self) -> float:
-        return _EPOCH + self.now
+
+@contextlib.contextmanager
+def started(level: int = levels.SUPPORTED) -> Iterator[Host]:
+    with contextlib.closing(Host(level)) as host:
+        host.start()
+        yield host
+
+
+def put(host: Host, *specs: CheckSpec, service: ServiceDefinition = SHOP) -> None:
+    host.change(partial(register, definition=service, specs=specs, as_consul=True))
+    host.wait(0.1)
+
+
+def dead(check_id: str) -> CheckSpec:
+    return CheckSpec(id=check_id, name="dead", ttl_ms=600_000)

@@ -1,7 +1,6 @@
 """Cases in which discovery named a dead instance or dropped a live one, on simulated time."""
 
 import asyncio
-import contextlib
 from collections.abc import Iterator
 from functools import partial
 
@@ -25,29 +24,19 @@ from coordd_agent.services.registrations import (
     register,
     remove_service,
 )
-from tests.unit.agent.services.simulated_host import DISK_S, NODE, Cluster, Host
+from tests.correctness.sim.agents.loop import ITERATION_S
+from tests.unit.agent.services.simulated_host import DISK_S, SHOP, TTL, Host, dead, put, started
+from tests.unit.agent.support.registry import NODE
 
-SHOP = ServiceDefinition("shop", "shop", port=80)
-TTL = CheckSpec(id="ttl", ttl_ms=10_000, status="passing")
+LOOP_S = 10 * ITERATION_S
+"""The virtual time that a call takes if it waits for nothing."""
 TCP = CheckSpec(id="tcp", tcp="h:1", interval_ms=2_000, deregister_critical_service_after_ms=60_000)
-
-
-@contextlib.contextmanager
-def started(level: int = levels.SUPPORTED) -> Iterator[Host]:
-    with contextlib.closing(Host(Cluster(level))) as host:
-        host.start()
-        yield host
 
 
 @pytest.fixture
 def host() -> Iterator[Host]:
     with started() as host:
         yield host
-
-
-def put(host: Host, *specs: CheckSpec, service: ServiceDefinition = SHOP) -> None:
-    host.change(partial(register, definition=service, specs=specs, as_consul=True))
-    host.wait(0.1)
 
 
 def reload(host: Host, *services: ServiceWithChecks, checks: tuple[LocalCheck, ...] = ()) -> None:
@@ -64,8 +53,7 @@ def restart(host: Host, down_s: float = 0.0) -> None:
 
 def statuses(host: Host) -> dict[str, str]:
     """Return the status of each instance in the catalog."""
-    entry = host.cluster.entry()
-    assert entry is not None
+    entry = host.entry()
     by_owner: dict[str, list[str]] = {}
     for info in entry.checks:
         by_owner.setdefault(info.check.service_id, []).append(info.check.status)
@@ -76,12 +64,8 @@ def statuses(host: Host) -> dict[str, str]:
 def record_statuses(host: Host) -> list[dict[str, str]]:
     """Return a list that gets the statuses after each write."""
     history: list[dict[str, str]] = []
-    host.cluster.after_write = lambda: history.append(statuses(host))
+    host.after_write = lambda command: history.append(statuses(host))
     return history
-
-
-def dead(check_id: str) -> CheckSpec:
-    return CheckSpec(id=check_id, name="dead", ttl_ms=600_000)
 
 
 # --- deregistration of critical services ------------------------------------------------------------------------------
@@ -219,7 +203,7 @@ def test_replacing_checks_never_shows_the_instance_as_passing(level: int, writes
         put(host, dead("c"))
         assert history == [{"shop": "critical"}] * writes
         assert host.anti_entropy.unsynced == 0
-        assert [info.check.id for info in host.cluster.entry().checks] == ["c", "serfHealth"]
+        assert [info.check.id for info in host.entry().checks] == ["c", "serfHealth"]
 
 
 @pytest.mark.parametrize(("services", "checks"), [(30, 2), (3, 64)])
@@ -258,7 +242,7 @@ def test_checks_that_move_along_a_chain_of_services_leave_none_passing(host: Hos
 
 def test_old_check_stays_while_its_replacement_is_denied(host: Host) -> None:
     put(host, dead("a"))
-    host.cluster.denied = {"shop"}
+    host.deny({"shop"})
     put(host, dead("b"))
     host.wait(5)
     assert statuses(host) == {"shop": "critical"}
@@ -278,19 +262,19 @@ def test_service_that_the_catalog_has_lost_returns_with_its_checks(host: Host) -
     ("status", "output", "waits_s"), [("passing", "", 0.0), ("passing", "new", STALL_S), ("critical", "", 1.5)]
 )
 def test_report_waits_for_a_hung_server_only_briefly_and_once(
-    host: Host, status: CheckStatus, output: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
+    host: Host, status: CheckStatus, output: str, waits_s: float
 ) -> None:
     async def report(status: CheckStatus, output: str) -> None:
         await local.await_report(local.report("ttl", status, output))
 
     local = LocalRequests(host.registry, host.registrar, host.runner, host.anti_entropy, None, None)  # type: ignore[arg-type]
     put(host, msgspec.structs.replace(TTL, ttl_ms=6_000))
-    monkeypatch.setattr(host.cluster, "write", lambda command, **options: asyncio.Event().wait())
+    host.cluster.server.pause()
     host.change(partial(add_check, spec=dead("other")))
     began = host.now
     host.run(report(status, output))
-    assert host.now - began == pytest.approx(waits_s)
+    assert host.now - began == pytest.approx(waits_s, abs=LOOP_S)
     host.wait(1)
     began = host.now
     host.run(report("warning", "another"))
-    assert host.now == began
+    assert host.now == pytest.approx(began, abs=LOOP_S)

@@ -23,7 +23,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from coordd.errors import RequestError
 from coordd.messages import levels
 from coordd.messages.check import CheckSpec
-from coordd.messages.command import CheckStatus, ServiceDefinition
+from coordd.messages.command import CheckStatus, Command, ServiceDefinition
 from coordd.messages.definition import severity, worst_of
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import (
@@ -38,7 +38,7 @@ from coordd_agent.services.registrations import (
     remove_service,
     set_maintenance,
 )
-from tests.unit.agent.services.simulated_host import Cluster, Host
+from tests.unit.agent.services.simulated_host import Host
 
 LIMIT_S = 60
 SAVED_WITHIN_S = 1.3
@@ -99,15 +99,14 @@ def instances(services: dict[str, ServiceDefinition], checks: dict[str, tuple[st
 class Discovery(RuleBasedStateMachine):
     @initialize(level=st.sampled_from([levels.SUPPORTED, ATOMIC_LEVEL - 1]))
     def start(self, level: int) -> None:
-        self.cluster = Cluster(level)
-        self.host = Host(self.cluster)
+        self.host = Host(level)
         self.registered = NO_REGISTRATIONS
         self.checks: dict[str, ModelCheck] = {}
         self.catalog: dict[str, Instance] = {}
         self.may_vanish: set[str] = set()
         self.is_starting = False
         self.result_changed_at = -math.inf
-        self.cluster.after_write = self.check_write
+        self.host.after_write = self.check_write
         self.host.on_adopt = self.follow_registrations
         self.host.on_probe = self.record_result
         self.host.start()
@@ -177,27 +176,26 @@ class Discovery(RuleBasedStateMachine):
 
     # --- what must hold -----------------------------------------------------------------------------------------------
 
-    def check_write(self) -> None:
-        entry = self.cluster.entry()
-        assert entry is not None
+    def check_write(self, command: Command) -> None:
+        entry = self.host.entry()
         checks = {info.check.id: (info.check.service_id, info.check.status) for info in entry.checks}
         before, self.catalog = self.catalog, instances({one.service.id: one.service for one in entry.services}, checks)
-        expected, command = self.expected(), self.cluster.commands[-1]
+        expected = self.expected()
         removed = (before.keys() - self.catalog.keys()) & expected.keys()
-        assert removed <= self.cluster.denied, f"{removed} is still registered: {command}"
+        assert removed <= self.host.denied, f"{removed} is still registered: {command}"
         for key, shown in self.catalog.items():
             old, wanted = before.get(key), expected.get(key)
             is_changed = old is None or old[:2] != shown[:2]
-            if self.cluster.denied and old is not None:
+            if self.host.denied and old is not None:
                 # Further checks are harmless, and may come one by one while another is denied.
                 is_changed = old.definition != shown.definition or not old.check_ids <= shown.check_ids
             # A denied service can't get its results, nor can the node get a check that moves away from it.
-            status = "own_status" if self.cluster.denied else "status"
+            status = "own_status" if self.host.denied else "status"
             if is_changed or severity(getattr(shown, status)) < severity(getattr(old, status)):
                 assert wanted is not None, f"{key} is no longer registered: {command}"
                 assert severity(getattr(shown, status)) >= severity(getattr(wanted, status)), f"{key}: {command}"
                 assert shown.check_ids >= wanted.check_ids, f"{key} lacks a check: {command}"
-                if self.cluster.level >= ATOMIC_LEVEL and not self.cluster.denied:
+                if self.host.cluster.level >= ATOMIC_LEVEL and not self.host.denied:
                     assert shown[:3] == wanted[:3], f"{key} changed in more than one write: {command}"
 
     @invariant()
@@ -207,9 +205,9 @@ class Discovery(RuleBasedStateMachine):
 
     @rule()
     def converge(self) -> None:
-        self.cluster.writes_left = math.inf
+        self.host.writes_left = math.inf
         self.host.wait(16)  # the longest backoff
-        while self.catalog != self.expected() and not self.cluster.denied:
+        while self.catalog != self.expected() and not self.host.denied:
             expected = self.expected()
             self.host.wait(0.1)
             assert self.catalog == self.expected() or self.expected() != expected
@@ -306,11 +304,11 @@ class Discovery(RuleBasedStateMachine):
 
     @rule(writes=st.sampled_from([0, 1, 2, math.inf]))
     def outage_after(self, writes: float) -> None:
-        self.cluster.writes_left = writes
+        self.host.writes_left = writes
 
     @rule(denied=st.sets(SERVICE_IDS, max_size=1))
     def change_token(self, denied: set[str]) -> None:
-        self.cluster.denied = denied
+        self.host.deny(denied)
         self.host.anti_entropy.request_full_sync()
 
     @rule(seconds=st.sampled_from([0.05, 4, 12, 50]))

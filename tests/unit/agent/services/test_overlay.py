@@ -8,10 +8,11 @@ import pytest
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.query import Checks, Health, ListChecks, Query, QueryResult, ServiceHealth, TokenRules
+from coordd_agent.catalog.anti_entropy import STALL_S
 from coordd_agent.catalog.overlay import LINGER_S, LocalOverlay
 from coordd_agent.services.registrations import remove_service, set_maintenance
-from tests.unit.agent.services.simulated_host import NODE, Host
-from tests.unit.agent.services.test_discovery import SHOP, TTL, dead, put, started
+from tests.unit.agent.services.simulated_host import SHOP, TTL, Host, dead, put, started
+from tests.unit.agent.support.registry import NODE
 
 NO_PERMISSIONS = authorizer_of(TokenRules("", True, False, ()))
 QUERIES = [
@@ -28,7 +29,7 @@ QUERIES = [
 
 
 def overlay_of(host: Host) -> LocalOverlay:
-    overlay = LocalOverlay(host.registry, host.anti_entropy, host.cluster, lambda: None)  # type: ignore[arg-type]
+    overlay = LocalOverlay(host.registry, host.anti_entropy, host.cluster.agent_client, lambda: None)
     host.anti_entropy.on_stall_change = overlay.stall_changed
     return overlay
 
@@ -48,7 +49,7 @@ def test_overlay_equals_the_catalog_after_the_outage(change: str) -> None:
         world.done(Register("h2", "10.0.0.2", services=(SHOP,)))
         put(host, msgspec.structs.replace(TTL, ttl_ms=600_000))
         cached = {query: world.value(query) for query in QUERIES}
-        host.cluster.writes_left = 0
+        host.run(host.cluster.disconnect())
         {
             "fail": lambda: host.report("ttl", "critical"),
             "maintenance": lambda: host.change(partial(set_maintenance, service_id="shop", reason="repair")),
@@ -60,7 +61,7 @@ def test_overlay_equals_the_catalog_after_the_outage(change: str) -> None:
         }[change]()
         host.wait(1)
         shown = {query: rows(overlay.apply(query, value, ALLOW_ALL)) for query, value in cached.items()}
-        host.cluster.writes_left = float("inf")
+        host.run(host.cluster.reconnect())
         host.wait(16)
         assert shown == {query: rows(world.value(query)) for query in QUERIES}
         assert shown != {query: rows(value) for query, value in cached.items()}
@@ -72,7 +73,7 @@ def test_overlay_adds_nothing_that_the_token_may_not_read(
     authorizer: Authorizer | None, query: Query, empty: QueryResult
 ) -> None:
     with started() as host:
-        host.cluster.writes_left = 0
+        host.run(host.cluster.disconnect())
         put(host, TTL)
         overlay = overlay_of(host)
         assert overlay.apply(query, empty, ALLOW_ALL) != empty
@@ -82,9 +83,9 @@ def test_overlay_adds_nothing_that_the_token_may_not_read(
 
 def test_overlay_does_not_add_a_service_that_the_catalog_refuses() -> None:
     with started() as host:
-        host.cluster.denied = {"shop"}
+        host.deny({"shop"})
         put(host, TTL)
-        host.cluster.writes_left = 0
+        host.run(host.cluster.disconnect())
         assert overlay_of(host).apply(ServiceHealth("shop"), Health(()), ALLOW_ALL) == Health(())
 
 
@@ -94,7 +95,7 @@ def test_overlay_leaves_a_node_of_another_agent_alone() -> None:
         (entry,) = host.cluster.world.get(Health, ServiceHealth("shop")).entries
         foreign = msgspec.structs.replace(entry.node, node_id=f"not-{NODE.node_id}")
         cached = Health((msgspec.structs.replace(entry, node=foreign),))
-        host.cluster.writes_left = 0
+        host.run(host.cluster.disconnect())
         host.change(partial(remove_service, service_id="shop"))
         assert overlay_of(host).apply(ServiceHealth("shop"), cached, ALLOW_ALL) == cached
 
@@ -104,10 +105,10 @@ def test_overlay_outlasts_the_outage_until_subscriptions_have_resumed() -> None:
         overlay, query = overlay_of(host), ServiceHealth("shop")
         put(host, TTL)
         cached = host.cluster.world.value(query)
-        host.cluster.writes_left = 0
+        host.run(host.cluster.disconnect())
         host.change(partial(remove_service, service_id="shop"))
-        host.wait(0.1)
-        host.cluster.writes_left = float("inf")
+        host.wait(2 * STALL_S)
+        host.run(host.cluster.reconnect())
         host.wait(5)
         assert not host.anti_entropy.is_stalled
         assert overlay.apply(query, cached, ALLOW_ALL) == Health(())

@@ -1,0 +1,168 @@
+"""The simulated cluster for tests of an agent's components: one real server, and a real client behind
+a `Proxy`.
+
+    async def test_own_token_is_resolved(cluster: UnitCluster) -> None:
+        cluster.world.done(KvPut("a", b"1"))
+        component = Component(cluster.agent_client)
+"""
+
+import asyncio
+import dataclasses
+import functools
+import hashlib
+from collections.abc import Coroutine
+from pathlib import Path
+from typing import Any, Self
+from unittest import mock
+
+from coordd.errors import request_error
+from coordd.messages import levels
+from coordd.messages.client import Error, ReplyBody, Written
+from coordd.messages.command import Command, CommandResult
+from coordd.messages.query import Catalog, CatalogEntry, NodeCatalog
+from coordd.raft.settings import RaftSettings
+from coordd.server.settings import ClientSettings
+from coordd.state.access import lookups
+from coordd.state.file.connections import connect
+from coordd.state.limits import Limits
+from coordd.state.machine import PAGE_CACHE_MIB, Machine
+from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, Cluster, eventually
+from tests.correctness.sim.agents.connections import VirtualConnector
+from tests.correctness.sim.agents.loop import VirtualLoop, running_loop
+from tests.correctness.sim.agents.server import ServerOptions, SocketServer
+from tests.correctness.sim.virtual.machine import WatchedMachine
+from tests.correctness.sim.virtual.network import Conditions
+from tests.correctness.sim.world import memory_directory
+from tests.unit.agent.support.proxy import Proxy
+from tests.unit.state.world import World
+
+SETTLE_S = 0.01
+"""Enough for a change to reach the subscribers."""
+_TUNING = dataclasses.replace(
+    TUNING,
+    raft=RaftSettings(heartbeat_interval=10.0, election_timeout=30.0, max_election_timeout=60.0, lease_duration=24.0),
+    write_latency=1e-5,
+    loop_latency=1e-5,
+)
+"""An idle server costs almost no CPU time, and a request takes a fraction of a millisecond."""
+_NO_NODE_FAILURES = ClientSettings(heartbeat_timeout_ms=10**9, reap_after_s=10**9)
+"""Most tests register nodes that send no heartbeats."""
+
+
+def secret_hash(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode()).digest()
+
+
+@functools.cache
+def _empty_state_file() -> bytes:
+    with memory_directory() as directory:
+        Machine.open(str(directory / "state")).close()
+        return (directory / "state").read_bytes()
+
+
+class UnitCluster(Cluster):
+    """`options` are fields of `ServerOptions`."""
+
+    def __init__(
+        self, level: int = levels.SUPPORTED, *, seed: int = 0, state_limits: Limits | None = None, **options: Any
+    ) -> None:
+        options = {"clients": _NO_NODE_FAILURES, "tick_s": 0.5, **options}
+        super().__init__(seed=seed, options=ServerOptions(level=level, **options), tuning=_TUNING)
+        self.network.usual = Conditions(least_delay=1e-5, mean_delay=0.0)
+        self.level = level
+        self._limits = state_limits or Limits()
+        self.proxy = Proxy(VirtualConnector(self.switch, CLIENT_HOST))
+        self.world = _ServerWorld(self, running_loop())
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def __aenter__(self) -> Self:
+        with mock.patch.object(WatchedMachine, "open", self._create_state):
+            await super().__aenter__()
+        self.agent_client = self.client(connector=self.proxy)
+        """The client for the components under test."""
+        await self.agent_client.servers()
+        return self
+
+    def _create_state(self, path: str, *, examined: bool) -> WatchedMachine:
+        """Open a copy of an empty state file. Creating and verifying one would double a test's CPU time."""
+        Path(path).write_bytes(_empty_state_file())
+        machine = WatchedMachine(connect(path, PAGE_CACHE_MIB), self._limits)
+        machine._load()
+        lookups.create(machine._rows)
+        return machine
+
+    async def _close(self) -> None:
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
+        await super()._close()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Start a task that is cancelled with the cluster. Its exception fails the test."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._task_done)
+        return task
+
+    def _task_done(self, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.errors.append(error)
+
+    @property
+    def server(self) -> SocketServer:
+        return self.servers["s1"]
+
+    async def apply(self, command: Command) -> Any:
+        """Commit a command, wait until subscribers have the change, and return the result."""
+        result = self.world.run(command)
+        await asyncio.sleep(SETTLE_S)
+        return result
+
+    def entry(self, node: str) -> CatalogEntry | None:
+        return next(iter(self.world.get(Catalog, NodeCatalog(node)).entries), None)
+
+    async def disconnect(self) -> None:
+        """Close the server's connections and refuse new ones. `world` still works."""
+        self.server.socket.close()
+        await eventually(lambda: not self.agent_client.connected)
+
+    async def reconnect(self) -> None:
+        self.switch.listeners[self.server.address] = self.server.socket
+        await eventually(lambda: self.agent_client.connected)
+
+
+class _ServerWorld(World):
+    """The server's state. A command is committed without authorization, while the test's loop is
+    blocked."""
+
+    def __init__(self, cluster: UnitCluster, loop: VirtualLoop) -> None:
+        self._cluster = cluster
+        self._loop = loop
+
+    @property
+    def machine(self) -> Machine:  # type: ignore[override]
+        return self._cluster.server.machine
+
+    @property
+    def term(self) -> int:  # type: ignore[override]
+        return self._cluster.server.term
+
+    def run(self, command: Command) -> CommandResult:  # type: ignore[override]
+        replies: list[ReplyBody] = []
+        self._cluster.server.propose(command, replies.append)
+        loops = [self._loop, *(host.loop for host in self._cluster.hosts.values() if host.up)]
+        running = [loop for loop in loops if not loop.is_paused]
+        for loop in running:
+            loop.pause()
+        try:
+            self._cluster.schedule.run_until(lambda: bool(replies))
+        finally:
+            for loop in running:
+                loop.resume()
+        (reply,) = replies
+        if isinstance(reply, Error):
+            raise request_error(reply.code, reply.text)
+        assert isinstance(reply, Written)
+        return reply.result

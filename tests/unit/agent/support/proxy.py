@@ -1,0 +1,206 @@
+"""A proxy between a real client and the simulated servers. It records requests, and injects what a
+healthy server of this version does not produce on demand:
+
+    proxy.error = NoLeaderError("no quorum")                  # fail every request
+    proxy.on_request = lambda request: DeniedError("no")      # answer in place of the server
+    proxy.on_request = lambda request: replace(request, …)    # hide a field, as an older server does
+    proxy.on_reply = lambda request, reply: replace(reply, …)
+"""
+
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, cast
+
+from coordd.errors import InvalidError, RequestError
+from coordd.messages import levels
+from coordd.messages.client import (
+    Body,
+    Credit,
+    Keepalive,
+    Read,
+    Reply,
+    ReplyBody,
+    Request,
+    ServersRequest,
+    Subscribe,
+    Unsubscribe,
+    Write,
+)
+from coordd.messages.codec import decode_reply, decode_request, encode_reply, encode_request
+from coordd.messages.command import Command, RegisterClient, command_decoder
+from coordd.messages.query import Query
+from coordd.server.rpc.replies import error_body
+from coordd.transport.clients import Connection, Context
+from coordd.transport.security import KeyPair
+from tests.correctness.sim.agents.connections import VirtualConnector
+from tests.correctness.sim.agents.loop import running_loop
+
+RequestHook = Callable[[Request], Request | ReplyBody | RequestError | None]
+"""Returns the request to forward, a reply or an error for the client, or None to change nothing."""
+ReplyHook = Callable[[Request, ReplyBody], ReplyBody | RequestError | None]
+"""Returns the reply for the client, or None to drop it."""
+
+
+def command_of(request: Request) -> Command | None:
+    return command_decoder.decode(request.body.command) if isinstance(request.body, Write) else None
+
+
+def query_of(request: Request) -> Query | None:
+    return request.body.query if isinstance(request.body, Read | Subscribe) else None
+
+
+def reject_commands_above(level: int) -> RequestHook:
+    """Return a hook that fails commands as a version that supports only this feature level does."""
+
+    def reject(request: Request) -> InvalidError | None:
+        command = command_of(request)
+        if command is None or levels.level_of(command) <= level:
+            return None
+        return InvalidError("unreadable command: Expected `array` of at most length 9, got 10")
+
+    return reject
+
+
+def _is_housekeeping(request: Request) -> bool:
+    kinds = Credit | Keepalive | ServersRequest | Subscribe | Unsubscribe
+    return isinstance(request.body, kinds) or isinstance(command_of(request), RegisterClient)
+
+
+class Proxy:
+    """The `Connector` of one client."""
+
+    def __init__(self, connector: VirtualConnector) -> None:
+        self.requests: list[Request] = []
+        """Each attempt of each call, without the client's housekeeping and subscriptions."""
+        self.error: RequestError | None = None
+        self.on_request: RequestHook | None = None
+        self.on_reply: ReplyHook | None = None
+        self._connector = connector
+        self._connections: list[_ProxiedConnection] = []
+        self._held: list[tuple[_ProxiedConnection, Request]] | None = None
+
+    @property
+    def bodies(self) -> list[Body]:
+        return [request.body for request in self.requests]
+
+    @property
+    def commands(self) -> list[Command]:
+        return [command for request in self.requests if (command := command_of(request)) is not None]
+
+    @property
+    def queries(self) -> list[Query]:
+        return [query for request in self.requests if (query := query_of(request)) is not None]
+
+    @property
+    def subscriptions(self) -> list[tuple[Query, str]]:
+        """The query and token of each subscription that the client has not ended."""
+        return [(cast(Subscribe, request.body).query, request.token) for _, request in self._subscriptions()]
+
+    def fail_subscriptions(self, error: RequestError) -> None:
+        """Send an error to each subscription."""
+        for connection, request in self._subscriptions():
+            connection.reply(request, error)
+
+    def _subscriptions(self) -> list[tuple["_ProxiedConnection", Request]]:
+        connections = (connection for connection in self._connections if connection.up)
+        return [(connection, request) for connection in connections for request in connection.subscriptions.values()]
+
+    def pause(self) -> None:
+        """Hold requests back until `resume`, so that the server seems to hang."""
+        self._held = self._held or []
+
+    def resume(self) -> None:
+        held, self._held = self._held or [], None
+        for connection, request in held:
+            self._forward(connection, request)
+
+    def to_server(
+        self, context: Context, address: str, server_key: str, pair: KeyPair, max_backoff: float = 0.0
+    ) -> Connection:
+        return self._wrap(self._connector.to_server(context, address, server_key, pair, max_backoff))
+
+    def to_path(self, context: Context, path: Path) -> Connection:
+        return self._wrap(self._connector.to_path(context, path))
+
+    def _wrap(self, connection: Connection) -> Connection:
+        self._connections.append(_ProxiedConnection(self, connection))
+        return cast(Connection, self._connections[-1])
+
+    def _send(self, connection: "_ProxiedConnection", request: Request) -> None:
+        if not _is_housekeeping(request):
+            self.requests.append(request)
+        if self._held is None:
+            self._forward(connection, request)
+        else:
+            self._held.append((connection, request))
+
+    def _forward(self, connection: "_ProxiedConnection", request: Request) -> None:
+        if isinstance(request.body, Credit | Unsubscribe):
+            connection.forward(request)
+            return
+        outcome = self.error or (self.on_request and self.on_request(request)) or request
+        if isinstance(outcome, Request):
+            connection.forward(outcome)
+        else:
+            connection.reply(request, outcome)
+
+
+class _ProxiedConnection:
+    def __init__(self, proxy: Proxy, connection: Connection) -> None:
+        self.subscriptions: dict[int, Request] = {}
+        self._proxy = proxy
+        self._connection = connection
+        self._loop = running_loop()
+        self._forwarded: dict[int, Request] = {}
+        """The requests that may still get a reply, by id."""
+        self._injected: deque[bytes] = deque()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+    def send(self, frame: bytes) -> bool:
+        if not self._connection.up:
+            return False
+        request = decode_request(frame)
+        if isinstance(request.body, Subscribe):
+            self.subscriptions[request.body.subscription] = request
+        elif isinstance(request.body, Unsubscribe):
+            self.subscriptions.pop(request.body.subscription, None)
+        self._proxy._send(self, request)
+        return True
+
+    def send_all(self, messages: list[bytes]) -> list[int]:
+        return [position for position, message in enumerate(messages) if not self.send(message)]
+
+    def forward(self, request: Request) -> None:
+        self._forwarded[request.id] = request
+        self._connection.send(encode_request(request))
+
+    def reply(self, request: Request, reply: ReplyBody | RequestError) -> None:
+        self._injected.append(_encode(request, reply))
+        self._loop.notify(cast(int, self._connection.poll_target))
+
+    def receive(self, max_messages: int) -> list[bytes]:
+        frames = [self._injected.popleft() for _ in range(min(max_messages, len(self._injected)))]
+        while len(frames) < max_messages and (received := self._connection.receive(1)):
+            frames += self._intercept(received[0])
+        return frames
+
+    def _intercept(self, frame: bytes) -> list[bytes]:
+        reply = decode_reply(frame)
+        request = self._forwarded.get(reply.id)
+        if request is not None and not isinstance(request.body, Subscribe):
+            del self._forwarded[reply.id]
+        if request is None or self._proxy.on_reply is None:
+            return [frame]
+        changed = self._proxy.on_reply(request, reply.body)
+        return [] if changed is None else [_encode(request, changed)]
+
+    def close(self) -> None:
+        self._proxy._connections.remove(self)
+        self._connection.close()
+
+
+def _encode(request: Request, reply: ReplyBody | RequestError) -> bytes:
+    return encode_reply(Reply(request.id, error_body(reply) if isinstance(reply, RequestError) else reply))
