@@ -5,6 +5,7 @@
 | `protocol.py` | parses the schema in `proto/` |
 | `method.py` | defines a method for both gRPC and the gateway: a handler and a table row |
 | `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the services |
+| `keepalive.py` | pipelines `LeaseKeepAlive` streams |
 | `passwords.py` | derives token secrets from passwords, and policy names from role names |
 | `watch_start.py` | finds the revision at which a new watch starts |
 | `event_buffers.py` | keeps the events that the change stream delivers, for watches |

@@ -10,7 +10,7 @@ from typing import IO
 
 import msgspec
 
-from coordd.backups.archive_file import append_digest
+from coordd.backups.archive_file import DIGEST_BYTES, ETCD_BLOCK_BYTES, append_digest, pad
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError, HistoryOffError
 from coordd.messages.client import Body, Info, InfoRequest, Ok, ReplyBody, ServerInfo, TransferRequest
@@ -184,6 +184,8 @@ async def _move_leader(caller: Caller, request: Message) -> Message:
 
 
 _CHUNK_BYTES = 32 * 1024
+_DIGEST_LEVEL = 13
+"""Below this feature level, a version that can't read an archive with a digest may have to restore it."""
 
 
 async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
@@ -193,10 +195,10 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
         return await caller.cluster.requests.ask(body, caller.token, budget_s)
 
     with tempfile.TemporaryFile() as packed:
-        await backups.save(send, packed)
+        meta = await backups.save(send, packed)
         caller.reset_deadline()
         await caller.audit()
-        remaining = await asyncio.to_thread(_finish_snapshot, packed)
+        remaining = await asyncio.to_thread(_finish_snapshot, packed, meta.feature_level)
         # Send at least two chunks, because clients keep reading only while `remaining_bytes` is
         # above 0.
         size = min(_CHUNK_BYTES, remaining // 2)
@@ -205,9 +207,12 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
             yield wire.SnapshotResponse(remaining_bytes=remaining, blob=chunk)
 
 
-def _finish_snapshot(packed: IO[bytes]) -> int:
-    """Append the digest to the archive, rewind it, and return its size."""
-    append_digest(packed)
+def _finish_snapshot(packed: IO[bytes], feature_level: int) -> int:
+    """Give the archive the length and digest of an etcd snapshot, rewind it, and return its size."""
+    if feature_level >= _DIGEST_LEVEL:
+        append_digest(packed)
+    else:
+        pad(packed, ETCD_BLOCK_BYTES, DIGEST_BYTES)
     packed.flush()
     size = packed.seek(0, 2)
     packed.seek(0)

@@ -53,7 +53,13 @@ MAX_PENDING_REQUESTS, _MAX_PENDING_REQUEST_BYTES = 128, 8 * 1024
 _PARALLEL_READS = 16
 """Maximum number of concurrent reads for the progress requests of one stream."""
 _NO_WATCH = -1
-_STATUS_NAMES = {3: "InvalidArgument", 7: "PermissionDenied", 9: "FailedPrecondition", 16: "Unauthenticated"}
+_STATUS_NAMES = {
+    3: "InvalidArgument",
+    7: "PermissionDenied",
+    9: "FailedPrecondition",
+    14: "Unavailable",
+    16: "Unauthenticated",
+}
 
 
 async def follow(

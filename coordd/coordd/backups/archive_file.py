@@ -46,7 +46,7 @@ MAX_BYTES = 16 * 1024**3
 _META_BYTES = 512 * 1024
 _PIECE = 1024 * 1024
 _LENGTH = struct.Struct(">I")
-_ETCD_BLOCK_BYTES, _DIGEST_BYTES = 512, 32
+ETCD_BLOCK_BYTES, DIGEST_BYTES = 512, 32
 _LEVEL = 1
 """gzip level. Level 6 would be a tenth smaller, and take twice as long."""
 
@@ -199,7 +199,7 @@ def pad(file: IO[bytes], block: int, rest: int) -> None:
 
 def append_digest(file: IO[bytes]) -> None:
     """Pad the archive to whole blocks and append its SHA-256, as in etcd's snapshots."""
-    pad(file, _ETCD_BLOCK_BYTES, 0)
+    pad(file, ETCD_BLOCK_BYTES, 0)
     digest = _sum_of(file)
     file.seek(0, io.SEEK_END)
     file.write(bytes.fromhex(digest))
@@ -216,11 +216,11 @@ _SEAL_END = _seal("")[-11:]
 
 def _without_digest(source: IO[bytes]) -> IO[bytes]:
     """Return a view of the archive in a file from `append_digest`, and any other file as it is."""
-    position, size = source.tell(), source.seek(0, io.SEEK_END) - _DIGEST_BYTES
+    position, size = source.tell(), source.seek(0, io.SEEK_END) - DIGEST_BYTES
     source.seek(max(0, size - len(_SEAL_END)))
     tail = source.read()
     source.seek(position)
-    has_digest = not size % _ETCD_BLOCK_BYTES and tail.startswith(_SEAL_END) and not tail.endswith(_SEAL_END)
+    has_digest = not size % ETCD_BLOCK_BYTES and tail.startswith(_SEAL_END) and not tail.endswith(_SEAL_END)
     return cast(IO[bytes], _Head(source, size)) if has_digest else source
 
 
