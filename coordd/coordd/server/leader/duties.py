@@ -106,6 +106,8 @@ class LeaderDuties:
         self._timeout = HeartbeatTimeout()
         self.heartbeat_interval_ms = clients.heartbeat_interval_ms
         """How long agents should wait between heartbeats, as of the last tick."""
+        self.agents = 0
+        """How many agents were alive at the last tick."""
         self._changed_nodes: dict[str, None] = {}
         """Lower-case names of the nodes to read from the state."""
         self._topic_floor: Index = 0
@@ -180,7 +182,8 @@ class LeaderDuties:
 
     def _adapt_to_fleet(self, node_time: float) -> None:
         machine = self._node.machine
-        interval = heartbeat_interval(self._settings, machine.agent_count, machine.feature_level)
+        self.agents = machine.agent_count
+        interval = heartbeat_interval(self._settings, self.agents, machine.feature_level)
         self.heartbeat_interval_ms = round(interval * 1000)
         self._timeout.granted(interval, node_time)
         self._heartbeats.timeout = self._timeout.seconds(self._settings)
