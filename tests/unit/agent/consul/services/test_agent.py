@@ -347,6 +347,7 @@ async def test_agent_self_endpoint(served: Served) -> None:
     assert (told["Config"]["NodeName"], told["Config"]["Datacenter"]) == ("here", "dc1")
     tags = told["Member"]["Tags"]
     assert (tags["role"], tags["segment"], tags["vsn"], tags["acls"]) == ("consul", "", "2", "0")
+    assert tags["build"].split(":") == [told["Config"]["Version"], "coordd"]
     settings = told["DebugConfig"]
     assert (settings["ConnectEnabled"], settings["EnableDebug"], settings["GRPCPort"]) == (False, False, -1)
     assert (settings["DNSPort"], settings["DNSAddrs"]) == (8600, ["tcp://127.0.0.1:8600", "udp://127.0.0.1:8600"])
