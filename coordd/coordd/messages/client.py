@@ -103,6 +103,8 @@ class Keepalive(Wire, frozen=True, tag="k"):
     client: int = 0
     leaving: bool = False
     """The client is closing, so its registration may be deleted soon."""
+    progress: bool = False
+    """With `client` 0: reply with `Ok.progress` in place of these errors. Older servers ignore this."""
 
 
 class RenewSession(Wire, frozen=True, tag="sr"):
@@ -277,9 +279,26 @@ class Error(Wire, frozen=True, tag="er"):
     term: Term = 0
 
 
+class Progress(Row, frozen=True):
+    """How current a server and this connection's subscriptions are. It follows their views on the
+    connection. An age is -1 if it is unknown."""
+
+    cluster_id: str
+    age_ms: int
+    """The state has all entries that were committed this long ago. So do the views that were sent,
+    except those of the subscriptions in `behind`."""
+    first_request: int = 0
+    """The lowest request id of a subscription, or 0 if there is none. Earlier ones were dropped."""
+    behind: tuple[tuple[int, int], ...] = ()
+    """The number and the age in ms of each subscription that may be owed a change."""
+    grace_ms: int = 0
+    """From an agent: up to what age it counts its own views as current."""
+
+
 class Ok(Wire, frozen=True, tag="ok"):
     index: Index = 0
     text: str = ""
+    progress: Progress | None = None
 
 
 class Written(Wire, frozen=True, tag="wd"):
@@ -312,6 +331,9 @@ class View(Wire, frozen=True, tag="vw"):
     filtered: bool = False
     changed: Index = 0
     """Index of the last change that affects the query, or 0 from an older server."""
+    reset: bool = False
+    """Whether the history was replaced since the last view, as by a new bootstrap. Earlier indexes
+    can't be compared with this one."""
 
 
 class Renewed(Wire, frozen=True, tag="rw"):
@@ -334,6 +356,8 @@ class HeartbeatAck(Wire, frozen=True, tag="bt"):
     """The number of agents in the cluster, or 0 from an older server."""
     local_agents: int = 0
     """How many of them send their heartbeats to this server."""
+    progress: Progress | None = None
+    """None from an older server."""
 
 
 class ServerInfo(Row, frozen=True):

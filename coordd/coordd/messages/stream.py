@@ -45,7 +45,8 @@ class Delta(Wire, frozen=True, tag="dl"):
     """Whether the view is incomplete until a later delta, and must not be used."""
     filtered: bool = False
     changed: Index = 0
-    """This and `filtered`: as in `View`."""
+    reset: bool = False
+    """This and the two fields before: as in `View`."""
 
 
 def has_deltas(query: Query) -> bool:

@@ -323,6 +323,8 @@ class Api:
             else:
                 self._duties.client_heard(body.client, now)
             return wire.Ok()
+        if body.progress:
+            return wire.Ok(progress=self._reads.progress(waiter.connection, now))
         if not alive:
             raise NotFoundError("this connection has no subscriptions on this server: subscribe again")
         self._require_contact(now)
@@ -368,8 +370,9 @@ class Api:
             self._duties.heartbeat_interval_ms,
             self._node.raft.replica.me,
             self._position.coordinate,
-            self._node.machine.agent_count,
+            self._duties.agents,
             self._heartbeats.local_agents,
+            self._reads.progress(waiter.connection, now),
         )
 
     # --- about the cluster --------------------------------------------------------------------------------------------

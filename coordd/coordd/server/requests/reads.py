@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from coordd.backoff import time_to_work
 from coordd.errors import BusyError, DeniedError, NoLeaderError, NotLeaderError, RequestError, TimedOutError
-from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
+from coordd.messages.client import Progress, Read, ReadResult, ReplyBody, Subscribe, View
 from coordd.messages.footprint import footprint
 from coordd.messages.query import Query
 from coordd.quotas import Caller
@@ -88,6 +88,7 @@ class Reads:
         self.authority = Authority(node, deps.delegated_acl, deps.wall)
         self.intents = IntentWaits(node, deps, self.authority)
         self._answers = deps.answers
+        self._links = deps.links
         self._watches = watches
         self.quota = RequestQuota(deps.settings.limits.pending_reads, "waiting reads")
         """Quota for all requests that wait here for a leader, a read index or the state."""
@@ -202,6 +203,28 @@ class Reads:
         if denied:
             self._doubt(watch, now)
 
+    def progress(self, connection: bytes, now: float) -> Progress:
+        """Return how current the state and a connection's subscriptions are."""
+        subscriptions = self._watches.subscriptions_of(connection)
+        return Progress(
+            self._links.cluster_id,
+            _age_ms(self._current_at(now), now),
+            min((watch.waiter.request for watch in subscriptions), default=0),
+            tuple(
+                (watch.request.subscription, _age_ms(watch.current_at, now))
+                for watch in subscriptions
+                if self._is_behind(watch)
+            ),
+        )
+
+    def _current_at(self, now: float) -> float | None:
+        age = self._node.age(now)
+        return None if age is None else now - age
+
+    def _is_behind(self, watch: Subscription) -> bool:
+        """Return whether the subscription may be owed a change of the state."""
+        return watch.dirty or watch in self._deferred or (watch.stream is not None and watch.stream.more)
+
     def told(self, ready: list[ReadReady]) -> None:
         """Queue read indexes for `turn`. The node calls this in the middle of a step."""
         self._ready += ready
@@ -260,8 +283,11 @@ class Reads:
     def show(self, clock: Callable[[], float]) -> None:
         """Evaluate the watches that are due, until a time slice is used up."""
         if self._watches.due:
+            current_at = self._current_at(clock())
             for watch in until(begin_slice(clock), self._watches.take_due(_MAX_A_SLICE, clock)):
                 self._woken(watch, clock())
+                if isinstance(watch, Subscription) and not self._is_behind(watch):
+                    watch.current_at = current_at
 
     def expire(self, now: float) -> None:
         """Drop reads whose clients have stopped waiting, and wake the watches of tokens that have
@@ -489,7 +515,7 @@ class Reads:
             self._watches.end(watch)
         return self._reply(result.answer, age)
 
-    def _finish_view(self, watch: Subscription, outcome: Outcome, now: float) -> None:
+    def _finish_view(self, watch: Subscription, current_at: float | None, outcome: Outcome, now: float) -> None:
         if not self._resume_watch(watch):
             return
         is_outdated, watch.dirty = watch.dirty, True
@@ -499,6 +525,8 @@ class Reads:
             self._view_failed(watch, error, now)
             return
         self._send_view(watch, result.answer, result.applied)
+        if not watch.dirty:
+            watch.current_at = current_at
         watch.dirty |= is_outdated
 
     # --- watches ------------------------------------------------------------------------------------------------------
@@ -539,7 +567,7 @@ class Reads:
             answer = self._results.get(watch.token, query, shown=watch.shown if watch.sent else None)
         except OverBudgetError:
             waiter = watch.waiter._replace(deadline=now + LONGEST_SECONDS)
-            self._defer(waiter, watch.token, query, watch, partial(self._finish_view, watch))
+            self._defer(waiter, watch.token, query, watch, partial(self._finish_view, watch, self._current_at(now)))
             watch.dirty = False
             return
         self._send_view(watch, answer, self._node.machine.applied)
@@ -602,6 +630,10 @@ class Reads:
         # credit.
         if self._answers.answer(watch.waiter, error):
             self._watches.end(watch)
+
+
+def _age_ms(current_at: float | None, now: float) -> int:
+    return -1 if current_at is None else math.ceil((now - current_at) * 1000)
 
 
 def _is_of_another_cluster(read: Read, applied: Index) -> bool:
