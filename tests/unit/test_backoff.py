@@ -1,3 +1,5 @@
+"""Which errors are transient, and how a loop retries them."""
+
 import pytest
 
 from coordd import errors

@@ -21,6 +21,7 @@ from coordd.client import forks, request_types, settings
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
 from coordd.client.core import PATIENCE_SECONDS, ClientCore
+from coordd.client.freshness import Freshness
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks, Connector
 from coordd.client.renewals import watched
@@ -130,6 +131,11 @@ class AsyncClient(AsyncRequests):
     def has_used_groups(self) -> bool:
         """Whether any request has gone to a Raft group. If not, all revisions are the root cluster's."""
         return self._core.has_used_groups
+
+    @property
+    def watchdog_restarts(self) -> int:
+        """How many subscriptions were restarted because they stayed behind a current server."""
+        return self._core.watchdog_restarts
 
     @property
     def cluster_id(self) -> str:
@@ -242,11 +248,14 @@ class AsyncClient(AsyncRequests):
             raise NoLeaderError("no server can be reached")
         await self.ask(request_types.request(Keepalive(), timeout, server))
 
-    async def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]:
+    async def subscribe(
+        self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
+    ) -> AsyncGenerator[View]:
         """Yield the query's result, and again after each change. Close the generator
         (`contextlib.aclosing`) to end the subscription.
 
-        After a lost connection it resumes with the whole result.
+        After a lost connection it resumes with the whole result. The client keeps `freshness` up to
+        date, so `freshness.age()` is the age of the last view.
 
         Raises: RequestError if the server ends the subscription, TransportError if the client was
         closed.
@@ -254,7 +263,7 @@ class AsyncClient(AsyncRequests):
         request_types.require_readable(Read(query))
         self._begin()
         views: asyncio.Queue[View | CoorddError] = asyncio.Queue()
-        subscription = self._core.subscribe(query, settings.clock(), token=token, context=views)
+        subscription = self._core.subscribe(query, settings.clock(), token=token, context=views, freshness=freshness)
         self._turn_soon()
         try:
             while True:

@@ -22,6 +22,7 @@ from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
 from coordd.client.calls import Call
 from coordd.client.core import PATIENCE_SECONDS, ClientCore
+from coordd.client.freshness import Freshness
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
 from coordd.client.renewals import watched
@@ -50,6 +51,8 @@ class Subscribed:
         self.callback = callback
         self.state: Subscription | None = None
         self.ended = False
+        self.freshness = Freshness()
+        """`freshness.age()` is the age of the last view."""
 
     def close(self) -> None:
         """Cancel the subscription. No callback starts after this returns, but one may still be
@@ -219,7 +222,9 @@ class Client(AnyClient):
 
         def begin(now: float) -> None:
             try:
-                subscribed.state = self._core.subscribe(query, now, token=token, context=subscribed)
+                subscribed.state = self._core.subscribe(
+                    query, now, token=token, context=subscribed, freshness=subscribed.freshness
+                )
             except RequestError as error:
                 self._views.put((subscribed, error))
 

@@ -16,12 +16,13 @@ called at `next_deadline`.
 `exchange.py` retries requests and decides their outcome. The core also sends internal requests:
 
 - It registers the client before the first deduplicated write (`sequencing.py`).
-- It renews that registration and the subscriptions every 10 s.
+- It renews that registration every 10 s.
 - It refreshes the server list every 30 s, and sooner if a server names an unknown leader.
 - In a large fleet it does both less often, and leaves a server with too many agents (`fleet.py`).
 - It moves subscriptions to another server when theirs is lost (`subscriptions.py`).
-- It probes a server that holds blocking reads or subscriptions after 2 s of silence, and moves them
-  if the probe gets no response: a host that vanishes closes no connection.
+- It probes a server that holds subscriptions 2 s after its last progress report (`progress.py`), and
+  one that holds blocking reads after 2 s of silence. If the probe gets no response, they move: a host
+  that vanishes closes no connection.
 """
 
 import math
@@ -38,6 +39,7 @@ from coordd.backoff import doubled
 from coordd.client.calls import Call, Policy, policy_of, require_forwardable
 from coordd.client.exchange import Exchange, Send
 from coordd.client.fleet import Fleet
+from coordd.client.progress import WARN_S, Report, StaleWarning, Watchdog, confirm
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
 from coordd.client.subscriptions import Subscription, Subscriptions
@@ -52,11 +54,14 @@ from coordd.errors import (
     request_error,
 )
 from coordd.messages.client import (
+    AgentBeat,
     Body,
     Credit,
     Error,
     HeartbeatAck,
     Keepalive,
+    Ok,
+    Progress,
     Read,
     ReplyBody,
     Servers,
@@ -90,10 +95,10 @@ later."""
 _PROBE_IDLE_SECONDS = 2.0
 _KEEPALIVE_SECONDS = 10.0
 _MAX_KEEPALIVE_SECONDS = 20.0
-"""The interval in a large fleet. Servers keep idle subscriptions for at least 25 s."""
+"""The longest interval of keepalives and probes. Servers keep idle subscriptions for at least 25 s."""
 _KEEPALIVE_TIMEOUT_SECONDS = 3.0
 _CURRENT_SECONDS = 5.0
-"""A server that accepts a keepalive has applied everything that was committed this long before."""
+"""An older server or agent that confirms a view has everything that was committed this long before."""
 _LIST_SECONDS = 30.0
 _LIST_HURRY_SECONDS = 0.5
 _LIST_LEADERLESS_SECONDS = 2.0
@@ -166,6 +171,14 @@ class ClientCore:
         self._probing: set[str] = set()
         self._probe_at = math.inf
         self._probe_idle = _PROBE_IDLE_SECONDS
+        self._heartbeat_at = now
+        """When the agent's last heartbeat was started."""
+        self._reports: dict[str, Report] = {}
+        """The last progress report of each connected server."""
+        self._polled_at: dict[str, float] = {}
+        """When each connected server was last asked for a report."""
+        self.watchdog = Watchdog()
+        self._stale_warning = StaleWarning()
 
     @property
     def token(self) -> str:
@@ -226,6 +239,8 @@ class ClientCore:
         if done is not None:
             self._own[call] = done
         self._exchange.admit(call)
+        if type(call.body) is AgentBeat:
+            self._heartbeat_at = now
         if call.may_block:
             self._schedule_probe(now + self._probe_idle)
         if call.policy is Policy.NUMBER:
@@ -285,6 +300,7 @@ class ClientCore:
         """Start a subscription. `take_views` returns its views until `unsubscribe` or an error.
         Views older than the index `shown` are suppressed."""
         self._subscriptions.add(subscription, shown)
+        subscription.shown_at = now if shown else 0.0
         self._place(subscription, now)
 
     def taken(self, subscription: Subscription, now: float) -> None:
@@ -319,8 +335,11 @@ class ClientCore:
     def lost(self, server: str, now: float) -> None:
         """Report a lost connection. Its calls and its subscriptions move to other servers."""
         self.servers.lost(server)
-        self._heard_at.pop(server, None)
+        for known in (self._heard_at, self._reports, self._polled_at):
+            known.pop(server, None)
         self._exchange.lost(server, now)
+        for subscription in () if self.servers.up else self._subscriptions:
+            subscription.freshness.lapse()
         self._leave(server, now)
         self._settle(now)
 
@@ -342,12 +361,9 @@ class ClientCore:
         except TransportError:
             return
         self._heard_at[server] = now
-        if isinstance(reply.body, HeartbeatAck):  # large clusters slow heartbeats down, and probes must not undo that
-            self._probe_idle = max(_PROBE_IDLE_SECONDS, reply.body.interval_ms / 1000 + PATIENCE_SECONDS)
-            self.fleet.observe(reply.body)
-            if server == self.servers.preferred and self.fleet.is_rebalance_due(now):
-                self._rebalance(reply.body.local_agents, now)
         if self._exchange.answered(server, reply.id, reply.body, now):
+            if type(reply.body) is HeartbeatAck:
+                self._heartbeat_answered(server, reply.body, now)
             self._settle(now)
             return
         subscription = self._subscriptions.of_request(reply.id)
@@ -376,12 +392,16 @@ class ClientCore:
                 self._keep_alive(now)
             if self._probe_at <= now:
                 self._probe_idle_servers(now)
+        if self._stale_warning.due_at <= now and (text := self._stale_warning.check(self._subscriptions, now)):
+            self.complaints.append(text)
         self._settle(now)
 
     @property
     def next_deadline(self) -> float | None:
         """The time at which `tick` must be called, or None if nothing is planned."""
         times = [] if (first := self._exchange.next_deadline) is None else [first]
+        if self._stale_warning.due_at < math.inf:
+            times.append(self._stale_warning.due_at)
         if self.servers.up:
             times += [self._list_at, self._keepalive_at, self._probe_at]
             if self._subscriptions.unplaced:
@@ -442,7 +462,7 @@ class ClientCore:
     ) -> None:
         """Send an internal request; with `server`, only to that server."""
         patience = timeout if server else PATIENCE_SECONDS
-        datacenter = "" if isinstance(body, ServersRequest) else self.datacenter
+        datacenter = "" if server or isinstance(body, ServersRequest) else self.datacenter
         self.start(Call(body, Policy.REPEAT, self.token, now + timeout, patience, server, datacenter), now, done)
 
     def _number(self, now: float) -> None:
@@ -561,77 +581,119 @@ class ClientCore:
         self.servers.ask_all = False
         self.servers.move_to(new_cluster)
         self._subscriptions.forget_shown()
+        self._reports.clear()
+        self._polled_at.clear()
+        for subscription in self._subscriptions.placed():  # its last view may have been suppressed
+            self._move(subscription, self.servers.choose(now, leading=subscription.at_leader), now)
 
     def _keep_alive(self, now: float) -> None:
-        """Renew the registration at the leader, and the subscriptions at each server that has some."""
+        """Renew the registration at the leader."""
         self._keepalive_at = now + min(_KEEPALIVE_SECONDS * self.fleet.slowdown, _MAX_KEEPALIVE_SECONDS)
         self._followed_leader = ""  # subscriptions may have left a leader that was only slow
-        servers = {each.server for each in self._subscriptions.placed()}
         if client := self._numbering.client:
             # If the registration has expired, the next write finds out.
             self._ask(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_SECONDS)
-        for server in servers:
-            self._ask(
-                Keepalive(),
-                now,
-                self._keepalive_callback(server, now),
-                timeout=_KEEPALIVE_TIMEOUT_SECONDS,
-                server=server,
-            )
 
-    def _keepalive_callback(self, home: str, asked_at: float) -> Callable[[Result, float], None]:
-        def done(result: Result, now: float) -> None:
-            if isinstance(result, NoAnswerError) and not self._has_vanished(home, asked_at):
-                return  # resubscribing would add to the load of a slow server
-            if isinstance(result, RequestError):
-                # An agent fails subscriptions over automatically. Resubscribing would only lose a
-                # view that is in flight.
-                if not self.servers.agent or isinstance(result, NotFoundError):
-                    self.servers.suspect(home, now)
-                    self._leave(home, now)
-                return
-            for subscription in self._subscriptions.at(home):
-                if subscription.lags and subscription.shown_at <= asked_at - _CURRENT_SECONDS:
-                    # The server is up to date, but its last view was older than the one delivered,
-                    # and no newer one has arrived. Resubscribe and accept any index: the cluster
-                    # may have been bootstrapped again.
-                    self._place_at(home, subscription, now)
-                    subscription.believed = subscription.request
-
-        return done
-
-    def _has_vanished(self, server: str, asked_at: float) -> bool:
-        """Return whether a server has sent nothing since `asked_at`, and another could replace it."""
-        return self._heard_at.get(server, -math.inf) < asked_at and bool(self.servers.up - {server})
+    def _heartbeat_answered(self, server: str, reply: HeartbeatAck, now: float) -> None:
+        # Large clusters slow heartbeats down, and probes must not undo that.
+        interval = reply.interval_ms / 1000
+        self._probe_idle = min(max(_PROBE_IDLE_SECONDS, interval + PATIENCE_SECONDS), _MAX_KEEPALIVE_SECONDS)
+        self.fleet.observe(reply)
+        if reply.progress is not None:
+            self._polled_at[server] = self._heartbeat_at
+            report = Report.of(reply.progress, self._heartbeat_at, min(max(interval, 1.0), self._probe_idle))
+            self._reported(server, reply.progress, report, now)
+        if server == self.servers.preferred and self.fleet.is_rebalance_due(now):
+            self._rebalance(reply.local_agents, now)
 
     # --- probes ------------------------------------------------------------------------------------------------------
 
     def _schedule_probe(self, at: float) -> None:
-        if not self.servers.agent:  # the agent probes its servers, and has no substitute
-            self._probe_at = min(self._probe_at, at)
+        self._probe_at = min(self._probe_at, at)
 
     def _probe_idle_servers(self, now: float) -> None:
-        """Probe each server that holds blocking reads or subscriptions and has been silent."""
+        """Probe each server whose subscriptions need a report, or that holds blocking reads and is silent."""
         self._probe_at = math.inf
-        servers = self._exchange.blocking_servers() | {each.server for each in self._subscriptions.placed()}
-        if servers or self._exchange.open:  # a blocking read may be between two attempts
+        last = {}
+        if len(self.servers.up) > 1:
+            last = {server: self._heard_at.get(server, -math.inf) for server in self._exchange.blocking_servers()}
+        last |= {each.server: self._polled_at.get(each.server, -math.inf) for each in self._subscriptions.placed()}
+        if last or self._exchange.open:  # a blocking read may be between two attempts
             self._schedule_probe(now + self._probe_idle)
-        for server in sorted(servers - self._probing):
-            due = self._heard_at.get(server, -math.inf) + self._probe_idle
-            if due > now:
-                self._schedule_probe(due)
-            elif len(self.servers.up) > 1:
-                self._probing.add(server)
-                done = partial(self._probed, server, now)
-                self._ask(ServersRequest(), now, done, timeout=_KEEPALIVE_TIMEOUT_SECONDS, server=server)
+        for server, at in sorted(last.items()):
+            if at + self._probe_idle > now:
+                self._schedule_probe(at + self._probe_idle)
+            else:
+                self._probe(server, now)
+
+    def _probe_if_due(self, server: str, now: float) -> None:
+        if self._polled_at.get(server, -math.inf) + self._probe_idle <= now:
+            self._probe(server, now)
+
+    def _probe(self, server: str, now: float) -> None:
+        if server not in self._probing:
+            self._probing.add(server)
+            self._polled_at[server] = now
+            done = partial(self._probed, server, now)
+            self._ask(Keepalive(progress=True), now, done, timeout=_KEEPALIVE_TIMEOUT_SECONDS, server=server)
 
     def _probed(self, server: str, sent_at: float, result: Result, now: float) -> None:
-        """Move blocking reads and subscriptions away if the server has sent nothing since the probe."""
         self._probing.discard(server)
-        if self._heard_at.get(server, -math.inf) < sent_at and server in self.servers.up:
-            self.servers.suspect(server, now)
-            self._exchange.move_blocking(server, now)
-            self._leave(server, now)
+        if server not in self.servers.up:
+            return
+        if server not in self._polled_at:
+            self._schedule_probe(now)
+        if isinstance(result, Ok):
+            progress = result.progress or Progress(self.servers.cluster_id, 0, 1)  # an older server confirms all
+            report = Report.of(progress, sent_at, self._probe_idle)
+            self._reported(server, progress, report, now, is_exact=result.progress is not None)
+        elif isinstance(result, NoAnswerError):
+            # Resubscribing would only add to the load of a server that is slow.
+            if self._heard_at.get(server, -math.inf) < sent_at and len(self.servers.up) > 1:
+                self._exchange.move_blocking(server, now)
+                self._abandon_server(server, now)
+        elif isinstance(result, NotFoundError):  # an older server has dropped the subscriptions
+            for subscription in self._subscriptions.at(server):
+                if subscription.has_view:
+                    self._place_at(server, subscription, now)
+        elif len(self.servers.up) > 1:  # an older server is cut off from the leader
+            self._abandon_server(server, now)
+
+    def _reported(self, server: str, progress: Progress, report: Report, now: float, *, is_exact: bool = True) -> None:
+        """Confirm the subscriptions at a server, and move those that another server would serve better."""
+        if self.servers.cluster_id not in ("", progress.cluster_id):
+            self._exchange.list_wanted = True
+            return
+        self._reports[server] = report
+        margin_s = 0.0 if is_exact else _CURRENT_SECONDS
+        for subscription, accepts_any_index in confirm(self._subscriptions.at(server), progress, report, margin_s):
+            self._place_at(server, subscription, now)
+            if accepts_any_index:
+                subscription.believed = subscription.request
+        if self.servers.agent:  # the agent fails over, and has no substitute
+            return
+        for other in sorted(other for other, theirs in self._reports.items() if report.is_ahead_of(theirs)):
+            del self._reports[other]
+            self._polled_at.pop(other, None)
+            self.servers.suspect(other, now)
+            for subscription in self._subscriptions.at(other):
+                self._move(subscription, server, now)
+        if not report.is_stale:
+            self._restart_stalled(report, now)
+        elif server == self.servers.preferred or self._subscriptions.at(server):
+            for other in sorted(self.servers.up - {server}):
+                self._probe_if_due(other, now)
+
+    def _restart_stalled(self, report: Report, now: float) -> None:
+        for subscription in self.watchdog.stalled(self._subscriptions.placed(), report, now):
+            kind = type(subscription.query).__name__
+            self.complaints.append(f"a subscription to {kind} has stalled at {subscription.server}: restarting it")
+            server = self.servers.choose(now, leading=subscription.at_leader, avoid=subscription.server)
+            self._move(subscription, server, now)
+
+    def _abandon_server(self, server: str, now: float) -> None:
+        self.servers.suspect(server, now)
+        self._leave(server, now)
 
     # --- subscriptions -----------------------------------------------------------------------------------------------
 
@@ -646,6 +708,17 @@ class ClientCore:
         self._subscriptions.place(subscription, server)
         self._schedule_probe(now + self._probe_idle)
         self._say(subscription, subscription.subscribe(), now, subscription.request)
+        if not self.servers.agent:  # the first view needs an age
+            self._probe_if_due(server, now)
+
+    def _move(self, subscription: Subscription, server: str | None, now: float) -> None:
+        """Subscribe again at this server, or once there is one."""
+        if server != subscription.server:
+            self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
+        if server is None:
+            self._subscriptions.unplace(subscription)
+        else:
+            self._place_at(server, subscription, now)
 
     def _rebalance(self, local_agents: int, now: float) -> None:
         """Leave a server that has too many agents, and gather all subscriptions on the server that
@@ -654,8 +727,7 @@ class ClientCore:
             self.servers.switch(now)
         for subscription in self._subscriptions.placed():
             if subscription.server != self.servers.preferred and not subscription.at_leader:
-                self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
-                self._place(subscription, now)
+                self._move(subscription, self.servers.choose(now, leading=False), now)
 
     def _follow_leader(self, now: float) -> None:
         """Move the subscriptions that belong at the leader, once it is known and connected."""
@@ -663,8 +735,7 @@ class ClientCore:
             self._followed_leader = leader
             for subscription in self._subscriptions.placed():
                 if subscription.at_leader and subscription.server != leader:
-                    self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
-                    self._place_at(leader, subscription, now)
+                    self._move(subscription, leader, now)
 
     def _leave(self, server: str, now: float) -> None:
         for subscription in self._subscriptions.at(server):
@@ -673,12 +744,7 @@ class ClientCore:
     def _viewed(self, subscription: Subscription, body: ReplyBody, now: float) -> None:
         match body:
             case View() | Delta():
-                if not self._subscriptions.follows(subscription, body):
-                    self._place(subscription, now)
-                elif (view := self._subscriptions.to_deliver(subscription, body, now)) is not None:
-                    self._views.append((subscription, view))
-                else:
-                    self.taken(subscription, now)
+                self._take_view(subscription, body, now)
             case Error(code=code, text=text) if request_error(code, text).retryable:
                 self.servers.suspect(subscription.server, now)
                 if code == "no-leader" and not subscription.raw:  # the view may stem from a damaged state
@@ -694,6 +760,24 @@ class ClientCore:
                 self._views.append((subscription, request_error(code, text)))
             case _:
                 pass
+
+    def _take_view(self, subscription: Subscription, body: View | Delta, now: float) -> None:
+        had_view = subscription.has_view
+        if not self._subscriptions.follows(subscription, body):
+            self._place(subscription, now)
+            return
+        if (view := self._subscriptions.to_deliver(subscription, body, now)) is not None:
+            self._views.append((subscription, view))
+            self._stale_warning.due_at = min(self._stale_warning.due_at, now + WARN_S)
+        else:
+            self.taken(subscription, now)
+        if had_view or subscription.lags or not subscription.has_view:
+            return
+        if self.servers.agent:  # the agent may have had this view for long: ask for its age
+            self._polled_at.pop(subscription.server, None)
+            self._schedule_probe(now)
+        elif (report := self._reports.get(subscription.server)) is not None:
+            subscription.confirm(report.current_at, report.grace_s)  # a first view is as new as the state
 
     def _end(self, end: "_PendingUnsubscribe", now: float) -> None:
         """Send an unsubscribe request, unless the connection is gone too."""

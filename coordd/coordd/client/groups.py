@@ -35,6 +35,7 @@ from typing import NamedTuple
 from coordd.client import request_types
 from coordd.client.calls import Call, Policy, pause_after
 from coordd.client.core import MAX_CALLS, OWN_CALLS, PATIENCE_SECONDS, ClientCore, Result
+from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
 from coordd.client.routing import KeyRouter, Route, is_moved, next_part, seen_from_outside
 from coordd.client.subscriptions import Subscription
@@ -107,6 +108,10 @@ class CoreWithGroups:
     def group_cores(self) -> list[ClientCore]:
         """The cores of the Raft groups, without the root cluster's."""
         return [group.core for group in self.groups.values()]
+
+    @property
+    def watchdog_restarts(self) -> int:
+        return sum(core.watchdog.restarts for core in (self.first, *self.group_cores))
 
     def farewells(self) -> list[ClientRequest[ReplyBody]]:
         """Return the requests that release the client's registrations before it closes."""
@@ -241,12 +246,20 @@ class CoreWithGroups:
     # --- subscriptions -----------------------------------------------------------------------------------------------
 
     def subscribe(
-        self, query: Query, now: float, *, token: str | None = None, context: object = None, raw: bool = False
+        self,
+        query: Query,
+        now: float,
+        *,
+        token: str | None = None,
+        context: object = None,
+        raw: bool = False,
+        freshness: Freshness | None = None,
     ) -> Subscription:
         """Subscribe as `ClientCore.follow` does; with `raw`, to the leader's deltas. Raises:
         BusyError if there are too many."""
         subscription = self.first.new_subscription(query, token, context)
         subscription.raw = subscription.at_leader = raw
+        subscription.freshness = freshness or Freshness(now)
         if self._homes.groups and not self.first.servers.agent:
             self._settle_in(subscription, now)
         else:

@@ -15,18 +15,22 @@ assembles the same views from them. It resubscribes with the checkpoint of its l
 the next server can skip the snapshot.
 
 **Monotonic reads.** The next server may lag, so its views are suppressed until they catch up with
-what the application has seen. The exception is a server that has proved to be up to date: a lower
-index then means that the cluster was bootstrapped again, with a new history.
+what the application has seen. There are two exceptions, and both deliver a view with `reset`: the
+client or its agent has switched to a new cluster, or the server has proved to be up to date.
 
 **Backpressure.** At most `CREDIT` views may be unread. The server sends more once the application
 has processed some.
 """
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import cast
 
+from msgspec.structs import replace
+
 from coordd.client.deltas import Assembler
+from coordd.client.freshness import Freshness
 from coordd.messages.client import Subscribe, View
 from coordd.messages.query import Query
 from coordd.messages.stream import Checkpoint, Delta, has_deltas
@@ -75,6 +79,19 @@ class Subscription:
     checkpoint: Checkpoint | None = None
     assembler: Assembler = field(default_factory=Assembler)
     filtered: bool = False
+    freshness: Freshness = field(default_factory=lambda: Freshness(0.0))
+    """The age of the last view that was received."""
+    has_view: bool = False
+    """Whether this server has sent a complete view."""
+    is_reset: bool = False
+    """Whether the next view that is delivered belongs to another history."""
+    behind_since: float = math.inf
+    restarts: int = 0
+    """This and `behind_since` are the watchdog's (`progress.py`)."""
+
+    def confirm(self, current_at: float, grace_s: float) -> None:
+        if current_at > -math.inf:
+            self.freshness.confirm(current_at, grace_s)
 
     def subscribe(self) -> Subscribe:
         """Return the request that starts the subscription at a server."""
@@ -94,6 +111,9 @@ class Subscriptions:
 
     def __len__(self) -> int:
         return len(self._by_number)
+
+    def __iter__(self) -> Iterator[Subscription]:
+        return iter(self._by_number.values())
 
     def add(self, subscription: Subscription, shown: Index = 0) -> None:
         """Add a subscription. Views older than the index `shown` are suppressed."""
@@ -120,12 +140,15 @@ class Subscriptions:
     def forget_shown(self) -> None:
         """Show the next views whatever their index is: another cluster sends them."""
         for subscription in self._by_number.values():
-            subscription.shown = 0
+            subscription.shown, subscription.is_reset = 0, bool(subscription.shown_at)
 
     def place(self, subscription: Subscription, server: str) -> int:
         self._by_request.pop(subscription.request, None)
         self.unplaced.pop(subscription.number, None)
+        if server != subscription.server:
+            subscription.behind_since = math.inf
         subscription.server, subscription.request = server, self._next_request()
+        subscription.has_view = False
         subscription.index = subscription.taken = subscription.sequence = 0
         subscription.assembler.discard_pending()
         self._by_request[subscription.request] = subscription
@@ -163,6 +186,9 @@ class Subscriptions:
             if subscription.assembler.value is not None:  # this server has no deltas
                 subscription.assembler = Assembler()
             subscription.index, subscription.checkpoint = view.index, None
+        if view.reset:
+            subscription.shown, subscription.is_reset = 0, True
+        subscription.has_view |= not (isinstance(view, Delta) and view.more)
         subscription.refusals = 0
         subscription.unread += 1
         return True
@@ -172,7 +198,11 @@ class Subscriptions:
         if isinstance(reply, Delta) and subscription.raw:
             return cast(View, reply)
         view = _assemble(subscription, reply) if isinstance(reply, Delta) else reply
-        return view if view is not None and self.is_news(subscription, view, now) else None
+        shown = subscription.shown
+        if view is None or not self.is_news(subscription, view, now):
+            return None
+        is_reset, subscription.is_reset = subscription.is_reset or view.index < shown, False
+        return replace(view, reset=True) if is_reset else view
 
     def is_news(self, subscription: Subscription, view: View, now: float) -> bool:
         """Return whether to show a view: the application may have seen a newer state."""
@@ -197,7 +227,7 @@ def _assemble(subscription: Subscription, delta: Delta) -> View | None:
     before = subscription.assembler.value
     value = subscription.assembler.add(delta)
     is_repeated = value is before and delta.filtered and subscription.filtered
-    if value is None or (is_repeated and subscription.index and not subscription.lags):
+    if value is None or (is_repeated and subscription.index and not (subscription.lags or subscription.is_reset)):
         return None
     view = View(subscription.number, delta.index, subscription.index, value, delta.filtered, delta.changed)
     subscription.index, subscription.filtered = delta.index, delta.filtered

@@ -2,7 +2,6 @@
 
 import random
 import sys
-from typing import Any
 
 import msgspec
 import pytest
@@ -27,7 +26,6 @@ from coordd.messages.client import (
     ReadResult,
     RemoveServersRequest,
     Reply,
-    ReplyBody,
     Request,
     ServerInfo,
     Servers,
@@ -45,6 +43,7 @@ from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import DeregisterService, ListLocalChecks, ListLocalServices, TraceQuestion
 from coordd.messages.query import KvGet, KvPairs
 from coordd.types import ServerId
+from tests.unit.client.core_harness import World, indexes, subscribe, view
 
 READ = Read(KvGet("k"))
 FOUND = ReadResult(5, KvPairs(()))
@@ -52,73 +51,6 @@ FOUND = ReadResult(5, KvPairs(()))
 
 def put(key: str = "k") -> Write:
     return Write(msgspec.Raw(encode(KvPut(key, b"v"))))
-
-
-class World:
-    """A core with its clock. `now` moves only by `wait`; what it sends lies in `sent` until it is answered or not."""
-
-    def __init__(
-        self, *servers: str, seed: int = 1, connect: bool = True, agent: bool = False, datacenter: str = ""
-    ) -> None:
-        self.now = 1000.0
-        keys = {each: "" if agent else "key-" + each for each in servers}
-        self.core = ClientCore(keys, self.now, rng=random.Random(seed), datacenter=datacenter)
-        self.sent: list[tuple[str, Request]] = []
-        self.done: dict[Call, ReplyBody | RequestError] = {}
-        if connect:
-            for each in servers:
-                self.core.connected(each, self.now)
-        self.fetch()
-
-    def fetch(self) -> list[tuple[str, Request]]:
-        """What the core sends now, but for its questions for the list of servers."""
-        fresh = []
-        for send in self.core.take_sends(self.now):
-            request = decode_request(send.frame)
-            if not isinstance(request.body, ServersRequest):
-                fresh.append((send.server, request))
-        self.sent += fresh
-        self.done.update(self.core.take_completed())
-        return fresh
-
-    def one(self) -> tuple[str, Request]:
-        [only] = self.fetch()
-        return only
-
-    def submit(self, body: Body, timeout: float = 10.0, **options: Any) -> Call:
-        call = self.core.new_call(body, self.now, timeout=timeout, **options)
-        self.core.start(call, self.now)
-        return call
-
-    def reply(self, server: str, request: Request, body: ReplyBody) -> None:
-        self.core.received(server, encode_reply(Reply(request.id, body)), self.now)
-        self.done.update(self.core.take_completed())
-
-    def wait(self, seconds: float) -> None:
-        """Let time pass, with every tick that the core asks for."""
-        end = self.now + seconds
-        while (due := self.core.next_deadline) is not None and due <= end:
-            self.now = max(self.now, due)
-            self.core.tick(self.now)
-            self.fetch()
-        self.now = end
-        self.core.tick(self.now)
-        self.fetch()
-
-    def registered(self, client: int = 77) -> None:
-        """The registration that the last numbered write asked for."""
-        server, request = self.one()
-        assert isinstance(request.body, Write)
-        command = command_decoder.decode(request.body.command)
-        assert isinstance(command, RegisterClient)
-        assert command.id > 0, "an identity that nobody can guess"
-        assert request.body.client == 0
-        self.reply(server, request, Written(Done(client)))
-
-    def error(self, call: Call) -> RequestError:
-        result = self.done[call]
-        assert isinstance(result, RequestError)
-        return result
 
 
 def written(request: Request) -> Write:
@@ -1105,18 +1037,6 @@ def test_a_registration_is_kept_alive_at_the_leader() -> None:
 # --- subscriptions ------------------------------------------------------------------------------------------------------------
 
 
-def subscribe(world: World) -> tuple[str, Request]:
-    world.core.follow(world.core.new_subscription(KvGet("k")), world.now)
-    server, request = world.one()
-    assert isinstance(request.body, Subscribe)
-    return server, request
-
-
-def view(request: Request, index: int, previous: int) -> View:
-    assert isinstance(request.body, Subscribe)
-    return View(request.body.subscription, index, previous, KvPairs(()))
-
-
 def test_views_arrive_in_order_and_a_gap_resubscribes() -> None:
     world = World("a")
     server, request = subscribe(world)
@@ -1156,17 +1076,13 @@ def moved_to_one_that_lags() -> tuple[World, str, Request]:
     return world, second, request
 
 
-def indexes(world: World) -> list[int]:
-    """Of the views that are shown now."""
-    return [each.index for _, each in world.core.take_views() if isinstance(each, View)]
-
-
 def prove_current(world: World) -> tuple[str, Request]:
-    """The server answers the next keepalive, which it does not if its state is old. Gives what it is asked then."""
-    world.wait(10)
-    server, keepalive = world.sent[-1]
-    assert keepalive.body == Keepalive()
-    world.reply(server, keepalive, Ok())
+    """Confirm probes as an older server does, until it has proved to be current. Return the next request."""
+    for _ in range(3):
+        world.reply(*world.probes[-1], Ok())
+        assert not world.fetch(), "its state may be 5 s old"
+        world.wait(2)
+    world.reply(*world.probes[-1], Ok())
     return world.one()
 
 
@@ -1196,28 +1112,10 @@ def test_rebootstrapped_cluster_is_trusted_once_proved_current() -> None:
     assert indexes(world) == [50, 51]
 
 
-def test_a_server_proves_nothing_about_what_was_shown_a_moment_ago() -> None:
-    world = World("a", "b")
-    first, request = subscribe(world)
-    for previous in (0, 97, 98):  # the views keep the server from being probed
-        world.reply(first, request, view(request, (previous or 96) + 1, previous))
-        world.wait(2)
-    world.reply(first, request, view(request, 100, 99))
-    world.fetch()
-    world.core.lost(first, world.now)
-    second, request = world.one()
-    world.reply(second, request, view(request, 50, 0))
-    world.wait(4)
-    server, keepalive = world.sent[-1]
-    assert (server, keepalive.body) == (second, Keepalive())
-    world.reply(server, keepalive, Ok())
-    assert not world.fetch(), "it may be as old as that"
-
-
 def test_a_subscription_moves_when_its_server_does_not_answer() -> None:
     world = World("a", "b")
     first, _ = subscribe(world)
-    world.wait(14)
+    world.wait(5)
     moved = [server for server, request in world.sent if isinstance(request.body, Subscribe)]
     assert moved[0] == first
     assert moved[-1] != first
@@ -1225,24 +1123,23 @@ def test_a_subscription_moves_when_its_server_does_not_answer() -> None:
 
 def test_an_agent_that_can_not_vouch_for_its_state_keeps_the_subscriptions_until_it_has_lost_them() -> None:
     world = World("agent", agent=True)
-    subscribe(world)
-    world.wait(10)
-    for _ in range(3):
-        world.reply(*world.sent[-1], Error("no-leader", "no server can be reached"))
-        world.wait(10)
-    assert [r.body for _, r in world.sent[1:]] == [Keepalive()] * (len(world.sent) - 1)
-    world.reply(*world.sent[-1], Error("not-found", "subscribe again"))
+    server, request = subscribe(world)
+    world.reply(server, request, view(request, 5, 0))
+    for _ in range(15):
+        world.wait(2)
+        world.reply(*world.probes[-1], Error("no-leader", "no server can be reached"))
+    world.wait(0.5)
+    assert len(world.sent) == 1
+    world.reply(*world.probes[-1], Error("not-found", "subscribe again"))
     assert isinstance(world.one()[1].body, Subscribe)
 
 
 def test_a_server_has_three_seconds_to_say_that_it_is_there() -> None:
-    world = World("a")
+    world = World("a", "b")
     subscribe(world)
-    world.wait(12.9)
-    server, keepalive = world.sent[-1]
-    assert keepalive.body == Keepalive(), "it has been left"
-    world.reply(server, keepalive, Ok())
-    world.wait(5)
+    world.wait(2.9)
+    world.reply(*world.probes[-1], Ok())
+    world.wait(2)
     assert len([r for _, r in world.sent if isinstance(r.body, Subscribe)]) == 1
 
 

@@ -4,7 +4,7 @@ from coordd.client.subscriptions import CREDIT
 from coordd.messages.client import Credit, Error, Request, Subscribe, View
 from coordd.messages.query import ListNodes, NodeInfo, Nodes
 from coordd.messages.stream import Checkpoint, Delta
-from tests.unit.client.test_core import World
+from tests.unit.client.core_harness import World
 from tests.unit.server.builders import expect
 
 HISTORY = 7

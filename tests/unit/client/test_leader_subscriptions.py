@@ -2,7 +2,7 @@
 
 from coordd.messages.client import Subscribe, Unsubscribe
 from coordd.messages.query import KvGet
-from tests.unit.client.test_core import World
+from tests.unit.client.core_harness import World
 
 
 def test_only_a_leader_subscription_moves_with_the_leader() -> None:

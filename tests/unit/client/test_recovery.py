@@ -8,6 +8,8 @@ from coordd.messages.client import (
     Body,
     Error,
     HeartbeatAck,
+    Ok,
+    Progress,
     Read,
     Request,
     ServerInfo,
@@ -20,7 +22,8 @@ from coordd.messages.codec import decode_request, wrap_for_forwarding
 from coordd.messages.command import Done
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
-from tests.unit.client.test_core import FOUND, World, put, subscribe
+from tests.unit.client.core_harness import PROBE, World, subscribe
+from tests.unit.client.test_core import FOUND, put
 
 BLOCKING_READ = Read(KvGet("k"), index=5, wait_ms=30_000)
 DENIED = Error("denied", "ACL token not found")
@@ -82,7 +85,6 @@ class Probed(World):
     """A world in which all servers but `silent` answer probes."""
 
     silent = ""
-    probes = 0
 
     def listed(self) -> tuple[ServerInfo, ...]:
         known = self.core.servers.known.items()
@@ -91,11 +93,11 @@ class Probed(World):
     def fetch(self) -> list[tuple[str, Request]]:
         fresh = [(send.server, decode_request(send.frame)) for send in self.core.take_sends(self.now)]
         for server, request in fresh:
-            if isinstance(request.body, ServersRequest):
-                self.probes += 1
-                if server != self.silent:
-                    self.reply(server, request, Servers("id", "dc1", self.listed(), 1))
-        fresh = [(server, request) for server, request in fresh if not isinstance(request.body, ServersRequest)]
+            if request.body == PROBE:
+                self.probes.append((server, request))
+            if request.body in (PROBE, ServersRequest()) and server != self.silent:
+                self.reply(server, request, Ok() if request.body == PROBE else Servers("id", "dc1", self.listed(), 1))
+        fresh = [(server, request) for server, request in fresh if request.body not in (PROBE, ServersRequest())]
         self.sent += fresh
         return fresh
 
@@ -136,7 +138,7 @@ def test_client_that_waits_for_nothing_sends_no_probes() -> None:
     world = Probed("a", "b")
     world.submit(BLOCKING_READ, timeout=40, patience=31)
     world.reply(*world.one(), FOUND)
-    before = world.probes
+    before = list(world.probes)
     world.wait(20)
     assert world.probes == before
 
@@ -145,9 +147,9 @@ def test_client_that_waits_for_nothing_sends_no_probes() -> None:
 def test_agent_heartbeats_replace_probes(interval: int) -> None:
     world = Probed("a", "b")
     subscribe(world)
-    before = world.probes
+    before = list(world.probes)
     for _ in range(2):
         world.submit(AgentBeat("node"))
-        world.reply(*world.one(), HeartbeatAck(interval * 1000))
+        world.reply(*world.one(), HeartbeatAck(interval * 1000, progress=Progress("id", 0, 1)))
         world.wait(interval / 2 + 0.5)
     assert world.probes == before

@@ -1,0 +1,112 @@
+"""A client core with a manual clock, whose frames the test answers."""
+
+import random
+from typing import Any
+
+from coordd.client.calls import Call
+from coordd.client.core import ClientCore
+from coordd.errors import RequestError
+from coordd.messages.client import (
+    Body,
+    Keepalive,
+    Reply,
+    ReplyBody,
+    Request,
+    ServersRequest,
+    Subscribe,
+    View,
+    Write,
+    Written,
+)
+from coordd.messages.codec import decode_request, encode_reply
+from coordd.messages.command import Done, RegisterClient, command_decoder
+from coordd.messages.query import KvGet, KvPairs
+
+PROBE = Keepalive(progress=True)
+
+
+class World:
+    """A core with its clock. `now` moves only by `wait`; what it sends lies in `sent` until it is answered or not."""
+
+    def __init__(
+        self, *servers: str, seed: int = 1, connect: bool = True, agent: bool = False, datacenter: str = ""
+    ) -> None:
+        self.now = 1000.0
+        keys = {each: "" if agent else "key-" + each for each in servers}
+        self.core = ClientCore(keys, self.now, rng=random.Random(seed), datacenter=datacenter)
+        self.sent: list[tuple[str, Request]] = []
+        self.probes: list[tuple[str, Request]] = []
+        self.done: dict[Call, ReplyBody | RequestError] = {}
+        if connect:
+            for each in servers:
+                self.core.connected(each, self.now)
+        self.fetch()
+
+    def fetch(self) -> list[tuple[str, Request]]:
+        """Return what the core sends now, except probes and requests for the server list."""
+        fresh = []
+        for send in self.core.take_sends(self.now):
+            request = decode_request(send.frame)
+            if request.body == PROBE:
+                self.probes.append((send.server, request))
+            elif not isinstance(request.body, ServersRequest):
+                fresh.append((send.server, request))
+        self.sent += fresh
+        self.done.update(self.core.take_completed())
+        return fresh
+
+    def one(self) -> tuple[str, Request]:
+        [only] = self.fetch()
+        return only
+
+    def submit(self, body: Body, timeout: float = 10.0, **options: Any) -> Call:
+        call = self.core.new_call(body, self.now, timeout=timeout, **options)
+        self.core.start(call, self.now)
+        return call
+
+    def reply(self, server: str, request: Request, body: ReplyBody) -> None:
+        self.core.received(server, encode_reply(Reply(request.id, body)), self.now)
+        self.done.update(self.core.take_completed())
+
+    def wait(self, seconds: float) -> None:
+        """Let time pass, with every tick that the core asks for."""
+        end = self.now + seconds
+        while (due := self.core.next_deadline) is not None and due <= end:
+            self.now = max(self.now, due)
+            self.core.tick(self.now)
+            self.fetch()
+        self.now = end
+        self.core.tick(self.now)
+        self.fetch()
+
+    def registered(self, client: int = 77) -> None:
+        """The registration that the last numbered write asked for."""
+        server, request = self.one()
+        assert isinstance(request.body, Write)
+        command = command_decoder.decode(request.body.command)
+        assert isinstance(command, RegisterClient)
+        assert command.id > 0, "an identity that nobody can guess"
+        assert request.body.client == 0
+        self.reply(server, request, Written(Done(client)))
+
+    def error(self, call: Call) -> RequestError:
+        result = self.done[call]
+        assert isinstance(result, RequestError)
+        return result
+
+
+def subscribe(world: World) -> tuple[str, Request]:
+    world.core.follow(world.core.new_subscription(KvGet("k")), world.now)
+    server, request = world.one()
+    assert isinstance(request.body, Subscribe)
+    return server, request
+
+
+def view(request: Request, index: int, previous: int) -> View:
+    assert isinstance(request.body, Subscribe)
+    return View(request.body.subscription, index, previous, KvPairs(()))
+
+
+def indexes(world: World) -> list[int]:
+    """Of the views that are shown now."""
+    return [each.index for _, each in world.core.take_views() if isinstance(each, View)]
