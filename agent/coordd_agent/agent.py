@@ -163,7 +163,7 @@ class Agent:
         return Heartbeats(
             beat,
             self._client,
-            on_accepted=self._contact,
+            on_accepted=self._heartbeat_accepted,
             on_unknown=self._anti_entropy.node_unknown,
             on_denied=self._permissions.ask_again,
             on_conflict=self._anti_entropy.node_lost,
@@ -173,13 +173,11 @@ class Agent:
     def _open_cache(self) -> None:
         self._subscriptions = Subscriptions(self._client, self._spawn, self._authorizers)
         self._cache = Cache(
-            self._client,
+            self._subscriptions,
             self._settings.cache,
-            self._spawn,
             on_change=self._view_changed,
             trusted=self._dns_trusted,
             own=lambda query: self._overlay.answer_locally(query, self._authorizers.known(self._dns_token)),
-            subscribe=lambda query, token: self._subscriptions.subscribe(query, token=token, own=True),
         )
         self._cache.token = self._tokens.dns
         self._last_known = LastKnown(
@@ -323,7 +321,6 @@ class Agent:
             await stop.wait()
             log.info("stopping")
             self._subscriptions.hold()  # the maintenance mode below is meant for other hosts; local clients keep the last results
-            self._cache.hold()
             await self._anti_entropy.shut_down()
             self._runner.close()
         raise _StopError
@@ -551,12 +548,10 @@ class Agent:
     def _follow_address(self) -> bool:
         return self._host.update_address(self._client.connected, [server.client_address for server in self._servers])
 
-    def _contact(self, at: float) -> None:
+    def _heartbeat_accepted(self, at: float) -> None:
         self._anti_entropy.slowdown = self._permissions.slowdown = self._heartbeats.slowdown
         if self._servers and self._follow_address():
             self._anti_entropy.changed()
-        self._cache.contact(at, self._heartbeats.interval)
-        self._subscriptions.contact(at)
 
     def _view_changed(self, query: AnyQuery) -> None:
         self._resolver.view_changed(query)

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import dataclass, field
 
+from coordd.client.aio import AsyncClient
 from coordd.messages.client import Info
 from coordd.messages.query import ListNodes, NodeCatalog, ServiceHealth
 from coordd.version import version
@@ -13,7 +14,6 @@ from coordd_agent.access.tokens import OwnToken
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.dns.resolver import Resolver
@@ -35,7 +35,7 @@ VERSION = version()
 class Metrics:
     node: str
     dns: DnsSettings
-    client: ClusterClient
+    client: AsyncClient
     heartbeats: Heartbeats
     permissions: OwnToken
     registry: Registry
@@ -79,6 +79,9 @@ class Metrics:
             "cache_entries": len(self.cache),
             "cache_bytes": self.cache.bytes,
             "cache_oldest_ms": int(max(ages.values(), default=0.0) * 1000),
+            "cache_expired": self.cache.has_expired,
+            "views_oldest_ms": int(max(self.subscriptions.oldest_s, *ages.values(), 0.0) * 1000),
+            "view_restarts": self.client.watchdog_restarts + self.replicas.feeds.watchdog_restarts,
             **self._dns_metrics(),
             "http_connections": sum(map(len, self.http_servers)),
             "waiting_reads": self.requests.waiting,
@@ -107,7 +110,7 @@ class Metrics:
             "checks_critical": statuses.count("critical"),
             "unsynced": self.anti_entropy.unsynced,
             "last_sync_ms": _since(self.anti_entropy.synced_at, now),
-            "problem": self._enrolment_problem or self.anti_entropy.problem,
+            "problem": self._enrolment_problem or self.anti_entropy.problem or self.cache.problem,
         }
 
     def _dns_metrics(self) -> dict[str, str | int]:

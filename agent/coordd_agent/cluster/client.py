@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Protocol, TypeVar
 
 from coordd.client import ClientRequest
+from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError, InvalidError
 from coordd.messages import levels
 from coordd.messages.client import Body, ReadResult, ReplyBody, View
@@ -49,9 +50,9 @@ class ClusterClient(Protocol):
         self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float
     ) -> None: ...
 
-    async def keepalive(self, timeout: float) -> None: ...  # noqa: ASYNC109
-
-    def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]: ...
+    def subscribe(
+        self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
+    ) -> AsyncGenerator[View]: ...
 
 
 class StreamClient(Protocol):

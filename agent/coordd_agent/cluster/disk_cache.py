@@ -14,7 +14,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 import msgspec
 
@@ -48,14 +48,17 @@ PAUSE_S = 120.0
 """Minimum interval between writes. Views change often, and slightly stale ones are good enough."""
 
 
+_SavedQuery: TypeAlias = ServiceHealth | NodeCatalog | ListServices | ListNodes
+
+
 class _View(msgspec.Struct, frozen=True):
-    query: ServiceHealth | NodeCatalog | ListServices | ListNodes
+    query: _SavedQuery
     value: Health | Catalog | ServiceNames | Nodes
 
 
 class _File(msgspec.Struct, frozen=True):
     at: float
-    """Wall-clock time at which a server last answered."""
+    """Wall-clock time at which the oldest view was current."""
     enabled: bool | None
     token: str
     """Hash of the token that the views were made for."""
@@ -139,10 +142,11 @@ class LastKnown:
             for token in own
             if (known := self._authorizers.rules_of(token)) is not None
         }
-        at = time.time() - self._cache.silence_s
+        views, ages = self._cache.recent(), self._cache.ages()
+        at = time.time() - max((ages[query] for query, _ in views if isinstance(query, _SavedQuery)), default=0.0)
         held = self._claimant.was_claimed or self._claimant.was_claimed_before
         head = _File(at, self._authorizers.enabled, _name(of_dns), rules, self._client.cluster_id, held)
-        return head, self._cache.recent()
+        return head, views
 
     def _save(self, head: _File, views: list[tuple[AnyQuery, QueryResult]]) -> None:
         encoded = msgspec.json.encode(head).removesuffix(b"]}")
@@ -157,7 +161,7 @@ def _limited(views: Iterable[tuple[AnyQuery, QueryResult]]) -> Iterator[bytes]:
     exceed the limit, so that one large service does not displace all others."""
     size = 0
     for query, value in views:
-        if not isinstance(query, ServiceHealth | NodeCatalog | ListServices | ListNodes):
+        if not isinstance(query, _SavedQuery):
             continue
         if isinstance(query, ServiceHealth) and query.prepared:  # it may have the permissions of another token
             continue

@@ -3,18 +3,26 @@
 A client sees one continuous stream of results with its own ordering and flow-control credits, even
 if the agent moves the subscription to another server. A subscription ends when its client
 disconnects. A client that asks for deltas gets the differences between the agent's results.
+
+The agent reports its progress to a client as a server does, with the age of each of its views. After
+a new bootstrap the next result has `reset`, so that the client accepts its lower index.
 """
 
 import asyncio
 import contextlib
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
+from msgspec.structs import replace
+
 from coordd.backoff import time_to_work
+from coordd.client import settings
 from coordd.client.deltas import split_changes
-from coordd.errors import BusyError, CoorddError, NotFoundError, RequestError
-from coordd.messages.client import Credit, Error, Ok, ReplyBody, Subscribe, Unsubscribe, View
+from coordd.client.freshness import Freshness
+from coordd.errors import BusyError, CoorddError, NoLeaderError, NotFoundError, RequestError
+from coordd.messages.client import Credit, Error, Keepalive, Ok, Progress, ReplyBody, Subscribe, Unsubscribe, View
 from coordd.messages.query import QueryResult
 from coordd.messages.stream import Delta, has_deltas
 from coordd.quotas import Share
@@ -26,6 +34,7 @@ MAX_SUBSCRIPTIONS = 1024
 """Limit for all programs together."""
 _OF_PROGRAM = Share(1 / 2, "of this program", binds_trusted=True)
 _MAX_CREDIT = 64
+_MAX_GRACE_S = 30.0
 
 Send: TypeAlias = Callable[[ReplyBody], bool]
 """Sends a reply to the client. Returns False if the send buffer is full."""
@@ -45,7 +54,9 @@ def without_way_back(budget_s: float) -> float:
 
 
 class _Relayed:
-    def __init__(self, body: Subscribe, send: Send) -> None:
+    def __init__(self, request: int, body: Subscribe, send: Send) -> None:
+        self.request = request
+        self.freshness = Freshness()
         self._number = body.subscription
         self._send = send
         self._credit = min(body.credit, _MAX_CREDIT)
@@ -61,9 +72,16 @@ class _Relayed:
         """Set when the program has received the final error."""
         self.task: asyncio.Task[None] | None = None
 
-    def view(self, view: View) -> None:
-        self._held = view
+    def view(self, view: View, freshness: Freshness) -> None:
+        skips_reset = isinstance(self._held, View) and self._held.reset
+        self._held, self.freshness = replace(view, reset=True) if skips_reset else view, freshness
         self.flush()
+
+    def age_ms(self) -> int:
+        """Return how long ago the last result that was sent was current, or -1 if that is unknown."""
+        if not self.freshness.is_confirmed or self._held is not None or self._deltas:
+            return -1
+        return math.ceil((settings.clock() - self.freshness.current_at) * 1000)
 
     def credit(self, credit: int) -> None:
         self._credit = min(self._credit + max(0, credit), _MAX_CREDIT)
@@ -80,7 +98,7 @@ class _Relayed:
             case View() | None if self._has_deltas:
                 self._flush_deltas()
             case View() as view if self._credit > 0:
-                if self._send(View(self._number, view.index, self._sent, view.value, view.filtered)):
+                if self._send(View(self._number, view.index, self._sent, view.value, view.filtered, reset=view.reset)):
                     self._held = None
                     self._credit -= 1
                     self._sent = view.index
@@ -104,9 +122,8 @@ class _Relayed:
         parts = split_changes(self._value, view.value)
         for number, (value, removed) in enumerate(parts, 1):
             sequence, more = self._sent + number, number < len(parts)
-            self._deltas.append(
-                Delta(self._number, sequence, view.index, 0, value, removed, sequence == 1, more, view.filtered)
-            )
+            delta = Delta(self._number, sequence, view.index, 0, value, removed, sequence == 1, more, view.filtered)
+            self._deltas.append(replace(delta, reset=True) if view.reset else delta)
         self._value = view.value
 
 
@@ -121,25 +138,31 @@ class Relay:
     def programs(self) -> set[bytes]:
         return {connection for connection, _ in self._subscriptions}
 
-    async def keepalive(self, connection: bytes, budget_s: float) -> Ok:
-        """Confirm with a server that the client's subscriptions are current. After an Ok the client
-        trusts its results, even if it has seen a newer state. Raises: RequestError."""
-        own = [relayed for key, relayed in self._subscriptions.items() if key[0] == connection]
+    def keepalive(self, connection: bytes, body: Keepalive) -> Ok:
+        """Resend results that did not fit the send buffer, and report how current the client's
+        subscriptions are. Raises: NotFoundError or NoLeaderError, as `Keepalive` describes."""
+        own = {key[1]: relayed for key, relayed in self._subscriptions.items() if key[0] == connection}
+        for relayed in own.values():
+            relayed.flush()
+        if body.progress:
+            first_request = min((relayed.request for relayed in own.values()), default=0)
+            ages = tuple((number, relayed.age_ms()) for number, relayed in own.items())
+            grace_s = min(max([0.0, *(relayed.freshness.grace_s for relayed in own.values())]), _MAX_GRACE_S)
+            return Ok(progress=Progress("", -1, first_request, ages, int(grace_s * 1000)))
         if not own:
             raise NotFoundError("no subscription of this program lives here: subscribe again")
-        for relayed in own:
-            relayed.flush()
-        await self._cluster.keepalive(budget_s)
+        if not all(relayed.freshness.is_current() for relayed in own.values()):
+            raise NoLeaderError("no server with a leader has confirmed this agent's views")
         return Ok()
 
-    def subscribe(self, connection: bytes, body: Subscribe, token: str, send: Send) -> None:
+    def subscribe(self, connection: bytes, body: Subscribe, token: str, send: Send, request: int = 1) -> None:
         self._end((connection, body.subscription))
         try:
             self._quota.acquire(((_OF_PROGRAM, connection),), trusted=True)
         except BusyError as error:
             send(error_reply(error))
             return
-        relayed = _Relayed(body, send)
+        relayed = _Relayed(request, body, send)
         self._subscriptions[connection, body.subscription] = relayed
         relayed.task = self._start_task(self._follow((connection, body.subscription), relayed, body, token))
 
@@ -161,8 +184,8 @@ class Relay:
     async def _follow(self, key: Key, relayed: _Relayed, body: Subscribe, token: str) -> None:
         try:
             async with contextlib.aclosing(self._cluster.subscribe(body.query, token=token)) as views:
-                async for view in views:
-                    relayed.view(view)
+                async for view, freshness in views:
+                    relayed.view(view, freshness)
         except Exception as error:
             relayed.fail(to_client_error(error))
             await relayed.error_sent.wait()

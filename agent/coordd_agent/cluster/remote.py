@@ -14,7 +14,9 @@ from typing import TypeAlias, TypeVar
 import msgspec
 
 from coordd.backoff import RetryPolicy
-from coordd.client import ClientRequest, request_types
+from coordd.client import ClientRequest, request_types, settings
+from coordd.client.freshness import Freshness
+from coordd.client.progress import SLACK_S, STALE_S
 from coordd.errors import CoorddError, NoPathError, TimedOutError
 from coordd.messages import codec
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, View
@@ -50,6 +52,7 @@ AnyQuery: TypeAlias = Query | RemoteQuery | JoinedNames | JoinedServers
 
 NAMES_S = 15.0
 """Refresh interval for the names and servers of joined datacenters, while they are in use."""
+POLL_S = 30.0
 _NAMES_LIMIT_S = 1.0
 """Servers of an earlier version do not answer such a request."""
 _SERVERS_LIMIT_S = 5.0
@@ -104,44 +107,62 @@ class Remote:
     def post(self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float) -> None:
         self._cluster.post(codec.wrap_for_forwarding(self.datacenter, body), then, token=token, timeout=timeout)
 
-    async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109  it travels with the request
-        await self._cluster.keepalive(timeout)
-
-    async def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]:
+    async def subscribe(
+        self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
+    ) -> AsyncGenerator[View]:
         """Yield the result now, whenever it changes, and at the end of each wait."""
         index = 0
         while True:
             body = Read(query, index=index, wait_ms=int(WAIT_S * 1000) if index else 0)
             reply = await self.ask(request_types.relay(body, self.token if token is None else token, WAIT_S))
             result = request_types.expect(reply, ReadResult)
-            yield View(0, result.index, index, result.value, result.filtered, result.index)
+            if freshness is not None and result.age_ms >= 0:
+                # A gateway that has lost its link answers from its own cache.
+                grace_s = WAIT_S + SLACK_S if result.known_leader else 0.0
+                freshness.confirm(settings.clock() - result.age_ms / 1000, grace_s)
+            yield View(0, result.index, index, result.value, result.filtered, result.index, result.index < index)
             index = result.index
             del reply, result  # the value may be large, and the next result far away
 
 
-def follow(cluster: ClusterClient, query: AnyQuery, token: str | None) -> AsyncGenerator[View]:
+def follow(cluster: ClusterClient, query: AnyQuery, token: str, freshness: Freshness) -> AsyncGenerator[View]:
+    """Yield the query's result and each change, and keep `freshness` up to date."""
     if isinstance(query, JoinedNames):
-        return _names(cluster)
+        return _names(cluster, freshness)
     if isinstance(query, JoinedServers):
-        return _servers(Remote(cluster, query.datacenter))
+        return _servers(Remote(cluster, query.datacenter), freshness)
     if isinstance(query, RemoteQuery):
-        return _lasting(Remote(cluster, query.datacenter, by_own_token=True), query.query, token)
-    return cluster.subscribe(query, token=token)
+        return _lasting(Remote(cluster, query.datacenter, by_own_token=True), query.query, token, freshness)
+    return cluster.subscribe(query, token=token, freshness=freshness)
 
 
-async def _lasting(there: Remote, query: Query, token: str | None) -> AsyncGenerator[View]:
+async def poll(cluster: ClusterClient, query: AnyQuery, token: str, freshness: Freshness) -> AsyncGenerator[View]:
+    """Like `follow`, but yield only one result every `POLL_S`."""
+    while True:
+        first = Freshness()
+        async with contextlib.aclosing(follow(cluster, query, token, first)) as views:
+            view = await anext(views)
+        freshness.confirm(first.current_at, POLL_S + STALE_S if first.age() <= STALE_S else 0.0)
+        yield view
+        await asyncio.sleep(POLL_S)
+
+
+async def _lasting(there: Remote, query: Query, token: str, freshness: Freshness) -> AsyncGenerator[View]:
     """Subscribe to a remote datacenter, retrying while the WAN link is down. The last result stays
     valid; if there is none, yield `NO_PATH`."""
     is_known, retry = False, RetryPolicy(NoPathError)
     while True:
         try:
-            async with contextlib.aclosing(there.subscribe(query, token=token)) as views:
+            async with contextlib.aclosing(there.subscribe(query, token=token, freshness=freshness)) as views:
                 async for view in views:
                     is_known = True
                     retry.reset()
                     yield view
-        except NoPathError as error:
+        except CoorddError as error:
+            freshness.lapse()
             if not is_known:
+                if not isinstance(error, NoPathError):
+                    raise
                 yield View(0, 1, 0, NO_PATH)  # type: ignore[arg-type]  # the cache takes any value
                 is_known = True
             await asyncio.sleep(retry.delay_after(error))
@@ -149,21 +170,30 @@ async def _lasting(there: Remote, query: Query, token: str | None) -> AsyncGener
 
 async def joined(cluster: ClusterClient) -> tuple[str, ...]:
     """Return the names of the joined datacenters, the nearest first. Raises: CoorddError."""
+    return await _joined_or_none(cluster) or ()
+
+
+async def _joined_or_none(cluster: ClusterClient) -> tuple[str, ...] | None:
     try:
         reply = await cluster.ask(request_types.request(DatacentersRequest(), _NAMES_LIMIT_S))
     except TimedOutError:
-        return ()
+        return None
     return tuple(datacenter.name for datacenter in request_types.expect(reply, Datacenters).joined)
 
 
-async def _names(cluster: ClusterClient) -> AsyncGenerator[View]:
+async def _names(cluster: ClusterClient, freshness: Freshness) -> AsyncGenerator[View]:
+    last: tuple[str, ...] = ()
     while True:
-        yield View(0, 1, 0, await joined(cluster))  # type: ignore[arg-type]  # the cache takes any value
-        await asyncio.sleep(NAMES_S)
+        if (names := await _joined_or_none(cluster)) is not None:
+            last = names
+            freshness.confirm(settings.clock(), NAMES_S + _NAMES_LIMIT_S + SLACK_S)
+        yield View(0, 1, 0, last)  # type: ignore[arg-type]  # the cache takes any value
+        await asyncio.sleep(NAMES_S if names is not None else _NAMES_LIMIT_S)
 
 
-async def _servers(there: Remote) -> AsyncGenerator[View]:
+async def _servers(there: Remote, freshness: Freshness) -> AsyncGenerator[View]:
     while True:
         reply = await there.ask(request_types.relay(ServersRequest(), "", _SERVERS_LIMIT_S))
+        freshness.confirm(settings.clock(), NAMES_S + _SERVERS_LIMIT_S)
         yield View(0, 1, 0, request_types.expect(reply, Servers).servers)  # type: ignore[arg-type]  # as above
         await asyncio.sleep(NAMES_S)

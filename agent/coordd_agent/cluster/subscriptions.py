@@ -1,13 +1,21 @@
-"""Shares subscriptions: the agent holds one per query and token, however many local callers follow
-it. Results are never shared between tokens. DNS uses them too, so `?cached` can serve what DNS has
-queried, even while no server is reachable.
+"""The agent's table of views: one subscription per query and token, however many local readers
+follow it. Results are never shared between tokens.
+
+| Reader | Uses | The view is kept |
+|---|---|---|
+| DNS | `pin` | as `cache.py` decides |
+| `?cached` | `latest` | for ten minutes, and throughout an outage |
+| blocking queries | `wait_past` | for a few seconds |
+| programs on the local socket | `subscribe` | for a few seconds |
+
+Each view has one age, its `Freshness`. Only the client library confirms it, from the servers'
+progress reports (`coordd/client/progress.py`).
 
 Lists of the catalog arrive as deltas (`coordd/messages/stream.py`), so blocking queries for them
 follow the whole result and are answered from it. Other blocking queries follow only the index.
 
-A subscription lingers for a few seconds after its last use, because a caller that loops over
-blocking queries returns within that time. One that has served `latest` is kept longer, partly to
-answer during an outage.
+A subscription lingers after its last use, because a caller that loops over blocking queries returns
+within that time.
 
 A server allows about 16,000 distinct blocking queries per connection. Callers get a `quota` of
 three quarters of them, which no single token can exhaust. The rest is for the agent's own queries
@@ -17,6 +25,7 @@ blocking queries.
 
 import asyncio
 import contextlib
+import math
 import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
@@ -25,8 +34,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from coordd.backoff import RetryPolicy
 from coordd.client.deltas import difference, entries_of
-from coordd.errors import CoorddError, InvalidError, TransportError
+from coordd.client.freshness import Freshness
+from coordd.errors import CoorddError, InvalidError, NoPathError, TransportError
 from coordd.messages.client import View
 from coordd.messages.prepared_query import PreparedQueries
 from coordd.messages.query import (
@@ -35,6 +46,7 @@ from coordd.messages.query import (
     KvList,
     KvPairs,
     ListChecks,
+    ListCoordinates,
     ListNodes,
     Nodes,
     QueryResult,
@@ -43,10 +55,10 @@ from coordd.messages.query import (
 from coordd.messages.stream import has_deltas
 from coordd.quotas import Held
 from coordd.types import Index
-from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.authorizers import HELD_S, Authorizers
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.remote import AnyQuery, follow
+from coordd_agent.cluster.remote import AnyQuery, follow, poll
 from coordd_agent.internal_errors import to_client_error
 
 StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
@@ -65,6 +77,10 @@ QUERY_BYTES = 2 * 1024
 MAX_STREAMED_BYTES, MAX_LOADING = 64 << 20, 8
 """A blocking query follows only the index while results of deltas take this much memory, or while
 this many of them are still loading, so that their size is unknown."""
+CATCH_UP_S = 2.0
+"""How long `latest` waits for a view to reach an index that the caller has from elsewhere."""
+AFTER_RESET_S = 60.0
+"""How long after a new bootstrap callers are expected to bring indexes of the lost cluster."""
 
 _size = msgspec.msgpack.Encoder()
 _NO_VALUE = KvPairs(())
@@ -75,6 +91,12 @@ class _Key(NamedTuple):
     token: str
     index_only: bool = False
     """Whether results are stored without their values, which blocking reads do not use."""
+    is_polled: bool = False
+
+    @classmethod
+    def to_keep(cls, query: AnyQuery, token: str) -> "_Key":
+        """Return the key of a view that is kept for long. Coordinates change all the time, but only a little."""
+        return cls(query, token, is_polled=isinstance(query, ListCoordinates))
 
     @property
     def is_streamed(self) -> bool:
@@ -103,30 +125,43 @@ def is_empty(value: QueryResult | None) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class _Shared:
+class SharedView:
+    """A row of the table. Only the table changes it."""
+
     view: View | None = None
     error: CoorddError | None = None
+    """The error that has ended the subscription. The row has then left the table."""
+    freshness: Freshness = field(default_factory=Freshness)
+    resets: int = 0
+    """How many views have belonged to another history than the one before."""
     followers: int = 0
     callers: int = 0
-    """How many followers there are, not counting the agent itself."""
+    """How many followers there are, not counting pins."""
     waiters: dict["asyncio.Future[None]", None] = field(default_factory=dict)
+    pins: list[Callable[["SharedView"], None]] = field(default_factory=list)
     task: "asyncio.Task[None] | None" = None
     is_kept: bool = False
     """Whether it has answered `latest`."""
     unused_at: float = 0.0
     held: Held | None = None
     """The quota that the subscription uses while callers follow it."""
-    size: int = 0
-    """Size in bytes of the key and the result `sized`, or 0 if it was not computed."""
-    sized: View | None = None
-    streamed_bytes: int = 0
-    """Size of the result, if it is assembled from deltas."""
+    _bytes: int = 0
+    _sized: QueryResult | None = None
+
+    @property
+    def value_bytes(self) -> int:
+        """The approximate encoded size of the result."""
+        if self.view is not None and self.view.value is not self._sized:
+            self._bytes, self._sized = size_after(self._bytes, self._sized, self.view.value), self.view.value
+        return self._bytes
 
     def wake(self) -> None:
         waiters, self.waiters = self.waiters, {}
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
+        for changed in tuple(self.pins):
+            changed(self)
 
     async def after(self, seen: View | None) -> View:
         """Wait for a result other than `seen`. Raises: the error that has ended the subscription."""
@@ -141,6 +176,24 @@ class _Shared:
                 await waiter
             finally:
                 self.waiters.pop(waiter, None)
+
+    async def past(self, index: Index, known: Index) -> View:
+        """Wait for a change after `index`, for a state before `known`, or for another history."""
+        view, resets = await self.after(None), self.resets
+        while (view.changed or view.index) <= index and view.index >= known and self.resets == resets:
+            view = await self.after(view)
+        return _with_reset(view, self.resets != resets)
+
+
+def _with_reset(view: View, reset: bool) -> View:
+    return view if view.reset == reset else msgspec.structs.replace(view, reset=reset)
+
+
+class Latest(NamedTuple):
+    view: View
+    hit: bool
+    """Whether the view was there before the call."""
+    freshness: Freshness
 
 
 class _Group(NamedTuple):
@@ -204,59 +257,80 @@ class Subscriptions:
         self.quota = TokenQuota("subscriptions", followed, what, self._authorizers, QUERY_BYTES)
         self._cluster = cluster
         self._start_task = start_task
-        self._shared: dict[_Key, _Shared] = {}
+        self._shared: dict[_Key, SharedView] = {}
         self._is_remote = remote
         self._streamed_bytes = 0
-        self._loading: set[_Shared] = set()
+        self._loading: set[SharedView] = set()
         """The subscriptions to deltas that have no result yet."""
         self._unused = _Unused()
         self._is_sweeping = False
         self._held = False
-        self._connected_at = time.monotonic()
+        self._reset_at = -math.inf
 
     @property
-    def silence_s(self) -> float:
-        """Return an upper bound for the seconds since a server was last connected; 0 if one is."""
-        now = time.monotonic()
-        if self._cluster.connected:
-            self._connected_at = now
-        return now - self._connected_at
+    def is_connected(self) -> bool:
+        return bool(self._cluster.connected)
+
+    @property
+    def was_reset_recently(self) -> bool:
+        return time.monotonic() - self._reset_at < AFTER_RESET_S
+
+    @property
+    def oldest_s(self) -> float:
+        """The age of the oldest view."""
+        return max((shared.freshness.age() for shared in self._shared.values() if shared.view is not None), default=0.0)
 
     def hold(self) -> None:
         """Stop publishing results."""
         self._held = True
 
-    def contact(self, at: float) -> None:
-        self._connected_at = max(self._connected_at, at)
-
     def __len__(self) -> int:
         return len(self._shared)
 
-    async def subscribe(self, query: AnyQuery, *, token: str | None, own: bool = False) -> AsyncGenerator[View]:
-        """Yield the query's current result and then each change. Raises: RequestError if the
-        servers cancel the subscription; BusyError.
+    def may_drop(self, freshness: Freshness | None, idle_s: float, max_idle_s: float) -> bool:
+        """Return whether a view has been idle for too long. One that is not current could not be
+        fetched again, so it stays for a day, and for as long as no server is reachable."""
+        if freshness is not None and not freshness.is_current():
+            max_idle_s = max(max_idle_s, HELD_S)
+        return idle_s >= max_idle_s and self.is_connected
 
-        `own` marks the agent's own query. It uses no quota and does not linger, because the agent
-        caches the result itself. A `token` of None means the agent's token.
+    def pin(self, query: AnyQuery, token: str | None, changed: Callable[[SharedView], None]) -> Callable[[], None]:
+        """Follow a query for the agent itself, without quota, and return a function that stops that.
+
+        `changed` is called with each result and with the final error, but not before `pin` has
+        returned. A `token` of None means the agent's token.
         """
-        key = _Key(query, self._cluster.token if token is None else token)
-        if not own:
-            await self._authenticate(key)
-        with self._following(key, own) as shared:
-            view = None
+        key = _Key.to_keep(query, self._cluster.token if token is None else token)
+        shared = self._enter(key, is_caller=False)
+        shared.pins.append(changed)
+        first = asyncio.get_running_loop().call_soon(changed, shared) if shared.view is not None else None
+
+        def unpin() -> None:
+            if first is not None:
+                first.cancel()
+            shared.pins.remove(changed)
+            self._leave(key, shared, is_caller=False)
+
+        return unpin
+
+    async def subscribe(self, query: AnyQuery, *, token: str) -> AsyncGenerator[tuple[View, Freshness]]:
+        """Yield the query's current result and then each change, with the view's `Freshness`.
+        Raises: RequestError if the servers cancel the subscription; BusyError."""
+        key = _Key(query, token)
+        await self._authenticate(key)
+        with self._following(key) as shared:
+            view, resets = None, shared.resets
             while True:
                 view = await shared.after(view)
-                yield view
-
-    async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109  it travels with the request
-        await self._cluster.keepalive(timeout)
+                is_reset, resets = shared.resets != resets, shared.resets
+                yield _with_reset(view, is_reset), shared.freshness
 
     async def wait_past(self, query: AnyQuery, token: str, index: Index, known: Index = 0) -> View:
         """Wait until something that the query asks for has changed after `index`, and return the
         view that says so. Its value may be missing. Raises: as `subscribe`.
 
         A result from a server of an earlier version only says that there may have been a change. A
-        result from a state before `known` is returned at once.
+        result from a state before `known`, or with `reset`, is returned at once.
         """
         whole = _Key(query, token)
         if whole.is_streamed and not self._is_remote:
@@ -281,28 +355,42 @@ class Subscriptions:
 
     async def _wait_past(self, key: _Key, index: Index, known: Index) -> View:
         with self._following(key) as shared:
-            view = None
-            while view is None or ((view.changed or view.index) <= index and view.index >= known):
-                view = await shared.after(view)
-            return view
+            return await shared.past(index, known)
 
-    async def latest(self, query: AnyQuery, token: str) -> tuple[View, bool]:
-        """Return the last result, and whether it was there before this call. Raises: as `subscribe`."""
-        key = _Key(query, token)
+    async def latest(self, query: AnyQuery, token: str, index: Index = 0, wait_s: float = 0.0) -> Latest:
+        """Return the last result, after waiting up to `wait_s` for a change after `index`. Raises:
+        as `subscribe`."""
+        key = _Key.to_keep(query, token)
         await self._authenticate(key)
         with self._following(key) as shared:
             shared.is_kept = True
-            hit = shared.view is not None
-            return await shared.after(None), hit
+            hit, until = shared.view is not None, asyncio.get_running_loop().time() + wait_s
+            view = await shared.after(None)
+            if index and wait_s:
+                # An index beyond the view's is from a newer state, or from another cluster.
+                is_foreign = view.index < index or (self.was_reset_recently and (view.changed or view.index) < index)
+                if is_foreign and shared.freshness.is_current():
+                    until = min(until, asyncio.get_running_loop().time() + CATCH_UP_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(until):
+                        await shared.past(index, 0)
+            return Latest(await shared.after(None), hit, shared.freshness)
 
     async def _authenticate(self, key: _Key) -> None:
         if key not in self._shared:
             await self.quota.authenticate(key.token, encoded_size(key.query))
 
     @contextlib.contextmanager
-    def _following(self, key: _Key, own: bool = False) -> Iterator[_Shared]:
-        shared = self._shared.get(key) or _Shared()
-        if not own and shared.held is None:
+    def _following(self, key: _Key) -> Iterator[SharedView]:
+        shared = self._enter(key, is_caller=True)
+        try:
+            yield shared
+        finally:
+            self._leave(key, shared, is_caller=True)
+
+    def _enter(self, key: _Key, *, is_caller: bool) -> SharedView:
+        shared = self._shared.get(key) or SharedView()
+        if is_caller and shared.held is None:
             shared.held = self.quota.acquire(key.token, encoded_size(key.query))
         if shared.task is None:
             self._shared[key] = shared
@@ -312,32 +400,28 @@ class Subscriptions:
             shared.task = self._start_task(self._follow(key, shared))
         self._unused.discard(key)
         shared.followers += 1
-        shared.callers += not own
-        try:
-            yield shared
-        finally:
-            shared.followers -= 1
-            shared.callers -= not own
-            if not shared.callers and shared.held is not None:
-                self.quota.release(shared.held)
-                shared.held = None
-            if not shared.followers and self._shared.get(key) is shared:
-                if own and not shared.is_kept:
-                    self._end(key)
-                else:
-                    shared.unused_at = time.monotonic()
-                    self._keep(key, shared)
+        shared.callers += is_caller
+        return shared
 
-    def _keep(self, key: _Key, shared: _Shared) -> None:
+    def _leave(self, key: _Key, shared: SharedView, *, is_caller: bool) -> None:
+        shared.followers -= 1
+        shared.callers -= is_caller
+        if not shared.callers and shared.held is not None:
+            self.quota.release(shared.held)
+            shared.held = None
+        if not shared.followers and self._shared.get(key) is shared:
+            if is_caller or shared.is_kept:
+                shared.unused_at = time.monotonic()
+                self._keep(key, shared)
+            else:
+                self._end(key)
+
+    def _keep(self, key: _Key, shared: SharedView) -> None:
         """Keep a subscription without followers, or count its new result."""
         view = shared.view
-        if shared.streamed_bytes:
-            shared.size = encoded_size(key) + shared.streamed_bytes
-        elif not shared.size or shared.sized is not view:
-            shared.size, shared.sized = encoded_size((key, view)), view
         token = key.token if key.token in self._authorizers.accepted else ""
         is_useful = shared.is_kept and view is not None and not is_empty(view.value)
-        self._unused.add(key, _Group(token, is_useful), shared.size)
+        self._unused.add(key, _Group(token, is_useful), encoded_size(key) + shared.value_bytes)
         self._evict()
         if not self._is_sweeping:
             self._sweep()
@@ -347,12 +431,12 @@ class Subscriptions:
             self._end(self._unused.victim())
 
     def _sweep(self) -> None:
-        """Cancel idle subscriptions, unless no server is reachable: they could not be fetched
-        again."""
+        """Cancel idle subscriptions."""
         now = time.monotonic()
-        for key in list(self._unused.groups) if self._cluster.connected else ():
+        for key in list(self._unused.groups):
             shared = self._shared[key]
-            if now - shared.unused_at >= (KEPT_S if shared.is_kept else LINGER_S):
+            freshness = shared.freshness if shared.is_kept and shared.view is not None else None
+            if self.may_drop(freshness, now - shared.unused_at, KEPT_S if shared.is_kept else LINGER_S):
                 self._end(key)
         self._is_sweeping = bool(self._unused.groups)
         if self._is_sweeping:
@@ -362,20 +446,16 @@ class Subscriptions:
         if (task := self._forget(key).task) is not None:
             task.cancel()
 
-    def _forget(self, key: _Key) -> _Shared:
+    def _forget(self, key: _Key) -> SharedView:
         self._unused.discard(key)
         shared = self._shared.pop(key)
         self._loading.discard(shared)
-        self._streamed_bytes -= shared.streamed_bytes
+        self._streamed_bytes -= shared.value_bytes if key.is_streamed else 0
         return shared
 
-    async def _follow(self, key: _Key, shared: _Shared) -> None:
+    async def _follow(self, key: _Key, shared: SharedView) -> None:
         try:
-            async with contextlib.aclosing(follow(self._cluster, key.query, key.token)) as views:
-                async for view in views:
-                    if not self._held:
-                        self._publish(key, shared, view)
-                    del view  # the value may be large, and the next result far away
+            await self._receive(key, shared)
             shared.error = TransportError("the subscription ended")
         except Exception as error:
             shared.error = to_client_error(error)
@@ -383,17 +463,40 @@ class Subscriptions:
             # The next caller begins a new subscription.
             if self._shared.get(key) is shared:
                 self._forget(key)
-            shared.wake()
+        shared.freshness.lapse()
+        shared.wake()
 
-    def _publish(self, key: _Key, shared: _Shared, view: View) -> None:
+    async def _receive(self, key: _Key, shared: SharedView) -> None:
+        """Publish each result. A view that is kept for outages outlasts transient errors, and ages."""
+        retry, source = RetryPolicy(NoPathError), poll if key.is_polled else follow
+        while True:
+            try:
+                async with contextlib.aclosing(source(self._cluster, key.query, key.token, shared.freshness)) as views:
+                    async for view in views:
+                        retry.reset()
+                        if not self._held:
+                            self._publish(key, shared, view)
+                        del view  # the value may be large, and the next result far away
+                return
+            except CoorddError as error:
+                if shared.view is None or not (shared.is_kept or shared.pins):
+                    raise
+                shared.freshness.lapse()
+                await asyncio.sleep(retry.delay_after(error))
+
+    def _publish(self, key: _Key, shared: SharedView, view: View) -> None:
+        if self._shared.get(key) is not shared:
+            return
         if shared.callers:
             self._authorizers.accept(key.token)
-        if key.is_streamed and self._shared.get(key) is shared:
-            size = size_after(shared.streamed_bytes, shared.view and shared.view.value, view.value)
-            self._streamed_bytes += size - shared.streamed_bytes
-            shared.streamed_bytes = size
+        if view.reset:
+            shared.resets += 1
+            self._reset_at = time.monotonic()
+        before = shared.value_bytes if key.is_streamed else 0
+        shared.view = msgspec.structs.replace(view, value=_NO_VALUE if key.index_only else view.value, reset=False)
+        if key.is_streamed:
+            self._streamed_bytes += shared.value_bytes - before
             self._loading.discard(shared)
-        shared.view = msgspec.structs.replace(view, value=_NO_VALUE) if key.index_only else view
         shared.wake()
         if not shared.followers and self._shared.get(key) is shared:
             self._keep(key, shared)

@@ -118,9 +118,10 @@ class Resolver:
             packed.clear()
 
     def ready(self, transport: Transport) -> dict[bytes, tuple[bytes, ...]]:
-        """Return the cached responses, or {} if no server was reachable for `max_stale_ms`. The
+        """Return the cached responses, without those that are older than `max_stale_ms`. The
         caller reports hits with `record_hits`."""
-        return self.packed[transport].ready if self._source.fresh() else {}
+        self._source.expire()
+        return self.packed[transport].ready
 
     def record_hits(self, count: int, question: bytes, transport: Transport) -> None:
         """Count packet cache hits, and periodically build a new variant."""
@@ -147,7 +148,8 @@ class Resolver:
             return error.reply
         # The server's fast path needs identical bytes. `key` also matches questions with other EDNS
         # options.
-        if self._source.fresh() and (cached := self._rng.choice(self.packed[transport].take(question.key))):
+        self._source.expire()
+        if cached := self._rng.choice(self.packed[transport].take(question.key)):
             self.record_hits(1, question.key, transport)
             return packet[:2] + cached
         answer, views = self._answer(question, _remote_client(client, transport))

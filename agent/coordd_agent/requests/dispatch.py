@@ -34,13 +34,13 @@ from coordd.messages.client import (
 )
 from coordd.messages.command import Failure
 from coordd.messages.local import LocalBody, UpdateTtlCheck
-from coordd.messages.query import ListNodes, Query, ResolveToken, ServiceHealth
+from coordd.messages.query import ListNodes, ResolveToken, ServiceHealth
 from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.remote import Remote
+from coordd_agent.cluster.remote import AnyQuery, Remote
 from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscriptions, encoded_size
 from coordd_agent.future import Future
@@ -262,15 +262,24 @@ class Requests:
         if type(reply) is ReadResult or (type(reply) is Written and type(reply.result) is not Failure):
             self._authorizers.accept(token)
 
-    async def cached(self, query: Query, token: str, budget_s: float) -> Cached:
-        """Return the latest cached result for this token, even if no server is reachable. Raises:
-        as `ask`."""
-        try:
-            async with asyncio.timeout(budget_s):
-                view, hit = await self._subscriptions.latest(query, token)
-        except TimeoutError:
-            raise NoLeaderError("no server can be reached, and the agent has no cached result") from None
-        age_s = self._subscriptions.silence_s
+    async def cached(
+        self, query: AnyQuery, token: str, budget_s: float, *, index: Index = 0, wait_s: float = 0.0
+    ) -> Cached:
+        """Return the latest cached result for this token, even if no server is reachable. Wait up to
+        `wait_s`, in addition to `budget_s`, for a change after `index`. Raises: as `ask`."""
+        with contextlib.ExitStack() as stack:
+            if index and wait_s:
+                await self._waits.authenticate(token, size := encoded_size(query))
+                stack.callback(self._waits.release, self._waits.acquire(token, size))
+            try:
+                async with asyncio.timeout(budget_s):
+                    view, hit, freshness = await self._subscriptions.latest(query, token)
+                if index and wait_s:
+                    async with asyncio.timeout(wait_s + budget_s):
+                        view, _, freshness = await self._subscriptions.latest(query, token, index, wait_s)
+            except TimeoutError:
+                raise NoLeaderError("no server can be reached, and the agent has no cached result") from None
+        age_s = freshness.age()
         value = view.value
         if self._local is not None and self._local.overlay is not None:
             value = self._local.overlay.apply(query, value, self._authorizers.known(token))
@@ -299,14 +308,20 @@ class Requests:
             deadline = loop.time() + budget_s
             until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
             past, known, view, retries = body.index, body.index, None, 0
+            if self._subscriptions.was_reset_recently:  # the caller's index may be from the lost cluster
+                read = self._reads.join(body, token, budget_s, woken=True)
+                if (result := _unwrap(await read)).index != body.index:
+                    return result
             while True:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         view = await self._subscriptions.wait_past(body.query, token, past, known)
-                if (result := await self._read_from_stream(body, token, deadline - loop.time())) is None:
+                if (streamed := await self._read_from_stream(body, token, deadline - loop.time())) is None:
                     read = self._reads.join(body, token, deadline - loop.time(), woken=True)
                     result = _unwrap(await read)
-                if result.index > body.index or loop.time() >= until:
+                else:
+                    result = streamed
+                if result.index > body.index or loop.time() >= until or (view is not None and view.reset):
                     return result
                 if view is not None and view.index < known:
                     if result.index < body.index and await self._is_of_another_cluster(body.index, until):

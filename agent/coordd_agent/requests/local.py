@@ -130,7 +130,9 @@ class LocalSocket:
                 self._send(connection, request.id, self._info())
             case Subscribe() as body:
                 send = lambda reply: self._send(connection, request.id, reply)  # noqa: E731
-                self._relay.subscribe(connection, body, request.token, send)
+                self._relay.subscribe(connection, body, request.token, send, request.id)
+            case Keepalive(client=0) as body:
+                self._send(connection, request.id, self._relay.keepalive(connection, body))
             case Credit() as body:
                 self._relay.credit(connection, body)
             case Unsubscribe(request=0) as body:
@@ -154,10 +156,7 @@ class LocalSocket:
         budget_s = without_way_back(min(max(0, request.budget_ms) / 1000, _MAX_BUDGET_S))
         reply: ReplyBody
         try:
-            if isinstance(body, Keepalive) and not body.client:
-                reply = await self._relay.keepalive(connection, budget_s)
-            else:
-                reply = await self._requests.ask_as_user(body, request.token, budget_s)
+            reply = await self._requests.ask_as_user(body, request.token, budget_s)
         except Exception as error:
             reply = error_reply(to_client_error(error))
         self._send(connection, request.id, reply)

@@ -2,13 +2,15 @@
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
 from typing import Any
 
-from coordd.client import ClientRequest, request_types
+from coordd.client import ClientRequest, request_types, settings
+from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
-from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Keepalive, Read, ReadResult, ReplyBody, View
+from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, ReadResult, ReplyBody, View
 from coordd.messages.command import CheckDefinition, Command, Deregister, Done, Register, ServiceDefinition
 from coordd.messages.local import CheckSpec
 from coordd.messages.query import (
@@ -50,7 +52,8 @@ class FakeCluster:
         self.token = ""
         self.connected = frozenset({"127.0.0.1:1"})
         self.commands: list[Command] = []
-        self.reads = self.keepalives = 0
+        self.reads = 0
+        self._followed: list[Freshness] = []
         self.asked: list[Body] = []
         self.asked_with: list[tuple[str, float | None]] = []
         self.services: dict[str, ServiceDefinition] = {}
@@ -67,11 +70,15 @@ class FakeCluster:
 
     def down(self) -> None:
         self.connected = frozenset()
+        for freshness in self._followed:
+            freshness.lapse()
         self.fault = lambda thing: NoLeaderError("no server can be reached")
 
     def up(self) -> None:
         self.connected = frozenset({"127.0.0.1:1"})
         self.fault = lambda thing: None
+        for freshness in self._followed:
+            freshness.confirm(settings.clock(), math.inf)
 
     def deny(self) -> None:
         """Refuse everything from now on, subscriptions that are under way too."""
@@ -142,15 +149,16 @@ class FakeCluster:
 
         asyncio.ensure_future(self.ask(request_types.relay(body, token, timeout))).add_done_callback(ended)
 
-    async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109
-        await asyncio.sleep(0)
-        self.keepalives += 1
-        self._may(Keepalive())
-
     # --- views ----------------------------------------------------------------------------------------------------
 
-    async def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]:
+    async def subscribe(
+        self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
+    ) -> AsyncGenerator[View]:
         self._may(query)
+        if freshness is not None:
+            if self.connected:
+                freshness.confirm(settings.clock(), math.inf)
+            self._followed.append(freshness)
         queue: asyncio.Queue[View | CoorddError] = asyncio.Queue()
         self.watchers.setdefault(query, []).append(queue)
         try:

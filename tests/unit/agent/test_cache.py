@@ -31,19 +31,16 @@ def health(name: str, address: str = "10.0.0.1") -> Health:
 
 
 class Clock:
-    """The cache's own: it goes on when a test says so."""
+    """The clock of the cache and of its views' ages, which the test advances."""
 
     def __init__(self) -> None:
         self.now = 1000.0
-
-    def monotonic(self) -> float:
-        return self.now
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     held = Clock()
-    monkeypatch.setattr(cache_module, "time", held)
+    monkeypatch.setattr("coordd.client.settings.clock", lambda: held.now)
     return held
 
 
@@ -56,7 +53,9 @@ async def caching(
     cluster.values |= {query: health(query.service) for query in known}
     async with running() as group:
         limits = CacheSettings(**settings)
-        cache = Cache(cluster, limits, group.create_task, on_change=changed.append, trusted=lambda: trusted)
+        cache = Cache(
+            Subscriptions(cluster, group.create_task), limits, on_change=changed.append, trusted=lambda: trusted
+        )
         await cache.wait_for(known)
         yield cluster, cache, changed
 
@@ -88,20 +87,6 @@ async def test_views_stay_while_the_servers_are_away_and_follow_again(clock: Clo
         cluster.values[WEB] = health("web", "10.0.0.3")
         await eventually(lambda: cache.peek(WEB) == health("web", "10.0.0.3"))
         assert cache.ages()[WEB] < 1
-
-
-async def test_too_old_a_view_is_not_answered_from_if_so_set(clock: Clock) -> None:
-    async with caching(WEB, max_stale_ms=100) as (_, cache, _):
-        assert cache.peek(WEB) is not None
-        clock.now += 0.2
-        assert cache.peek(WEB) is None
-        cache.contact(clock.now)
-        assert cache.peek(WEB) is not None
-        cache.contact(clock.now - 1, next_in_s=2.0)
-        clock.now += 1.9
-        assert cache.peek(WEB) is not None, "the next heartbeat is not due yet"
-        clock.now += 0.3
-        assert cache.peek(WEB) is None
 
 
 async def test_names_that_do_not_exist_cannot_push_out_those_that_do() -> None:
@@ -191,7 +176,7 @@ async def test_new_token_resubscribes_and_keeps_the_views() -> None:
 
 async def test_an_agent_that_ends_keeps_its_last_views() -> None:
     async with caching(WEB) as (cluster, cache, _):
-        cache.hold()
+        cache._subscriptions.hold()
         cluster.push(WEB, Health(()))
         await eventually(lambda: cluster.watchers[WEB][0].empty())
         assert cache.peek(WEB) == health("web")
@@ -217,10 +202,10 @@ async def test_callers_leave_quota_for_the_agent_and_no_token_takes_all(monkeypa
         authorizers.accept("modest")
         subscriptions = Subscriptions(cluster, group.create_task, authorizers)
 
-        async def follow(name: str, token: str, *, own: bool = False) -> None:
+        async def follow(name: str, token: str) -> None:
             query = ServiceHealth(name)
             cluster.values[query] = Health(())
-            views = subscriptions.subscribe(query, token=token, own=own)
+            views = subscriptions.subscribe(query, token=token)
             await anext(await stack.enter_async_context(contextlib.aclosing(views)))
 
         for name in ("a", "b", "c", "a"):
@@ -230,7 +215,8 @@ async def test_callers_leave_quota_for_the_agent_and_no_token_takes_all(monkeypa
         await follow("a", "modest")
         with pytest.raises(BusyError):
             await follow("b", "modest")
-        await follow("d", "greedy", own=True)
+        subscriptions.pin(ServiceHealth("d"), "greedy", lambda shared: None)
+        await eventually(lambda: ServiceHealth("d") in cluster.watched())
         assert len(subscriptions.quota) == 4
         await stack.aclose()
         assert len(subscriptions.quota) == 0
@@ -241,16 +227,11 @@ async def test_programs_get_what_dns_was_asked_for_while_no_server_answers() -> 
     cluster.values[WEB] = health("web")
     async with running() as group:
         subscriptions = Subscriptions(cluster, group.create_task)
-        cache = Cache(
-            cluster,
-            CacheSettings(),
-            group.create_task,
-            subscribe=lambda query, token: subscriptions.subscribe(query, token=token, own=True),
-        )
+        cache = Cache(subscriptions, CacheSettings())
         await cache.wait_for([WEB])
         cluster.connected = frozenset()
         cluster.values.clear()
-        view, hit = await subscriptions.latest(WEB, cluster.token)
+        view, hit, _ = await subscriptions.latest(WEB, cluster.token)
         assert view.value == health("web")
         assert hit
         assert len(cluster.watchers[WEB]) == 1

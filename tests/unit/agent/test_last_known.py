@@ -12,6 +12,7 @@ from coordd.messages.query import CheckInfo, Health, HealthEntry, NodeInfo, Serv
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import FILE, MAX_BYTES, LastKnown
+from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
 from tests.unit.agent.fakes import FakeCluster, eventually, running
 
@@ -32,7 +33,7 @@ class Agent:
         self.cluster_id = ""
         self.was_claimed = self.was_claimed_before = False
         self.cluster.rules = TokenRules("a", True, False, ('{"service_prefix": {"": "read"}}',), salt="salt")
-        self.cache = Cache(self.cluster, CacheSettings(), group.create_task)
+        self.cache = Cache(Subscriptions(self.cluster, group.create_task), CacheSettings())
         self.authorizers = Authorizers(self.cluster)
         self.known = LastKnown(directory, self.cache, self.authorizers, lambda: (token, {token, "own"}), self, self)
 

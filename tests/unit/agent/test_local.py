@@ -75,7 +75,7 @@ async def local_socket(directory: Path, cluster: FakeCluster) -> AsyncIterator[t
     own = Own()
     with contextlib.ExitStack() as after:
         async with running() as group:
-            relay = Relay(cluster, group.create_task)
+            relay = Relay(Subscriptions(cluster, group.create_task), group.create_task)
             requests = Requests(
                 cluster, Subscriptions(cluster, group.create_task), Authorizers(cluster), own, group.create_task
             )
@@ -207,6 +207,7 @@ async def test_subscriptions_end_with_their_program(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SWEEP_S", 0.05)
+    monkeypatch.setattr("coordd_agent.cluster.subscriptions.LINGER_S", 0.05)
     async with local_socket(tmp_path, cluster) as (_, _, client):
         views = client.subscribe(WEB)
         await anext(views)
@@ -221,7 +222,7 @@ async def test_subscriptions_end_with_their_program(
 async def test_stalled_program_subscribes_again(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(core, "_KEEPALIVE_SECONDS", 0.1)
+    monkeypatch.setattr(core, "_PROBE_IDLE_SECONDS", 0.1)
     async with local_socket(tmp_path, cluster) as (_, relay, client):
         views = client.subscribe(WEB)
         await anext(views)
@@ -276,7 +277,7 @@ async def test_an_agent_shows_no_older_state_after_a_newer_one(
 ) -> None:
     """It may have found a server that was cut off long ago, and must not vouch for what that has."""
     for setting, seconds in (
-        ("_KEEPALIVE_SECONDS", 0.1),
+        ("_PROBE_IDLE_SECONDS", 0.1),
         ("_KEEPALIVE_TIMEOUT_SECONDS", 0.05),
         ("_CURRENT_SECONDS", 0.0),
     ):
@@ -296,15 +297,19 @@ async def test_an_agent_shows_no_older_state_after_a_newer_one(
         await eventually(lambda: seen == [101])
         cluster._index = 50
         cluster.values[WEB] = health("web", "10.0.0.1")
-        cluster.fault = lambda thing: NoLeaderError("cut off") if isinstance(thing, Keepalive) else None
-        relay.close()  # as if it had begun anew
-        await eventually(lambda: cluster._index == 51)
-        asked = cluster.keepalives
-        await eventually(lambda: cluster.keepalives > asked + 10 or len(seen) > 1)
+        relay.close()  # as if it had restarted
+        cluster.down()
+        cluster.fault = lambda thing: None
+        relay._cluster = Subscriptions(cluster, group.create_task)
+        await eventually(lambda: bool(relay.programs))
+        reports = []
+        keepalive = relay.keepalive
+        monkeypatch.setattr(relay, "keepalive", lambda *request: reports.append(request) or keepalive(*request))
+        await eventually(lambda: len(reports) > 10 or len(seen) > 1)
         assert seen == [101]
-        assert cluster._index == 51, "nothing was proved, and the program subscribed again and again"
+        assert len({relayed.request for relayed in relay._subscriptions.values()}) == 1
         cluster.up()
-        await eventually(lambda: seen == [101, 52])  # current, so the cluster was founded anew
+        await eventually(lambda: seen == [101, 51])  # current, so the cluster was bootstrapped again
 
 
 async def test_many_requests_at_once(cluster: FakeCluster, tmp_path: Path) -> None:

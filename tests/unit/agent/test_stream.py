@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from coordd.client import deltas
 from coordd.client.deltas import Assembler
+from coordd.client.freshness import Freshness
 from coordd.errors import InvalidError
 from coordd.messages import command as c
 from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
@@ -71,10 +72,10 @@ async def test_blocking_query_falls_back_to_the_index(reason: str, monkeypatch: 
     async with asked() as (requests, cluster, _):
         subscribe = cluster.subscribe
 
-        def only_small_views(query: Query, *, token: str | None = None) -> object:
+        def only_small_views(query: Query, *, token: str | None = None, freshness: Freshness | None = None) -> object:
             if query == WEB:
                 raise InvalidError("the response is too large")
-            return subscribe(query, token=token)
+            return subscribe(query, token=token, freshness=freshness)
 
         if reason == "memory":
             monkeypatch.setattr(subscriptions_module, "MAX_STREAMED_BYTES", 0)
@@ -95,11 +96,11 @@ def test_relay_sends_pages_and_then_only_the_difference(monkeypatch: pytest.Monk
         sent.append(expect(Delta, body))
         return True
 
-    relayed, assembler = _Relayed(Subscribe(1, WEB, 2, deltas=True), send), Assembler()
+    relayed, assembler = _Relayed(1, Subscribe(1, WEB, 2, deltas=True), send), Assembler()
     first = Health(tuple(map(instance, range(5))))
     last = Health((instance(0, 81), *first.entries[1:4]))
     for index, value in enumerate((first, Health(first.entries[:2]), last), 1):
-        relayed.view(View(1, index, index - 1, value))  # the second is skipped, because there is no credit
+        relayed.view(View(1, index, index - 1, value), Freshness())  # the second is skipped, because there is no credit
     relayed.credit(8)
     assert [assembler.add(delta) for delta in sent] == [None, None, first, last]
     assert [delta.sequence for delta in sent] == [1, 2, 3, 4]

@@ -168,7 +168,10 @@ async def _ready(request: Request) -> Answer[str]:
     if not syncer.is_admitted:
         return Answer("this agent has not joined the cluster yet; see its log for the reason", status=503)
     # An agent that restarts while no server is reachable stays ready: it answers from its cache.
-    if syncer.was_claimed and request.agent.metrics().get("etcd_ready") is False:
+    metrics = request.agent.metrics()
+    if metrics.get("cache_expired"):
+        return Answer("this agent's DNS views are older than cache.max_stale_ms", status=503)
+    if syncer.was_claimed and metrics.get("etcd_ready") is False:
         return Answer("the cluster has not enabled the key history for etcd's API yet", status=503)
     return Answer("ready")
 

@@ -9,7 +9,8 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from coordd.client import ClientRequest, request_types
+from coordd.client import ClientRequest, request_types, settings
+from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError, InvalidError, NoPathError
 from coordd.messages import levels
 from coordd.messages.client import (
@@ -163,10 +164,11 @@ class StateCluster(OneServer):
     async def request(self, body: Body, *, timeout: float | None = None) -> ReplyBody:  # noqa: ASYNC109
         return await self._reply(body, self.token)
 
-    async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109
-        await asyncio.sleep(0)
-
-    async def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]:
+    async def subscribe(
+        self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
+    ) -> AsyncGenerator[View]:
+        if freshness is not None:
+            freshness.confirm(settings.clock(), float("inf"))
         accessor, authorizer = self.permissions(self.token if token is None else token)
         machine = self.world.machine
         self.subscribed.append((query, self.token if token is None else token))

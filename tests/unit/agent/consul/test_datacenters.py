@@ -7,6 +7,7 @@ import hashlib
 import msgspec
 import pytest
 
+from coordd.client.freshness import Freshness
 from coordd.errors import NoLeaderError, NoPathError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
 from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Servers, ServersRequest, ServerState
@@ -143,11 +144,11 @@ async def test_a_registration_goes_to_the_datacenter_in_its_body(served: Served)
 
 async def test_the_servers_there_are_followed_for_dns(served: Served) -> None:
     there = served.cluster.joined["dc2"]
-    async with contextlib.aclosing(follow(served.cluster, JoinedServers("dc2"), None)) as views:
+    async with contextlib.aclosing(follow(served.cluster, JoinedServers("dc2"), "", Freshness())) as views:
         assert (await anext(views)).value == (await there.request(ServersRequest())).servers
     there.fault = NoLeaderError("the line is cut")
     with pytest.raises(NoPathError):  # the cache asks again, and keeps what it has
-        await anext(follow(served.cluster, JoinedServers("dc2"), None))
+        await anext(follow(served.cluster, JoinedServers("dc2"), "", Freshness()))
 
 
 async def test_web_ui_gets_joined_datacenters_and_mirrors(served: Served) -> None:

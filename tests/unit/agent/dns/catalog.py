@@ -1,6 +1,6 @@
 """A catalog made by hand, in the place of the agent's cache: for the tests of DNS and its bench."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from coordd.messages.client import ServerInfo
@@ -52,6 +52,7 @@ class HandmadeCatalog:
         self.server_list: tuple[ServerInfo, ...] = ()
         self.unknown: set[Query] = {ListServices()}
         self.old = False
+        self.on_expiry: Callable[[], None] = lambda: None
         self.flooded = False
         self.waited_for: list[Query] = []
         self.joined: dict[str, HandmadeCatalog | None] = {}
@@ -94,8 +95,9 @@ class HandmadeCatalog:
             self._results[query] = self._result(query)
         return self._results[query]
 
-    def fresh(self) -> bool:
-        return not self.old
+    def expire(self) -> None:
+        if self.old:
+            self.on_expiry()
 
     def of_this_host(self, query: object) -> None:
         return None

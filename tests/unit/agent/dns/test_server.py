@@ -34,7 +34,9 @@ HOST = "127.0.0.1"
 async def serving(catalog: HandmadeCatalog, settings: DnsSettings) -> AsyncIterator[tuple[DnsServer, int]]:
     async with asyncio.TaskGroup() as group:
         sockets = bind_pair(HOST, *own_ports(1), "test")
-        async with DnsServer(Resolver(catalog, settings), sockets, group.create_task) as server:
+        resolver = Resolver(catalog, settings)
+        catalog.on_expiry = resolver.clear_packet_cache
+        async with DnsServer(resolver, sockets, group.create_task) as server:
             yield server, int(server.address.rpartition(":")[2])
 
 

@@ -1,0 +1,1 @@
+"""The age of the agent's views, and how they follow the cluster through faults."""

@@ -1,0 +1,3 @@
+"""Fixtures of the simulated cluster."""
+
+from tests.correctness.sim.agents.fixtures import *  # noqa: F403
