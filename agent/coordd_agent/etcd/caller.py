@@ -80,7 +80,9 @@ LEADERLESS_S = 1.0
 LEADER_CACHE_TTL_S = 5.0
 """How long the leader's identity is cached."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
-"""Memory for incomplete or waiting requests, and for unsent replies, over all connections."""
+"""Memory for incomplete or waiting requests, and for unsent replies, over all connections.
+Keepalive streams have as much again, so that other calls can't starve them."""
+KEEP_ALIVE = "etcdserverpb.Lease/LeaseKeepAlive"
 _EVENT_LOOP_ITERATIONS = 5
 """Loop iterations that an event from the history needs to reach the client. Write responses
 are delayed equally, to preserve the order of the servers and of etcd: events first."""
@@ -143,6 +145,9 @@ class Backend:
         self.memory: Quota = LoggedQuota(
             "etcd_memory", MAX_HELD_BYTES, "bytes of requests and replies", authorizers.is_management
         )
+        self.keepalive_memory: Quota = LoggedQuota(
+            "etcd_keepalive_memory", MAX_HELD_BYTES, "bytes of keepalives", authorizers.is_management
+        )
         self.prepared = asyncio.Event()
         """Requests wait for this after the agent's start (`history.py`)."""
         self.prepared.set()
@@ -167,10 +172,11 @@ class Backend:
         self._header = self._empty_response.header
         """The header of every response, but for its revision."""
 
-    def hold(self, token: str, host: str) -> Held:
+    def hold(self, token: str, host: str, method: str = "") -> Held:
         """Return the memory account for a request. An already authenticated token has its own share
         of the quota. `host` is "" for the local host."""
-        return Held(self.memory, memory_caller(token, host, self.accepted))
+        memory = self.keepalive_memory if method == KEEP_ALIVE else self.memory
+        return Held(memory, memory_caller(token, host, self.accepted))
 
     def observe_revision(self, revision: Index) -> None:
         self.revision = max(self.revision, revision)
@@ -256,7 +262,7 @@ class Caller:
     def held(self) -> Held:
         """Return the account for the memory of a large response, held until `release_memory`."""
         if self._held is None:
-            self._held = self.cluster.hold(self.token, self.host)
+            self._held = self.cluster.hold(self.token, self.host, self._method)
         return self._held
 
     def release_memory(self) -> None:

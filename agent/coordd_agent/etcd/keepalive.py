@@ -45,6 +45,7 @@ async def keep_alive(caller: Caller, requests: AsyncIterator[Message]) -> AsyncI
             if isinstance(submitted, Exception):
                 raise submitted
             ttl_s = await _ttl_s(caller, submitted)
+            caller.cluster.accepted.add(caller.token)
             if caller.cluster.audit is not None:
                 await caller.audit(wire.LeaseKeepAliveRequest(ID=submitted.lease))
             header = await caller.encoded_header(caller.cluster.revision)

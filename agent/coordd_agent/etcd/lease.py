@@ -8,7 +8,7 @@ from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.keyspace import MAX_LEASE_TTL_S, GetHistory, HistoryInfo, ReadRange
 from coordd.messages.query import ListSessions, Sessions
-from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.caller import KEEP_ALIVE, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import LEASE_NOT_FOUND, PRECONDITION, TTL_TOO_LARGE, EtcdError
@@ -95,7 +95,7 @@ METHODS = (
         seconds=DELETE_S,
     ),
     Method(
-        "etcdserverpb.Lease/LeaseKeepAlive",
+        KEEP_ALIVE,
         "lease/keepalive",
         "LeaseKeepAliveRequest",
         keep_alive,

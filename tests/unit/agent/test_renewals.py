@@ -15,7 +15,7 @@ from coordd.messages.local import UpdateTtlCheck
 from coordd.messages.query import KvGet
 from coordd.messages.renewals import MAX_SESSIONS, Renewal
 from coordd_agent.etcd import keepalive
-from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.caller import KEEP_ALIVE, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.requests import dispatch, renewals
@@ -61,8 +61,9 @@ async def keepalives(leases: Iterable[int]) -> AsyncIterator[wire.Message]:
         yield wire.LeaseKeepAliveRequest(ID=lease)
 
 
-async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message], token: str = "") -> list[tuple[int, int]]:
-    encoded = [response async for response in keepalive.keep_alive(Caller(etcd.cluster, token), requests)]
+async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message]) -> list[tuple[int, int]]:
+    caller = Caller(etcd.cluster, "", method=KEEP_ALIVE)
+    encoded = [response async for response in keepalive.keep_alive(caller, requests)]
     return [(response.ID, response.TTL) for response in map(wire.LeaseKeepAliveResponse.FromString, encoded)]
 
 
@@ -205,7 +206,7 @@ async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(
     sent = [body for body in etcd.state.bodies if isinstance(body, RenewSession)]
     assert sent[0].batch == (Renewal("", tuple(map(session_of, (2, 1, 3, 0)))),)
     assert len(sent) == (1 if reads_batches else 5)
-    assert not etcd.cluster.memory
+    assert not etcd.cluster.keepalive_memory
 
 
 async def test_stream_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,7 +223,7 @@ async def test_stream_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> N
 async def test_stream_continues_while_the_memory_quota_is_exhausted() -> None:
     etcd = Etcd()
     create(etcd.state, session_of(1))
-    etcd.cluster.memory.maximum = 0
+    etcd.cluster.keepalive_memory.maximum = 0
     assert await responses(etcd, keepalives([1, 2, 1])) == [(1, 10), (2, 0), (1, 10)]
 
 
@@ -231,8 +232,8 @@ async def test_cancelled_stream_releases_its_memory(monkeypatch: pytest.MonkeyPa
     gate = Gate(etcd.state, monkeypatch)
     stream = asyncio.create_task(responses(etcd, keepalives(range(1, 10_000))))
     await settle()
-    assert etcd.cluster.memory
+    assert etcd.cluster.keepalive_memory
     stream.cancel()
     gate.opened.set()
     await settle()
-    assert not etcd.cluster.memory
+    assert not etcd.cluster.keepalive_memory

@@ -99,7 +99,7 @@ class GrpcCall:
             or (cluster.token_of(connection.user) if connection.user else "")
         )
         self._leader_loss_task: asyncio.Task[None] | None = None
-        self._held = stream.held = cluster.hold(token, connection.host)
+        self._held = stream.held = cluster.hold(token, connection.host, method.name if method is not None else "")
         if method is None:
             self._end(EtcdError(UNIMPLEMENTED, f"unknown method {headers[':path'][:100]}"))
         elif method.is_stream:
