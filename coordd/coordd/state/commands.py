@@ -47,6 +47,9 @@ class Kind(NamedTuple):
     frees_space: bool = False
     """Whether the command is small and deletes something. Disk space is reserved for such
     commands."""
+    uses_keys: bool = False
+    """Whether the command reads or writes keys itself. From feature level 13 on, no deferred work
+    runs in its log entry, so that its revision has only the changes that it caused."""
 
 
 def _needed(rows: Rows, command: Command) -> Permissions:
@@ -54,9 +57,9 @@ def _needed(rows: Rows, command: Command) -> Permissions:
 
 
 _ROWS = (
-    Kind(c.KvPut, kv.put, permissions.key_write),
-    Kind(c.KvDelete, kv.delete, permissions.key_write, frees_space=True),
-    Kind(c.KvDeleteTree, kv.delete_tree, permissions.tree_write, frees_space=True),
+    Kind(c.KvPut, kv.put, permissions.key_write, uses_keys=True),
+    Kind(c.KvDelete, kv.delete, permissions.key_write, frees_space=True, uses_keys=True),
+    Kind(c.KvDeleteTree, kv.delete_tree, permissions.tree_write, frees_space=True, uses_keys=True),
     Kind(c.Register, catalog.register, permissions.register),
     Kind(c.Deregister, catalog.deregister, permissions.deregister, frees_space=True),
     Kind(c.SetNodeStatus, health.set_node_status, INTERNAL),
@@ -72,12 +75,12 @@ _ROWS = (
     Kind(lock.ForceLockRelease, forced_release.apply, OPERATOR_WRITE, frees_space=True),
     Kind(c.RegisterClient, Clients.register, permissions.REGISTER, frees_space=True),  # deduplicated deletes need it
     Kind(c.ExpireClients, Clients.expire, INTERNAL, frees_space=True),
-    Kind(keyspace.KvChange, etcd_operations.change, permissions.key_change),  # frees space if it only deletes
+    # This one frees space if it only deletes.
+    Kind(keyspace.KvChange, etcd_operations.change, permissions.key_change, uses_keys=True),
     Kind(keyspace.SetHistory, mvcc.configure, permissions.set_history, frees_space=True),
     Kind(keyspace.CompactHistory, mvcc.compact, OPERATOR_WRITE, frees_space=True),
-    Kind(
-        c.Transaction, transactions.apply, partial(permissions.transaction, of_change=_needed)
-    ),  # frees space if its steps do
+    # This one frees space if its steps do.
+    Kind(c.Transaction, transactions.apply, partial(permissions.transaction, of_change=_needed), uses_keys=True),
     Kind(c.RaiseFeatureLevel, levels.raise_level, INTERNAL),
     Kind(c.NoteLeader, timeline.note_leader, INTERNAL),
     Kind(c.NoteLeaderMove, timeline.note_leader_move, INTERNAL),
@@ -118,21 +121,23 @@ _ROWS = (
     Kind(copy_messages.PromoteKeys, mirror.promote, mirror.operates_prefix),
     Kind(copy_messages.UnfollowKeys, mirror.unfollow, mirror.operates_prefix, frees_space=True),
     Kind(copy_messages.ForgetAside, mirror.forget_conflicts, mirror.operates_prefix, frees_space=True),
-    Kind(copy_messages.YieldKeys, mirror.yield_keys, mirror.yields_prefix),
-    Kind(copy_messages.CopyKeys, mirror.copy_keys, INTERNAL),
+    Kind(copy_messages.YieldKeys, mirror.yield_keys, mirror.yields_prefix, uses_keys=True),
+    Kind(copy_messages.CopyKeys, mirror.copy_keys, INTERNAL, uses_keys=True),
     Kind(group_messages.AddGroup, groups.add, OPERATOR_WRITE),
     Kind(group_messages.RemoveGroup, groups.remove, groups.removes, frees_space=True),
     Kind(group_messages.MoveKeys, groups.move, mirror.operates_prefix),
     Kind(group_messages.BelongTo, groups.belong, INTERNAL),
     Kind(group_messages.EndMove, groups.end_move, INTERNAL),
-    Kind(c.PrepareTransaction, intents.prepare, INTERNAL),  # a group accepts these two from its root cluster
-    Kind(two_phase.ResolveIntent, intents.resolve, INTERNAL, frees_space=True),  # or keys would stay locked
-    Kind(c.DecideTransaction, commits.decide, INTERNAL),
+    # A group accepts these two from its root cluster. A full disk must not keep an intent's keys locked.
+    Kind(c.PrepareTransaction, intents.prepare, INTERNAL, uses_keys=True),
+    Kind(two_phase.ResolveIntent, intents.resolve, INTERNAL, frees_space=True, uses_keys=True),
+    Kind(c.DecideTransaction, commits.decide, INTERNAL, uses_keys=True),
     Kind(two_phase.ForgetCommits, commits.forget, INTERNAL, frees_space=True),
     Kind(two_phase.PauseCommits, commits.pause, ACL_WRITE, frees_space=True),  # a full disk must not prevent a backup
     Kind(two_phase.ResumeCommits, commits.resume, ACL_WRITE, frees_space=True),
 )
 _KINDS = {kind.command: kind for kind in _ROWS}
+USING_KEYS = frozenset(kind.command for kind in _ROWS if kind.uses_keys)
 _OF_ONE_TERM = frozenset(kind.command for kind in _ROWS if "term" in kind.command.__struct_fields__)
 """Leader-only commands, which have no effect outside the term that they name."""
 invariant(set(_KINDS) == set(get_args(Command)), "every kind of command has a row")

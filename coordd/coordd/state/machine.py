@@ -46,6 +46,7 @@ from coordd.messages.archive import FinishRestore
 from coordd.messages.command import (
     Command,
     DecideTransaction,
+    ExpireClients,
     Failure,
     PrepareTransaction,
     Transaction,
@@ -70,7 +71,7 @@ from coordd.state import queries, views
 from coordd.state.access import invalidation, lookups
 from coordd.state.access.acl import accessor_is_free
 from coordd.state.access.authorizers import Authorizers
-from coordd.state.commands import Commands, Result
+from coordd.state.commands import USING_KEYS, Commands, Result
 from coordd.state.datacenters import mirror
 from coordd.state.dedup import Clients
 from coordd.state.events import timeline
@@ -342,6 +343,11 @@ class Machine(LeaderQueries):
         return Applied(index, 0, 0, None)
 
     def _command(self, header: CommandHeader, command: Command) -> Result:
+        """Apply a command, and the deferred work that may share its revision.
+
+        From feature level 13 on, that work waits for the leader's `ExpireClients`, unless it is
+        related to the command and can't contradict its result.
+        """
         rows = self._rows
         rows.term = self.applied_term
         rows.released = 0
@@ -349,11 +355,13 @@ class Machine(LeaderQueries):
         if header.state_time > self.state_time:
             self.state_time = header.state_time
         rows.now = self.state_time
+        is_isolated = type(command) in USING_KEYS and rows.feature_level >= 13
         if rows.now >= rows.next_due:
-            locks.note_due(rows)
+            locks.note_due(rows, only_key_delays=is_isolated)
         known = self.clients.known_result(header) if header.client else None
         result = self._run(command) if known is None else known
-        if rows.ending_sessions.count:
+        is_tick = type(command) is ExpireClients
+        if rows.ending_sessions.count and not is_isolated and (is_tick or rows.released or rows.feature_level < 13):
             sessions.end_waiting(rows)
         if rows.unsettled:
             locks.settle(rows)

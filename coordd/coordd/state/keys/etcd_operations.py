@@ -41,6 +41,7 @@ from coordd.state.keys.mvcc_reads import PAIR_BYTES, ResponseBudget, check_revis
 from coordd.state.keys.ranges import is_within, keys_within
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Refused
+from coordd.state.locks import locks
 from coordd.state.locks import wait_queue as lock_waits
 from coordd.state.rows import Rows
 from coordd.state.topics import Topic, topic_to_watch
@@ -321,6 +322,7 @@ def _run(rows: Rows, step: _Step, room: ResponseBudget) -> OperationResult:
     if type(step) is _Taken:
         return TxnResult(step.succeeded, tuple([_run(rows, nested, room) for nested in step.operations]))
     if type(step) is ReadRange:
+        locks.settle_before_read(rows)
         return read_range(rows, step, room)
     return _put(rows, step, rows.kv.get(step.key)) if type(step) is Put else _delete(rows, step)
 

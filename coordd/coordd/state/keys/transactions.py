@@ -19,6 +19,7 @@ from coordd.messages.query import CheckInfo, KvPair, NodeInfo, ServiceInfo, Step
 from coordd.state import views
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Refused
+from coordd.state.locks import locks
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, NodeRow, ServiceRow
 from coordd.state.services.catalog import spelled
@@ -151,9 +152,16 @@ def _run_step(
             if isinstance(result, c.Done) and not result.ok:
                 raise Refused("conflict", _why_not(rows, step.change))
         if step.look is not None:
+            if not _returns_own_put(step.change, step.look):
+                locks.settle_before_read(rows)
             _look(rows, number, step.look, shown)
     except Refused as refusal:
         errors.append(StepError(number, refusal.code, refusal.text))
+
+
+def _returns_own_put(change: c.Command | None, look: c.Look) -> bool:
+    """Return whether a step only returns the key that it puts, as Consul's write verbs do."""
+    return type(change) is c.KvPut and (look.thing, look.name, look.prefix) == ("key", change.key, False)
 
 
 # --- conditions ---------------------------------------------------------------------------------------------------------

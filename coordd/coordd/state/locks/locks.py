@@ -14,7 +14,7 @@ upgrade from shared to exclusive, which goes first because the others wait for t
 etcd claims (`locks/claims.py`) follow the same order; below feature level 6 they have priority.
 
 **Time.** Each command carries a timestamp. Lock delays and wait deadlines that are due expire
-before it runs.
+before it runs. From level 13 on, commands that use keys leave that to the next other command.
 
 **Keys.** From level 2 on, the key `NAME/.lock` that `consul lock NAME` acquires is the same lock
 (`locks/keys.py`). Before level 5 locks are exclusive, and a request names one lock.
@@ -294,8 +294,16 @@ def _leave(rows: Rows, request: LockRequestRow) -> None:
 # --- the passing of time -----------------------------------------------------------------------------------------------
 
 
-def note_due(rows: Rows) -> None:
-    """Expire a bounded number of wait deadlines and lock delays."""
+def note_due(rows: Rows, *, only_key_delays: bool) -> None:
+    """Expire a bounded number of wait deadlines and lock delays. With `only_key_delays`, no lock is
+    granted, and so no key changes."""
+    if not only_key_delays:
+        _expire_waits_and_delays(rows)
+    kv.drop_due_delays(rows)
+    rows.next_due = first_due(rows)
+
+
+def _expire_waits_and_delays(rows: Rows) -> None:
     limit = rows.chunk
     for waiter in rows.lock_waiters.select(
         "WHERE deadline <= ? ORDER BY deadline, name, sequence LIMIT ?", (rows.now, limit)
@@ -310,8 +318,6 @@ def note_due(rows: Rows) -> None:
     for name in sorted(lock_holders.free_due_slots(rows)):
         _touch(rows, name)
         rows.unsettled.add(name)
-    kv.drop_due_delays(rows)
-    rows.next_due = first_due(rows)
 
 
 def first_due(rows: Rows) -> int:
@@ -340,6 +346,13 @@ def settle(rows: Rows) -> None:
             _keep_out_claims(rows, name)
 
 
+def settle_before_read(rows: Rows) -> None:
+    """Settle the locks that a transaction has changed so far, so that its read sees their keys as
+    its revision will have them."""
+    if rows.feature_level >= 13:
+        settle(rows)
+
+
 def _keep_out_claims(rows: Rows, name: str) -> None:
     """Recreate the key of a held or reserved lock if it was deleted, because etcd clients check
     only keys."""
@@ -361,6 +374,9 @@ def _settle_one(rows: Rows, name: str) -> None:
         queue = lock_waits.queue(rows, name, group)
         for waiter in queue:
             request = lock_waits.request(rows, waiter)
+            if waiter.deadline <= rows.now and rows.feature_level >= 13:
+                _leave(rows, request)
+                continue
             if waiter.sequence > claimed or not _has_turn(rows, request, name):
                 return
             for wanted in wanted_by(request):

@@ -10,7 +10,8 @@ keys and locks are not granted again until the TTL of the last renewal has passe
 
 One event can invalidate thousands of sessions with a thousand keys each. From feature level 4 on,
 each command does a bounded amount of that work and defers the rest (`ending_sessions`). Deferred
-sessions keep their keys and locks until then.
+sessions keep their keys and locks until then. From level 13 on, only the leader's entries and
+commands that end sessions continue that work, so it never shares the revision of a write to keys.
 """
 
 from collections.abc import Iterable, Set

@@ -124,6 +124,6 @@ def test_scans_for_session_checks_count_towards_the_work_of_a_command(checks: in
     world.done(c.ExpireSessions(1, tuple(created)))
     assert len(world.get(q.Sessions, q.ListSessions()).sessions) > bystanders
     for _ in created:
-        world.done(c.DestroySession("none"))
+        world.done(c.ExpireClients(1, ()))
     assert len(world.get(q.Sessions, q.ListSessions()).sessions) == bystanders
     assert set(statuses(world).values()) == {"critical"}
