@@ -19,6 +19,7 @@ from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
 from coordd.state.backups import restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
+from coordd.state.keys import retention
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
@@ -56,8 +57,9 @@ class LeaderQueries:
 
     @property
     def session_usage(self) -> tuple[int, int]:
-        """The number of sessions, and its limit."""
-        return self._rows.sessions.count, self._rows.limits.sessions
+        """The number of sessions, and its limit at the newest feature level."""
+        limits = self._rows.limits
+        return self._rows.sessions.count, limits.sessions + limits.reserved_sessions
 
     def has_session(self, session: str) -> bool:
         return self._rows.sessions.get(session) is not None
@@ -134,9 +136,12 @@ class LeaderQueries:
         return ownership.lives_for(self._rows, node, node_id, run)
 
     def lock_deadlines(self) -> int | None:
-        """Return the state time at which the next lock delay, waiter deadline or deferred session
-        invalidation is due. Any command applied from then on processes it."""
-        return self.state_time if self.has_ending_sessions else locks.next_due(self._rows)
+        """Return the state time at which the next lock delay, waiter deadline, deferred session
+        invalidation or cleanup of the key history is due. An `ExpireClients` processes it."""
+        if self.has_ending_sessions:
+            return self.state_time
+        times = locks.next_due(self._rows), retention.next_cleanup(self._rows)
+        return min((time for time in times if time is not None), default=None)
 
     def lost_locks(self, among: Iterable[str]) -> tuple[LostLock, ...]:
         """Return the force-released locks of these sessions whose loss they have not yet

@@ -5,6 +5,7 @@ from coordd.errors import UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import Done, RaiseFeatureLevel
 from coordd.state.access.acl import keep_password_salt
+from coordd.state.keys import held_keys
 from coordd.state.locks import claims as lock_claims
 from coordd.state.rows import Rows
 from coordd.state.schema import SCHEMA_VERSION
@@ -20,6 +21,7 @@ def raise_level(rows: Rows, command: RaiseFeatureLevel) -> Done:
         keep_password_salt(rows.password_salts, rows.cluster_id())
     if command.level >= 6 and rows.key_history.count:
         lock_claims.close_free_locks(rows)
+    held_keys.recount(rows)
     return Done(rows.index)
 
 

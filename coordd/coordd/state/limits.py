@@ -33,6 +33,10 @@ class Limits(msgspec.Struct, frozen=True):
     continue the work. That takes about 20 ms."""
     topics: int = 65_536
     """How many topic rows are kept, also of deleted keys (`topics.py`)."""
+    deleted_bytes: int = 512 << 20
+    """By how much recent deletions may enlarge the key history (`keys/retention.py`)."""
+    deleted_ranges: int = 4_096
+    """How many ranges describe the deletions that the history has dropped (`keys/deleted_ranges.py`)."""
     clients: int = 65_536
     replies_for_one_client: int = 1_024
     waiters_for_one_lock: int = 1_024
@@ -43,6 +47,8 @@ class Limits(msgspec.Struct, frozen=True):
     lock_holders: int = 65_536
     """Current and past holders retained. Beyond this, the oldest past holders are dropped."""
     sessions: int = 65_536
+    reserved_sessions: int = 8_192
+    """Further sessions that can't be etcd leases, from feature level 13 on."""
     policies_for_one_token: int = 64
     prepared_queries: int = 4_096
     events: int = 256

@@ -88,6 +88,7 @@ from coordd.state.file.connections import (
 )
 from coordd.state.file.scrub import integrity_error
 from coordd.state.file.tables import MODULUS
+from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
 from coordd.state.leader_queries import LeaderQueries
 from coordd.state.levels import require_format, require_supported
@@ -360,7 +361,8 @@ class Machine(LeaderQueries):
             locks.note_due(rows, only_key_delays=is_isolated)
         known = self.clients.known_result(header) if header.client else None
         result = self._run(command) if known is None else known
-        is_tick = type(command) is ExpireClients
+        if is_tick := type(command) is ExpireClients:
+            retention.clean_up(rows)
         if rows.ending_sessions.count and not is_isolated and (is_tick or rows.released or rows.feature_level < 13):
             sessions.end_waiting(rows)
         if rows.unsettled:

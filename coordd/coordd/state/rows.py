@@ -154,7 +154,7 @@ class Rows(Tables):
             table.forget(counts.get(table.name))
             table.digest = table.stored_digest = int(stored[table.name], 16)
         self._touched.clear()
-        self.key_log.pending.clear()
+        self.key_log.discard_pending()
         self.invalidate_prefix_caches()
 
     def flush(self) -> None:
@@ -245,9 +245,7 @@ class Rows(Tables):
     def reap_topics(self) -> None:
         """Remove the oldest topic rows beyond the limit, and raise the floor."""
         excess = self.topics.count - self.limits.topics
-        oldest = self.topics.select("ORDER BY modify_index, kind, name LIMIT ?", (excess,))
-        for row in oldest:
-            self.topics.delete(row.kind, row.name)
+        oldest = self.topics.delete_selected("ORDER BY modify_index, kind, name LIMIT ?", (excess,))
         self.topic_floor = max(self.topic_floor, oldest[-1].modify_index)
 
     def due(self, time: int) -> None:

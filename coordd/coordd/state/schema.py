@@ -16,7 +16,18 @@ from coordd.messages.levels import FIRST
 from coordd.state.access import schema as access
 from coordd.state.datacenters.schema import ConflictRow, CopyDoubtRow, CopyRow
 from coordd.state.file.tables import Table
-from coordd.state.keys.schema import CommitPauseRow, CommitRow, IntentRow, KeyEventRow, KeyHistoryRow, KvDelayRow, KvRow
+from coordd.state.keys.schema import (
+    CommitPauseRow,
+    CommitRow,
+    DeletedRangeRow,
+    HeldKeysRow,
+    IntentRow,
+    KeyEventRow,
+    KeyHistoryRow,
+    KeyRetentionRow,
+    KvDelayRow,
+    KvRow,
+)
 
 SCHEMA_VERSION = 3
 
@@ -470,6 +481,9 @@ class Tables:
     intents: Annotated[Table[IntentRow], Facts(since=12)]
     commits: Annotated[Table[CommitRow], Facts(key=2, since=12)]
     commit_pauses: Annotated[Table[CommitPauseRow], Facts(since=12)]
+    key_retention: Annotated[Table[KeyRetentionRow], Facts(since=13)]
+    deleted_ranges: Annotated[Table[DeletedRangeRow], Facts(since=13)]
+    held_keys: Annotated[Table[HeldKeysRow], Facts(since=13)]
 
 
 class Declared(NamedTuple):

@@ -27,7 +27,7 @@ def test_sessions_their_owners_and_clients(world: World) -> None:
     client = world.done(RegisterClient("c")).index
     assert sorted(machine.session_ids()) == ["s1", "s2"]
     assert (machine.has_session("s1"), machine.has_session("s3")) == (True, False)
-    assert machine.session_usage == (2, Limits().sessions)
+    assert machine.session_usage == (2, Limits().sessions + Limits().reserved_sessions)
     assert machine.session_owners() == {"s1": "a1"}
     assert machine.clients_alive() == [client]
     assert machine.max_events == Limits().events

@@ -15,6 +15,7 @@ from itertools import islice, takewhile
 
 from coordd.messages.archive import ClearRestore
 from coordd.messages.command import Deregister, ExpireClients, ExpireSessions, NodeStatus, SetNodeStatus
+from coordd.messages.node_check import ALIVE, FAILED
 from coordd.state.backups.restore import Leftovers
 from coordd.state.locks.sessions import SessionAlive
 from coordd.state.services.health import CriticalService
@@ -231,9 +232,8 @@ class HeartbeatTimers:
     def _flip(self, node: str, passing: bool, now: float) -> NodeStatus:
         self._passing[node] = passing
         self._flipping[node] = (passing, now)
-        if passing:
-            return NodeStatus(node, "passing", "Agent alive and reachable")
-        return NodeStatus(node, "critical", "Agent not live or unreachable")
+        check = ALIVE if passing else FAILED
+        return NodeStatus(node, check.status, check.output)
 
     def refused(self, command: SetNodeStatus) -> None:
         for status in command.nodes:

@@ -55,6 +55,7 @@ _INDEXES = (
     "CREATE INDEX IF NOT EXISTS key_events_by_key ON key_events (key, revision, place, modify_index)",
     f"CREATE INDEX IF NOT EXISTS kv_by_bytes ON kv ({byte_order('key')})",
     f"CREATE INDEX IF NOT EXISTS key_events_by_bytes ON key_events ({byte_order('key')}, key, revision)",
+    "CREATE INDEX IF NOT EXISTS merged_ranges ON deleted_ranges (low) WHERE high > low",
     "CREATE INDEX IF NOT EXISTS kv_delays_by_time ON kv_delays (delayed_until)",
     "CREATE INDEX IF NOT EXISTS services_by_name ON services (name COLLATE NOCASE, node, id)",
     "CREATE INDEX IF NOT EXISTS services_by_name_and_node ON services (name COLLATE NOCASE, node COLLATE NOCASE)",

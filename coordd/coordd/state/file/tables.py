@@ -82,10 +82,8 @@ class Table(Generic[Row]):
         self.create = _create_table(name, row, columns[:key])
         self._select = f"SELECT {', '.join(columns)}, checksum FROM {name}"  # noqa: S608  # names of this program, no input
         self._get = f"{self._select} WHERE {match}"
-        self._get_many = (  # rows with large values would not stay in the cache
-            f"{self._select} WHERE {columns[0]} IN ({', '.join('?' * READ_AT_ONCE)})"
-            f" AND length({columns[-1]}) <= {CACHED_VALUE_BYTES}"
-        )
+        self._get_many = f"{self._select} WHERE {match.removesuffix('= ?')} IN ({', '.join('?' * READ_AT_ONCE)})"
+        self._get_small = f"{self._get_many} AND length({columns[-1]}) <= {CACHED_VALUE_BYTES}"
         self._put = (
             f"INSERT INTO {name} VALUES ({', '.join('?' * (len(columns) + 1))})"  # noqa: S608
             f" ON CONFLICT ({', '.join(columns[:key])}) DO UPDATE SET {updates}"
@@ -137,8 +135,7 @@ class Table(Generic[Row]):
         wanted = [key for key in keys if (key,) not in self._cache and (key,) not in self.changed]
         if len(wanted) < _WORTH_ONE_STATEMENT:
             return True
-        same = wanted[-1:] * (READ_AT_ONCE - len(wanted))
-        rows = self._read(self._get_many, [*wanted, *same])
+        rows = self._read(self._get_small, _padded(wanted))  # large values would not stay in the cache
         for stored in rows:
             row, hashed = self._verified(stored)
             self._keep(row[:1], row, hashed)
@@ -152,6 +149,40 @@ class Table(Generic[Row]):
             batch = keys[start : start + READ_AT_ONCE]
             helps = helps and self.read_ahead(batch)
             yield from map(self.need, batch)
+
+    def pop_each(self, keys: Sequence[SqlValue]) -> Iterator[Row]:
+        """Delete and yield the row of each one-column key, reading those with small values
+        several at once. The caller may flush meanwhile, but not change the rows to come."""
+        for start in range(0, len(keys), READ_AT_ONCE):
+            batch = keys[start : start + READ_AT_ONCE]
+            matches = self._read(self._get_small, _padded(batch))
+            small = {stored[0]: stored for stored in matches if stored[:1] not in self.changed}
+            for key in batch:
+                if key in small:
+                    row, hashed = self._verified(small[key])
+                    self._meter.spend(ROW_CHANGED)
+                    self.changed[key,] = None, hashed
+                    self._touched[self] = None
+                    self.count -= 1
+                else:
+                    row = self.need(key)
+                    self.delete(key)
+                yield row
+
+    def put_each(self, rows: Iterable[Row]) -> None:
+        """Put small rows with distinct keys that differ only in the last column. Several are looked
+        up at once, and all are written as they come."""
+        self.flush()
+        width, rows = self._width, iter(rows)
+        while batch := list(islice(rows, READ_AT_ONCE)):
+            parameters = [*batch[0][: width - 1], *_padded([row[width - 1] for row in batch])]
+            hashes = {stored[:width]: self._verified(stored)[1] for stored in self._read(self._get_many, parameters)}
+            self._meter.spend(ROW_CHANGED * len(batch))
+            self.changed = {row[:width]: (row, hashes.get(row[:width], 0)) for row in batch}
+            self._absent = ()
+            self._touched[self] = None
+            self.count += len(batch) - len(hashes)
+            self.flush(evict=True)
 
     def put(self, row: Row) -> None:
         key = row[: self._width]
@@ -171,6 +202,16 @@ class Table(Generic[Row]):
             return False
         self.count -= 1
         return True
+
+    def delete_selected(self, tail: str, parameters: Sequence[SqlValue] = ()) -> list[Row]:
+        """Delete and return the rows that `tail` picks."""
+        self.flush()
+        selected = [self._verified(stored) for stored in self._read(f"{self._select} {tail}", parameters)]
+        self._meter.spend(ROW_CHANGED * len(selected))
+        self.changed = {row[: self._width]: (None, hashed) for row, hashed in selected}
+        self._touched[self] = None
+        self.count -= len(selected)
+        return [row for row, _ in selected]
 
     def select(
         self, tail: str = "", parameters: Sequence[SqlValue] = (), among: Callable[[Row], bool] | None = None
@@ -267,23 +308,24 @@ class Table(Generic[Row]):
         for stored in self._connection.execute(self._select):
             yield self._verified(stored)[0]
 
-    def flush(self) -> None:
-        """Write the changes into the open transaction."""
+    def flush(self, *, evict: bool = False) -> None:
+        """Write the changes into the open transaction. With `evict` they are not cached, so that a
+        bulk operation displaces no other rows."""
         if not self.changed:
             return
         puts: list[Key] = []
         deletes: list[Key] = []
-        digest = self.digest
+        digest, keep = self.digest, self._evict if evict else self._keep
         for key, (row, before) in self.changed.items():
             digest -= before
             if row is not None:
                 hashed = self._hash(row)
                 digest += hashed
                 puts.append((*row, hashed & _CHECKSUM))
-                self._keep(key, row, hashed)
+                keep(key, row, hashed)
             elif before:
                 deletes.append(key)
-                self._keep(key, None, 0)
+                keep(key, None, 0)
         self.digest = digest % MODULUS
         if self._marked:
             self._written.update(self.changed)
@@ -401,6 +443,9 @@ class Table(Generic[Row]):
             )
         return row, hashed
 
+    def _evict(self, key: Key, row: Row | None, hashed: int) -> None:
+        self._cache.pop(key, None)
+
     def _keep(self, key: Key, row: Row | None, hashed: int) -> None:
         last, cache = row[-1] if row is not None else 0, self._cache
         if not isinstance(last, int) and len(last) > CACHED_VALUE_BYTES and key != self._large:
@@ -411,6 +456,11 @@ class Table(Generic[Row]):
             for oldest in list(islice(cache, 1 + CACHED_ROWS // 16)):
                 del cache[oldest]
         cache[key] = row, hashed
+
+
+def _padded(keys: Sequence[SqlValue]) -> list[SqlValue]:
+    """Return `READ_AT_ONCE` parameters, so that one prepared statement serves any number of keys."""
+    return [*keys, *[keys[-1]] * (READ_AT_ONCE - len(keys))]
 
 
 def fetch_all(

@@ -340,9 +340,6 @@ def _put(rows: Rows, put: Put, old: KvRow | None) -> PutDone:
 def _delete(rows: Rows, delete: DeleteRange) -> Deleted:
     where, bounds, in_order = keys_within(rows, delete.key, delete.end, rows.kv)
     keys = rows.kv.column("key", f"WHERE {where} ORDER BY {in_order}", bounds)
-    previous = []
-    for row in rows.kv.need_each(keys):
-        if delete.previous:
-            previous.append(row)
-        kv.remove(rows, row.key)
+    previous = list(rows.kv.need_each(keys)) if delete.previous else []
+    kv.remove_all(rows, keys)
     return Deleted(len(keys), views.pairs(previous).pairs)

@@ -5,12 +5,16 @@ watcher. `version` increases with every put. As in Consul, a plain put (neither 
 keeps the key's session and resets `lock_index` to 0, and a delete does not require the session.
 """
 
+from collections import Counter
+from collections.abc import Sequence
+
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.keyspace import LEASE, prefix_end
 from coordd.state.datacenters.read_only import is_mirrored, require_own, require_own_range, save_conflict
 from coordd.state.events import timeline
-from coordd.state.keys import mvcc
+from coordd.state.file.tables import SqlValue
+from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
 from coordd.state.limits import Refused
 from coordd.state.locks import claims as lock_claims
@@ -24,8 +28,8 @@ from coordd.state.topics import KV, prefix_range
 _MAX_FLAGS = (1 << 64) - 1
 _SIGN = 1 << 63
 _LAST_INDEX = _SIGN - 1
-_FLUSH_KEYS = 1_024
-"""A large deletion flushes its rows after this many keys."""
+_FLUSH_KEYS, _FLUSH_BYTES = 256, 1 << 20
+"""A large deletion flushes its rows after this many keys, or bytes of their values."""
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 """How Consul's clients mark the keys of semaphores."""
 
@@ -109,6 +113,9 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
 def store(rows: Rows, old: KvRow | None, new: KvRow, is_identical: bool = False) -> None:
     """Replace a key's row. Every write must go through here, or agents' replicas would miss it."""
     rows.kv.put(new)
+    if (former := old.session if old is not None else "") != new.session:
+        held_keys.adjust(rows, former, -1)
+        held_keys.adjust(rows, new.session, 1)
     if is_identical:
         rows.rewritten_at = rows.index
     rows.key_log.record(rows.index, new.key, old, new, is_identical)
@@ -151,7 +158,7 @@ def check_held(rows: Rows, session: str, more: int = 1) -> None:
     limit = rows.limits.keys_deleted_at_once if is_lease else rows.limits.held_by_one_session
     if rows.kv.count + more <= limit:
         return
-    held = rows.kv.scalar("count(*)", "WHERE session <> '' AND session = ?", (session,))
+    held = held_keys.count(rows, session)
     if held + more > limit:
         raise Refused("busy", f"session {session[:64]} holds {held} keys already; release some first")
 
@@ -177,27 +184,57 @@ def delete_tree(rows: Rows, command: KvDeleteTree) -> Done:
     keys = rows.kv.column("key", tail, (*bounds, command.until or _LAST_INDEX))
     if len(keys) > limit and not command.in_parts:
         raise Refused("invalid", f"more than {limit} keys begin so; delete them in smaller parts")
-    for key in keys[:limit]:
-        remove(rows, str(key))
+    remove_all(rows, keys[:limit])
     return Done(rows.index, ok=len(keys) <= limit)
 
 
 def remove(rows: Rows, key: str, *, moved: bool = False) -> None:
     """Delete an existing key. `moved` means that another Raft group now owns it."""
-    session, row = "", rows.kv.need(key)
-    if rows.key_history.count:  # without a history there are no claims
-        session = row.session
-        why = mvcc.MOVED if moved and rows.feature_level >= 9 else mvcc.DELETED
-        mvcc.note(rows, key, row, deleted=why)
-    lock_claims.note_change(rows, key, session)
-    if rows.feature_level >= 7:
-        _note_holder(rows, key, row.session)
+    row = rows.kv.need(key)
+    if rows.key_history.count:
+        mvcc.note(rows, key, row, deleted=mvcc.MOVED if moved and rows.feature_level >= 9 else mvcc.DELETED)
     rows.kv.delete(key)
-    rows.key_log.record(rows.index, key, row, None)
+    _note_removal(rows, row)
+    held_keys.adjust(rows, row.session, -1)
     rows.topics.put(TopicRow(KV, key, rows.index))
-    rows.changes.add((KV, key))
     if len(rows.kv.changed) >= _FLUSH_KEYS:
         rows.flush()
+
+
+def remove_all(rows: Rows, keys: Sequence[SqlValue]) -> None:
+    """Delete existing keys in this order.
+
+    A deletion of more keys than there are topic rows writes no tombstones, and raises the topic
+    floor instead. Removing the excess tombstones would raise it just as far. Mirrors need them.
+    """
+    if rows.feature_level < 13 or len(keys) <= 1:
+        for row in rows.kv.need_each(keys):
+            remove(rows, row.key)
+        return
+    released, unflushed = Counter[str](), 0
+    for row in mvcc.note_deletions(rows, rows.kv.pop_each(keys)):
+        _note_removal(rows, row)
+        released[row.session] += 1
+        unflushed += len(row.value)
+        if len(rows.kv.changed) >= _FLUSH_KEYS or unflushed >= _FLUSH_BYTES:
+            rows.kv.flush(evict=True)
+            rows.key_events.flush(evict=True)
+            unflushed = 0
+    for session, count in released.items():
+        held_keys.adjust(rows, session, -count)
+    if len(keys) > rows.limits.topics and not rows.copies.count:
+        rows.topic_floor = rows.index
+    else:
+        rows.topics.put_each(TopicRow(KV, str(key), rows.index) for key in keys)
+
+
+def _note_removal(rows: Rows, row: KvRow) -> None:
+    """Notify the locks, the key log and the watchers of a deleted key."""
+    key, session = row.key, row.session
+    lock_claims.note_change(rows, key, session if rows.key_history.count else "")  # claims need a history
+    _note_holder(rows, key, session)
+    rows.key_log.record(rows.index, key, row, None)
+    rows.changes.add((KV, key))
 
 
 def release_session(rows: Rows, session: str, behavior: str, until: int, *, early: bool = False) -> int:
@@ -205,6 +242,9 @@ def release_session(rows: Rows, session: str, behavior: str, until: int, *, earl
     be locked before `until`, unless it is 0. With `early`, the same delay applies to the session's
     semaphore slots."""
     held = rows.kv.column("key", "WHERE session <> '' AND session = ? ORDER BY key", (session,))
+    if session.startswith(LEASE) and behavior == "delete" and not until and rows.feature_level >= 13:
+        remove_all(rows, held)
+        return len(held)
     for row in rows.kv.need_each(held):
         if is_locked(row.key, session):
             timeline.note(rows, "key", row.key, "session ended", text=f"session {session}")

@@ -6,14 +6,17 @@ revision is the current state with later changes undone, the oldest events can s
 and enabling the history copies no keys.
 
 Revisions before `compacted` can't be read. Events before `begins` are incomplete, so a watch can
-start earlier only if its range did not change in between. Compacted events are retained until they
-are a minute old, unless the limits are lower, so that no watcher misses an event in flight. Adding
-events deletes old ones.
+start earlier only if its range did not change in between. `retention.py` decides when events are
+dropped.
 """
+
+from collections.abc import Iterable, Iterator
 
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Done
 from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, SetHistory
+from coordd.state.keys import retention
+from coordd.state.keys.retention import EVENT_BYTES, KEYS, MIN_BYTES
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
 from coordd.state.limits import Refused
 from coordd.state.locks import claims as lock_claims
@@ -21,13 +24,7 @@ from coordd.state.rows import Rows
 from coordd.state.topics import KV
 
 DELETED, MOVED = 1, 2
-_KEYS = "keys"
-_LOOK_EVERY, _DROPPED_AT_ONCE = 256, 512
-"""How many events are added between cleanups, and the most that one cleanup deletes."""
-_MIN_KEEP_NS = 60 * 10**9
-_EVENT_BYTES = 128
-_LONGEST_MS = 1 << 40
-_MIN_BYTES, _MAX_BYTES = 1 << 20, 1 << 40
+_LONGEST_MS = _MAX_BYTES = 1 << 40
 
 
 # --- changes ------------------------------------------------------------------------------------------------------------
@@ -35,53 +32,50 @@ _MIN_BYTES, _MAX_BYTES = 1 << 20, 1 << 40
 
 def note(rows: Rows, key: str, old: KvRow | None, *, deleted: int = 0) -> None:
     """Add an event for a key that is about to change. There must be a row in `rows.key_history`."""
-    at = rows.key_history.need(_KEYS)
+    at = rows.key_history.need(KEYS)
     if not at.enabled:
         return
     if old is None:
         gone = rows.topics.get(KV, key)
         old = KvRow(key, 0, 0, gone.modify_index if gone is not None else 0, 0, 0, "", b"")
     place = at.place + 1 if at.revision == rows.index else 1
-    event = KeyEventRow(rows.index, place, rows.now, deleted, *old)
-    rows.key_events.add(event)
+    rows.key_events.add(KeyEventRow(rows.index, place, rows.now, deleted, *old))
+    _extend(rows, at, place, EVENT_BYTES + len(key) + len(old.value), is_deletion=deleted > 0)
+
+
+def note_deletions(rows: Rows, deleted: Iterable[KvRow]) -> Iterator[KvRow]:
+    """Yield the same rows, and add an event for each if the history is on. The caller must consume
+    all of them, and add no other events meanwhile."""
+    if not current_revision(rows):
+        yield from deleted
+        return
+    at, add, index, now = rows.key_history.need(KEYS), rows.key_events.add, rows.index, rows.now
+    place, size = at.place if at.revision == index else 0, 0
+    for row in deleted:
+        place += 1
+        size += EVENT_BYTES + len(row.key) + len(row.value)
+        add(KeyEventRow(index, place, now, DELETED, *row))
+        yield row
+    _extend(rows, at, place, size, is_deletion=True)
+
+
+def _extend(rows: Rows, at: KeyHistoryRow, place: int, added: int, *, is_deletion: bool) -> None:
+    """Record that this entry has added events of this size, up to `place`."""
+    if is_deletion and rows.feature_level >= 13:
+        retention.allow_deletion(rows, at, added)
     name, enabled, _, _, compacted, begins, size, keep_ms, keep_bytes = at  # `_replace` takes three times as long
-    at = KeyHistoryRow(name, enabled, rows.index, place, compacted, begins, size + _size(event), keep_ms, keep_bytes)
-    if rows.key_events.count % _LOOK_EVERY == 0 or at.bytes > at.keep_bytes + at.keep_bytes // 8:
-        at = _drop_old(rows, at)
-    rows.key_history.put(at)
-
-
-def _size(event: KeyEventRow) -> int:
-    return _EVENT_BYTES + len(event.key) + len(event.value)
-
-
-def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
-    size = begins = 0
-    too_old, kept_anyway = rows.now - at.keep_ms * 10**6, rows.now - _MIN_KEEP_NS
-
-    def goes(event: KeyEventRow) -> bool:
-        nonlocal size, begins
-        is_old = event.time < too_old or (event.revision < at.compacted and event.time < kept_anyway)
-        if event.revision == at.revision or not (is_old or at.bytes - size > at.keep_bytes):
-            return False
-        size += _size(event)
-        begins = event.revision + 1
-        return True
-
-    rows.key_events.remove_first(goes, _DROPPED_AT_ONCE)
-    # The state at a revision needs only the later events. A paged read may still be at that revision.
-    compacted = begins - 1 if rows.feature_level >= 11 else begins
-    return at._replace(begins=max(begins, at.begins), compacted=max(compacted, at.compacted), bytes=at.bytes - size)
+    at = KeyHistoryRow(name, enabled, rows.index, place, compacted, begins, size + added, keep_ms, keep_bytes)
+    rows.key_history.put(retention.after_adding(rows, at))
 
 
 def configure(rows: Rows, command: SetHistory) -> Done:
-    at = rows.key_history.get(_KEYS)
+    at = rows.key_history.get(KEYS)
     if command.first_use and at is not None:
         return Done(rows.index, ok=bool(at.enabled))
     if not 0 <= command.keep_ms <= _LONGEST_MS:
         raise Refused("invalid", f"the history keeps events for 0 to {_LONGEST_MS} ms")
-    if not _MIN_BYTES <= command.keep_bytes <= _MAX_BYTES:
-        raise Refused("invalid", f"the history keeps {_MIN_BYTES} to {_MAX_BYTES} bytes")
+    if not MIN_BYTES <= command.keep_bytes <= _MAX_BYTES:
+        raise Refused("invalid", f"the history keeps {MIN_BYTES} to {_MAX_BYTES} bytes")
     if at is None and rows.feature_level >= 6:
         lock_claims.close_free_locks(rows)
     if at is None or not (at.enabled and command.enabled):
@@ -96,15 +90,16 @@ def configure(rows: Rows, command: SetHistory) -> Done:
 def reset(rows: Rows) -> None:
     """Delete all events, after a restore has replaced the keys."""
     rows.key_log.invalidate()
-    if (at := rows.key_history.get(_KEYS)) is not None:
+    if (at := rows.key_history.get(KEYS)) is not None:
         rows.key_history.put(
             _empty_history(rows)._replace(enabled=at.enabled, keep_ms=at.keep_ms, keep_bytes=at.keep_bytes)
         )
 
 
 def _empty_history(rows: Rows) -> KeyHistoryRow:
-    rows.key_events.clear()
-    return KeyHistoryRow(_KEYS, 0, rows.index, 0, rows.index, rows.index + 1, 0, 0, 0)
+    for table in (rows.key_events, rows.key_retention, rows.deleted_ranges):
+        table.clear()
+    return KeyHistoryRow(KEYS, 0, rows.index, 0, rows.index, rows.index + 1, 0, 0, 0)
 
 
 def compact(rows: Rows, command: CompactHistory) -> Done:
@@ -122,7 +117,7 @@ def compact(rows: Rows, command: CompactHistory) -> Done:
 def position(rows: Rows) -> KeyHistoryRow:
     """Return the current revision and compaction state. Raises: Refused if the history is
     disabled."""
-    at = rows.key_history.get(_KEYS) if rows.key_history.count else None
+    at = rows.key_history.get(KEYS) if rows.key_history.count else None
     if at is None or not at.enabled:
         raise Refused("no-history", "the cluster keeps no history of keys: `coordctl operator history on` begins one")
     return at
@@ -130,12 +125,12 @@ def position(rows: Rows) -> KeyHistoryRow:
 
 def current_revision(rows: Rows) -> int:
     """Return the revision of the last change of any key, or 0 if the history is disabled."""
-    at = rows.key_history.get(_KEYS) if rows.key_history.count else None
+    at = rows.key_history.get(KEYS) if rows.key_history.count else None
     return at.revision if at is not None and at.enabled else 0
 
 
 def information(rows: Rows, query: GetHistory, authorizer: Authorizer, accessor: str) -> HistoryInfo:
-    at = rows.key_history.get(_KEYS)
+    at = rows.key_history.get(KEYS)
     if at is None or not at.enabled:
         return HistoryInfo(False)
     return HistoryInfo(

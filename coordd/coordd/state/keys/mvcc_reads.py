@@ -11,7 +11,9 @@ from coordd.errors import CompactedError
 from coordd.messages.key_bytes import bytes_of
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Range, ReadRange
 from coordd.state import views
+from coordd.state.file.indexes import HAS_BYTES
 from coordd.state.file.tables import CACHED_VALUE_BYTES, READ_AT_ONCE, SqlValue
+from coordd.state.keys import deleted_ranges, retention
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.ranges import Keys, keys_by_index, keys_within
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
@@ -206,24 +208,38 @@ def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], maximum: 
 def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
     """Return the tables with the keys as they were at the revision: unchanged ones are in `kv`,
     those that were changed or deleted later in `key_events`."""
-    lease, of_lease = (" AND session <> '' AND session = ?", (read.lease,)) if read.lease else ("", ())
-    if not is_past:
-        if read.by != "key" or any(getattr(read, name) for name, _ in _BOUNDS):
-            where, values, in_order = keys_within(rows, read.key, read.end, rows.kv)
-        else:
-            where, values, in_order = keys_by_index(rows, read.key, read.end)
-        return (_Source("kv", f"{where}{lease}", (*values, *of_lease), in_order),)
-    where, values, in_order = keys_by_index(rows, read.key, read.end)
-    later = _later_events(rows, read)
+    if read.lease:
+        present, later = _keys_of_lease(rows, read, is_past)
+    elif is_past:
+        present, later = keys_by_index(rows, read.key, read.end), _later_events(rows, read)
+    elif read.by != "key" or any(getattr(read, name) for name, _ in _BOUNDS):
+        present, later = keys_within(rows, read.key, read.end, rows.kv), None
+    else:
+        present, later = keys_by_index(rows, read.key, read.end), None
+    if later is None:
+        return (_Source("kv", *present),)
+    existed = "modify_index <= ? AND create_index > 0"
     return (
-        _Source("kv", f"{where}{lease} AND modify_index <= ?", (*values, *of_lease, read.revision), in_order),
-        _Source(
-            "key_events",
-            f"{later.where}{lease} AND modify_index <= ? AND create_index > 0",
-            (*later.values, *of_lease, read.revision),
-            later.order,
-        ),
+        _Source("kv", f"{present.where} AND modify_index <= ?", (*present.values, read.revision), present.order),
+        _Source("key_events", f"{later.where} AND {existed}", (*later.values, read.revision), later.order),
     )
+
+
+def _keys_of_lease(rows: Rows, read: ReadRange, is_past: bool) -> tuple[Keys, Keys | None]:
+    """Return SQL for the keys of a lease, and for their later events if `is_past`. The index by
+    session is in string order, so each page sorts the lease's keys if any of them may be binary."""
+
+    def of_lease(keys: Keys) -> Keys:
+        return Keys(f"{keys.where} AND session <> '' AND session = ?", (*keys.values, read.lease), keys.order)
+
+    present, later = keys_within(rows, read.key, read.end, rows.kv), None
+    is_text = present.order == "key"
+    if is_past:
+        where, values, order = of_lease(keys_within(rows, read.key, read.end, column="+key"))
+        where, values = f"{where} AND revision > ?", (*values, read.revision)
+        is_text = is_text and not rows.key_events.column("1", f"WHERE {where} AND {HAS_BYTES} LIMIT 1", values)
+        later = Keys(where, values, "+key" if is_text else order)
+    return of_lease(present if is_text else keys_within(rows, read.key, read.end)), later
 
 
 def _later_events(rows: Rows, read: ReadRange) -> Keys:
@@ -244,7 +260,7 @@ def _later_events(rows: Rows, read: ReadRange) -> Keys:
 def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: str) -> KvEvents:
     at = position(rows)
     first = query.revision if query.place else query.revision + 1  # a nonzero `place` resumes within the revision
-    if first < at.begins and _changed_before(rows, query, at.begins) >= first:
+    if first < at.begins and _changed_before(rows, query, at) >= first:
         raise CompactedError(
             f"the changes behind revision {query.revision} are not kept any more: read the keys, then follow them from"
             f" revision {at.begins} on",
@@ -309,13 +325,26 @@ def _before(rows: Rows, revision: Index, place: int) -> KvPair:
     return views.pairs([KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:])]).pairs[0]
 
 
-def _changed_before(rows: Rows, query: ListKvEvents, begins: Index) -> Index:
-    """Return the last revision before `begins` that may have changed the range."""
+def _changed_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index:
+    """Return the last revision before `at.begins` that may have changed the range."""
     where, bounds, _ = keys_by_index(rows, query.key, query.end)
-    tail = f"WHERE {where} AND modify_index < ?"
-    alive, gone = (table.scalar("max(modify_index)", tail, (*bounds, begins)) for table in (rows.kv, rows.key_events))
+    tail = f"WHERE {where} AND modify_index < ? AND version > 0"
+    written = max(table.scalar("max(modify_index)", tail, (*bounds, at.begins)) for table in (rows.kv, rows.key_events))
+    if written and query.end is None:  # the key existed, so it was not deleted after that write
+        return max(written, rows.restored_at)
+    return max(written, _deleted_before(rows, query, at))
+
+
+def _deleted_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index:
+    """Return the last revision before `at.begins` that may have deleted a key of the range."""
+    tracked_from = retention.tracked_from(rows, at)
+    tracked = deleted_ranges.last_deletion(rows, query.key, query.end)
+    if tracked or query.revision >= tracked_from:
+        return tracked
+    # An older deletion has left a tombstone, unless that was removed, or the key was created again.
+    where, bounds, _ = keys_by_index(rows, query.key, query.end)
+    recreated = rows.key_events.scalar("max(modify_index)", f"WHERE {where} AND modify_index < ?", (*bounds, at.begins))
     where, bounds, _ = keys_within(rows, query.key, query.end, column="name")
-    deleted = rows.topics.scalar(
-        "max(modify_index)", f"WHERE kind = '{KV}' AND {where} AND modify_index < ?", (*bounds, begins)
-    )
-    return max(alive, gone, deleted, rows.topic_floor)
+    tail = f"WHERE kind = '{KV}' AND {where} AND modify_index < ?"
+    deleted = rows.topics.scalar("max(modify_index)", tail, (*bounds, at.begins))
+    return max(recreated, deleted, min(rows.topic_floor, tracked_from - 1))

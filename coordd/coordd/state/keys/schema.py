@@ -63,6 +63,34 @@ class KeyHistoryRow(NamedTuple):
     keep_bytes: int
 
 
+class KeyRetentionRow(NamedTuple):
+    """What the history needs to know about deletions, since feature level 13 (`retention.py`)."""
+
+    name: str
+    tracked_from: int
+    """Dropped deletions from this revision on are in the table `deleted_ranges`."""
+    minute: int
+    """The replicated time in minutes."""
+    deleted: int
+    """Size of the deletion events of that minute."""
+    deleted_before: int
+    """The same for the minute before."""
+
+
+class DeletedRangeRow(NamedTuple):
+    """Keys from `low` to `high` inclusive, of which some were deleted (`deleted_ranges.py`)."""
+
+    low: bytes
+    high: bytes
+    revision: int
+    """Revision of the last of those deletions."""
+
+
+class HeldKeysRow(NamedTuple):
+    session: str
+    keys: int
+
+
 class IntentRow(NamedTuple):
     """A prepared transaction in a Raft group (`intents.py`)."""
 

@@ -26,7 +26,7 @@ _IS_CLAIM = (
 
 def is_claim(key: str, session: str) -> bool:
     name, _, number = key.rpartition("/")
-    return bool(name and number) and session == lease_session(number)
+    return bool(name and number) and session.endswith(number[-4:]) and session == lease_session(number)
 
 
 def first(rows: Rows, name: str) -> KvRow | None:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from coordd.messages.command import CreateSession, DestroySession, Done, ExpireSessions
 from coordd.messages.keyspace import LEASE, MAX_LEASE_TTL_S
-from coordd.state.keys import kv
+from coordd.state.keys import held_keys, kv
 from coordd.state.limits import Refused, check_name, check_text, later, lock_delay_end
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import locks
@@ -60,7 +60,8 @@ def create(rows: Rows, command: CreateSession) -> Done:
         raise Refused("invalid", f"a session names at most {_MAX_CHECKS} checks")
     if rows.sessions.get(command.id) is not None:
         raise Refused("conflict", f"session {command.id!a} exists already; draw another id")
-    if rows.sessions.count >= rows.limits.sessions:
+    reserve = rows.limits.reserved_sessions if rows.feature_level >= 13 and not is_lease else 0
+    if rows.sessions.count >= rows.limits.sessions + reserve:
         raise Refused("busy", "too many sessions; end some first")
     check_text("owner", command.owner, 128)
     check_text("TTL", command.ttl, _LONGEST_TTL_TEXT)
@@ -137,6 +138,7 @@ def end_all(rows: Rows) -> None:
 def end_archived(rows: Rows) -> None:
     """Release the keys and delete the prepared queries of sessions that a restore has left out,
     and fail their session checks."""
+    held_keys.recount(rows)
     owned = [table.column("session", "WHERE session <> ''") for table in (rows.kv, rows.prepared_queries)]
     for session in sorted({str(owner) for column in owned for owner in column}):
         archived = rows.staged["sessions"].get(session)

@@ -7,6 +7,7 @@ A range is logged from the first time that it is asked for, so other keys cost n
 writes never displace the position of a quiet range. The log is not replicated.
 """
 
+from bisect import bisect_left
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -20,7 +21,8 @@ MAX_BYTES = 8 << 20
 MAX_RANGE_BYTES = 8 << 20
 """Limit for the list of ranges."""
 MAX_PENDING = 8192
-"""A batch with more writes is a gap for all ranges, which bounds the time of `commit`."""
+"""Further writes of a batch are a gap for the ranges that have their keys. That bounds the time of
+`commit`."""
 _WRITE_BYTES, _RANGE_BYTES = 512, 1024
 """Memory without keys and values."""
 
@@ -30,7 +32,6 @@ class KeyWrite(NamedTuple):
     key: str
     old: KvRow | None
     new: KvRow | None
-    """Both rows are None if the batch was too large to keep them."""
     is_identical: bool
     size: int
 
@@ -50,7 +51,9 @@ class KeyLog:
     def __init__(self) -> None:
         self.pending: list[KeyWrite] = []
         self._pending_bytes = 0
-        self._is_incomplete = False
+        self._skipped: dict[str, Index] = {}
+        """The keys of the batch's writes that are not pending, each with the index of its last write."""
+        self._is_invalid = False
         self._applied: Index = 0
         self._clear()
 
@@ -76,35 +79,45 @@ class KeyLog:
 
     def record(self, index: Index, key: str, old: KvRow | None, new: KvRow | None, is_identical: bool = False) -> None:
         """Record a write. `old` is None for a new key, and `new` for a deletion."""
-        if not self._logs or len(self.pending) >= MAX_PENDING:
-            self._is_incomplete = True  # even without ranges: one may be opened before a long command ends
+        # Even without ranges the key is kept: one may be opened before a long command ends.
+        if not self._logs or len(self.pending) >= MAX_PENDING or self._pending_bytes > MAX_BYTES:
+            self._skipped[key] = index
             return
         size = _WRITE_BYTES + 2 * len(key) + (len(old.value) if old else 0) + (len(new.value) if new else 0)
         self._pending_bytes += size
-        if self._pending_bytes > MAX_BYTES:
-            old = new = None
         self.pending.append(KeyWrite(index, key, old, new, is_identical, size))
 
     def invalidate(self) -> None:
         """Make every reader detect a gap at the current batch."""
-        self._is_incomplete = True
+        self._is_invalid = True
+
+    def discard_pending(self) -> None:
+        self.pending.clear()
+        self._skipped.clear()
+        self._pending_bytes = 0
 
     def commit(self, first: Index, applied: Index) -> None:
         """Log the pending writes from the index `first` on. Earlier ones were reapplied after a rollback."""
-        if self._is_incomplete and self._logs:
+        if self._is_invalid:
             self._clear()
-            self.pending.clear()
+        if self._skipped and self._logs:
+            self._mark_gaps(sorted(key for key, index in self._skipped.items() if index >= first), applied)
         for write in self.pending:
             if write.revision >= first:
                 for log in self._index.find(write.key):
-                    self._append(log, write)
-        self.pending.clear()
-        self._pending_bytes, self._is_incomplete, self._applied = 0, False, applied
+                    if log.floor < write.revision:
+                        self._append(log, write)
+        self.discard_pending()
+        self._is_invalid, self._applied = False, applied
+
+    def _mark_gaps(self, keys: list[str], applied: Index) -> None:
+        """Start the logs again that have one of these sorted keys."""
+        for (text, is_prefix), log in self._logs.items():
+            position = bisect_left(keys, text)
+            if position < len(keys) and (keys[position].startswith(text) if is_prefix else keys[position] == text):
+                log.floor = applied
 
     def _append(self, log: RangeLog, write: KeyWrite) -> None:
-        if write.old is None and write.new is None:
-            log.floor = write.revision
-            return
         log.writes.append(write)
         self._order.append(log)
         self._bytes += write.size

@@ -22,6 +22,7 @@ from coordd.messages.command import (
     Command,
     ExpireSessions,
     ForceLockRelease,
+    KvDelete,
     KvPut,
     LockAcquire,
     NoteLeader,
@@ -60,6 +61,9 @@ FURTHER: list[Command] = [
     UpdateCoordinates((("details", Coordinate()),)),
     SetHistory(),
     KvPut("event", b""),
+    KvDelete("event"),
+    SetHistory(keep_bytes=1 << 20),
+    *(KvPut("displacing", bytes([number]) * (1 << 19)) for number in range(4)),
     Register("run", "10.0.0.2", "11111111-2222-3333-4444-555555555555", run=AgentRun("r1")),
     msgspec.structs.replace(recording.D7, shown_hash=b"7" * 32, offer=Offer("o7")),
     InviteDatacenter(bytes(32), 1 << 62, Offer("invited")),
@@ -90,7 +94,7 @@ def full(tmp_path: Path) -> Iterator[World]:
     world.done(ForceLockRelease("lost", "it hangs"))
     world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     world.done(RestoreRows("r", 0, chunk("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
-    # One more than a command ends; the next command would end it.
+    # One more than a command ends; the leader's next entry would end it.
     expired = tuple((world.session(f"expired-{number}"), world.index) for number in range(Limits().portion + 1))
     world.done(ExpireSessions(world.term, expired))
     yield world

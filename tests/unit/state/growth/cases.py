@@ -31,7 +31,7 @@ from coordd.messages.timeline import Before, ListTimeline
 from coordd.messages.usage import GetUsage
 from coordd.state.access.lookups import derived_policy_id
 from coordd.state.machine import Machine
-from tests.unit.state.growth.population import NOW, SERVERS, TERM, hashed, host, uuid
+from tests.unit.state.growth.population import LARGE_LEASE, NOW, SERVERS, TERM, hashed, host, uuid
 
 
 class Case(NamedTuple):
@@ -43,6 +43,8 @@ class Case(NamedTuple):
     """Commands, or functions as for `item`, that are applied first and are not counted."""
     fails: bool = False
     """Whether the command is refused."""
+    reason_above: str = ""
+    """As `reason`, but only above the thresholds."""
 
 
 class Lookup(NamedTuple):
@@ -72,6 +74,11 @@ def _revision(machine: Machine) -> int:
     history = machine.query(k.GetHistory(), ALLOW_ALL).value
     assert isinstance(history, k.HistoryInfo)
     return history.revision
+
+
+def _lease_page(machine: Machine, lease: str) -> k.KvRead:
+    """Return the read for a later page of a lease's keys, after another write."""
+    return k.KvRead(k.ReadRange("a", "", _revision(machine) - 1, limit=5, skip=1, keys_only=True, lease=lease))
 
 
 def _first_page(machine: Machine) -> mirror.CopyKeys:
@@ -111,7 +118,7 @@ QUERIES: list[q.Query | Case] = [
     q.KvGet("keys/7/plain"),
     q.KvList("keys/7/"),
     q.KvList("keys/"),
-    q.KvList("keys/", after=""),
+    Case(q.KvList("keys/", after=""), reason_above=_PREFIX_INDEX),
     q.KvList("keys/", keys_only=True, separator="/"),
     q.KvList("", keys_only=True, separator="/"),
     Case(q.KvList("keys/", only_index=True), _PREFIX_INDEX),
@@ -124,6 +131,10 @@ QUERIES: list[q.Query | Case] = [
     Case(k.KvRead(k.ReadRange("keys/", "keys0", limit=5)), _COUNT),
     Case(k.KvRead(k.ReadRange("keys/", "keys0", count_only=True)), _COUNT),
     k.KvRead(k.ReadRange("", "", lease=LEASE)),
+    k.KvRead(k.ReadRange("", "", keys_only=True, lease=LARGE_LEASE)),
+    Case(lambda machine: _lease_page(machine, LEASE), after=(c.KvPut("new", b""),)),
+    Case(lambda machine: _lease_page(machine, LARGE_LEASE), after=(c.KvPut("new", b""),)),
+    Case(k.ListKvEvents("quiet/", "quiet0", 300), _TIMELINE),
     k.KvRead(k.Choice((k.Compare("keys/7/", "version", ">", 0, end="keys/70"),), (k.ReadRange("keys/7/plain"),))),
     Case(lambda machine: k.KvRead(k.ReadRange("keys/7/", "keys/70", _revision(machine) - 1))),
     k.ListKvEvents("keys/7/plain", revision=300),
@@ -221,6 +232,7 @@ COMMANDS: list[c.Command | Case] = [
     c.KvDeleteTree("keys/7/"),
     c.KvDeleteTree("keys/", in_parts=True),
     k.KvChange(k.Put("keys/7/new", b"", LEASE)),
+    k.KvChange(k.Put("keys/7/new", b"", LARGE_LEASE)),
     k.KvChange(k.DeleteRange("keys/7/", "keys/70")),
     k.KvChange(k.Choice((k.Compare("keys/7/plain", "version", ">", 0),), (k.Put("keys/7/plain", b""),))),
     k.SetHistory(keep_ms=100_000),
@@ -237,6 +249,7 @@ COMMANDS: list[c.Command | Case] = [
     c.CreateSession("new", "node-7", ttl_ms=10_000),
     c.DestroySession("session-7"),
     c.DestroySession(LEASE),
+    c.DestroySession(LARGE_LEASE),
     Case(lambda machine: c.ExpireSessions(TERM, _created("sessions", "waiter-7")(machine))),
     c.LockAcquire("new", "session-7"),
     Case(lambda machine: c.LockRelease("lock-7", machine._rows.locks.need("lock-7").token)),
@@ -326,6 +339,7 @@ LEADER: dict[str, Lookup] = {
     "token_expiry": Lookup(Machine.token_expiry),
     "has_expired": Lookup(lambda machine: machine.has_expired("token-7", NOW)),
     "expiring_tokens": Lookup(lambda machine: machine.expiring_tokens(0, 10**18 + 7)),
+    "permissions_changed_at": Lookup(lambda machine: machine.permissions_changed_at("token-7")),
     "rules_of": Lookup(lambda machine: machine.rules_of("token-7")),
     "datacenters": Lookup(Machine.datacenters),
     "groups": Lookup(Machine.groups),

@@ -15,6 +15,7 @@ from coordd.messages.event import FireEvent
 from coordd.messages.groups import AddGroup
 from coordd.messages.lock import WantedLock
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.state.limits import Limits
 from coordd.state.machine import Machine
 from coordd.types import Configuration
 from tests.unit.state import recording
@@ -23,6 +24,8 @@ from tests.unit.state.world import SECOND, entry
 TERM = 1
 NOW = SECOND
 SERVERS = (ServerElsewhere("10.2.0.1:8311", "k" * 40),)
+LARGE_LEASE = k.lease_session("ffff")
+"""A lease with N keys."""
 _CRITICAL_AFTER = '{"DeregisterCriticalServiceAfter":"1h"}'
 
 
@@ -82,6 +85,7 @@ def _catalog_and_keys(i: int) -> Iterator[c.Command]:
     yield c.KvPut(f"keys/{i}/plain", b"value")
     yield c.KvPut(f"keys/{i}/locked", b"", acquire=f"session-{i}")
     yield k.KvChange(k.Put(f"keys/{i}/leased", b"", k.lease_session(f"{i:x}")))
+    yield k.KvChange(k.Put(f"leased/{i}", b"", LARGE_LEASE))
     yield c.KvPut(f"keys/{i}/deleted", b"")
     yield c.KvDelete(f"keys/{i}/deleted")
     yield FireEvent(uuid(i), f"event-{i}")
@@ -109,10 +113,11 @@ def _access(i: int) -> Iterator[c.Command]:
     yield PutPreparedQuery(f"template-{i}", PreparedQuery("common", f"template-{i}-", template=True))
 
 
-def populated(size: int) -> Machine:
+def populated(size: int, limits: Limits | None = None, history_bytes: int = 64 << 20) -> Machine:
     commands: list[c.Command] = [
         c.RaiseFeatureLevel(TERM, levels.SUPPORTED),
-        k.SetHistory(),
+        k.SetHistory(keep_bytes=history_bytes),
+        c.CreateSession(LARGE_LEASE, "", "etcd", 60_000, 0, "delete", (), owner="root"),
         a.AclStart("root", hashed("root")),
         a.AclSetToken("join", hashed("join"), method="builtin/join"),
         JoinDatacenter("dc2", "c2", SERVERS, "dc1", "secret"),
@@ -124,7 +129,7 @@ def populated(size: int) -> Machine:
     entries = [(TERM, entry(c.NoteLeader(TERM, "a", i), NOW - size + i)) for i in range(size)]
     first = encode_configuration(Configuration("c1", "dc1", recording.SERVERS)), entry(commands[0])
     entries = [*((TERM, each) for each in first), *entries, *((TERM, entry(command, NOW)) for command in commands[1:])]
-    machine = Machine.open(":memory:")
+    machine = Machine.open(":memory:", limits=limits)
     failures = [each.result for each in machine.apply(1, entries) if isinstance(each.result, c.Failure)]
     assert not failures, failures[0]
     return machine

@@ -2,6 +2,9 @@
 
 The cost must be flat, or linear in the result, or have a reason in `cases.py`. The result of a
 command is the rows that it changes. `pytest -s` prints the counts.
+
+Everything runs twice: with the real thresholds, which both sizes are below, and with those of
+`thresholds.py`, which both exceed.
 """
 
 import inspect
@@ -14,7 +17,7 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.errors import DeniedError
+from coordd.errors import CompactedError, DeniedError
 from coordd.messages.client import Body
 from coordd.messages.command import Command, Failure
 from coordd.messages.keyspace import KvOutcome, KvRead, ReadRange
@@ -23,7 +26,9 @@ from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.range_counts import RangeCounts
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.leader_queries import LeaderQueries
+from coordd.state.limits import Limits
 from coordd.state.machine import Machine
+from tests.unit.state.growth import thresholds
 from tests.unit.state.growth.cases import COMMANDS, LEADER, QUERIES, REQUESTS, TWO_PHASE, Case, Lookup
 from tests.unit.state.growth.population import NOW, TERM, populated
 from tests.unit.state.world import entry
@@ -41,10 +46,18 @@ class Cost(NamedTuple):
     result: int
 
 
-@pytest.fixture(scope="module")
-def machines() -> Iterator[Machines]:
-    both = populated(SMALL), populated(LARGE)
-    yield both
+@pytest.fixture(scope="module", params=["below", "above"])
+def machines(request: pytest.FixtureRequest) -> Iterator[Machines]:
+    with pytest.MonkeyPatch.context() as patch:
+        if request.param == "below":
+            both = populated(SMALL), populated(LARGE)
+        else:
+            for module, values in thresholds.LOWERED.items():
+                for name, value in values.items():
+                    patch.setattr(module, name, value)
+            small, large = (populated(n, thresholds.lowered_limits(n), history_bytes=1) for n in (SMALL, LARGE))
+            both = small, large
+        yield both
     for machine in both:
         machine.close()
 
@@ -80,7 +93,9 @@ def item_of(machine: Machine, item: Any) -> Any:
 
 def apply(machine: Machine, command: Command) -> object:
     """Apply a command without committing it, so that `prepare` can undo it."""
-    (applied,) = machine._take(machine.applied + 1, [(TERM, entry(command, NOW))])
+    (applied,) = machine._take(
+        machine.applied + 1, machine.read_ahead(machine.applied + 1, [(TERM, entry(command, NOW))])
+    )
     return applied.result
 
 
@@ -110,9 +125,9 @@ def query_cost(machine: Machine, case: Case, secret: str) -> Cost:
         try:
             for permission in machine.required(query):
                 permission.require(authorizer)
-        except DeniedError:
+            return size_of(machine.query(query, authorizer, accessor).value)
+        except (DeniedError, CompactedError):
             return 1
-        return size_of(machine.query(query, authorizer, accessor).value)
 
     return counted(machine, work)
 
@@ -149,9 +164,10 @@ def outgrows_result(machines: Machines, measure: Callable[[Machine], Cost]) -> s
     return "" if is_proportional else counts
 
 
-def check(counts: str, reason: str) -> None:
-    assert reason or not counts, f"the cost grows faster than the result: {counts}"
-    assert counts or not reason, "the cost is proportional now: remove the reason from cases.py"
+def check(machines: Machines, counts: str, reason: str, reason_above: str = "") -> None:
+    is_lowered = machines[0]._rows.limits != Limits()
+    assert reason or (is_lowered and reason_above) or not counts, f"the cost grows faster than the result: {counts}"
+    assert counts or is_lowered or not reason, "the cost is proportional now: remove the reason from cases.py"
 
 
 def cases(rows: list[Any]) -> list[Case]:
@@ -166,29 +182,30 @@ def name_of(case: Case) -> str:
 def test_query_cost(machines: Machines, case: Case) -> None:
     """A query runs with a management token, and with one that may read only object 7."""
     measures = (partial(query_cost, case=case, secret=secret) for secret in ("root", "token-7"))
-    check(" / ".join(outgrows_result(machines, measure) for measure in measures).strip("/ "), case.reason)
+    counts = " / ".join(outgrows_result(machines, measure) for measure in measures).strip("/ ")
+    check(machines, counts, case.reason, case.reason_above)
 
 
 @pytest.mark.parametrize("case", cases(COMMANDS), ids=name_of)
 def test_command_cost(machines: Machines, case: Case) -> None:
-    check(outgrows_result(machines, partial(command_cost, case=case)), case.reason)
+    check(machines, outgrows_result(machines, partial(command_cost, case=case)), case.reason)
 
 
 @pytest.mark.parametrize("name", [*LEADER, *REQUESTS], ids=lambda name: getattr(name, "__name__", name))
 def test_lookup_cost(machines: Machines, name: str | type) -> None:
     lookup = LEADER[name] if isinstance(name, str) else REQUESTS[name]
-    check(outgrows_result(machines, partial(lookup_cost, lookup=lookup)), lookup.reason)
+    check(machines, outgrows_result(machines, partial(lookup_cost, lookup=lookup)), lookup.reason)
 
 
 @pytest.mark.parametrize("name", [name for name in vars(TwoPhaseQueries) if not name.startswith("_")])
 def test_two_phase_lookup_cost(machines: Machines, name: str) -> None:
     assert name in TWO_PHASE, f"add a row for {name} to tests/unit/state/growth/cases.py"
-    check(outgrows_result(machines, partial(lookup_cost, lookup=TWO_PHASE[name])), TWO_PHASE[name].reason)
+    check(machines, outgrows_result(machines, partial(lookup_cost, lookup=TWO_PHASE[name])), TWO_PHASE[name].reason)
 
 
 @pytest.mark.parametrize("name", [name for name, member in vars(LeaderQueries).items() if isinstance(member, property)])
 def test_property_cost(machines: Machines, name: str) -> None:
-    check(outgrows_result(machines, partial(lookup_cost, lookup=Lookup(attrgetter(name)))), "")
+    check(machines, outgrows_result(machines, partial(lookup_cost, lookup=Lookup(attrgetter(name)))), "")
 
 
 def test_later_page_does_not_recount(machines: Machines) -> None:
@@ -208,6 +225,11 @@ def test_every_request_type_has_a_row(machines: Machines) -> None:
     methods = {name for name, _ in inspect.getmembers(LeaderQueries, inspect.isfunction) if not name.startswith("_")}
     names = sorted({kind.__name__ for kind in missing} | (methods - set(LEADER)))
     assert not names, f"add rows for {names} to tests/unit/state/growth/cases.py"
+
+
+def test_every_threshold_is_crossed() -> None:
+    known = {*thresholds.CROSSED, *thresholds.EXEMPT}
+    assert thresholds.functions_with_thresholds() == known, "update tests/unit/state/growth/thresholds.py"
 
 
 def test_scan_is_detected(machines: Machines) -> None:

@@ -177,6 +177,24 @@ def test_large_command_is_a_gap(
     assert ((result := delta(world, start)).after, result.changes) == (world.index, ())
 
 
+@pytest.mark.parametrize(("limit", "value"), [("MAX_BYTES", 2000), ("MAX_PENDING", 5)])
+def test_large_command_is_no_gap_for_other_ranges(
+    world: World, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(key_log, limit, value)
+    for number in range(10):
+        world.done(KvPut(f"b/{number}", b""))
+    others, affected = [("a/", "a0"), ("b/", None), ("c/", "c0")], [("b/", "b0"), ("b/9", None), ("", "")]
+    start = world.index
+    for key, end in (*others, *affected):
+        delta(world, key=key, end=end)
+    batch = [(world.term, entry(command)) for command in (KvPut("a/x", b""), KvDeleteTree("b/"))]
+    world.machine.apply(start + 1, batch)
+    assert [delta(world, start, *keys).after for keys in others] == [start] * 3
+    assert [delta(world, start, *keys).after for keys in affected] == [world.index] * 3
+    assert written(delta(world, start)) == ["a/x"]
+
+
 def test_restore_is_a_gap(world: World) -> None:
     world.done(KvPut("a/x", b""))
     start = delta(world).index

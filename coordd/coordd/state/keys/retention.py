@@ -1,0 +1,121 @@
+"""Decides when the history of keys (`mvcc.py`) drops its oldest events.
+
+An event is dropped when it is older than `keep_ms`, when it is compacted and a minute old, or when
+the history exceeds `keep_bytes`. Adding events drops old ones.
+
+From feature level 13 on:
+
+- Deletions of the current and the previous minute raise the size limit by their own size, so that
+  watchers can read them. That does not enlarge the state, which held those bytes before. The extra
+  size is at most `Limits.deleted_bytes`, or the size of one larger deletion.
+- The leader's entries drop events too, so that an idle cluster releases the space.
+- Dropped deletions are summarized in `deleted_ranges.py`.
+"""
+
+from coordd.state.keys import deleted_ranges
+from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KeyRetentionRow
+from coordd.state.rows import Rows
+from coordd.types import Index
+
+KEYS = "keys"
+"""Name of the only row in `key_history`, and in `key_retention`."""
+MIN_BYTES = 1 << 20
+"""The lowest `keep_bytes`. The leader proposes no entry to clean up a smaller history."""
+EVENT_BYTES = 128
+"""Size of an event without its key and value."""
+_LOOK_EVERY, _DROPPED_AT_ONCE, _DROPPED_BYTES = 256, 512, 4 << 20
+"""How many events are added between cleanups, and the most that one cleanup deletes."""
+_MINUTE_NS = 60 * 10**9
+_OVERDUE_NS = 10 * 10**9
+"""How long the leader waits for writes to drop an expired event."""
+
+
+def after_adding(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
+    """Drop old events if a cleanup is due, and return the new extent of the history."""
+    if rows.key_events.count % _LOOK_EVERY == 0 or _is_oversized(rows, at):
+        return _drop_old(rows, at)
+    return at
+
+
+def allow_deletion(rows: Rows, at: KeyHistoryRow, size: int) -> None:
+    """Raise the size limit for the events of a deletion."""
+    row = _current(rows, at)
+    limit = max(rows.limits.deleted_bytes, row.deleted, size)
+    rows.key_retention.put(row._replace(deleted=min(row.deleted + size, limit)))
+
+
+def tracked_from(rows: Rows, at: KeyHistoryRow) -> Index:
+    """Return the revision from which each deletion is an event, or is in `deleted_ranges`."""
+    return _current(rows, at).tracked_from
+
+
+def next_cleanup(rows: Rows) -> int | None:
+    """Return the state time at which the leader should propose an entry for `clean_up`, or None."""
+    at = rows.key_history.get(KEYS) if rows.feature_level >= 13 else None
+    if at is None or at.bytes <= MIN_BYTES:
+        return None
+    if _is_oversized(rows, at):
+        return rows.now
+    ((revision, time),) = rows.look("SELECT revision, time FROM key_events ORDER BY revision, place LIMIT 1", ())
+    due = int(time) + _lifetime_ns(at, revision) + _OVERDUE_NS
+    return min(due, (rows.now // _MINUTE_NS + 1) * _MINUTE_NS) if _excess(at) > 0 else due
+
+
+def clean_up(rows: Rows) -> None:
+    """Drop a bounded number of old events, if `next_cleanup` has been reached."""
+    if (due := next_cleanup(rows)) is not None and due <= rows.now:
+        rows.key_history.put(_drop_old(rows, rows.key_history.need(KEYS)))
+
+
+def _current(rows: Rows, at: KeyHistoryRow) -> KeyRetentionRow:
+    """Return the row of `key_retention`, advanced to the current minute."""
+    minute = rows.now // _MINUTE_NS
+    row = rows.key_retention.get(KEYS) or KeyRetentionRow(KEYS, at.begins, minute, 0, 0)
+    if row.minute == minute:
+        return row
+    return KeyRetentionRow(KEYS, row.tracked_from, minute, 0, row.deleted if row.minute == minute - 1 else 0)
+
+
+def _allowance(rows: Rows, at: KeyHistoryRow) -> int:
+    """Return by how many bytes recent deletions raise the size limit."""
+    row = _current(rows, at)
+    return min(row.deleted + row.deleted_before, max(rows.limits.deleted_bytes, row.deleted, row.deleted_before))
+
+
+def _excess(at: KeyHistoryRow) -> int:
+    """Return the bytes above `keep_bytes` and its margin, which makes cleanups less frequent."""
+    return at.bytes - at.keep_bytes - at.keep_bytes // 8
+
+
+def _is_oversized(rows: Rows, at: KeyHistoryRow) -> bool:
+    excess = _excess(at)
+    return excess > 0 and excess > _allowance(rows, at)
+
+
+def _lifetime_ns(at: KeyHistoryRow, revision: Index) -> int:
+    keep_ns = at.keep_ms * 10**6
+    return min(keep_ns, _MINUTE_NS) if revision < at.compacted else keep_ns
+
+
+def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
+    size = begins = 0
+    max_bytes, is_tracked, deleted_at = at.keep_bytes + _allowance(rows, at), rows.feature_level >= 13, {}
+
+    def goes(event: KeyEventRow) -> bool:
+        nonlocal size, begins
+        is_due = event.time < rows.now - _lifetime_ns(at, event.revision) or at.bytes - size > max_bytes
+        if event.revision == rows.index or not is_due or (is_tracked and size >= _DROPPED_BYTES):
+            return False
+        size += EVENT_BYTES + len(event.key) + len(event.value)
+        begins = event.revision + 1
+        if event.deleted:
+            deleted_at[event.key] = event.revision
+        return True
+
+    rows.key_events.remove_first(goes, _DROPPED_AT_ONCE)
+    if is_tracked and begins:
+        rows.key_retention.put(_current(rows, at))  # fixes `tracked_from` before `begins` rises
+        deleted_ranges.add(rows, deleted_at)
+    # The state at a revision needs only the later events. A paged read may still be at that revision.
+    compacted = begins - 1 if rows.feature_level >= 11 else begins
+    return at._replace(begins=max(begins, at.begins), compacted=max(compacted, at.compacted), bytes=at.bytes - size)

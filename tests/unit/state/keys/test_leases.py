@@ -1,0 +1,149 @@
+"""The keys of etcd leases: their count, their listing, and their deletion in bulk."""
+
+import random
+
+import pytest
+from msgspec import msgpack
+
+from coordd.messages import command as c
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
+from coordd.messages.key_bytes import bytes_of, text_of
+from coordd.messages.keyspace import (
+    Choice,
+    DeleteRange,
+    KvChange,
+    KvOutcome,
+    KvRead,
+    Put,
+    Range,
+    ReadRange,
+    SetHistory,
+    lease_session,
+)
+from coordd.messages.levels import SUPPORTED
+from coordd.messages.query import KvGet, KvList
+from coordd.state.file.tables import CACHED_VALUE_BYTES
+from coordd.state.keys import kv
+from coordd.state.limits import Limits
+from tests.unit.state.world import World, entry
+
+ONE, TWO = lease_session("1"), lease_session("2")
+
+
+def with_leases(level: int = SUPPORTED, **limits: int) -> World:
+    world = World(limits=Limits(**limits))
+    world.done(c.RaiseFeatureLevel(1, level))
+    world.done(SetHistory())
+    for lease in (ONE, TWO):
+        world.session(lease, behavior="delete", lock_delay_ms=0)
+    return world
+
+
+def lease_command(lease: str) -> c.CreateSession:
+    return c.CreateSession(lease, "", "", 10_000, 0, "delete", ())
+
+
+def random_command(rng: random.Random) -> c.Command:
+    key, lease = f"{rng.choice('ab')}/{rng.choice(('1', '2', '.lock', 'x', 'y'))}", rng.choice((ONE, TWO))
+    put = Put(key, bytes(rng.choice((0, CACHED_VALUE_BYTES + 1))), rng.choice((lease, lease, "")))
+    others: tuple[c.Command, ...] = (
+        lease_command(lease),
+        c.DestroySession(lease),
+        c.KvDelete(key),
+        c.KvDeleteTree(key[:2]),
+        c.KvPut(key, b"", release=lease),
+        c.LockAcquire(key[0], lease, wait_ms=1_000),
+        KvChange(Choice(success=(Put("c", b""), DeleteRange("a/2", "b/2", previous=True)))),
+        c.Transaction((c.Step(change=c.KvDeleteTree("")), c.Step(c.Expect("key", "none", exists=True)))),
+    )
+    return KvChange(put) if rng.random() < 0.6 else rng.choice((*others, lease_command(lease)))
+
+
+def assert_counts_match_keys(world: World) -> None:
+    content = world.content()
+    sessions = [row[6] for row in content["kv"] if row[6]]
+    assert {row[:2] for row in content["held_keys"]} == {(session, sessions.count(session)) for session in sessions}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Level 12 deletes keys one by one. The replica applies the log in one batch, without flushes."""
+    monkeypatch.setattr(kv, "_FLUSH_KEYS", 3)
+    rng, world, old = random.Random(seed), with_leases(), with_leases(12)
+    for _ in range(300):
+        command = random_command(rng)
+        assert world.run(command) == old.run(command)
+        assert_counts_match_keys(world)
+    content, expected = world.content(), old.content()
+    for table in ("kv", "key_events", "key_history", "topics", "locks"):
+        assert content[table] == expected[table]
+    replica = World()
+    replica.machine.apply(1, world.log)
+    assert (replica.machine.digest, replica.machine.verify()) == (world.machine.digest, True)
+
+
+@pytest.mark.parametrize("deletion", [c.DestroySession(ONE), KvChange(DeleteRange("k", "l")), c.KvDeleteTree("k")])
+def test_bulk_deletion_needs_no_query_for_each_key(deletion: c.Command) -> None:
+    world, statements = with_leases(), list[str]()
+    world.machine.apply(world.index + 1, [(1, entry(KvChange(Put(f"k{n}", b"", ONE)))) for n in range(1_000)])
+    world.machine._connection.set_trace_callback(statements.append)
+    world.run(deletion)
+    assert world.machine.row_counts["kv"] == 0
+    assert sum(statement.startswith("SELECT") for statement in statements) < 100
+
+
+def test_deletion_without_tombstones_raises_the_index_of_its_keys() -> None:
+    world = with_leases(topics=8)
+    for number in range(9):
+        world.run(KvChange(Put(f"k/{number}", b"", ONE)))
+    assert world.ask(KvList("k/")).index == world.index
+    world.done(c.DestroySession(ONE))
+    assert {("kv", "k/0"), ("kv", "k/8")} <= world.machine.changes
+    assert world.ask(KvList("k/")).index == world.ask(KvGet("k/3")).index == world.index
+
+
+def test_keys_from_before_level_13_count_towards_the_limit_of_their_lease() -> None:
+    world = with_leases(12, keys_deleted_at_once=2)
+    for key in "ab":
+        world.run(KvChange(Put(key, b"", ONE)))
+    world.done(c.RaiseFeatureLevel(1, SUPPORTED))
+    assert "holds 2 keys" in world.failed(KvChange(Put("c", b"", ONE)), "busy")
+    world.done(c.KvDelete("a"))
+    assert isinstance(world.run(KvChange(Put("c", b"", ONE))), KvOutcome)
+
+
+def test_restore_leaves_no_counts() -> None:
+    world = with_leases()
+    world.run(KvChange(Put("a", b"", ONE)))
+    world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    world.done(RestoreRows("r", 0, msgpack.encode([("kv", [("b", 0, 1, 1, 0, 1, TWO, b"")])])))
+    world.done(FinishRestore("r", 1))
+    assert world.content()["held_keys"] == []
+
+
+@pytest.mark.parametrize("level", [6, SUPPORTED])
+def test_lease_lists_its_keys_at_every_revision(level: int) -> None:
+    rng, world = random.Random(level), with_leases(level)
+    names = [b"a", b"b", b"\xc3\xa4", b"\xe2\x82\xac", *([b"\x80", b"a\xff"] if level >= 7 else [])]
+    leases, history = dict[bytes, str](), dict[int, list[bytes]]()
+    for _ in range(150):
+        name = rng.choice(names)
+        if name in leases and (rng.random() < 0.4 or name in names[4:]):
+            world.run(KvChange(DeleteRange(text_of(name))))
+            del leases[name]
+        else:
+            leases[name] = rng.choice((ONE, ONE, TWO))
+            world.run(KvChange(Put(text_of(name), b"", leases[name])))
+        history[world.index] = sorted(key for key, lease in leases.items() if lease == ONE)
+        revision, first = rng.choice(list(history)[-4:]), rng.choice((b"", *names))
+        result = world.get(KvOutcome, KvRead(ReadRange(text_of(first), "", revision, lease=ONE))).result
+        assert isinstance(result, Range)
+        expected = [key for key in history[revision] if key >= first]
+        assert ([bytes_of(pair.key) for pair in result.pairs], result.count) == (expected, len(expected))
+
+
+def test_leases_leave_sessions_for_locks() -> None:
+    world = with_leases(sessions=2, reserved_sessions=1)
+    world.failed(lease_command(lease_session("3")), "busy")
+    assert world.grant(c.LockAcquire("job", world.session())).token
+    world.failed(c.CreateSession("s2", "", ttl_ms=10_000, node_checks=()), "busy")
