@@ -12,7 +12,7 @@ from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.lock import LostLock
 from coordd.messages.query import Query, TokenRules
 from coordd.state import commands, groups, queries
-from coordd.state.access import invalidation
+from coordd.state.access import invalidation, permission_changes
 from coordd.state.access.acl import next_expiry
 from coordd.state.access.authorizers import has_expired, rules_of
 from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
@@ -28,6 +28,7 @@ from coordd.state.rows import Rows
 from coordd.state.schema import DatacenterRow, GroupRow
 from coordd.state.services import catalog, health, ownership
 from coordd.state.services.case_folding import known_ids
+from coordd.state.stream.topic_history import TopicHistory
 from coordd.state.topics import Topic, prefix_range
 from coordd.types import Index, Term
 
@@ -107,6 +108,10 @@ class LeaderQueries:
     def topic_floor(self) -> Index:
         return self._rows.topic_floor
 
+    @property
+    def topic_history(self) -> TopicHistory:
+        return self._rows.changelog.topics
+
     def critical_services(self) -> list[health.CriticalService]:
         return health.critical_services(self._rows)
 
@@ -162,6 +167,9 @@ class LeaderQueries:
         """Return the topics to wake for the tokens whose expiry is in this period, given in Unix
         nanoseconds."""
         return invalidation.expiring(self._rows, after, until)
+
+    def permissions_changed_at(self, accessor: str) -> Index:
+        return permission_changes.changed_at(self._rows, accessor)
 
     def rules_of(self, accessor: str) -> TokenRules:
         """Return the rules of a token; "" stands for the anonymous token."""

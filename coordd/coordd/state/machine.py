@@ -176,6 +176,7 @@ class Machine(LeaderQueries):
         """Index of the last entry that a rolled back batch had begun."""
         self.changes: set[Topic] = set()
         """Topics that the last `apply` has touched."""
+        self._changes_by_entry: dict[Index, set[Topic]] = {}
 
     @classmethod
     def open(
@@ -252,6 +253,10 @@ class Machine(LeaderQueries):
         rows = self._rows
         self.changes = rows.changes
         rows.key_log.commit(first, self.applied)
+        if rows.changelog.topics:
+            for index in range(first, self.applied + 1):
+                rows.changelog.topics.record(index, self._changes_by_entry[index])
+        self._changes_by_entry.clear()
         if rows.touches:
             rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
             rows.touches.clear()
@@ -304,14 +309,18 @@ class Machine(LeaderQueries):
     def _take(self, first: Index, entries: Iterable[tuple[Term, bytes]]) -> list[Applied]:
         if not self._connection.in_transaction:
             self._connection.execute("BEGIN IMMEDIATE")
-        applied, meter, used = [], self.meter, self.meter.used
+        applied, meter, used, rows = [], self.meter, self.meter.used, self._rows
         for index, item in enumerate(entries, first):
             meter.next_item()
             term, entry = item
             self.held.append(item)
             self._held_bytes += len(entry)
+            changes, rows.changes = rows.changes, set()
             applied.append(self._entry(index, term, entry))
-        self._rows.flush()
+            self._changes_by_entry[index] = rows.changes
+            changes |= rows.changes
+            rows.changes = changes
+        rows.flush()
         self._held_work += meter.used - used
         return applied
 

@@ -13,6 +13,7 @@ change to what it names.
     ("session-locks", id)                what a session holds and waits for
     ("locked-keys",)                     which keys are held by which session of Consul's API
     ("acl",)                             any token, policy, role, auth method or binding rule
+    ("acl-relaxed",)                     a gain of permissions that no row shows, from feature level 13 on
     ("prepared-queries",)                any prepared query
     ("events",)   ("event", name)        any event; those of one name
     ("settings",)                        settings of the cluster

@@ -13,7 +13,7 @@ from coordd.access.rules import FIRST_FORM, PRESENT_FORM, SECOND_FORM, parse_rul
 from coordd.errors import InvalidError
 from coordd.messages import acl
 from coordd.messages.command import AclBootstrap, AclDeletePolicy, AclDeleteToken, AclPutPolicy, AclPutToken, Done
-from coordd.state.access import invalidation, lookups
+from coordd.state.access import invalidation, lookups, permission_changes
 from coordd.state.access.schema import (
     AclSettingsRow,
     PasswordSaltRow,
@@ -90,6 +90,8 @@ def require_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
 def configure(rows: Rows, command: acl.AclConfigure) -> Done:
     rows.acl_settings.put(AclSettingsRow(_SETTINGS, command.default, started(rows)))
     rows.acl_enabled = 0 if command.disabled else rows.acl_enabled or rows.index
+    if command.disabled or command.default == "allow":
+        permission_changes.record_relaxation(rows)
     invalidation.all_tokens(rows)
     rows.touch("acl")
     return Done(rows.index)
@@ -184,6 +186,7 @@ def delete_policy(rows: Rows, command: AclDeletePolicy) -> Done:
 def remove_policy(rows: Rows, command: acl.AclRemovePolicy) -> Done:
     """Delete a policy by id, and remove it from the tokens and roles that use it."""
     for row in policies_with_id(rows, command.id):
+        permission_changes.record_unlinking(rows, row.name)
         _relink(rows, row.name, "")
         _drop_policy(rows, row.name)
     return Done(rows.index)

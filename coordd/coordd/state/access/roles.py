@@ -7,7 +7,7 @@ import msgspec
 from coordd.messages import acl
 from coordd.messages.command import Done
 from coordd.messages.entry import UNREADABLE
-from coordd.state.access import invalidation, lookups
+from coordd.state.access import invalidation, lookups, permission_changes
 from coordd.state.access.acl import (
     check_grants,
     drop_token,
@@ -41,11 +41,14 @@ def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
 
 
 def remove_role(rows: Rows, command: acl.AclRemoveRole) -> Done:
-    if not rows.roles.delete(command.id):
+    if (role := rows.roles.get(command.id)) is None:
         return Done(rows.index)
+    for policy in from_json(role.policies):
+        permission_changes.record_unlinking(rows, policy)
+    rows.roles.delete(command.id)
     invalidation.role(rows, command.id)
     for token in rows.token_details.need_each(lookups.owners(rows, lookups.TOKENS_BY_ROLE, command.id)):
-        roles = [role for role in from_json(token.roles) if role != command.id]
+        roles = [role_id for role_id in from_json(token.roles) if role_id != command.id]
         rows.token_details.put(token._replace(roles=to_json(roles)))
     rows.touch("acl")
     return Done(rows.index)
