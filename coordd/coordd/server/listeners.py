@@ -10,9 +10,19 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.formats import JOIN_PORT, split_server_address, with_port
 from coordd.settings.host_address import await_bind_address
 from coordd.transport.clients import ClientSocket, close_context, open_context
+from coordd.transport.guard import Limits, Port, Reason
 from coordd.transport.join import JoinSocket
 from coordd.transport.peers import PeerSockets
 from coordd.transport.security import ClusterSecret, Gate, KeyPair, read_cluster_secret
+
+_REASONS: dict[Reason, str] = {
+    "handshake": "its handshake is too large",
+    "message": "its message is too large",
+    "memory": "all connections together have too many unread bytes",
+    "connections": "too many connections; raise limits.connections and the limit on open files",
+    "connections_per_address": "too many connections from this address; raise limits.connections_per_address,"
+    " limits.connections and the limit on open files",
+}
 
 
 class Listeners:
@@ -31,7 +41,8 @@ class Listeners:
         self._opened: list[PeerSockets | ClientSocket | Gate | HealthPort] = []
         self.health: HealthPort | None = None
         try:
-            self.gate = Gate(self.context, self._log_refused_key)
+            limits = Limits(settings.limits.connections, settings.limits.connections_per_address)
+            self.gate = Gate(self.context, self._log_refused_key, limits, self._log_disconnect)
             self._opened.append(self.gate)
             self.gate.accept(contact.public_key for contact in contacts_in(settings))
             raft_address, client_address = (
@@ -58,6 +69,10 @@ class Listeners:
         """Log a refused key. The gate calls this on its own thread."""
         if self.logs_refused_keys:
             self._log.warning("key refused", door=listener, key=key)
+
+    def _log_disconnect(self, port: Port, address: str, reason: Reason) -> None:
+        """Log a connection that exceeded a limit. The gate calls this on its own thread."""
+        self._log.warning("connection closed at a limit", port=port, address=address, reason=_REASONS[reason])
 
     def close(self) -> None:
         for opened in reversed(self._opened):  # the sockets use the gate, so it is closed after them

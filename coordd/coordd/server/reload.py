@@ -27,6 +27,12 @@ _USED_AT_ONCE = (
     "moved",
 )
 """Settings that take effect immediately. A trailing dot selects a whole table."""
+_USED_AT_START = ("limits.connections", "limits.connections_per_address")
+"""Exceptions within those tables."""
+
+
+def _is_used_at_once(key: str) -> bool:
+    return key.startswith(_USED_AT_ONCE) and key not in _USED_AT_START
 
 
 class Reload:
@@ -68,8 +74,8 @@ class Reload:
         except ConfigError as error:
             self._log.error("not reloaded", reason=str(error))
             return
-        applied = [key for key in differences(self._last, new) if key.startswith(_USED_AT_ONCE)]
-        need_restart = [key for key in differences(self._deps.settings, new) if not key.startswith(_USED_AT_ONCE)]
+        applied = [key for key in differences(self._last, new) if _is_used_at_once(key)]
+        need_restart = [key for key in differences(self._deps.settings, new) if not _is_used_at_once(key)]
         if key_changed:
             need_restart.append("key_file (another key pair)")
         self._last = new

@@ -265,6 +265,20 @@ class LimitSettings:
         minimum=16,
         maximum=1_000_000,
     )
+    connections: int = setting(
+        "connections to the client port; at most three quarters of the limit on open files",
+        default=32_768,
+        unit="connections",
+        minimum=16,
+        maximum=1_000_000,
+    )
+    connections_per_address: int = setting(
+        "connections from one IP address; at most three quarters of those to the port",
+        default=24_576,
+        unit="connections",
+        minimum=4,
+        maximum=1_000_000,
+    )
     watch_wait_ms: int = setting(
         "maximum wait of a blocking read", default=600_000, unit="ms", minimum=1_000, maximum=3_600_000
     )

@@ -24,6 +24,7 @@ import socket as network
 import stat
 from collections import deque
 from collections.abc import Iterator
+from functools import cache
 from itertools import repeat
 from pathlib import Path
 
@@ -32,6 +33,7 @@ import zmq
 from coordd.errors import ConfigError, InUseError, TransportError
 from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_FRAME_BYTES
 from coordd.transport import batches
+from coordd.transport.guard import Listener, Port
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.security import Gate, KeyPair, secure_client
 from coordd.transport.sockets import (
@@ -65,6 +67,11 @@ MAX_REQUEST_BYTES = MAX_COMMAND_BYTES + 64 * 1024
 _QUEUE = 1024
 """Queue length of one connection. An agent sends requests for many programs at once, and all
 replies must fit."""
+_REQUEST_QUEUE = 32
+"""Frames that a server queues for one connection. Further ones wait in TCP's buffers and at the
+client. A frame may be a batch, or have the size of the largest request."""
+_MAX_SHED = 1024
+"""Messages of closed connections that one call drops, so that a loop iteration stays short."""
 _SLOW_READER_MS = 30_000
 """The kernel closes a connection whose receive window stays full for this long. A shorter limit
 would lose the replies to clients that are busy for a few seconds."""
@@ -89,10 +96,11 @@ class ClientSocket:
     `on_path`, which raise InUseError or ConfigError.
     """
 
-    def __init__(self, router: Socket, address: str, *, unread_bounded: bool) -> None:
+    def __init__(self, router: Socket, *, unread_bounded: bool, counted: bool) -> None:
         self._router = router
-        self._incoming = Incoming(router)
-        self.address = address
+        self._incoming = Incoming(router, counted=counted)
+        self._guarded: Listener | None = None
+        self.address = ""
         """Where clients connect to: `host:port`, or `ipc://path`."""
         self.dropped = 0
         """Number of malformed incoming messages."""
@@ -113,10 +121,18 @@ class ClientSocket:
     def on_network(cls, context: Context, pair: KeyPair, bind_address: str, gate: Gate) -> "ClientSocket":
         """Listen on a numeric address. Port 0 takes a free port."""
         router = _open_router(context)
+        router.setsockopt(zmq.RCVHWM, _REQUEST_QUEUE)
+        socket = cls(router, unread_bounded=True, counted=True)
+        socket._listen(pair, bind_address, gate, "client")
+        return socket
+
+    def _listen(self, pair: KeyPair, bind_address: str, gate: Gate, port: Port) -> None:
+        router = self._router
         gate.secure_server(router, "client", pair)
-        bind(router, endpoint(router, bind_address), bind_address)
-        address = router.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
-        return cls(router, address, unread_bounded=True)
+        target = endpoint(router, bind_address)
+        self._guarded = gate.guard.watch(router, self._incoming, port)
+        bind(router, target, bind_address)
+        self.address = router.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
 
     @classmethod
     def on_path(cls, context: Context, path: Path) -> "ClientSocket":
@@ -128,7 +144,9 @@ class ClientSocket:
             bind(router, f"ipc://{path}", str(path))
         finally:
             os.umask(earlier)
-        return cls(router, f"ipc://{path}", unread_bounded=False)
+        socket = cls(router, unread_bounded=False, counted=False)
+        socket.address = f"ipc://{path}"
+        return socket
 
     @property
     def poll_target(self) -> Socket:
@@ -148,11 +166,13 @@ class ClientSocket:
         """Yield the same messages one by one. Unconsumed messages stay in the socket, and a
         `Poller` reports them again. The limits count the messages inside a batch."""
         size, buffered = 0, self.buffered
+        sheds = self._incoming.shedding and not self._incoming.was_empty
+        receive = self._without_abandoned().__next__ if sheds else self._incoming.receive
         self.drained = False
         for count in range(max_messages):
             if buffered:
                 connection, data = buffered.popleft()
-            elif (count == 1 and self._incoming.drained()) or (message := self._incoming.receive()) is None:
+            elif (count == 1 and self._incoming.drained()) or (message := receive()) is None:
                 self.drained = True
                 break
             else:
@@ -170,6 +190,17 @@ class ClientSocket:
             size += len(data)
             if size >= max_bytes:
                 break
+
+    def _without_abandoned(self) -> Iterator[tuple[bytes, zmq.Frame] | None]:
+        """Yield the results of `Incoming.receive`, but drop the messages of closed connections.
+        libzmq keeps them, and clients could leave them behind faster than the loop handles them."""
+        is_connected, shed = cache(self.is_connected), 0
+        while True:
+            message = self._incoming.receive()
+            if message is not None and shed < _MAX_SHED and not (message[0] and is_connected(message[0])):
+                shed += 1
+            else:
+                yield message
 
     def _unpack(self, connection: bytes, frame: bytes) -> None:
         messages = batches.unpack(frame)
@@ -254,6 +285,8 @@ class ClientSocket:
         return self._unread.decongested() if self._unread is not None else []
 
     def close(self) -> None:
+        if self._guarded is not None:
+            self._guarded.stop()
         self._router.close()
 
 

@@ -76,7 +76,9 @@ class PeerSockets:
         self._incoming = Incoming(self._router)
         set_io_thread(self._router, context, servers=True)
         gate.secure_server(self._router, "raft", pair)
-        bind(self._router, endpoint(self._router, bind_address), bind_address)
+        target = endpoint(self._router, bind_address)
+        self._guarded = gate.guard.watch(self._router, self._incoming, "raft")
+        bind(self._router, target, bind_address)
         self.address = self._router.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
 
     @property
@@ -146,6 +148,7 @@ class PeerSockets:
     def close(self) -> None:
         for server in list(self._peers):
             self._disconnect(server)
+        self._guarded.stop()
         self._router.close()
 
     def _connect(self, server: ServerId, peer: Peer) -> str:

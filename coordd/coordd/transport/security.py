@@ -12,7 +12,7 @@ So each server socket enforces its domain (`secure_server`), which refuses all c
 handler is missing. The handler is also bound before any socket can be created with it.
 
 The gate admits clients at a limited rate, so that a fleet that reconnects does not send all its
-first requests at once. Other servers never wait.
+first requests at once. Other servers never wait. The gate's thread also runs the guard (`guard.py`).
 """
 
 import contextlib
@@ -37,6 +37,7 @@ from zmq.utils import z85
 from coordd.errors import ConfigError, TransportError
 from coordd.processes.file_access import exists, exposure
 from coordd.settings.config import decode_text
+from coordd.transport.guard import Guard, Limits, OnDisconnect
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.sockets import Context, Socket
 
@@ -193,16 +194,25 @@ class Gate:
 
     Create one for each context before any socket, and close it after them. `refused(domain, key)`
     is called on that thread when a key is refused. Refused parties retry forever, so it is called
-    at most once a minute for each key, and only for a few keys.
+    at most once a minute for each key, and only for a few keys. `limits` and `disconnected` are the
+    guard's.
     """
 
-    def __init__(self, context: Context, refused: Callable[[str, str], None] | None = None) -> None:
+    def __init__(
+        self,
+        context: Context,
+        refused: Callable[[str, str], None] | None = None,
+        limits: Limits | None = None,
+        disconnected: OnDisconnect | None = None,
+    ) -> None:
         self._refused = refused
         self.accepted: frozenset[str] = frozenset()
         """The keys that are accepted in the domain "raft"."""
         self._logged_at: dict[str, float] = {}
         self._waiting: deque[list[bytes]] = deque()
         """The replies that admit clients, oldest first."""
+        self._checked = 0
+        """How many of the waiting clients have passed the guard's check of handshakes."""
         self._next_admission = -math.inf
         self.admitted = 0
         """The number of clients that were admitted so far."""
@@ -215,6 +225,7 @@ class Gate:
         except zmq.ZMQError as error:
             self._socket.close()
             raise TransportError(f"this context has a gate already: {error.strerror}") from error
+        self.guard = Guard(limits or Limits(), disconnected, self._wakeup.wake)
         self._thread = threading.Thread(target=self._run, name="zap", daemon=True)
         self._thread.start()
 
@@ -224,9 +235,11 @@ class Gate:
         self.accepted = frozenset(keys)
 
     def close(self) -> None:
+        self.guard.stop()
         self._stopped = True
         self._wakeup.wake()
         self._thread.join()
+        self.guard.close()
         self._wakeup.close()
 
     def secure_server(self, socket: Socket, domain: Domain, pair: KeyPair) -> None:
@@ -241,18 +254,22 @@ class Gate:
         poller.register(self._wakeup)
         poller.register(_Zap(self._socket))
         while not self._stopped:
-            poller.poll(max(0.0, self._next_admission - time.monotonic()) if self._waiting else None)
+            due_at = self.guard.due_at(clients_wait=len(self._waiting) > self._checked)
+            due_at = min(due_at, self._next_admission if self._checked else math.inf)
+            poller.poll(max(0.0, due_at - time.monotonic()) if due_at < math.inf else None)
             self._wakeup.clear()
             # No handshake may kill this thread, because no server could connect after that.
             try:
-                self._answer_all()
+                self._answer_some()
+                if self.guard.turn(poller, time.monotonic(), clients_wait=len(self._waiting) > self._checked):
+                    self._checked = len(self._waiting)
                 self._admit(time.monotonic())
             except Exception:  # noqa: S112
                 continue
         self._socket.close()
 
-    def _answer_all(self) -> None:
-        while True:
+    def _answer_some(self) -> None:
+        for _ in range(_CLIENT_BURST):
             try:
                 parts = self._socket.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
@@ -270,14 +287,14 @@ class Gate:
             reply = [parts[0], b"", b"1.0", parts[3], *status, b""]
             if is_client and key:
                 self._waiting.append(reply)
-                self._admit(time.monotonic())
             else:
                 self._socket.send_multipart(reply, zmq.NOBLOCK)
 
     def _admit(self, now: float) -> None:
         """Admit as many waiting clients as the token bucket allows."""
         self._next_admission = max(self._next_admission, now - _CLIENT_BURST / _CLIENTS_PER_SECOND)
-        while self._waiting and self._next_admission <= now:
+        while self._checked and self._next_admission <= now:
+            self._checked -= 1
             self._next_admission += 1 / _CLIENTS_PER_SECOND
             self.admitted += 1
             self._socket.send_multipart(self._waiting.popleft(), zmq.NOBLOCK)

@@ -13,6 +13,7 @@ timeouts.
 
 import errno
 import ipaddress
+from collections import defaultdict
 from typing import TypeAlias
 
 import zmq
@@ -33,6 +34,11 @@ minutes."""
 _RECONNECT_MS = 50
 _RECONNECT_MAX_MS = 500
 """Maximum reconnect backoff. An election takes less than a second."""
+
+_ZERO_COPY_RECV = 10
+"""A context option that libzmq supports, but names only in its draft API."""
+_CURVE_BYTES = 33
+"""What encryption adds to a frame: the command's name, the nonce, the MAC and the flags."""
 
 _PARTS_AT_ONCE = 16
 """Message parts that are skipped in one call, so that a loop iteration takes only milliseconds."""
@@ -69,6 +75,9 @@ def open_context(threads: int = 1) -> Context:
     context: Context = zmq.Context()
     context.set(zmq.MAX_SOCKETS, 4096)
     context.set(zmq.IO_THREADS, threads)
+    # Otherwise a frame of a few bytes can keep a whole receive buffer alive, and bytes received
+    # would be no measure of memory.
+    context.set(_ZERO_COPY_RECV, 0)
     return context
 
 
@@ -135,7 +144,13 @@ def bind(socket: Socket, target: str, address: str) -> None:
         raise ConfigError(f"can't listen on {address}: {error.strerror}") from error
 
 
-_EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
+def wire_size(size: int) -> int:
+    """Return the bytes that a frame of this size takes on a CURVE connection, with its header."""
+    size += _CURVE_BYTES
+    return size + (2 if size <= 255 else 9)
+
+
+_EVENTS, _POLLIN, _SRCFD = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.SRCFD)
 
 
 def writable(socket: Socket) -> bool:
@@ -152,7 +167,14 @@ def readable(socket: Socket) -> bool:
 class Incoming:
     """Receives the messages of a ROUTER one by one. Nothing else may receive from that socket."""
 
-    def __init__(self, router: Socket) -> None:
+    def __init__(self, router: Socket, *, counted: bool = False) -> None:
+        self.delivered: defaultdict[int, int] = defaultdict(int)
+        """If `counted`, the wire size of all frames so far, by descriptor. The guard reads it."""
+        self.was_empty = False
+        """Set whenever the socket is found empty. The guard clears it."""
+        self.shedding = False
+        """Set by the guard while the requests of closed connections should be dropped."""
+        self._counted = counted
         self._router = router
         self._unfinished = False
         """Whether the last message has more parts. This is kept here, because asking the socket
@@ -171,9 +193,12 @@ class Incoming:
         try:
             routing: bytes = self._router.recv(zmq.NOBLOCK)
         except zmq.Again:
+            self.was_empty = True
             return None
         self._unfinished = True  # in case the next call fails
         frame = self._router.recv(zmq.NOBLOCK, copy=False)
+        if self._counted:
+            self.delivered[frame.get(_SRCFD)] += wire_size(len(frame))
         if not frame.more:
             self._unfinished = False
             return routing, frame
@@ -183,11 +208,17 @@ class Incoming:
     def drained(self) -> bool:
         """Return whether nothing is waiting. Call this after the first message: usually there is no
         second one, and this costs a fifth of a receive attempt."""
-        return not (self._unfinished or int(self._router.getsockopt(_EVENTS)) & _POLLIN)
+        if self._unfinished or int(self._router.getsockopt(_EVENTS)) & _POLLIN:
+            return False
+        self.was_empty = True
+        return True
 
     def _skip_some(self) -> None:
         """Skip some of the remaining parts of a message. There must be at least one."""
         for _ in range(_PARTS_AT_ONCE):
-            self._unfinished = self._router.recv(zmq.NOBLOCK, copy=False).more
+            frame = self._router.recv(zmq.NOBLOCK, copy=False)
+            if self._counted:
+                self.delivered[frame.get(_SRCFD)] += wire_size(len(frame))
+            self._unfinished = frame.more
             if not self._unfinished:
                 return
