@@ -136,7 +136,7 @@ def _member(request: Request, name: str, address: str, status: int, server: Serv
     tags = {
         "dc": request.agent.datacenter,
         "role": "node" if server is None else "consul",
-        "build": CONSUL_VERSION,
+        "build": f"{CONSUL_VERSION}:coordd",  # Nomad requires VERSION:REVISION
         "segment": "",
         "acls": "1" if request.agent.acl_enabled else "0",
         **_PROTOCOL,
