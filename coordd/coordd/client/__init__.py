@@ -31,6 +31,7 @@ from coordd.client.any_client import AnyClient
 from coordd.client.blocking import Client, Subscribed
 from coordd.client.changes import Changes
 from coordd.client.elections import Leader
+from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
 from coordd.messages.client import View
 from coordd.messages.command import Fence
@@ -73,6 +74,7 @@ __all__ = [
     "Election",
     "EphemeralKey",
     "Fence",
+    "Freshness",
     "Health",
     "HealthEntry",
     "Job",
