@@ -308,21 +308,26 @@ class Requests:
             deadline = loop.time() + budget_s
             until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
             past, known, view, retries = body.index, body.index, None, 0
+            read_at = until
             if self._subscriptions.was_reset_recently:  # the caller's index may be from the lost cluster
                 read = self._reads.join(body, token, budget_s, woken=True)
                 if (result := _unwrap(await read)).index != body.index:
                     return result
             while True:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(until):
-                        view = await self._subscriptions.wait_past(body.query, token, past, known)
+                    async with asyncio.timeout_at(read_at):
+                        before, view = view, await self._subscriptions.wait_past(body.query, token, past, known)
+                        retries, read_at = retries if view is before else 0, until
                 if (streamed := await self._read_from_stream(body, token, deadline - loop.time())) is None:
                     read = self._reads.join(body, token, deadline - loop.time(), woken=True)
                     result = _unwrap(await read)
                 else:
                     result = streamed
-                if result.index > body.index or loop.time() >= until or (view is not None and view.reset):
+                if result.index > body.index or (view is not None and view.reset):
                     return result
+                if loop.time() >= until:  # another server may have given a filtered result a higher index
+                    keeps_index = result.filtered and body.consistency != "stale"
+                    return replace(result, index=body.index) if keeps_index else result
                 if view is not None and view.index < known:
                     if result.index < body.index and await self._is_of_another_cluster(body.index, until):
                         return result
@@ -331,6 +336,9 @@ class Requests:
                     past = view.index  # something else has changed: wait for the next view
                 elif view is not None and view.filtered and (body.consistency != "stale" or retries >= _INDEX_ATTEMPTS):
                     past = view.changed  # servers differ in the index of a filtered result
+                    if body.consistency == "stale":  # or the server of the read still lags
+                        retries += 1
+                        read_at = min(until, loop.time() + LAG_S * 2**retries)
                 else:
                     retries += 1
                     await asyncio.sleep(LAG_S)

@@ -79,6 +79,8 @@ class Subscription:
     checkpoint: Checkpoint | None = None
     assembler: Assembler = field(default_factory=Assembler)
     filtered: bool = False
+    changed: Index = 0
+    """This and `filtered`: as in the last view that was assembled from deltas."""
     freshness: Freshness = field(default_factory=lambda: Freshness(0.0))
     """The age of the last view that was received."""
     has_view: bool = False
@@ -223,12 +225,13 @@ class Subscriptions:
 
 def _assemble(subscription: Subscription, delta: Delta) -> View | None:
     """Apply a delta, and return the view that it completes. A filtered snapshot that repeats the
-    last view yields none: the permissions have changed, but not for this result."""
+    last view and its index yields none: the permissions have changed, but not for this result. With
+    a higher index, a change may have been undone that a blocking query has seen elsewhere."""
     before = subscription.assembler.value
     value = subscription.assembler.add(delta)
-    is_repeated = value is before and delta.filtered and subscription.filtered
+    is_repeated = value is before and delta.filtered and subscription.filtered and delta.changed <= subscription.changed
     if value is None or (is_repeated and subscription.index and not (subscription.lags or subscription.is_reset)):
         return None
     view = View(subscription.number, delta.index, subscription.index, value, delta.filtered, delta.changed)
-    subscription.index, subscription.filtered = delta.index, delta.filtered
+    subscription.index, subscription.filtered, subscription.changed = delta.index, delta.filtered, delta.changed
     return view

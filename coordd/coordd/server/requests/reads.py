@@ -428,7 +428,7 @@ class Reads:
         if isinstance(answer, str):
             raise DeniedError(answer)
         if answer is not None:
-            return self._reply(answer, age)
+            return self._reply(read, answer, age)
         watch = self._block(pending) if blocks else None
         try:
             self._defer(pending.waiter, pending.token, read.query, watch, partial(self._finish, pending, watch, age))
@@ -438,9 +438,11 @@ class Reads:
             raise
         return None
 
-    def _reply(self, answer: QueryAnswer, age: float | None) -> ReadResult:
+    def _reply(self, read: Read, answer: QueryAnswer, age: float | None) -> ReadResult:
+        # Another server may have given the same filtered result a higher index.
+        keeps_index = answer.filtered and read.consistency != "stale" and read.index <= self._node.machine.applied
         return ReadResult(
-            answer.index,
+            max(answer.index, read.index) if keeps_index else answer.index,
             answer.value,
             age_ms=-1 if age is None else int(age * 1000),
             known_leader=self._node.raft.replica.leader is not None,
@@ -513,7 +515,7 @@ class Reads:
             if min(result.answer.index, result.changed or math.inf) <= pending.read.index:
                 return None
             self._watches.end(watch)
-        return self._reply(result.answer, age)
+        return self._reply(pending.read, result.answer, age)
 
     def _finish_view(self, watch: Subscription, current_at: float | None, outcome: Outcome, now: float) -> None:
         if not self._resume_watch(watch):
