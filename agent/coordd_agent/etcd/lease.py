@@ -1,25 +1,50 @@
-"""etcd's Lease service. A lease is a session without a node, whose keys are deleted with it."""
+"""etcd's Lease service. A lease is a session without a node, whose keys are deleted with it.
 
+A `LeaseKeepAlive` stream is pipelined: a task submits each request to the renewal lane
+(`requests/renewals.py`) as it arrives. Every request gets a response, in order. Duplicates share one
+renewal while that is unsent: etcd's Go client repeats each unanswered request twice a second.
+"""
+
+import asyncio
 import secrets
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import NamedTuple
 
 from coordd.client.request_types import expect
-from coordd.errors import ConflictError, NotFoundError
+from coordd.errors import BusyError, ConflictError, CoorddError, NotFoundError
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.keyspace import MAX_LEASE_TTL_S, GetHistory, HistoryInfo, ReadRange
 from coordd.messages.query import ListSessions, Sessions
-from coordd_agent.etcd.caller import KEEP_ALIVE, Caller
+from coordd_agent.etcd.caller import KEEP_ALIVE, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import LEASE_NOT_FOUND, PRECONDITION, TTL_TOO_LARGE, EtcdError
-from coordd_agent.etcd.keepalive import keep_alive
 from coordd_agent.etcd.keys import bytes_of, lease_of, session_of
 from coordd_agent.etcd.kv import DELETE_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
+from coordd_agent.future import Future
+from coordd_agent.requests.renewals import Outcome, outcome_by
 
 MIN_TTL_S = 2
 """Shorter TTLs are raised to this minimum, as in etcd."""
+MAX_PIPELINED = 4096
+"""Unanswered requests of one stream at which backpressure starts."""
+_REQUEST_BYTES = 512
+"""Memory charged for an unanswered request."""
+
+
+class _Submitted(NamedTuple):
+    lease: int
+    deadline: float
+    outcome: Future[Outcome]
+
+
+_Pipeline = asyncio.Queue[_Submitted | Exception | None]
+"""Ends with None after the last request, or with the error that fails the stream."""
 
 
 async def grant(caller: Caller, ttl_s: int, lease: int = 0) -> int:
@@ -62,6 +87,56 @@ async def _grant(caller: Caller, request: Message) -> Message:
 async def _revoke(caller: Caller, request: Message) -> Message:
     await revoke(caller, request.ID)
     return wire.LeaseRevokeResponse(header=await caller.header())
+
+
+async def keep_alive(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[bytes]:
+    pipeline = _Pipeline(MAX_PIPELINED)
+    reader = asyncio.get_running_loop().create_task(_submit_all(caller, requests, pipeline))
+    try:
+        while (submitted := await pipeline.get()) is not None:
+            if isinstance(submitted, Exception):
+                raise submitted
+            ttl_s = await _ttl_s(caller, submitted)
+            caller.cluster.accepted.add(caller.token)
+            if caller.cluster.audit is not None:
+                await caller.audit(wire.LeaseKeepAliveRequest(ID=submitted.lease))
+            header = await caller.encoded_header(caller.cluster.revision)
+            yield header + wire.LeaseKeepAliveResponse(ID=submitted.lease, TTL=ttl_s).SerializeToString()
+            caller.held.release(_REQUEST_BYTES)
+            pipeline.task_done()
+    finally:
+        reader.cancel()
+        caller.release_memory()
+
+
+async def _submit_all(caller: Caller, requests: AsyncIterator[Message], pipeline: _Pipeline) -> None:
+    lane = caller.cluster.requests.renewals
+    try:
+        async for request in requests:
+            try:
+                caller.held.acquire(_REQUEST_BYTES)
+            except BusyError:  # without memory, the stream continues with one request at a time
+                await pipeline.join()
+            deadline = time.monotonic() + REQUEST_S
+            outcome = await lane.submit(RenewSession(session_of(request.ID)), caller.token, deadline)
+            await pipeline.put(_Submitted(request.ID, deadline, outcome))
+    except Exception as error:
+        await pipeline.put(error)
+    else:
+        await pipeline.put(None)
+
+
+async def _ttl_s(caller: Caller, submitted: _Submitted) -> int:
+    """Return the TTL of a renewed lease, or 0 if it does not exist. Raises: CoorddError."""
+    reply = (await outcome_by(submitted.deadline, submitted.outcome)).reply
+    with suppress(NotFoundError):
+        if reply is None:
+            caller.reset_deadline()
+            reply = await caller.ask(RenewSession(session_of(submitted.lease)))
+        if isinstance(reply, CoorddError):
+            raise reply.with_traceback(None)
+        return expect(reply, Renewed).ttl_ms // 1000
+    return 0
 
 
 async def _time_to_live(caller: Caller, request: Message) -> Message:

@@ -4,7 +4,7 @@ A renewal that reaches the agent in time keeps its session, whatever other clien
 
 - All waiting renewals go to the leader in one request, each session once per token. The leader
   authorizes each token, and handles the request ahead of reads and writes.
-- No read precedes a renewal. The reply has the TTL, and on demand the session's details.
+- No read precedes a renewal. The reply has the TTL, and optionally the session's details.
 - The lane has its own quota. Each token has a share of it, and tokens take turns in a batch.
 - A renewal joins an identical one only while that is unsent, so a TTL never counts from before the
   caller's request.

@@ -1,4 +1,4 @@
-"""Sessions of all three APIs are renewed through a real agent, also while versions are mixed."""
+"""Sessions of all three APIs are renewed through a real agent, even while versions are mixed."""
 
 import hashlib
 import json

@@ -14,7 +14,7 @@ from coordd.messages.command import CreateSession
 from coordd.messages.local import UpdateTtlCheck
 from coordd.messages.query import KvGet
 from coordd.messages.renewals import MAX_SESSIONS, Renewal
-from coordd_agent.etcd import keepalive
+from coordd_agent.etcd import lease
 from coordd_agent.etcd.caller import KEEP_ALIVE, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
@@ -57,13 +57,13 @@ async def new_token(served: Guarded) -> tuple[str, str]:
 
 
 async def keepalives(leases: Iterable[int]) -> AsyncIterator[wire.Message]:
-    for lease in leases:
-        yield wire.LeaseKeepAliveRequest(ID=lease)
+    for number in leases:
+        yield wire.LeaseKeepAliveRequest(ID=number)
 
 
 async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message]) -> list[tuple[int, int]]:
     caller = Caller(etcd.cluster, "", method=KEEP_ALIVE)
-    encoded = [response async for response in keepalive.keep_alive(caller, requests)]
+    encoded = [response async for response in lease.keep_alive(caller, requests)]
     return [(response.ID, response.TTL) for response in map(wire.LeaseKeepAliveResponse.FromString, encoded)]
 
 
@@ -210,7 +210,7 @@ async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(
 
 
 async def test_stream_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keepalive, "MAX_PIPELINED", 10)
+    monkeypatch.setattr(lease, "MAX_PIPELINED", 10)
     etcd = Etcd()
     gate, leases = Gate(etcd.state, monkeypatch), iter(range(1, 101))
     stream = asyncio.create_task(responses(etcd, keepalives(leases)))

@@ -70,8 +70,8 @@ class BusyLeader:
         desk.world.persist()
         desk.world.let_peers_answer()
         desk.side.tick(desk.now)
-        told, desk.told.bodies = desk.told.bodies, []
-        for waiter, body in told:
+        replies, desk.told.bodies = desk.told.bodies, []
+        for waiter, body in replies:
             if (load := self._load.pop(waiter.request, None)) is not None:
                 self._load[desk.put_in(load)] = load
             elif (reply := self._replies.pop(waiter.request, None)) is not None and not reply.done():
