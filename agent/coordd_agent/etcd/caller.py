@@ -228,13 +228,22 @@ class Backend:
                 self.leader = numeric_id(leader.id)
             self._header.cluster_id, self._header.member_id = numeric_id(self.id), self.leader
             self._header.raft_term = self.state.term
-            history = request_types.read(GetHistory())
-            reply = await self.requests.ask(history.body, self.own_token(), REQUEST_S)
-            self.observe_revision(request_types.expect(history.result(reply).value, HistoryInfo).revision)
+            self.observe_revision(await self._fetch_revision())
         except CoorddError:
             if not self.id:
                 self._refreshed_at = float("-inf")
                 raise
+
+    async def _fetch_revision(self) -> Index:
+        """Return the leader's revision, or any server's if the leader does not answer."""
+
+        async def read(consistency: Consistency) -> Index:
+            reply = await self.requests.ask(Read(GetHistory(), consistency), self.own_token(), LEADER_TIMEOUT_S)
+            return request_types.expect(request_types.expect(reply, ReadResult).value, HistoryInfo).revision
+
+        with _suppress_transient():
+            return await read("default")
+        return await read("stale")
 
 
 class Caller:

@@ -19,6 +19,7 @@ from msgspec import Raw
 from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, Grants
 from coordd.messages.client import Write, Written
 from coordd.messages.command import KvPut, encode
+from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import ListPolicies, ListTokens, ResolveToken
 from coordd.testing import Cluster
 from coordd_agent.etcd.connection import wire
@@ -179,6 +180,39 @@ def test_watch_and_serializable_transaction_need_no_quorum() -> None:
             assert next(api.watch("w/", revision)).kv.value == b"1"
             txn = wire.TxnRequest(success=[{"request_range": {"key": b"w/a", "serializable": True}}])
             assert api.method("KV/Txn", "TxnResponse")(txn, timeout=PATIENCE).responses[0].response_range.count == 1
+        finally:
+            api.channel.close()
+            api.agent.kill()
+
+
+def test_large_revocation_reaches_its_watch_and_spares_other_waiters() -> None:
+    """The lease has more keys than a server logs for one batch, and more bytes than the history keeps."""
+    keys = [f"big/{number}".encode() for number in range(8_320)]
+    with Cluster(1) as cluster, cluster.client(timeout=PATIENCE) as client, ThreadPoolExecutor(1) as pool:
+        client.write(SetHistory(keep_bytes=1 << 20))
+        api = Api(cluster)
+        try:
+            big, holder, waiter = (int(api.ask("lease/grant", {"TTL": 600})["ID"]) for _ in range(3))
+            held = api.ask("lock/lock", {"name": "am9i", "lease": holder})
+            waiting = pool.submit(api.ask, "lock/lock", {"name": "am9i", "lease": waiter})
+            wait_for(lambda: client.kv_get(f"job/{waiter:x}"), "the waiter's key")
+            quiet_from = api.put("quiet/a", "1").header.revision
+            quiet = api.watch("quiet/", quiet_from)
+            next(quiet)
+            for first in range(0, len(keys), 128):
+                puts = [
+                    {"request_put": {"key": key, "value": bytes(200), "lease": big}}
+                    for key in keys[first : first + 128]
+                ]
+                api.method("KV/Txn", "TxnResponse")(wire.TxnRequest(success=puts), timeout=PATIENCE)
+            deletions = api.watch("big/", api.put("big/first", "").header.revision)
+            next(deletions)
+            api.ask("lease/revoke", {"ID": big})
+            api.put("quiet/a", "2")
+            assert sorted(event.kv.key for event in itertools.islice(deletions, len(keys))) == sorted(keys)
+            assert next(quiet).kv.value == next(api.watch("quiet/", quiet_from + 1)).kv.value == b"2"
+            api.ask("lock/unlock", {"key": held["key"]})
+            assert waiting.result(PATIENCE)["key"] != held["key"]
         finally:
             api.channel.close()
             api.agent.kill()
