@@ -75,6 +75,7 @@ from coordd.state.commands import USING_KEYS, Commands, Result
 from coordd.state.datacenters import mirror
 from coordd.state.dedup import Clients
 from coordd.state.events import timeline
+from coordd.state.file import free_pages
 from coordd.state.file.connections import (
     FAILURES,
     GARBLED,
@@ -198,6 +199,7 @@ class Machine(LeaderQueries):
             machine._rows.create_missing()
             machine._load()
             _require_whole(path, machine)
+            free_pages.convert(machine._connection, path)
             lookups.create(machine._rows)
         return machine
 
@@ -588,6 +590,15 @@ class Machine(LeaderQueries):
         except FAILURES as error:
             raise storage_error(error) from error
         return bool(busy == 0 and frames == copied)
+
+    def file_usage(self) -> free_pages.FileUsage:
+        """Raises: StorageError."""
+        return free_pages.usage(self._connection)
+
+    def release_pages(self, size: int) -> None:
+        """Commit, and return up to `size` bytes of free pages. Raises: DiskFullError, StorageError."""
+        self.commit()
+        free_pages.release(self._connection, size)
 
     def close(self) -> None:
         self._connection.close()

@@ -1,8 +1,8 @@
-"""Returns a database's free pages to the file system, but only when disk space is low.
+"""Returns a database's free pages to the file system, when disk space is low.
 
 SQLite keeps and reuses the pages of deleted rows, which is cheaper than shrinking the file.
 Databases shrink in chunks (`incremental_vacuum`). Those created by older versions of coordd need a
-full `VACUUM`.
+full `VACUUM`. The state file also shrinks while there is space (`state/file/free_pages.py`).
 """
 
 import os

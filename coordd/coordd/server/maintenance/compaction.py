@@ -13,6 +13,10 @@ checkpoint has several passes:
 Otherwise ext4 may flush several seconds of it during a log sync, and delay that sync until a busy
 leader is deposed.
 
+**Free space.** Between checkpoints, the state file's free pages are returned in small steps
+(`vacuum_schedule.py`). A WAL above its limit shrinks with the first commit after each checkpoint, so
+an idle server makes empty commits until it fits.
+
 **Retention.** Compaction keeps `trailing_entries` for slow followers, or fewer if they exceed half
 of `compact_after_bytes`. The other half is for writes until the next compaction. It also keeps
 entries that are being replicated to a follower, or that follow a snapshot being sent. But for this
@@ -33,6 +37,7 @@ from coordd.errors import BusyError, DamagedError, DiskFullError
 from coordd.raft.snapshots import follower_positions
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
+from coordd.server.maintenance.vacuum_schedule import DELAY_SECONDS, STEP_BYTES, VacuumSchedule
 from coordd.state.file.checkpoint import checkpoint_file, log_bytes, pending_growth, shrink_wal
 from coordd.storage import vacuum
 from coordd.types import Index
@@ -51,6 +56,8 @@ pages, and the WAL holds whole pages."""
 _MIN_PENDING_GROWTH = 1024 * 1024
 _WAL_LIMITS = 4
 """Size that the state's WAL may keep, in multiples of `wal_limit_bytes`."""
+_VACUUM_STEPS = 8
+"""Steps of a vacuum between two checkpoints."""
 
 
 class Compaction:
@@ -105,6 +112,11 @@ class Compaction:
         self._committed_at = self._last_at
         self._deferred: Index = 0
         """The index of a compaction that was deferred for a follower, or 0."""
+        self._vacuum = VacuumSchedule()
+        self._vacuum_steps = 0
+        """Steps since the last checkpoint."""
+        self._written_at = self._last_at
+        self._long_entries = node.observed.long_entries
         self.checkpoints = 0
         self._obstacle = ""
         """Why the last checkpoint failed, or "". Failure and recovery are each logged once."""
@@ -117,6 +129,11 @@ class Compaction:
             self._marks.append((self._node.machine.applied, self._all_bytes))
         while len(self._marks) > 1 and self._all_bytes - self._marks[0][1] > self._half_bytes:
             self._marks.popleft()
+        self._written_at = self._clock()
+        if self._long_entries != self._node.observed.long_entries:
+            # The next entry may be long too, and then no periodic turn would fall between them.
+            self._long_entries = self._node.observed.long_entries
+            self.turn(self._written_at)
 
     def turn(self, now: float) -> None:
         if self._node.holding or self._node.is_applying_long_entry:
@@ -136,13 +153,31 @@ class Compaction:
             self._next_pass()
         elif self._node.disk_full:
             self._reclaim(now)
+        elif not (self._passes or self._due(now)):
+            self._release_pages(now)
+
+    def _release_pages(self, now: float) -> None:
+        """Run a step of the vacuum, if one is due. All applied entries must be committed."""
+        machine = self._node.machine
+        self._vacuum.observe(machine.file_usage(), now)
+        is_idle = now - self._written_at >= DELAY_SECONDS
+        if not (self._vacuum.is_active or (is_idle and log_bytes(machine) > self._wal_limit)):
+            return
+        try:
+            machine.release_pages(STEP_BYTES)
+        except DiskFullError as error:
+            self._wait(error, _RETRY_SECONDS)
+            return
+        self._vacuum.observe(machine.file_usage(), now)
+        self._vacuum_steps += 1
+        self._seen = 0  # the WAL has new pages, so a concurrent pass has work to do
 
     def _waits_for_more(self, now: float) -> bool:
         """Return whether to delay the next commit, to coalesce changes to the same page. Never
         delay while a checkpoint needs the commit, or while the disk is full."""
         before, self._turned_at = self._turned_at, self._position()
         soon = before == self._turned_at or now - self._committed_at >= _COMMIT_SECONDS
-        return not (soon or self._passes or self._due(now) or self._node.disk_full)
+        return not (soon or self._passes or self._due(now) or self._node.disk_full or self._vacuum.is_active)
 
     def _follow_state(self) -> None:
         """If the state was replaced, reset the tracking and release the old file."""
@@ -219,7 +254,8 @@ class Compaction:
             if name == node.state_file and node.has_state:
                 node.checkpoint_blocked = not whole or (node.checkpoint_blocked and not last)
                 if whole:
-                    self._seen = node.machine.applied - len(node.machine.held)
+                    in_wal = node.machine.applied - len(node.machine.held)
+                    self._seen = node.committed if node.is_applying_long_entry else in_wal  # it may have committed
                 then(whole)
 
         (self._flusher if last else self._helper).run(move, moved, partial(self._failed, name))
@@ -320,6 +356,8 @@ class Compaction:
         applied = self._node.machine.applied
         if self._deferred_compaction_due(now) or (self._node.disk_full and applied > self._in_file):
             return True
+        if self._vacuum_steps >= (_VACUUM_STEPS if self._vacuum.is_active else 1):
+            return True
         if applied == self._last_index:
             return False
         late = now - self._last_at >= self._storage.state_checkpoint_ms / 1000
@@ -355,6 +393,7 @@ class Compaction:
             return
         now, applied = self._clock(), self._node.machine.applied
         self._last_at, self._last_index, self._in_file = now, applied, applied
+        self._vacuum_steps = 0
         self._shrink_wal()
         self.checkpoints += 1
         if self._obstacle:

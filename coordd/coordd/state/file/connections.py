@@ -72,8 +72,8 @@ def connect(path: str, cache_mib: int) -> sqlite3.Connection:
             # reappears after a power failure would undo later writes.
             connection.execute("PRAGMA journal_mode = OFF")
             if not connection.execute("PRAGMA auto_vacuum").fetchone()[0]:
-                # With this, a new file can give single pages back to a full disk
-                # (`storage/vacuum.py`). An existing file stays as it is.
+                # With this, a new file can release single pages (`free_pages.py`). An existing
+                # file stays as it is.
                 connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
         if mode != "wal" and path != ":memory:":

@@ -4,12 +4,14 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
 
 from coordd.errors import BusyError, CoorddError, DamagedError, DiskFullError, StorageError
+from coordd.messages.command import KvDeleteTree
 from coordd.messages.peer import Heartbeat, InstallSnapshot, PeerMessage, RaftMessage, SnapshotCredit
 from coordd.raft.output import SendSnapshot
 from coordd.server.maintenance import compaction
@@ -17,6 +19,7 @@ from coordd.server.maintenance.compaction import Compaction
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import RaftSettings, StorageSettings
 from coordd.server.snapshots.transfer import Snapshots
+from coordd.state.file import checkpoint
 from coordd.storage.reserve import Reserve
 from coordd.storage.writer import ChainFound, CompactLog, FindChain
 from tests.unit.server import support
@@ -24,6 +27,9 @@ from tests.unit.server.builders import put, sid
 from tests.unit.server.conftest import MakeWorld
 from tests.unit.server.snapshots.test_transfer import Bench
 from tests.unit.server.support import World, healthy, ports
+from tests.unit.state.world import entry
+
+MIB = 1 << 20
 
 
 class Room:
@@ -63,6 +69,18 @@ class Room:
         self.bench.turn()
         self.turn()
         self.flusher.turn()
+
+    def idle(self, seconds: float) -> None:
+        for _ in range(int(seconds * 10)):
+            self.world.now += 0.1
+            self.round()
+
+    def delete_all(self) -> None:
+        self.world.node.propose([entry(KvDeleteTree(""))], self.world.now)
+        self.world.settle()
+
+    def file_bytes(self) -> int:
+        return self.world.files.path(self.world.node.state_file).stat().st_size
 
     @property
     def cuts(self) -> list[int]:
@@ -156,6 +174,63 @@ def test_it_is_made_durable_after_its_time_or_its_entries(room: Room) -> None:
     room.write(15)
     room.round()
     assert room.compaction.checkpoints == 1
+
+
+def test_free_space_is_returned_in_steps_while_writes_continue(room: Room) -> None:
+    room.write(48, MIB // 4)
+    room.idle(11)
+    room.delete_all()
+    room.idle(5)
+    assert room.file_bytes() > 12 * MIB, "space that is soon needed again is kept"
+    pages = []
+    for number in range(80):
+        room.write(1, number)
+        room.idle(0.1)
+        pages.append(room.world.node.machine._connection.execute("PRAGMA page_count").fetchone()[0])
+    assert room.file_bytes() < MIB + MIB // 2
+    assert max(before - after for before, after in pairwise(pages)) * 4096 < 5 * MIB, "a round has two turns"
+    assert room.world.node.machine.verify()
+
+
+def test_idle_server_returns_the_space_of_its_state_and_its_wal(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checkpoint, "_GIVEN_BACK_BYTES", 2 * MIB)
+    room.compaction._wal_limit = MIB
+    room.write(48, MIB // 4)
+    room.idle(25)
+    assert room.wal() <= MIB
+    room.delete_all()
+    room.idle(25)
+    assert room.file_bytes() < MIB + MIB // 2
+    checkpoints = room.compaction.checkpoints
+    room.idle(25)
+    assert room.compaction.checkpoints == checkpoints
+
+
+def test_vacuum_waits_while_a_reader_blocks_checkpoints(room: Room) -> None:
+    room.write(48, MIB // 4)
+    with closing(room.world.node.open_snapshot(room.world.now)):  # type: ignore[type-var]
+        room.delete_all()
+        before = room.wal()
+        room.idle(25)
+        assert room.wal() <= before + 3 * MIB
+    room.idle(15)
+    assert room.file_bytes() < MIB + MIB // 2
+
+
+def test_wal_is_checkpointed_between_long_entries(room: Room) -> None:
+    """The periodic `turn` may always fall into a long entry."""
+    world, node = room.world, room.world.node
+    world.budget.entry = world.budget.slice = 100
+    room.compaction._max_pending_growth = MIB
+    node.propose([put("k", bytes([number]) * (MIB // 4)) for number in range(60)], world.now)
+    world.persist()
+    while node.machine.applied < node.committed:
+        if (batch := world.apply(1)) is not None:
+            room.compaction.applied(batch.size)
+        room.bench.turn()
+        room.flusher.turn()
+    assert world.observed.long_entries >= 60
+    assert room.wal() < 8 * MIB
 
 
 def test_one_checkpoint_at_a_time(room: Room) -> None:

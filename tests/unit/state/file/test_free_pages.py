@@ -1,0 +1,86 @@
+"""A state file releases its free pages, even if an earlier version has created it."""
+
+import os
+import sqlite3
+from contextlib import closing, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from coordd.errors import StorageError
+from coordd.messages.command import KvDeleteTree, KvPut
+from coordd.state.file import free_pages
+from coordd.state.machine import Machine
+from tests.unit.state.world import World
+
+MIB = 1 << 20
+
+
+def fill_and_delete(world: World) -> None:
+    for number in range(8):
+        world.done(KvPut(f"k{number}", bytes(MIB // 2)))
+    world.done(KvDeleteTree("k"))
+
+
+def old_file(path: Path) -> int:
+    """Create a file without incremental vacuum and the newest tables. Return its digest."""
+    world = World(str(path))
+    world.done(KvPut("stays", b"value"))
+    world.close()
+    with closing(sqlite3.connect(path)) as connection:
+        connection.executescript(
+            "DROP TABLE held_keys; DELETE FROM digests WHERE name = 'held_keys'; PRAGMA auto_vacuum = NONE; VACUUM"
+        )
+    return world.machine.digest
+
+
+def test_usage_excludes_free_pages_and_release_drops_them(tmp_path: Path) -> None:
+    world = World(str(tmp_path / "state.db"))
+    fill_and_delete(world)
+    before = world.machine.file_usage()
+    assert before.used < 2 * MIB < 4 * MIB <= before.reclaimable
+    world.machine.release_pages(MIB)
+    assert world.machine.file_usage().reclaimable == before.reclaimable - MIB
+    assert world.machine.verify()
+
+
+def test_old_file_is_converted_when_it_is_opened(tmp_path: Path) -> None:
+    digest = old_file(tmp_path / "state.db")
+    world = World(str(tmp_path / "state.db"))
+    assert (world.machine.digest, world.machine.verify()) == (digest, True)
+    fill_and_delete(world)
+    assert world.machine.file_usage().reclaimable >= 4 * MIB
+
+
+def test_old_file_is_not_converted_without_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old_file(tmp_path / "state.db")
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=1, f_frsize=4096))
+    world = World(str(tmp_path / "state.db"))
+    fill_and_delete(world)
+    assert world.machine.file_usage().reclaimable == 0
+
+
+@pytest.mark.parametrize("name", ["SQLITE_FULL", "SQLITE_IOERR_FSYNC"])
+def test_conversion_ignores_only_a_lack_of_space(tmp_path: Path, name: str) -> None:
+    class Failing(sqlite3.Connection):
+        def executescript(self, script: str, /) -> sqlite3.Cursor:
+            if not script.startswith("VACUUM"):
+                return super().executescript(script)
+            error = sqlite3.OperationalError(name)
+            error.sqlite_errorname = name
+            raise error
+
+    old_file(path := tmp_path / "state.db")
+    outcome = nullcontext() if name == "SQLITE_FULL" else pytest.raises(sqlite3.OperationalError, match=name)
+    with closing(sqlite3.connect(path, factory=Failing)) as connection, outcome:
+        free_pages.convert(connection, str(path))
+
+
+def test_sqlite_errors_become_storage_errors() -> None:
+    machine = Machine.open(":memory:")
+    machine.close()
+    with pytest.raises(StorageError):
+        machine.file_usage()
+    with pytest.raises(StorageError):
+        machine.release_pages(MIB)
