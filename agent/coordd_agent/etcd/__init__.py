@@ -4,8 +4,7 @@
 |---|---|
 | `protocol.py` | parses the schema in `proto/` |
 | `method.py` | defines a method for both gRPC and the gateway: a handler and a table row |
-| `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the services |
-| `keepalive.py` | pipelines `LeaseKeepAlive` streams |
+| `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py` | the services |
 | `passwords.py` | derives token secrets from passwords, and policy names from role names |
 | `watch_start.py` | finds the revision at which a new watch starts |
 | `event_buffers.py` | keeps the events that the change stream delivers, for watches |
@@ -20,7 +19,7 @@
 | `health.py` | detects whether there is a leader |
 | `history.py` | enables the key history when the agent starts |
 | `endpoints.py` | finds other agents' endpoints for the member list |
-| `connection/` | HTTP/2, gRPC, the JSON gateway, protobuf classes, and the server that assembles them |
+| `connection/` | HTTP/2, gRPC and its health service, the JSON gateway, protobuf classes, and the server that assembles them |
 
 tests/unit/access/permission_matrix.md records the permissions for each call, its cost to other
 clients, and the effects of cancelling it.

@@ -8,8 +8,9 @@ from coordd.client.aio import AsyncClient
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.tokens import Tokens
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
-from coordd_agent.etcd import auth, grpc_health, history, kv, lease, lock, members, watch
+from coordd_agent.etcd import auth, history, kv, lease, lock, members, watch
 from coordd_agent.etcd.caller import Backend
+from coordd_agent.etcd.connection import grpc_health
 from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.grpc import Calls
 from coordd_agent.etcd.connection.multiplexer import ProtocolDetector
