@@ -19,10 +19,8 @@ called at `next_deadline`.
 - It renews that registration every 10 s.
 - It refreshes the server list every 30 s, and sooner if a server names an unknown leader.
 - In a large fleet it does both less often, and leaves a server with too many agents (`fleet.py`).
-- It moves subscriptions to another server when theirs is lost (`subscriptions.py`).
-- It probes a server that holds subscriptions 2 s after its last progress report (`progress.py`), and
-  one that holds blocking reads after 2 s of silence. If the probe gets no response, they move: a host
-  that vanishes closes no connection.
+- It moves subscriptions to another server when theirs is lost (`placement.py`).
+- It probes the servers at which subscriptions and blocking reads wait (`probes.py`).
 """
 
 import math
@@ -31,7 +29,6 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import MappingProxyType
-from typing import NamedTuple
 
 import msgspec
 
@@ -39,16 +36,15 @@ from coordd.backoff import doubled
 from coordd.client.calls import Call, Policy, policy_of, require_forwardable
 from coordd.client.exchange import Exchange, Send
 from coordd.client.fleet import Fleet
-from coordd.client.progress import WARN_S, Report, StaleWarning, Watchdog, confirm
+from coordd.client.placement import Placement
+from coordd.client.probes import Prober
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
-from coordd.client.subscriptions import Subscription, Subscriptions
+from coordd.client.subscriptions import Subscription
 from coordd.errors import (
     BusyError,
     DeniedError,
     InvalidError,
-    NoAnswerError,
-    NotFoundError,
     RequestError,
     TransportError,
     request_error,
@@ -56,12 +52,8 @@ from coordd.errors import (
 from coordd.messages.client import (
     AgentBeat,
     Body,
-    Credit,
-    Error,
     HeartbeatAck,
     Keepalive,
-    Ok,
-    Progress,
     Read,
     ReplyBody,
     Servers,
@@ -75,7 +67,6 @@ from coordd.messages.codec import decode_reply
 from coordd.messages.command import Done, Failure, RegisterClient, encode
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.query import Query
-from coordd.messages.stream import Delta
 from coordd.types import Index
 
 MAX_CALLS = 16_384
@@ -92,30 +83,16 @@ are at their client limit, each attempt delays such a write by up to `_REGISTER_
 _REGISTER_DENIED_SECONDS = 30.0
 """The same after a permission error, which costs a write one round trip. The token may be created
 later."""
-_PROBE_IDLE_SECONDS = 2.0
 _KEEPALIVE_SECONDS = 10.0
 _MAX_KEEPALIVE_SECONDS = 20.0
-"""The longest interval of keepalives and probes. Servers keep idle subscriptions for at least 25 s."""
-_KEEPALIVE_TIMEOUT_SECONDS = 3.0
-_CURRENT_SECONDS = 5.0
-"""An older server or agent that confirms a view has everything that was committed this long before."""
+"""The interval in a large fleet."""
 _LIST_SECONDS = 30.0
 _LIST_HURRY_SECONDS = 0.5
 _LIST_LEADERLESS_SECONDS = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
-_MIN_SUBSCRIBE_BACKOFF = 0.25
-_MAX_SUBSCRIBE_BACKOFF = 4.0
-_REFUSALS_BEFORE_WARNING = 8
-"""Refusals in a row after which a subscription is reported in the log. An election causes fewer."""
 
 Result = ReplyBody | RequestError
-
-
-class _PendingUnsubscribe(NamedTuple):
-    server: str
-    token: str
-    subscription: int
 
 
 class ClientCore:
@@ -141,17 +118,14 @@ class ClientCore:
         self._name = name
         self._numbering = Numbering()
         self._exchange = Exchange(self.servers, self._numbering, rng)
-        self._subscriptions = Subscriptions(self._exchange.next_request)
         self._own: dict[Call, Callable[[Result, float], None]] = {}
         self._completed: list[tuple[Call, Result]] = []
-        self._views: list[tuple[Subscription, View | RequestError]] = []
-        self._ends: dict[int, _PendingUnsubscribe] = {}
-        self._ends_sent: dict[int, _PendingUnsubscribe] = {}
-        """Unsubscribe requests by request id: those to be sent next, and those sent last."""
-        self._ends_unsent: list[_PendingUnsubscribe] = []
-        self._end_at = 0.0
         self.complaints: deque[str] = deque(maxlen=16)
         """Messages for the log. The shell takes them out."""
+        self._placement = Placement(self.servers, self._exchange, rng, self.complaints.append)
+        self._subscriptions = self._placement.subscriptions
+        self._prober = Prober(self.servers, self._exchange, self._placement, self.start, self.complaints.append)
+        self.watchdog = self._prober.watchdog
         self._registering = False
         self._unregistered_until = now
         """After a rejected registration, calls with `or_once` are sent without deduplication until
@@ -165,20 +139,8 @@ class ClientCore:
         """Backoff for server list requests while no listed server is reachable."""
         self._keepalive_at = now + _KEEPALIVE_SECONDS
         self._doubt = Doubt()
-        self._heard_at: dict[str, float] = {}
-        """When each connected server last sent a frame."""
-        self._followed_leader = ""
-        self._probing: set[str] = set()
-        self._probe_at = math.inf
-        self._probe_idle = _PROBE_IDLE_SECONDS
         self._heartbeat_at = now
         """When the agent's last heartbeat was started."""
-        self._reports: dict[str, Report] = {}
-        """The last progress report of each connected server."""
-        self._polled_at: dict[str, float] = {}
-        """When each connected server was last asked for a report."""
-        self.watchdog = Watchdog()
-        self._stale_warning = StaleWarning()
 
     @property
     def token(self) -> str:
@@ -242,7 +204,7 @@ class ClientCore:
         if type(call.body) is AgentBeat:
             self._heartbeat_at = now
         if call.may_block:
-            self._schedule_probe(now + self._probe_idle)
+            self._prober.expect_wait(now)
         if call.policy is Policy.NUMBER:
             self._numbering.waiting[call] = None
             self._number(now)
@@ -284,9 +246,8 @@ class ClientCore:
             self.lost(server, now)
         self._numbering.expired()
         self._registering = False
-        self._probing.clear()
         self._completed.clear()
-        self._views.clear()
+        self._placement.take_views()
 
     def new_subscription(self, query: Query, token: str | None = None, context: object = None) -> Subscription:
         """Return a subscription for `follow`. Raises: BusyError if there are too many."""
@@ -299,21 +260,14 @@ class ClientCore:
     def follow(self, subscription: Subscription, now: float, shown: Index = 0) -> None:
         """Start a subscription. `take_views` returns its views until `unsubscribe` or an error.
         Views older than the index `shown` are suppressed."""
-        self._subscriptions.add(subscription, shown)
-        subscription.shown_at = now if shown else 0.0
-        self._place(subscription, now)
+        self._placement.add(subscription, now, shown)
 
     def taken(self, subscription: Subscription, now: float) -> None:
         """Report that the application has processed one view, so that the server may send more."""
-        if credit := self._subscriptions.credit_due(subscription):
-            # The credit has the subscription's request id. If the frame can't be sent, `not_sent` finds the subscription by
-            # this id and begins it again. Without credit the server would wait forever.
-            self._say(subscription, Credit(subscription.number, credit), now, subscription.request)
+        self._placement.taken(subscription, now)
 
     def unsubscribe(self, subscription: Subscription, now: float) -> None:
-        if subscription.server:
-            self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
-        self._subscriptions.end(subscription)
+        self._placement.remove(subscription, now)
 
     # --- what happens ------------------------------------------------------------------------------------------------
 
@@ -335,24 +289,15 @@ class ClientCore:
     def lost(self, server: str, now: float) -> None:
         """Report a lost connection. Its calls and its subscriptions move to other servers."""
         self.servers.lost(server)
-        for known in (self._heard_at, self._reports, self._polled_at):
-            known.pop(server, None)
+        self._prober.lost(server)
         self._exchange.lost(server, now)
-        for subscription in () if self.servers.up else self._subscriptions:
-            subscription.freshness.lapse()
-        self._leave(server, now)
+        self._placement.leave(server, now)
         self._settle(now)
 
     def not_sent(self, request: int, now: float) -> None:
         """Report that a frame from `take_sends` was dropped before it was sent."""
-        if self._exchange.not_sent(request, now):
-            return
-        if lost := self._subscriptions.of_request(request):
-            self._subscriptions.unplace(lost, now + _MIN_SUBSCRIBE_BACKOFF)
-        elif (end := self._ends_sent.get(request)) is not None:
-            # Try again. Otherwise the server would keep the subscription for as long as the connection lasts.
-            self._ends_unsent.append(end)
-            self._end_at = now + _MIN_SUBSCRIBE_BACKOFF
+        if not self._exchange.not_sent(request, now):
+            self._placement.not_sent(request, now)
 
     def received(self, server: str, frame: bytes, now: float) -> None:
         """Process a frame. One that is unreadable, or that answers no open request, is ignored."""
@@ -360,29 +305,19 @@ class ClientCore:
             reply = decode_reply(frame)
         except TransportError:
             return
-        self._heard_at[server] = now
+        self._prober.heard_at[server] = now
         if self._exchange.answered(server, reply.id, reply.body, now):
             if type(reply.body) is HeartbeatAck:
                 self._heartbeat_answered(server, reply.body, now)
             self._settle(now)
-            return
-        subscription = self._subscriptions.of_request(reply.id)
-        if subscription is not None and subscription.server == server:
-            self._viewed(subscription, reply.body, now)
+        else:
+            self._placement.received(server, reply.id, reply.body, now)
 
     def tick(self, now: float) -> None:
         """Do everything that is due. Must be called at `next_deadline`, and may be called earlier."""
         self._exchange.tick(now)
-        for subscription in list(self._subscriptions.unplaced.values()):
-            if subscription.retry_at <= now:
-                self._place(subscription, now)
-        if self._ends_unsent and self._end_at <= now:
-            unsent, self._ends_unsent = self._ends_unsent, []
-            for end in unsent:
-                self._end(end, now)
         if self.servers.up:
-            if self.servers.leader != self._followed_leader:
-                self._follow_leader(now)
+            self._placement.tick(now)
             if self._exchange.list_wanted and not self.servers.agent:
                 self._exchange.list_wanted = False
                 self._list_at = min(self._list_at, max(now, self._listed_at + _LIST_HURRY_SECONDS))
@@ -390,24 +325,17 @@ class ClientCore:
                 self._ask_for_list(now)
             if self._keepalive_at <= now:
                 self._keep_alive(now)
-            if self._probe_at <= now:
-                self._probe_idle_servers(now)
-        if self._stale_warning.due_at <= now and (text := self._stale_warning.check(self._subscriptions, now)):
-            self.complaints.append(text)
+        self._prober.tick(now)
         self._settle(now)
 
     @property
     def next_deadline(self) -> float | None:
         """The time at which `tick` must be called, or None if nothing is planned."""
-        times = [] if (first := self._exchange.next_deadline) is None else [first]
-        if self._stale_warning.due_at < math.inf:
-            times.append(self._stale_warning.due_at)
+        first = self._exchange.next_deadline
+        deadline = min(math.inf if first is None else first, self._prober.next_deadline)
         if self.servers.up:
-            times += [self._list_at, self._keepalive_at, self._probe_at]
-            if self._subscriptions.unplaced:
-                times += [each.retry_at for each in self._subscriptions.unplaced.values()]
-            times += [self._end_at] if self._ends_unsent else []
-        return min(times, default=None)
+            deadline = min(deadline, self._list_at, self._keepalive_at, self._placement.next_deadline)
+        return None if deadline == math.inf else deadline
 
     # --- what the shell fetches --------------------------------------------------------------------------------------
 
@@ -428,7 +356,7 @@ class ClientCore:
     def take_sends(self, now: float) -> list[Send]:
         if self._numbering.waiting:
             self._number(now)
-        self._ends_sent, self._ends = self._ends, {}
+        self._placement.sending()
         return self._exchange.take_sends(now)
 
     def take_completed(self) -> list[tuple[Call, Result]]:
@@ -436,8 +364,7 @@ class ClientCore:
         return completed
 
     def take_views(self) -> list[tuple[Subscription, View | RequestError]]:
-        views, self._views = self._views, []
-        return views
+        return self._placement.take_views()
 
     # --- what the core does by itself --------------------------------------------------------------------------------
 
@@ -462,7 +389,7 @@ class ClientCore:
     ) -> None:
         """Send an internal request; with `server`, only to that server."""
         patience = timeout if server else PATIENCE_SECONDS
-        datacenter = "" if server or isinstance(body, ServersRequest) else self.datacenter
+        datacenter = "" if isinstance(body, ServersRequest) else self.datacenter
         self.start(Call(body, Policy.REPEAT, self.token, now + timeout, patience, server, datacenter), now, done)
 
     def _number(self, now: float) -> None:
@@ -580,211 +507,21 @@ class ClientCore:
         self._doubt.close()
         self.servers.ask_all = False
         self.servers.move_to(new_cluster)
-        self._subscriptions.forget_shown()
-        self._reports.clear()
-        self._polled_at.clear()
-        for subscription in self._subscriptions.placed():  # its last view may have been suppressed
-            self._move(subscription, self.servers.choose(now, leading=subscription.at_leader), now)
+        self._prober.switch_cluster()
+        self._placement.switch_cluster(now)
 
     def _keep_alive(self, now: float) -> None:
         """Renew the registration at the leader."""
         self._keepalive_at = now + min(_KEEPALIVE_SECONDS * self.fleet.slowdown, _MAX_KEEPALIVE_SECONDS)
-        self._followed_leader = ""  # subscriptions may have left a leader that was only slow
+        self._placement.check_leader()
         if client := self._numbering.client:
             # If the registration has expired, the next write finds out.
             self._ask(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_SECONDS)
 
     def _heartbeat_answered(self, server: str, reply: HeartbeatAck, now: float) -> None:
-        # Large clusters slow heartbeats down, and probes must not undo that.
-        interval = reply.interval_ms / 1000
-        self._probe_idle = min(max(_PROBE_IDLE_SECONDS, interval + PATIENCE_SECONDS), _MAX_KEEPALIVE_SECONDS)
         self.fleet.observe(reply)
-        if reply.progress is not None:
-            self._polled_at[server] = self._heartbeat_at
-            report = Report.of(reply.progress, self._heartbeat_at, min(max(interval, 1.0), self._probe_idle))
-            self._reported(server, reply.progress, report, now)
+        self._prober.heartbeat_answered(server, reply, self._heartbeat_at, now)
         if server == self.servers.preferred and self.fleet.is_rebalance_due(now):
-            self._rebalance(reply.local_agents, now)
-
-    # --- probes ------------------------------------------------------------------------------------------------------
-
-    def _schedule_probe(self, at: float) -> None:
-        self._probe_at = min(self._probe_at, at)
-
-    def _probe_idle_servers(self, now: float) -> None:
-        """Probe each server whose subscriptions need a report, or that holds blocking reads and is silent."""
-        self._probe_at = math.inf
-        last = {}
-        if len(self.servers.up) > 1:
-            last = {server: self._heard_at.get(server, -math.inf) for server in self._exchange.blocking_servers()}
-        last |= {each.server: self._polled_at.get(each.server, -math.inf) for each in self._subscriptions.placed()}
-        if last or self._exchange.open:  # a blocking read may be between two attempts
-            self._schedule_probe(now + self._probe_idle)
-        for server, at in sorted(last.items()):
-            if at + self._probe_idle > now:
-                self._schedule_probe(at + self._probe_idle)
-            else:
-                self._probe(server, now)
-
-    def _probe_if_due(self, server: str, now: float) -> None:
-        if self._polled_at.get(server, -math.inf) + self._probe_idle <= now:
-            self._probe(server, now)
-
-    def _probe(self, server: str, now: float) -> None:
-        if server not in self._probing:
-            self._probing.add(server)
-            self._polled_at[server] = now
-            done = partial(self._probed, server, now)
-            self._ask(Keepalive(progress=True), now, done, timeout=_KEEPALIVE_TIMEOUT_SECONDS, server=server)
-
-    def _probed(self, server: str, sent_at: float, result: Result, now: float) -> None:
-        self._probing.discard(server)
-        if server not in self.servers.up:
-            return
-        if server not in self._polled_at:
-            self._schedule_probe(now)
-        if isinstance(result, Ok):
-            progress = result.progress or Progress(self.servers.cluster_id, 0, 1)  # an older server confirms all
-            report = Report.of(progress, sent_at, self._probe_idle)
-            self._reported(server, progress, report, now, is_exact=result.progress is not None)
-        elif isinstance(result, NoAnswerError):
-            # Resubscribing would only add to the load of a server that is slow.
-            if self._heard_at.get(server, -math.inf) < sent_at and len(self.servers.up) > 1:
-                self._exchange.move_blocking(server, now)
-                self._abandon_server(server, now)
-        elif isinstance(result, NotFoundError):  # an older server has dropped the subscriptions
-            for subscription in self._subscriptions.at(server):
-                if subscription.has_view:
-                    self._place_at(server, subscription, now)
-        elif len(self.servers.up) > 1:  # an older server is cut off from the leader
-            self._abandon_server(server, now)
-
-    def _reported(self, server: str, progress: Progress, report: Report, now: float, *, is_exact: bool = True) -> None:
-        """Confirm the subscriptions at a server, and move those that another server would serve better."""
-        if self.servers.cluster_id not in ("", progress.cluster_id):
-            self._exchange.list_wanted = True
-            return
-        self._reports[server] = report
-        margin_s = 0.0 if is_exact else _CURRENT_SECONDS
-        for subscription, accepts_any_index in confirm(self._subscriptions.at(server), progress, report, margin_s):
-            self._place_at(server, subscription, now)
-            if accepts_any_index:
-                subscription.believed = subscription.request
-        if self.servers.agent:  # the agent fails over, and has no substitute
-            return
-        for other in sorted(other for other, theirs in self._reports.items() if report.is_ahead_of(theirs)):
-            del self._reports[other]
-            self._polled_at.pop(other, None)
-            self.servers.suspect(other, now)
-            for subscription in self._subscriptions.at(other):
-                self._move(subscription, server, now)
-        if not report.is_stale:
-            self._restart_stalled(report, now)
-        elif server == self.servers.preferred or self._subscriptions.at(server):
-            for other in sorted(self.servers.up - {server}):
-                self._probe_if_due(other, now)
-
-    def _restart_stalled(self, report: Report, now: float) -> None:
-        for subscription in self.watchdog.stalled(self._subscriptions.placed(), report, now):
-            kind = type(subscription.query).__name__
-            self.complaints.append(f"a subscription to {kind} has stalled at {subscription.server}: restarting it")
-            server = self.servers.choose(now, leading=subscription.at_leader, avoid=subscription.server)
-            self._move(subscription, server, now)
-
-    def _abandon_server(self, server: str, now: float) -> None:
-        self.servers.suspect(server, now)
-        self._leave(server, now)
-
-    # --- subscriptions -----------------------------------------------------------------------------------------------
-
-    def _place(self, subscription: Subscription, now: float, avoid: str = "") -> None:
-        server = self.servers.choose(now, leading=subscription.at_leader, avoid=avoid)
-        if server is None:
-            self._subscriptions.unplace(subscription, now + _MIN_SUBSCRIBE_BACKOFF if self.servers.up else 0.0)
-            return
-        self._place_at(server, subscription, now)
-
-    def _place_at(self, server: str, subscription: Subscription, now: float) -> None:
-        self._subscriptions.place(subscription, server)
-        self._schedule_probe(now + self._probe_idle)
-        self._say(subscription, subscription.subscribe(), now, subscription.request)
-        if not self.servers.agent:  # the first view needs an age
-            self._probe_if_due(server, now)
-
-    def _move(self, subscription: Subscription, server: str | None, now: float) -> None:
-        """Subscribe again at this server, or once there is one."""
-        if server != subscription.server:
-            self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
-        if server is None:
-            self._subscriptions.unplace(subscription)
-        else:
-            self._place_at(server, subscription, now)
-
-    def _rebalance(self, local_agents: int, now: float) -> None:
-        """Leave a server that has too many agents, and gather all subscriptions on the server that
-        gets the heartbeats. Any other server would have to be probed."""
-        if self.fleet.should_leave(local_agents, len(self.servers.up)):
-            self.servers.switch(now)
-        for subscription in self._subscriptions.placed():
-            if subscription.server != self.servers.preferred and not subscription.at_leader:
-                self._move(subscription, self.servers.choose(now, leading=False), now)
-
-    def _follow_leader(self, now: float) -> None:
-        """Move the subscriptions that belong at the leader, once it is known and connected."""
-        if (leader := self.servers.leader) in self.servers.up:
-            self._followed_leader = leader
-            for subscription in self._subscriptions.placed():
-                if subscription.at_leader and subscription.server != leader:
-                    self._move(subscription, leader, now)
-
-    def _leave(self, server: str, now: float) -> None:
-        for subscription in self._subscriptions.at(server):
-            self._place(subscription, now, avoid=server)
-
-    def _viewed(self, subscription: Subscription, body: ReplyBody, now: float) -> None:
-        match body:
-            case View() | Delta():
-                self._take_view(subscription, body, now)
-            case Error(code=code, text=text) if request_error(code, text).retryable:
-                self.servers.suspect(subscription.server, now)
-                if code == "no-leader" and not subscription.raw:  # the view may stem from a damaged state
-                    subscription.checkpoint = None
-                pause = doubled(_MIN_SUBSCRIBE_BACKOFF, _MAX_SUBSCRIBE_BACKOFF, subscription.refusals)
-                subscription.refusals += 1
-                if subscription.refusals == _REFUSALS_BEFORE_WARNING:
-                    kind = type(subscription.query).__name__
-                    self.complaints.append(f"a subscription to {kind} keeps being rejected: {text}")
-                self._subscriptions.unplace(subscription, now + pause * self.rng.uniform(0.5, 1.0))
-            case Error(code=code, text=text):
-                self._subscriptions.end(subscription)
-                self._views.append((subscription, request_error(code, text)))
-            case _:
-                pass
-
-    def _take_view(self, subscription: Subscription, body: View | Delta, now: float) -> None:
-        had_view = subscription.has_view
-        if not self._subscriptions.follows(subscription, body):
-            self._place(subscription, now)
-            return
-        if (view := self._subscriptions.to_deliver(subscription, body, now)) is not None:
-            self._views.append((subscription, view))
-            self._stale_warning.due_at = min(self._stale_warning.due_at, now + WARN_S)
-        else:
-            self.taken(subscription, now)
-        if had_view or subscription.lags or not subscription.has_view:
-            return
-        if self.servers.agent:  # the agent may have had this view for long: ask for its age
-            self._polled_at.pop(subscription.server, None)
-            self._schedule_probe(now)
-        elif (report := self._reports.get(subscription.server)) is not None:
-            subscription.confirm(report.current_at, report.grace_s)  # a first view is as new as the state
-
-    def _end(self, end: "_PendingUnsubscribe", now: float) -> None:
-        """Send an unsubscribe request, unless the connection is gone too."""
-        if end.server in self.servers.up:
-            request = self._exchange.next_request()
-            self._ends[request] = end
-            self._exchange.say(end.server, Unsubscribe(end.subscription), end.token, request, now + _KEEPALIVE_SECONDS)
-
-    def _say(self, subscription: Subscription, body: Body, now: float, request: int) -> None:
-        self._exchange.say(subscription.server, body, subscription.token, request, now + _KEEPALIVE_SECONDS)
+            if self.fleet.should_leave(reply.local_agents, len(self.servers.up)):
+                self.servers.switch(now)
+            self._placement.gather(now)

@@ -1,0 +1,204 @@
+"""Watches the servers at which a client waits, and moves what waits at a failed one. No I/O.
+
+A host that vanishes closes no connection, and a server that is cut off from its peers still answers.
+So a server with subscriptions is probed 2 s after its last progress report, and one with blocking
+reads after 2 s of silence. An agent's heartbeats bring the reports without probes. `progress.py`
+evaluates them.
+"""
+
+import math
+from collections.abc import Callable
+from functools import partial
+
+from coordd.client.calls import Call, Policy
+from coordd.client.exchange import Exchange
+from coordd.client.placement import Placement
+from coordd.client.progress import SLACK_S, WARN_S, Report, StaleWarning, Watchdog, confirm
+from coordd.client.servers import ServerList
+from coordd.client.subscriptions import Subscription
+from coordd.errors import (
+    NoAnswerError,
+    NotFoundError,
+    RequestError,
+)
+from coordd.messages.client import (
+    HeartbeatAck,
+    Keepalive,
+    Ok,
+    Progress,
+    ReplyBody,
+)
+
+INTERVAL_S, MAX_INTERVAL_S = 2.0, 20.0
+"""Servers keep the subscriptions of a silent client for at least 25 s."""
+TIMEOUT_S = 3.0
+_OLDER_SERVER_LAG_S = 5.0
+"""An older server or agent that confirms a view has everything that was committed this long before."""
+
+Result = ReplyBody | RequestError
+StartCall = Callable[[Call, float, Callable[[Result, float], None]], None]
+
+
+class Prober:
+    def __init__(
+        self,
+        servers: ServerList,
+        exchange: Exchange,
+        placement: Placement,
+        start: StartCall,
+        log: Callable[[str], None],
+    ) -> None:
+        self.watchdog = Watchdog()
+        self.heard_at: dict[str, float] = {}
+        """When each connected server last sent a frame."""
+        self._servers = servers
+        self._exchange = exchange
+        self._placement = placement
+        self._subscriptions = placement.subscriptions
+        self._start = start
+        self._log = log
+        self._probing: set[str] = set()
+        self._probe_at = math.inf
+        self._interval = INTERVAL_S
+        self._reports: dict[str, Report] = {}
+        """The last progress report of each connected server."""
+        self._polled_at: dict[str, float] = {}
+        """When each connected server was last asked for a report."""
+        self._stale_warning = StaleWarning()
+        placement.on_placed, placement.on_first_view = self._placed, self._first_view
+
+    def expect_wait(self, now: float) -> None:
+        """Note that something begins to wait at a server."""
+        self._schedule(now + self._interval)
+
+    def lost(self, server: str) -> None:
+        for known in (self.heard_at, self._reports, self._polled_at):
+            known.pop(server, None)
+        self._probing.discard(server)
+        for subscription in () if self._servers.up else self._subscriptions:
+            subscription.freshness.lapse()
+
+    def switch_cluster(self) -> None:
+        self._reports.clear()
+        self._polled_at.clear()
+
+    def heartbeat_answered(self, server: str, reply: HeartbeatAck, sent_at: float, now: float) -> None:
+        # Large clusters slow heartbeats down, and probes must not undo that.
+        interval = reply.interval_ms / 1000
+        self._interval = min(max(INTERVAL_S, interval + SLACK_S), MAX_INTERVAL_S)
+        if reply.progress is not None:
+            self._polled_at[server] = sent_at
+            report = Report.of(reply.progress, sent_at, min(max(interval, SLACK_S), self._interval))
+            self._reported(server, reply.progress, report, now)
+
+    def tick(self, now: float) -> None:
+        if self._probe_at <= now and self._servers.up:
+            self._probe_due_servers(now)
+        if self._stale_warning.due_at <= now and (text := self._stale_warning.check(self._subscriptions, now)):
+            self._log(text)
+
+    @property
+    def next_deadline(self) -> float:
+        return min(self._stale_warning.due_at, self._probe_at if self._servers.up else math.inf)
+
+    def _placed(self, server: str, now: float) -> None:
+        self.expect_wait(now)
+        if not self._servers.agent:  # the first view needs an age
+            self._probe_if_due(server, now)
+
+    def _first_view(self, subscription: Subscription, now: float) -> None:
+        self._stale_warning.due_at = min(self._stale_warning.due_at, now + WARN_S)
+        if self._servers.agent:  # the agent may have had this view for long: ask for its age
+            self._polled_at.pop(subscription.server, None)
+            self._schedule(now)
+        elif (report := self._reports.get(subscription.server)) is not None:
+            subscription.confirm(report.current_at, report.grace_s)  # a first view is as new as the state
+
+    def _schedule(self, at: float) -> None:
+        self._probe_at = min(self._probe_at, at)
+
+    def _probe_due_servers(self, now: float) -> None:
+        """Probe each server whose subscriptions need a report, or that holds blocking reads and is silent."""
+        self._probe_at = math.inf
+        last = {}
+        if len(self._servers.up) > 1:
+            last = {server: self.heard_at.get(server, -math.inf) for server in self._exchange.blocking_servers()}
+        last |= {each.server: self._polled_at.get(each.server, -math.inf) for each in self._subscriptions.placed()}
+        if last or self._exchange.open:  # a blocking read may be between two attempts
+            self._schedule(now + self._interval)
+        for server, at in sorted(last.items()):
+            if at + self._interval > now:
+                self._schedule(at + self._interval)
+            else:
+                self._probe(server, now)
+
+    def _probe_if_due(self, server: str, now: float) -> None:
+        if self._polled_at.get(server, -math.inf) + self._interval <= now:
+            self._probe(server, now)
+
+    def _probe(self, server: str, now: float) -> None:
+        if server not in self._probing:
+            self._probing.add(server)
+            self._polled_at[server] = now
+            done = partial(self._probed, server, now)
+            self._start(
+                Call(Keepalive(progress=True), Policy.REPEAT, "", now + TIMEOUT_S, TIMEOUT_S, server), now, done
+            )
+
+    def _probed(self, server: str, sent_at: float, result: Result, now: float) -> None:
+        self._probing.discard(server)
+        if server not in self._servers.up:
+            return
+        if server not in self._polled_at:
+            self._schedule(now)
+        if isinstance(result, Ok):
+            progress = result.progress or Progress(self._servers.cluster_id, 0, 1)  # an older server confirms all
+            report = Report.of(progress, sent_at, self._interval)
+            self._reported(server, progress, report, now, is_exact=result.progress is not None)
+        elif isinstance(result, NoAnswerError):
+            # Resubscribing would only add to the load of a server that is slow.
+            if self.heard_at.get(server, -math.inf) < sent_at and len(self._servers.up) > 1:
+                self._exchange.move_blocking(server, now)
+                self._abandon_server(server, now)
+        elif isinstance(result, NotFoundError):  # an older server has dropped the subscriptions
+            for subscription in self._subscriptions.at(server):
+                if subscription.has_view:
+                    self._placement.place_at(server, subscription, now)
+        elif len(self._servers.up) > 1:  # an older server is cut off from the leader
+            self._abandon_server(server, now)
+
+    def _reported(self, server: str, progress: Progress, report: Report, now: float, *, is_exact: bool = True) -> None:
+        """Confirm the subscriptions at a server, and move those that another server would serve better."""
+        if self._servers.cluster_id not in ("", progress.cluster_id):
+            self._exchange.list_wanted = True
+            return
+        self._reports[server] = report
+        margin_s = 0.0 if is_exact else _OLDER_SERVER_LAG_S
+        for subscription, accepts_any_index in confirm(self._subscriptions.at(server), progress, report, margin_s):
+            self._placement.place_at(server, subscription, now)
+            if accepts_any_index:
+                subscription.believed = subscription.request
+        if self._servers.agent:  # the agent fails over, and has no substitute
+            return
+        for other in sorted(other for other, theirs in self._reports.items() if report.is_ahead_of(theirs)):
+            del self._reports[other]
+            self._polled_at.pop(other, None)
+            self._servers.suspect(other, now)
+            for subscription in self._subscriptions.at(other):
+                self._placement.move(subscription, server, now)
+        if not report.is_stale:
+            self._restart_stalled(report, now)
+        elif server == self._servers.preferred or self._subscriptions.at(server):
+            for other in sorted(self._servers.up - {server}):
+                self._probe_if_due(other, now)
+
+    def _restart_stalled(self, report: Report, now: float) -> None:
+        for subscription in self.watchdog.stalled(self._subscriptions.placed(), report, now):
+            kind = type(subscription.query).__name__
+            self._log(f"a subscription to {kind} has stalled at {subscription.server}: restarting it")
+            server = self._servers.choose(now, leading=subscription.at_leader, avoid=subscription.server)
+            self._placement.move(subscription, server, now)
+
+    def _abandon_server(self, server: str, now: float) -> None:
+        self._servers.suspect(server, now)
+        self._placement.leave(server, now)
