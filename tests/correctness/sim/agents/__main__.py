@@ -6,6 +6,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.correctness.sim.agents.simulation import Outcome, run
+from tests.correctness.sim.agents.system import fix_hash_seed
 from tests.correctness.sim.children import in_children
 
 COMMAND = "python -m tests.correctness.sim.agents"
@@ -44,4 +45,5 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    fix_hash_seed()
     sys.exit(main())

@@ -38,10 +38,11 @@ from tests.correctness.sim.run import uncollected
 HEALTHY_S, FAILOVER_S, BOOTSTRAP_S = 2.0, 10.0, 20.0
 """The contract: within what time a view shows a change in a healthy cluster, after the failure of a
 server, and after a new bootstrap."""
-FAULTS_S, STEADY_S = 8.0, 8.0
+FAULTS_S, STEADY_S = 6.0, 7.0
 """How long the first phase lasts, and how long the second one goes on once all views must be current."""
 _CHECK_S = 0.1
 _PAUSE_S = 3.0
+_COMPACTING = dataclasses.replace(TUNING, checkpoint_entries=40, compact_after_entries=50, trailing_entries=10)
 
 _LISTS = (views.WEB, views.API, views.API, views.NODES, views.SERVICES, views.CRITICAL, views.KEYS)
 _READERS: tuple[tuple[type[Reader], tuple[views.Subject, ...]], ...] = (
@@ -67,51 +68,71 @@ class Outcome:
         return "; ".join(f"{who} {what}" for who, what in self.violations.items())
 
 
+@dataclass(frozen=True)
+class _Plan:
+    """The parameters of a run."""
+
+    instances: int
+    rate: float
+    page_entries: int
+    query_budget: int
+    changelog_entries: int
+    key_log_bytes: int
+    compacts_often: bool
+    bootstraps_again: bool
+
+    @classmethod
+    def draw(cls, chance: Chance) -> "_Plan":
+        """A heavy deployment needs several parameters at once, so they are drawn together."""
+        is_heavy = chance.happens(0.25)
+        return cls(
+            instances=16 if is_heavy else chance.choice([4, 8]),
+            rate=8.0 if is_heavy else chance.choice([1.0, 3.0]),
+            page_entries=2 if is_heavy else chance.choice([1, 3, 128]),
+            query_budget=chance.choice([10, 30] if is_heavy else [30, 100, 12_000, 12_000]),
+            changelog_entries=chance.choice([16, 64, 32_768]),
+            key_log_bytes=chance.choice([1024, 8 << 20]),
+            compacts_often=chance.happens(0.3),
+            bootstraps_again=not is_heavy and chance.happens(0.3),
+        )
+
+
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     """Run a seed. An exception of a server or an agent counts as a violation."""
     began, outcome, chance = time.process_time(), Outcome(), Chance(f"progress/{seed}")
-    with uncollected(), _tiny_limits(chance.branch("limits")):
+    plan = _Plan.draw(chance.branch("plan"))
+
+    async def simulate() -> None:
+        options = ServerOptions(budget=Budget(query=plan.query_budget, slice=200))
+        tuning = _COMPACTING if plan.compacts_often else TUNING
+        async with Cluster(3, seed=seed, options=options, tuning=tuning, trace_file=trace_file) as cluster:
+            cluster.say("", str(plan))
+            with _tracing(cluster, frames=trace_file is not None):
+                await _Simulation(cluster, plan, chance, outcome).run()
+
+    with (
+        uncollected(),
+        mock.patch.object(catalog, "MAX_ENTRIES", plan.page_entries),
+        mock.patch.object(changelog, "MAX_ENTRIES", plan.changelog_entries),
+        mock.patch.object(key_log, "MAX_BYTES", plan.key_log_bytes),
+        mock.patch.object(replicas, "READS_PER_PAGE", 2),
+    ):
         try:
             with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-                runner.run(_run(seed, chance, outcome, trace_file))
+                runner.run(simulate())
         except Exception as error:
             outcome.violations["the run"] = f"raised {error!r}\n{''.join(traceback.format_exception(error))}"
     outcome.cpu_s = time.process_time() - began
     return outcome
 
 
-@contextlib.contextmanager
-def _tiny_limits(chance: Chance) -> Iterator[None]:
-    with (
-        mock.patch.object(catalog, "MAX_ENTRIES", chance.choice([2, 4, 4, 128])),
-        mock.patch.object(changelog, "MAX_ENTRIES", chance.choice([16, 64, 32_768])),
-        mock.patch.object(key_log, "MAX_BYTES", chance.choice([1024, 8 << 20])),
-        mock.patch.object(replicas, "READS_PER_PAGE", 2),
-    ):
-        yield
-
-
-async def _run(seed: int, chance: Chance, outcome: Outcome, trace_file: TextIO | None) -> None:
-    tuning = chance.branch("tuning")
-    budget = Budget(query=tuning.choice([60, 150, 400, 12_000]), slice=tuning.choice([100, 5000]))
-    compaction = {"checkpoint_entries": 40, "compact_after_entries": 50, "trailing_entries": 10}
-    async with Cluster(
-        3,
-        seed=seed,
-        options=ServerOptions(budget=budget),
-        tuning=dataclasses.replace(TUNING, **(compaction if tuning.happens(0.3) else {})),
-        trace_file=trace_file,
-    ) as cluster:
-        with _tracing(cluster, frames=trace_file is not None):
-            await _Simulation(cluster, chance, outcome).run()
-
-
 class _Simulation:
-    def __init__(self, cluster: Cluster, chance: Chance, outcome: Outcome) -> None:
+    def __init__(self, cluster: Cluster, plan: _Plan, chance: Chance, outcome: Outcome) -> None:
         self._cluster = cluster
         self._chance = chance
+        self._plan = plan
         self._outcome = outcome
-        self._workload = Workload(cluster, chance.branch("workload"))
+        self._workload = Workload(cluster, chance.branch("workload"), instances=plan.instances, rate=plan.rate)
         self._faults = Faults(cluster, chance.branch("faults"))
         self._oracle = views.Oracle(
             time.monotonic, lambda view: cluster.say("true", f"{view}: {readers.describe(view.value)}")
@@ -127,6 +148,8 @@ class _Simulation:
         self._readers += [self._new_reader(*self._chance.choice(_READERS[2:5]), dns_tokens) for _ in range(2)]
         cluster.on_applied = self._oracle.applied
         await self._workload.provision()
+        if self._plan.bootstraps_again:
+            await self._workload.raise_index()
         for host in cluster.hosts.values():
             await host.start()
         background = [*self._workload.writers(), *(reader.run() for reader in self._readers)]
@@ -170,7 +193,7 @@ class _Simulation:
 
     async def _second_phase(self) -> None:
         chance, current_from = self._chance.branch("second phase"), 0.0
-        if chance.happens(0.25):
+        if self._plan.bootstraps_again:
             self._cluster.say("user", "new bootstrap")
             self._outcome.counts["new bootstrap"] += 1
             self._oracle.forget_indexes()

@@ -7,6 +7,7 @@ function at import.
 import contextlib
 import os
 import random
+import sys
 import time
 from collections.abc import Iterator
 from unittest import mock
@@ -16,6 +17,13 @@ from tests.correctness.sim.randomness import Chance
 
 EPOCH = 1_800_000_000.0
 """The Unix time at which the monotonic clock shows 0."""
+
+
+def fix_hash_seed() -> None:
+    """Start this program again with PYTHONHASHSEED=0, unless it has that. Agents and clients iterate
+    over sets of strings, whose order depends on it."""
+    if sys.flags.hash_randomization:
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
 
 
 @contextlib.contextmanager

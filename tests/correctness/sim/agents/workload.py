@@ -50,11 +50,13 @@ _OUTAGE_S = 3.5
 
 
 class Workload:
-    def __init__(self, cluster: Cluster, chance: Chance) -> None:
+    def __init__(self, cluster: Cluster, chance: Chance, *, instances: int, rate: float) -> None:
+        """`web` has this many instances, of which `rate` change each second."""
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
         self._chance = chance
-        self._nodes = [f"{'ab'[number % 3 == 2]}{number}" for number in range(chance.choice([4, 12, 24]))]
+        self._nodes = [f"{'ab'[number % 3 == 2]}{number}" for number in range(instances)]
+        self._rate = rate
         self._versions = itertools.count(1)
 
     async def provision(self) -> None:
@@ -67,8 +69,11 @@ class Workload:
         await asyncio.gather(*map(self._client.write, [*commands, *map(self._deployment, self._nodes)]))
         writer = ArchiveWriter(io.BytesIO())
         self._backup = writer.unpacked(await self._client.follow(archives.save(writer)))
-        # A new cluster's index must stay below the lost one's, or it would end a stall by itself.
-        self._rate = self._chance.choice([4.0, 12.0]) if self._cluster.bootstraps == 1 else 1.5
+
+    async def raise_index(self) -> None:
+        """Write more entries than a new cluster will. A reader that waits for the lost cluster's
+        index would otherwise recover by itself."""
+        await asyncio.gather(*(self._client.write(KvPut("filler", b""), numbered=False) for _ in range(250)))
 
     def writers(self) -> list[Coroutine[None, None, None]]:
         return [
