@@ -81,7 +81,7 @@ def _edited(function: FunctionType, edit: Edit) -> CodeType:
         raise LookupError(f"{edit.where} no longer contains {edit.old!r}")
     tree = ast.parse(source.replace(edit.old, edit.new))
     (definition,) = tree.body
-    assert isinstance(definition, ast.FunctionDef)
+    assert isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef)
     definition.decorator_list = []
     names: dict[str, object] = {}
     exec(compile(tree, edit.where, "exec"), function.__globals__, names)

@@ -15,11 +15,13 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.correctness.sim.bugs import BUGS
+from tests.correctness.sim.agents import simulation
+from tests.correctness.sim.agents.system import fix_hash_seed
+from tests.correctness.sim.bugs import BUGS, PROGRESS
 from tests.correctness.sim.children import in_children
 from tests.correctness.sim.mutation import planted
 from tests.correctness.sim.part import add_option, part_of
-from tests.correctness.sim.run import Outcome, run
+from tests.correctness.sim.run import run
 from tests.correctness.sim.virtual.environment import Options
 
 __all__ = ["SEEDS", "Catch", "hunt", "recorded"]
@@ -66,18 +68,20 @@ def hunt(bug: str, seeds: range, enough: int = 1) -> Catch | None:
         limit = LIMIT / 10 if caught else LIMIT
         if len(caught) == enough or time.process_time() - began > limit:
             break
-        options = Options(seed, SECONDS)
         before = time.process_time()
-        outcome = _with_bug(bug, options)
+        with planted(*BUGS[bug].edits):
+            failure = _failure(bug, seed)
         spent = time.process_time() - before
-        if outcome.failure and not run(options).failure:
-            caught.append(Catch(bug, f"seed {seed}", round(spent, 2), outcome.failure.split("(")[0].strip()))
+        if failure and not _failure(bug, seed):
+            caught.append(Catch(bug, f"seed {seed}", round(spent, 2), failure.split("(")[0].strip()))
     return min(caught, key=lambda catch: catch.seconds, default=None)
 
 
-def _with_bug(bug: str, options: Options) -> Outcome:
-    with planted(*BUGS[bug].edits):
-        return run(options)
+def _failure(bug: str, seed: int) -> str:
+    """Run a seed of the simulation that can find this bug, and return its failure or ""."""
+    if BUGS[bug].rule == PROGRESS:
+        return simulation.run(seed).failure
+    return run(Options(seed, SECONDS)).failure
 
 
 def search(bug: str) -> Catch | None:
@@ -122,4 +126,5 @@ def _write(catches: list[Catch]) -> None:
 
 
 if __name__ == "__main__":
+    fix_hash_seed()
     sys.exit(main())

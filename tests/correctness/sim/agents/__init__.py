@@ -8,6 +8,15 @@
 A test that waits costs only the CPU time of the heartbeats in between. `fixtures` shows how to use
 the harness from pytest.
 
+`python -m tests.correctness.sim.agents --seeds 1..20` runs the simulation that is built on it.
+With `--trace FILE` it writes down every message, fault and value of a run.
+
+    simulation     the two phases of a run, and the contract that readers are held to
+    views          what readers follow, and the oracle
+    readers        DNS, `?cached`, blocking queries, subscribers, etcd's watches and ranges
+    workload       writes, and what operators do
+    faults         faults of servers, agents and the network
+
     cluster        servers, agents and clients, and the controls for faults
     host           one agent's process, and requests to its four listeners
     server         a server that takes its requests from a socket, as the daemon does
