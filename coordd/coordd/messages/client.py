@@ -381,6 +381,8 @@ class ServerState(Row, frozen=True):
     bytes: int
     """Size of the state's file."""
     disk_full: bool
+    bytes_in_use: int = 0
+    """The part of `bytes` that is not free pages; 0 from older servers."""
 
 
 class Servers(Wire, frozen=True, tag="sl"):
