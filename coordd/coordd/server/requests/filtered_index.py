@@ -1,46 +1,127 @@
-"""Compute the index of a result that ACLs have filtered.
+"""Computes the index of a result that depends on a token's permissions.
+
+A blocking query wakes if the index exceeds its own. So on every server the index must lie between
+the last change of the result and the applied index.
 
 A topic's index would reveal changes that the token may not see. So a filtered result gets the
-applied index at which this server first produced that content. Two servers may report different
-indexes for it, but never one below the index of the change itself, so a client can continue on
-another server.
+applied index at which this server first produced that content. It keeps that index only while the
+server has seen every result since then: between two evaluations, at most one entry may have changed
+the query's topics or the token. After two, the result may have changed and changed back, and a
+client may have got the other content from another server. The index then rises, even if both changes
+were hidden.
+
+An unfiltered result has the index of its topics, but at least that of the last change of the token's
+permissions. The token may have seen less before.
 """
 
 from collections import OrderedDict
 from hashlib import blake2b
+from typing import NamedTuple
 
 import msgspec
 
+from coordd.access.authorizer import DENY_ALL
+from coordd.access.builtin import ANONYMOUS
 from coordd.messages.query import Query, QueryResult
 from coordd.messages.timeline import Timeline
+from coordd.state.machine import Machine
+from coordd.state.queries import is_restricted
+from coordd.state.stream.topic_history import TopicHistory
+from coordd.state.topics import ACCESSOR, ALL_TOKENS, Topic
 from coordd.types import Index
 
 _encode = msgspec.msgpack.Encoder().encode
-_MAX_ANSWERS = 16_384
-"""Number of cached results. A client that blocks on an evicted result receives it again,
-unchanged."""
+MAX_BYTES = 24 << 20
+"""Limit for the entries of authenticated clients, and again for the others. That is about 16,000
+results. A client that blocks on an evicted result receives it again, unchanged."""
+_TOPIC_BYTES = 384
+_MAX_TOKENS = 32_768
+
+
+class _Seen(NamedTuple):
+    content: bytes
+    first: Index
+    """The index that the content gets."""
+    last: Index
+    """The applied index at which it was last produced."""
+    topics: tuple[Topic, ...]
+
+
+class _SeenResults:
+    """An LRU cache of results by query, both as fixed-size hashes."""
+
+    def __init__(self, history: TopicHistory) -> None:
+        self._history = history
+        self._entries: OrderedDict[bytes, _Seen] = OrderedDict()
+        self._bytes = 0
+
+    def index(self, key: bytes, content: bytes, topics: tuple[Topic, ...], applied: Index, newest: Index) -> Index:
+        """Record the content at the index `applied`, and return its index. `newest` is the index of
+        the current state."""
+        seen = self._entries.get(key)
+        if seen is None:
+            self._add(key, _Seen(content, applied, applied, topics), newest)
+            return applied
+        self._entries.move_to_end(key)
+        if applied < seen.last:  # from an older snapshot
+            return seen.first if content == seen.content and seen.first <= applied else applied
+        if content == seen.content and self._history.changed_at_most_once(topics, seen.last):
+            self._entries[key] = seen._replace(last=applied)
+        elif applied > seen.first:
+            self._entries[key] = seen._replace(content=content, first=applied, last=applied)
+        # Otherwise the content has changed without an entry, as when a token expires. It gets a
+        # higher index as soon as there is one.
+        return self._entries[key].first
+
+    def _add(self, key: bytes, seen: _Seen, newest: Index) -> None:
+        self._history.track(seen.topics, newest)
+        self._entries[key] = seen
+        self._bytes += _size(seen.topics)
+        while self._bytes > MAX_BYTES:
+            _, oldest = self._entries.popitem(last=False)
+            self._bytes -= _size(oldest.topics)
+            self._history.untrack(oldest.topics)
 
 
 class RestrictedIndexes:
-    """One server's cache of queries and results, stored as fixed-size hashes."""
+    """What one server knows about the results and permissions of tokens."""
 
     def __init__(self) -> None:
-        self._seen: OrderedDict[bytes, tuple[bytes, Index]] = OrderedDict()
-        self._anonymous: OrderedDict[bytes, tuple[bytes, Index]] = OrderedDict()
-        """Entries of unauthenticated clients, kept apart so that they can't evict the others."""
+        self._reset(TopicHistory())
 
-    def index(self, accessor: str, query: Query, value: QueryResult, applied: Index) -> Index:
-        """Return the index of an answer that was produced from the state at `applied`."""
-        entries, key = self._seen if accessor else self._anonymous, _hash((accessor, query))
-        seen = value.rows if isinstance(value, Timeline) else value  # the scan position also reveals hidden rows
-        content = _hash(seen)
-        known = entries.pop(key, None)
-        if known is None or known[0] != content:
-            known = content, max(1, applied)
-            if len(entries) >= _MAX_ANSWERS:
-                entries.popitem(last=False)
-        entries[key] = known
-        return known[1]
+    def _reset(self, history: TopicHistory) -> None:
+        self._history = history
+        self._seen = _SeenResults(history)
+        self._anonymous = _SeenResults(history)
+        """Entries of unauthenticated clients, kept apart so that they can't evict the others."""
+        self._floors: dict[str, Index] = {}
+        self._floors_at: Index = 0
+        """The index of the ACLs for which `_floors` is valid."""
+
+    def index(self, machine: Machine, accessor: str, query: Query, value: QueryResult, applied: Index) -> Index:
+        """Return the index of a filtered result that was produced from the state at `applied`.
+        `machine` is the current state."""
+        if machine.topic_history is not self._history:  # the state was replaced
+            self._reset(machine.topic_history)
+        content = value.rows if isinstance(value, Timeline) else value  # the scan position also reveals hidden rows
+        topics = (*machine.topics(query), (ACCESSOR, accessor or ANONYMOUS), ALL_TOKENS, ("groups",))
+        results = self._seen if accessor else self._anonymous
+        return max(1, results.index(_hash((accessor, query)), _hash(content), topics, applied, machine.applied))
+
+    def floor(self, machine: Machine, accessor: str, query: Query) -> Index:
+        """Return the lowest index for a token's unfiltered result. It is the same on all servers."""
+        if not is_restricted(query, DENY_ALL):
+            return 0
+        acl_index = machine.topic_index((("acl",),))
+        if acl_index != self._floors_at or len(self._floors) >= _MAX_TOKENS:
+            self._floors_at, self._floors = acl_index, {}
+        if (floor := self._floors.get(accessor)) is None:
+            floor = self._floors[accessor] = machine.permissions_changed_at(accessor)
+        return floor
+
+
+def _size(topics: tuple[Topic, ...]) -> int:
+    return sum(_TOPIC_BYTES + len(topic[-1]) for topic in topics)
 
 
 def _hash(value: object) -> bytes:

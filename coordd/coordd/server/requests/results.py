@@ -5,7 +5,7 @@
 """
 
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
@@ -79,11 +79,12 @@ class Results:
             self._authority.require(token, query)
             return cached
         request = self._authorize(token, query)
-        answer, is_new = self._node.queries.attempt(partial(self._look_up, request, after, shown))
+        floor = self._floor(request)
+        answer, is_new = self._node.queries.attempt(partial(self._look_up, request, floor, after, shown))
         if answer is not None and is_new:
             answer = self._final(request, answer, self._node.machine.applied)
             self._cache.keep(query, request.whose, answer, self._node.machine.applied)
-        return answer
+        return answer if answer is None or answer.index >= floor else answer._replace(index=floor)
 
     def defer(
         self, token: str, query: Query, blocks: bool, owner: Owner, deadline: float, then: Callable[[Outcome], None]
@@ -100,9 +101,18 @@ class Results:
         RequestError."""
         if isinstance(outcome, RequestError):
             raise outcome.with_traceback(None)
-        if self._authorize(token, query).whose is not None and outcome.request.whose is None:
+        request = self._authorize(token, query)
+        if request.whose is not None and outcome.request.whose is None:
             raise BusyError("the token's permissions changed during the query: try again")
-        return outcome
+        floor = min(self._floor(request), outcome.applied)
+        answer = outcome.answer._replace(index=max(outcome.answer.index, floor))
+        return replace(outcome, answer=answer, changed=outcome.changed and max(outcome.changed, floor))
+
+    def _floor(self, request: _Authorized) -> Index:
+        """Return the lowest index for this token's answer, or 0 if `_final` computes the index."""
+        if is_restricted(request.query, request.authorizer) or _leaves_out(request.query):
+            return 0
+        return self._restricted.floor(self._node.machine, request.accessor, request.query)
 
     def _authorize(self, token: str, query: Query) -> _Authorized:
         accessor, authorizer = self._authority.require(token, query)
@@ -113,15 +123,16 @@ class Results:
         return encode_query(request.query), None if request.whose is None else request.token, blocks, self._generation
 
     def _look_up(
-        self, request: _Authorized, after: Index, shown: tuple[Index, bool] | None, machine: Machine
+        self, request: _Authorized, floor: Index, after: Index, shown: tuple[Index, bool] | None, machine: Machine
     ) -> tuple[QueryAnswer | None, bool]:
         """Return the result as `get` does, and whether it is not from the cache."""
         _, query, accessor, authorizer, whose = request
-        if after and (changed := _changed(request, machine)) is not None and changed <= after:
+        if after and (changed := _changed(request, machine)) is not None and max(changed, floor) <= after:
             return None, False
         if (answer := self._cache.answer(machine, query, whose)) is not None:
             return answer, False
-        if shown is not None and shown == (machine.index_of(query, authorizer), False):
+        index = None if shown is None else machine.index_of(query, authorizer)
+        if index is not None and shown == (max(index, floor), False):
             return None, False
         queries = self._node.queries
         if queries.has_jobs and queries.has(self._key(request, bool(after))):
@@ -151,7 +162,8 @@ class Results:
         if delegated is not None and isinstance(query, ResolveToken):
             answer = answer._replace(value=delegated.rules(request.token))
         if answer.filtered or _leaves_out(query):
-            answer = answer._replace(index=self._restricted.index(request.accessor, query, answer.value, applied))
+            index = self._restricted.index(self._node.machine, request.accessor, query, answer.value, applied)
+            answer = answer._replace(index=index)
         return answer
 
 

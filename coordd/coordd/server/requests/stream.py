@@ -4,26 +4,34 @@ DESIGN.md).
 A subscription has a cursor while its snapshot is being sent, and a position in the feed. Both advance
 only when a delta was sent, so nothing is queued for a subscriber that is slow or has no credit.
 
-Feeds run within the query budget. Changes that exceed it restart the snapshot. A page that exceeds it
-is built in slices and cached, and its subscribers are throttled meanwhile.
+Each delta carries one *chunk*: a page of the snapshot, or some of the changes. A chunk is read from
+the current state, within the query budget. In two cases a task reads a *batch* of chunks from one
+read-only snapshot of the state instead:
+
+- The chunk exceeds the budget. The batch is that chunk alone.
+- Writes outpace the subscriber. The batch is everything that it lacks, so its view completes at the
+  batch's index, whatever is written meanwhile.
+
+Chunks and batches wait in the answer cache. If one is evicted, reading continues at the
+subscription's cursor or position. Only a lost position or other permissions restart a snapshot.
 """
 
-from collections.abc import Hashable
+from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import RequestError
 from coordd.messages.query import Query, QueryResult
-from coordd.messages.stream import Delta
+from coordd.messages.stream import Delta, has_deltas
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
-from coordd.server.requests.watches import StreamState, Subscription, Watches, owner_of
+from coordd.server.requests.watches import BatchCursor, StreamState, Subscription, Watches, owner_of
+from coordd.server.rpc import answer_cache
 from coordd.server.rpc.answer_cache import Cached, encode_query
-from coordd.server.runtime.fair_queue import Owner
 from coordd.server.runtime.query_runner import LONGEST_SECONDS, Job
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import Machine
@@ -35,9 +43,16 @@ from coordd.types import Index
 SNAPSHOT_BYTES_PER_SECOND, SNAPSHOT_BURST_BYTES = 64 << 20, 8 << 20
 MIN_PAGE_BYTES = 8 * 1024
 """A smaller page counts as this much, which limits the number of snapshots too."""
+MAX_BATCH_BYTES = answer_cache.MAX_BYTES // 2
+"""A batch ends with the chunk that reaches this size."""
 _PAGE_REUSE_SECONDS = 1.0
 """How long an outdated page is still sent. Otherwise a service that keeps changing would be read
 again for each new subscriber."""
+
+_Chunk: TypeAlias = Page | Changes
+_Start: TypeAlias = str | Position
+"""Where a chunk begins: at the cursor of a page, or at a position in the feed."""
+_Key: TypeAlias = tuple[bytes, Authorizer | None, _Start]
 
 
 class _Reader(NamedTuple):
@@ -49,6 +64,23 @@ class _Reader(NamedTuple):
     authorizer: Authorizer
     whose: Authorizer | None
     """None if the token may see everything."""
+    floor: Index
+    """The lowest index of an unfiltered result (`filtered_index.py`)."""
+
+
+class _Batch(NamedTuple):
+    chunks: tuple[_Chunk, ...]
+    """Empty if the changes after the position are no longer known."""
+    version: Index
+    applied: Index
+
+
+class _Next(NamedTuple):
+    """The chunk for the next delta, with the delta's index and the feed's version at that index."""
+
+    chunk: _Chunk
+    applied: Index
+    version: Index
 
 
 class _Step(NamedTuple):
@@ -76,8 +108,6 @@ class Stream:
         self._allowance = float(SNAPSHOT_BURST_BYTES)
         """How many bytes of snapshots may be sent now."""
         self._refilled_at = 0.0
-        self._building: set[Owner] = set()
-        """The owners for which a page is being built in slices, at most one each."""
 
     def tick(self, now: float) -> None:
         """Resume the snapshots that wait for the rate limit."""
@@ -94,119 +124,185 @@ class Stream:
         query, machine = watch.request.query, self._node.machine
         accessor, authorizer = self._authority.require(watch.token, query)
         whose = None if is_common(query, authorizer) else authorizer
-        reader = _Reader(query, machine.feeds.version(query), accessor, authorizer, whose)
+        floor = self._restricted.floor(machine, accessor, query) if whose is None else 0
+        reader = _Reader(query, machine.feeds.version(query), accessor, authorizer, whose, floor)
         if not state.query:
             self._begin(watch, state, whose)
         elif state.whose is not whose or machine.applied < state.index:  # other permissions, or an older state
             state.restart(whose, machine.applied)
-        step = self._next_changes(reader, state) if state.cursor is None else None
-        if step is None:
-            if self._allowance <= 0 or (step := self._next_page(reader, state, watch)) is None:
-                self._watches.throttle(watch)
-                return
-        elif not (step.more or state.more or step.changed > state.changed):  # nothing that this token may see
-            state.position, watch.dirty = step.position, False
+        if (error := state.error) is not None:
+            state.error = None
+            raise error.with_traceback(None)
+        if self._watches.is_parked(watch):
             return
-        self._send(watch, state, step, reader)
+        if state.cursor is not None and self._allowance <= 0:
+            self._watches.throttle(watch)
+        elif (following := self._next_of_batch(state) or self._read_next(reader, state, watch)) is not None:
+            self._send(watch, state, reader, following)
 
     def _begin(self, watch: Subscription, state: StreamState, whose: Authorizer | None) -> None:
-        # Pages reach subscribers through the cache, which keeps nothing under a long key.
+        # Batches reach subscribers through the cache, which keeps nothing under a long key.
         state.query, state.whose = sha256(encode_query(watch.request.query)).digest(), whose
         resume = watch.request.resume
         if resume is not None and whose is None and self._node.machine.feeds.history(resume.index) == resume.history:
             state.cursor, state.position, state.index = None, Position(resume.index), resume.index
 
-    def _next_changes(self, reader: _Reader, state: StreamState) -> _Step | None:
-        """Return the changes after the subscription's position, or restart it if they are unknown."""
-        machine, key = self._node.machine, (state.query, reader.whose, state.position)
-        cached = self._cache.get(key)
-        if cached is not None and cached.version == reader.version:
-            changes: Changes = cached.item
-        elif (read := self._read_changes(reader, state.position)) is not None:
-            changes = self._cache.put(key, read, reader.version, machine.applied).item
-        else:
-            state.restart(reader.whose, machine.applied)
-            return None
-        changed = max(state.changed, changes.changed)
-        return _Step(changes.value, changes.removed, changes.more, changed, None, changes.position)
+    # --- reading ------------------------------------------------------------------------------------------------------
 
-    def _read_changes(self, reader: _Reader, position: Position) -> Changes | None:
-        try:
-            return self._node.queries.attempt(
-                lambda machine: machine.feeds.changes(reader.query, reader.authorizer, position)
-            )
-        except OverBudgetError:
+    def _next_of_batch(self, state: StreamState) -> _Next | None:
+        """Return the next chunk of the subscription's batch, if it has one that is still cached."""
+        if state.batch is None:
             return None
+        cached = self._cache.get(state.batch.key)
+        if cached is None or cached.applied != state.batch.applied or state.batch.sent >= len(cached.item):
+            state.batch = None
+            return None
+        return _Next(cached.item[state.batch.sent], cached.applied, cached.version)
 
-    def _next_page(self, reader: _Reader, state: StreamState, watch: Subscription) -> _Step | None:
-        """Return the next page of the snapshot, or None if it is still being built."""
-        machine, cursor = self._node.machine, state.cursor or ""
-        key: tuple[bytes, Hashable, str] = state.query, reader.whose, cursor
-        cached = self._cache.get(key)
-        if cached is None or not (cached.version == reader.version or self._is_recent(cached, state)):
-            self._build_page(key, reader, watch)
-            if (built := self._cache.get(key)) is None or built is cached:
+    def _read_next(self, reader: _Reader, state: StreamState, watch: Subscription) -> _Next | None:
+        """Return the next chunk for the current state, or None if the subscription is woken again."""
+        machine, key = self._node.machine, _key_of(state)
+        cached = None if state.is_outpaced else self._cache.get(key)
+        if cached is None or not (cached.version == reader.version or self._is_recent_page(cached, state)):
+            if (batch := self._attempt(reader, state)) is None:
+                self._defer(reader, state, watch)
                 return None
-            cached = built
-        state.page_bytes = cached.size
-        self._allowance -= max(MIN_PAGE_BYTES, cached.size)
-        page: Page = cached.item
-        position = min(state.position, page.position) if cursor else page.position
-        more = bool(page.cursor) or position.index < reader.version
-        changed = position.index
-        if reader.whose is not None:  # the index of the topic would reveal hidden changes
-            changed = machine.applied
-            if not (cursor or more):
-                changed = self._restricted.index(reader.accessor, reader.query, page.value, machine.applied)
-        return _Step(page.value, (), more, changed, page.cursor or None, position)
+            if not batch.chunks:
+                state.lose_position(machine.applied)
+                self._watches.wake(watch)
+                return None
+            cached = self._cache.put_chunks(key, *batch)
+        return _Next(cached.item[0], machine.applied, reader.version)
 
-    def _build_page(self, key: tuple[bytes, Hashable, str], reader: _Reader, watch: Subscription) -> None:
-        """Put a page into the cache: now, or later if it exceeds the budget."""
-        queries, owner = self._node.queries, owner_of(watch)
-        if queries.has(key) or owner in self._building:
-            return
-        read = partial(_read_page, reader, key[2])
+    def _is_recent_page(self, cached: Cached, state: StreamState) -> bool:
+        is_recent = cached.applied >= state.restarted_at and self._cache.now - cached.built_at < _PAGE_REUSE_SECONDS
+        return is_recent and state.cursor is not None
 
-        def built(outcome: tuple[Page, Index, Index] | RequestError) -> None:
-            self._building.discard(owner)
-            if not isinstance(outcome, RequestError):  # after an error, the next attempt starts over
-                self._cache.put(key, *outcome)
-
+    def _attempt(self, reader: _Reader, state: StreamState) -> _Batch | None:
+        """Read one chunk now, or return None if that takes a task."""
+        queries, key = self._node.queries, _key_of(state)
+        read = partial(_read_batch, reader, key[2], 0)
+        if not has_deltas(reader.query):  # the key log is in memory, and bounds its own chunks
+            return read(self._node.machine)
+        if state.is_outpaced or queries.has((key, 0)):
+            return None
         try:
-            built(queries.attempt(read))
+            return queries.attempt(read)
         except OverBudgetError:
-            self._building.add(owner)
-            queries.defer(Job(lambda: read, built, owner, self._clock() + LONGEST_SECONDS, key))
+            return None
 
-    def _is_recent(self, page: Cached, state: StreamState) -> bool:
-        return page.applied >= state.restarted_at and self._cache.now - page.built_at < _PAGE_REUSE_SECONDS
+    def _defer(self, reader: _Reader, state: StreamState, watch: Subscription) -> None:
+        """Park the subscription until a task has read its batch. A token on one connection has one
+        task at a time, and its other subscriptions try again when that one ends."""
+        if not self._watches.park(watch):
+            return
+        key, max_bytes, now = _key_of(state), MAX_BATCH_BYTES if state.is_outpaced else 0, self._clock()
+        age = self._node.age(now)
 
-    def _send(self, watch: Subscription, state: StreamState, step: _Step, reader: _Reader) -> None:
+        def prepare() -> Callable[[Machine], _Batch]:
+            current = self._node.machine
+            changelog = current.feeds.copy_changelog(reader.query)
+
+            def read(machine: Machine) -> _Batch:
+                if machine is not current:  # without a snapshot, the job runs on the current state
+                    machine.feeds.use_changelog(changelog)
+                return _read_batch(reader, key[2], max_bytes, machine)
+
+            return read
+
+        then = partial(self._finish, watch, state, key, None if age is None else now - age)
+        self._node.queries.defer(Job(prepare, then, owner_of(watch), now + LONGEST_SECONDS, (key, max_bytes)))
+
+    def _finish(
+        self, watch: Subscription, state: StreamState, key: _Key, current_at: float | None, batch: _Batch | RequestError
+    ) -> None:
+        self._watches.unpark(owner_of(watch))
+        if key != _key_of(state):
+            return
+        if isinstance(batch, RequestError):
+            state.error = batch
+        elif not batch.chunks:
+            state.lose_position(self._node.machine.applied)
+        elif batch.applied >= state.restarted_at:
+            # Other subscribers may replace a single chunk with a newer one, but not a whole batch.
+            batch_key = key if len(batch.chunks) == 1 else (*key, batch.applied)
+            if (cached := self._cache.get(batch_key)) is None or cached.applied < batch.applied:
+                cached = self._cache.put_chunks(batch_key, *batch)
+            state.batch = BatchCursor(batch_key, cached.applied, current_at)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def _send(self, watch: Subscription, state: StreamState, reader: _Reader, following: _Next) -> None:
+        chunk, applied, version = following
+        step = self._step(reader, state, following)
+        if isinstance(chunk, Page) or state.more or step.changed > state.changed:  # else the token may see nothing
+            if not self._answers.answer(watch.waiter, self._delta(watch, state, reader, following, step)):
+                self._watches.found_no_room(watch.waiter.connection)
+                return
+            state.sequence, state.more, state.changed = state.sequence + 1, step.more, step.changed
+            state.index = applied
+            watch.credit -= 1
+        if isinstance(chunk, Page):
+            state.page_bytes = chunk.size
+            self._allowance -= max(MIN_PAGE_BYTES, chunk.size)
+        if not step.more and state.batch is not None:
+            watch.current_at = state.batch.current_at
+        state.advance(step.cursor, step.position, version if step.more else None)
+        watch.dirty = False
+        if step.more or applied < self._node.machine.applied:
+            self._watches.wake(watch)
+
+    def _step(self, reader: _Reader, state: StreamState, following: _Next) -> _Step:
+        chunk, applied, version = following
+        floor = min(reader.floor, applied)
+        if isinstance(chunk, Changes):
+            changed = max(state.changed, chunk.changed, floor)
+            return _Step(chunk.value, chunk.removed, chunk.more, changed, None, chunk.position)
+        position = min(state.position, chunk.position) if state.cursor else chunk.position
+        more = bool(chunk.cursor) or position.index < version
+        if reader.whose is None:
+            changed = max(position.index, floor)
+        elif state.cursor or more:
+            changed = applied
+        else:  # the index of the topic would reveal hidden changes
+            index = self._restricted.index(self._node.machine, reader.accessor, reader.query, chunk.value, applied)
+            changed = max(index, min(state.changed, applied))
+        return _Step(chunk.value, (), more, changed, chunk.cursor or None, position)
+
+    def _delta(self, watch: Subscription, state: StreamState, reader: _Reader, following: _Next, step: _Step) -> Delta:
         machine, filtered = self._node.machine, reader.whose is not None
-        delta = Delta(
+        return Delta(
             watch.request.subscription,
             state.sequence + 1,
-            machine.applied,
-            machine.feeds.history(machine.applied) or 0,
+            following.applied,
+            machine.feeds.history(following.applied) or 0,
             step.value,
             step.removed,
             state.cursor == "",
             step.more,
             filtered,
-            step.changed if filtered else max(1, reader.version),
+            step.changed if filtered else max(1, following.version, min(reader.floor, following.applied)),
         )
-        if not self._answers.answer(watch.waiter, delta):
-            self._watches.found_no_room(watch.waiter.connection)
-            return
-        state.sequence, state.index = delta.sequence, delta.index
-        state.cursor, state.position, state.more, state.changed = step.cursor, step.position, step.more, step.changed
-        watch.credit -= 1
-        watch.dirty = False
-        if step.more:
-            self._watches.wake(watch)
 
 
-def _read_page(reader: _Reader, cursor: str, machine: Machine) -> tuple[Page, Index, Index]:
-    """Return a page, with the feed's version and the applied index."""
-    version = machine.feeds.version(reader.query)
-    return machine.feeds.page(reader.query, reader.authorizer, cursor), version, machine.applied
+def _key_of(state: StreamState) -> _Key:
+    return state.query, state.whose, state.position if state.cursor is None else state.cursor
+
+
+def _read_batch(reader: _Reader, start: _Start, max_bytes: int, machine: Machine) -> _Batch:
+    """Read at least one chunk, and stop after the last page, the last change or `max_bytes`."""
+    feeds, chunks, size = machine.feeds, list[_Chunk](), 0
+    chunk: _Chunk | None
+    while True:
+        if isinstance(start, str):
+            chunk = feeds.page(reader.query, reader.authorizer, start)
+            start, more = chunk.cursor, bool(chunk.cursor)
+        elif (chunk := feeds.changes(reader.query, reader.authorizer, start)) is not None:
+            start, more = chunk.position, chunk.more
+        else:
+            break
+        chunks.append(chunk)
+        size += chunk.size
+        if not more or size >= max_bytes:
+            break
+    return _Batch(tuple(chunks), feeds.version(reader.query), machine.applied)

@@ -2,9 +2,9 @@
 however many clients wait for it and whatever is requested in between."""
 
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -21,6 +21,7 @@ from coordd.messages.query import (
     ServiceHealth,
 )
 from coordd.state.machine import Machine, QueryAnswer
+from coordd.state.stream.feed import Changes, Page
 from coordd.types import Index
 
 MAX_BYTES = 16 << 20
@@ -30,16 +31,17 @@ _MAX_QUERY_BYTES = 1024
 _OVERHEAD_BYTES = 512
 
 encode_query = msgspec.msgpack.Encoder().encode
+_Key: TypeAlias = tuple[bytes, *tuple[Hashable, ...]]
 
 
 @dataclass(slots=True)
 class Cached:
     item: Any
-    """An answer, page or batch of changes. Its `value` is the result."""
+    """An answer, or a tuple of chunks of the change stream."""
     version: Index
     applied: Index
     """The applied index at which the item was built."""
-    encoded: msgspec.Raw
+    values: tuple[QueryResult, ...]
     size: int
     built_at: float
     used_at: float
@@ -51,7 +53,7 @@ class AnswerCache:
 
     def __init__(self) -> None:
         self._entries: OrderedDict[Hashable, Cached] = OrderedDict()
-        self._by_value: dict[int, Cached] = {}
+        self._by_value: dict[int, msgspec.Raw] = {}
         self.bytes = 0
         self.now = 0.0
         """The time of the last call of `expire`."""
@@ -78,7 +80,7 @@ class AnswerCache:
 
     def keep(self, query: Query, whose: Hashable, answer: QueryAnswer, applied: Index) -> None:
         """Add the answer that a query had at the index `applied`."""
-        self.put((encode_query(query), whose), answer, answer.index, applied)
+        self._put((encode_query(query), whose), answer, (answer.value,), answer.index, applied)
 
     def get(self, key: Hashable) -> Cached | None:
         if (cached := self._entries.get(key)) is not None:
@@ -86,17 +88,21 @@ class AnswerCache:
             cached.used_at = self.now
         return cached
 
-    def put(self, key: tuple[bytes, *tuple[Hashable, ...]], item: Any, version: Index, applied: Index) -> Cached:
+    def put_chunks(self, key: _Key, chunks: Sequence[Page | Changes], version: Index, applied: Index) -> Cached:
+        return self._put(key, chunks, tuple(chunk.value for chunk in chunks), version, applied)
+
+    def _put(self, key: _Key, item: Any, values: tuple[QueryResult, ...], version: Index, applied: Index) -> Cached:
         """Add an item. The newest one is kept even if it exceeds the limit alone. An item for a
         very large query is only returned: such queries are rarely shared."""
         if key in self._entries:
             self._remove(key)
-        encoded = encode_value(item.value)
-        size = len(encoded) + len(key[0]) + _OVERHEAD_BYTES
-        cached = Cached(item, version, applied, msgspec.Raw(encoded), size, self.now, self.now)
+        encodings = {id(value): msgspec.Raw(encode_value(value)) for value in values}
+        size = sum(map(len, encodings.values())) + len(key[0]) + len(values) * _OVERHEAD_BYTES
+        cached = Cached(item, version, applied, values, size, self.now, self.now)
         if len(key[0]) > _MAX_QUERY_BYTES:
             return cached
-        self._entries[key] = self._by_value[id(item.value)] = cached
+        self._entries[key] = cached
+        self._by_value.update(encodings)
         self.bytes += size
         while self.bytes > MAX_BYTES and len(self._entries) > 1:
             self._remove(next(iter(self._entries)))
@@ -104,8 +110,7 @@ class AnswerCache:
 
     def encoded(self, value: QueryResult) -> msgspec.Raw | None:
         """Return the encoding of a result, if this very object is cached."""
-        cached = self._by_value.get(id(value))
-        return cached.encoded if cached is not None else None
+        return self._by_value.get(id(value))
 
     def expire(self, now: float) -> None:
         """Drop unused results. To be called regularly."""
@@ -121,7 +126,8 @@ class AnswerCache:
     def _remove(self, key: Hashable) -> None:
         cached = self._entries.pop(key)
         self.bytes -= cached.size
-        self._by_value.pop(id(cached.item.value), None)
+        for value in cached.values:
+            self._by_value.pop(id(value), None)
 
 
 def _follows_topics(query: Query) -> bool:

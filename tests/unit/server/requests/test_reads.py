@@ -40,8 +40,6 @@ from coordd.messages.command import (
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.peer import AppendEntries, Heartbeat, ReadIndexRequest, ReadIndexResponse
 from coordd.messages.query import KvGet, KvList, KvPairs, Query
-from coordd.messages.timeline import ListTimeline, Timeline
-from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.state.machine import QueryAnswer
 from coordd.types import LogSlice
 from tests.support.garbage import no_collector
@@ -750,9 +748,3 @@ def test_what_a_client_waits_for_ends_when_it_is_gone_or_gives_up(desk: Desk) ->
     assert len(desk.side.watches) == 1
     desk.pass_time(14)
     assert len(desk.side.watches) == 0
-
-
-def test_timeline_search_position_is_not_a_change_for_tokens_that_see_nothing() -> None:
-    indexes = RestrictedIndexes()
-    for applied in (7, 8):
-        assert indexes.index("", ListTimeline(), Timeline((), f"{applied} 1", applied), applied) == 7

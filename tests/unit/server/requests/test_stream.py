@@ -1,18 +1,17 @@
 """A server sends snapshots and deltas, and a client's subscription assembles views from them."""
 
 from collections import Counter
-from itertools import count
 from typing import Any
 
 import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.client.subscriptions import Subscription, Subscriptions
+from coordd.errors import BusyError, InvalidError
 from coordd.messages import command as c
-from coordd.messages.client import Credit, Error, Keepalive, Read, ReadResult, Reply, Subscribe, View, Written
+from coordd.messages.client import Credit, Error, Keepalive, Read, ReadResult, Reply, Subscribe, View
 from coordd.messages.codec import decode_reply, encode_reply, encode_value
-from coordd.messages.query import Health, KvGet, KvList, ListNodes, Query, ServiceHealth
+from coordd.messages.query import Health, KvGet, KvList, ListNodes, ServiceHealth
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.server.requests import stream
 from coordd.server.requests.client_handler import ClientAnswers
@@ -23,70 +22,9 @@ from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog
 from coordd.state.stream.feeds import Feeds
 from tests.unit.server.builders import expect, write
-from tests.unit.server.requests.test_api import ROOT, hashed
+from tests.unit.server.requests.subscriber import ALL_NODES, ONE_NODE, WEB, Subscriber, grant, register, run
 from tests.unit.server.requests.test_garbage import Socket
 from tests.unit.server.support import Desk
-
-WEB = ServiceHealth("web")
-ALL_NODES = '{"service": {"web": "read"}, "node_prefix": {"": "read"}}'
-ONE_NODE = '{"service": {"web": "read"}, "node": {"n1": "read"}}'
-_connections = count()
-
-
-class Subscriber:
-    """The client's side of one subscription, on a connection of its own."""
-
-    def __init__(self, desk: Desk, query: Query = WEB, token: str = "") -> None:
-        self.desk, self.token, self.connection = desk, token, b"%d" % next(_connections)
-        self.all = Subscriptions(count(1).__next__)
-        self.subscription = Subscription(query, token)
-        self.all.add(self.subscription)
-        self.views: list[View] = []
-        self.subscribe()
-
-    def subscribe(self) -> None:
-        self.all.place(self.subscription, "s1")
-        self.request = self.desk.ask(self.subscription.subscribe(), token=self.token, connection=self.connection)
-        self.seen = 0
-
-    def read(self) -> list[Delta]:
-        """Process deltas and return credit until no more arrive. Return these deltas."""
-        deltas: list[Delta] = []
-        while arrived := self.desk.told.to(self.request)[self.seen :]:
-            for body in arrived:
-                self.seen += 1
-                deltas.append(expect(Delta, body))
-                assert self.all.follows(self.subscription, deltas[-1])
-                if (view := self.all.to_deliver(self.subscription, deltas[-1], self.desk.now)) is not None:
-                    self.views.append(view)
-                if credit := self.all.credit_due(self.subscription):
-                    self.desk.ask(Credit(self.subscription.number, credit), connection=self.connection)
-        return deltas
-
-    @property
-    def nodes(self) -> list[str]:
-        return [entry.node.node for entry in expect(Health, self.views[-1].value).entries]
-
-    def is_current(self) -> bool:
-        return self.views[-1].value == self.desk.world.node.machine.query(self.subscription.query, ALLOW_ALL).value
-
-
-def run(desk: Desk, command: c.Command) -> int:
-    token = ROOT if desk.world.node.machine.acl_enabled else ""
-    return expect(c.Done, expect(Written, desk.answer(write(command), token=token)).result).index
-
-
-def register(desk: Desk, node: int, status: c.CheckStatus = "passing") -> int:
-    check = c.CheckDefinition("up", "up", status, "web")
-    return run(desk, c.Register(f"n{node}", "10.0.0.1", services=(c.ServiceDefinition("web", "web"),), checks=(check,)))
-
-
-def grant(desk: Desk, token: str, rules: str) -> None:
-    if not desk.world.node.machine.acl_enabled:
-        run(desk, c.AclBootstrap("root", hashed(ROOT)))
-    run(desk, c.AclPutPolicy(token, rules))
-    if desk.world.node.machine.authorizer(token) is None:
-        run(desk, c.AclPutToken(f"id-{token}", hashed(token), (token,)))
 
 
 @pytest.fixture
@@ -203,8 +141,8 @@ def test_whole_view_is_built_once_beside_other_requests(web: Desk, calls: Counte
 def test_reply_is_sent_with_the_cached_encoding(web: Desk) -> None:
     delta, socket = Subscriber(web).read()[0], Socket()
     answers = ClientAnswers(socket, ServerMetrics(), web.side.reads._cache)  # type: ignore[arg-type]
-    (cached,) = (entry for entry in web.side.reads._cache._entries.values() if entry.item.value is delta.value)
-    cached.encoded = msgspec.Raw(encode_value(Health(())))
+    assert web.side.reads._cache.encoded(delta.value) is not None
+    web.side.reads._cache._by_value[id(delta.value)] = msgspec.Raw(encode_value(Health(())))
     answers.answer(Waiter(b"c", 1, 1.0), delta)
     assert decode_reply(socket.frames[0]).body == msgspec.structs.replace(delta, value=Health(()))
 
@@ -320,3 +258,130 @@ def test_snapshots_wait_for_the_rate_limit_and_deltas_do_not(web: Desk, monkeypa
         subscriber.read()
         assert subscriber.is_current()
     assert not web.side.watches.throttled
+
+
+# --- progress ---------------------------------------------------------------------------------------------------------
+
+
+def instance(node: int, port: int = 0, checks: int = 1) -> c.Register:
+    definitions = tuple(c.CheckDefinition(f"c{number}", "up", "passing", "web") for number in range(checks))
+    return c.Register(
+        f"n{node}", "10.0.0.1", services=(c.ServiceDefinition("web", "web", port=port),), checks=definitions
+    )
+
+
+def run_together(desk: Desk, commands: list[c.Register]) -> None:
+    for command in commands:
+        desk.put_in(write(command))
+    desk.run()
+
+
+def deploy(desk: Desk, subscriber: Subscriber, nodes: int, turns: int) -> list[Delta]:
+    """Change ten instances at a time, more than the chunks in between hold. Return the deltas, and
+    check each view against the state at its index."""
+    machine, deltas, states = desk.world.node.machine, list[Delta](), {}
+    for turn in range(turns):
+        for number in range(10 * turn, 10 * turn + 10):
+            desk.put_in(write(instance(number % nodes, port=1 + number)))
+        states[machine.applied] = machine.query(WEB, ALLOW_ALL).value
+        desk.turn()
+        desk.world.persist()
+        desk.world.let_peers_answer()
+        deltas += subscriber.receive()
+    states[machine.applied] = machine.query(WEB, ALLOW_ALL).value
+    assert all(view.value == states[view.index] for view in subscriber.views if view.index >= min(states))
+    return deltas
+
+
+@pytest.mark.parametrize("checks", [5, 40])
+def test_burst_of_changes_costs_no_snapshot_and_no_task(upgraded: Desk, checks: int) -> None:
+    run_together(upgraded, [instance(node, checks=checks) for node in range(150)])
+    subscriber, tasks = Subscriber(upgraded), upgraded.world.observed.long_queries
+    subscriber.read()
+    assert subscriber.is_current()
+    run_together(upgraded, [instance(node, port=1, checks=checks) for node in range(150)])
+    assert not any(delta.snapshot for delta in subscriber.read())
+    assert subscriber.is_current()
+    assert upgraded.world.observed.long_queries == tasks
+
+
+@pytest.mark.parametrize("has_snapshots", [True, False])
+def test_chunks_above_the_budget_continue_without_a_tick(
+    web: Desk, has_snapshots: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_snapshots:
+        monkeypatch.setattr(web.world.node, "open_snapshot", lambda now: None)
+    web.world.budget.query = 5
+    subscriber = Subscriber(web)
+    assert len(subscriber.read()) == 3
+    for port in (1, 2):
+        run_together(web, [instance(node, port) for node in range(5)])
+        assert [delta.snapshot for delta in subscriber.read()] == [False] * 3
+        assert subscriber.is_current()
+
+
+def test_subscriptions_of_one_connection_have_one_task_at_a_time(web: Desk) -> None:
+    web.world.budget.query = web.world.budget.slice = 1
+    requests = [web.put_in(Subscribe(number, query, 64, True)) for number, query in enumerate((WEB, ListNodes(), WEB))]
+    web.turn()
+    assert (len(web.world.node.queries._runs), web.world.node.queries._waiting) == (1, {})
+    web.run()
+    assert [expect(Delta, web.told.to(request)[-1]).more for request in requests] == [False] * 3
+
+
+def test_failed_task_is_retried_if_transient_and_else_ends_the_subscription(
+    web: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [InvalidError("permanent"), BusyError("transient")]
+
+    def fail(*_: object) -> None:
+        raise errors.pop()
+
+    web.world.budget.query = 1
+    monkeypatch.setattr(Feeds, "use_changelog", fail)
+    subscriber = Subscriber(web)
+    assert web.told.to(subscriber.request) == []
+    web.pass_time(0.2)
+    assert [expect(Error, body).code for body in web.told.to(subscriber.request)] == ["invalid"]
+
+
+@pytest.mark.parametrize("ring", [1000, 8])
+def test_view_completes_regularly_while_writes_outpace_the_chunks(
+    web: Desk, ring: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changelog, "MAX_ENTRIES", ring)
+    run_together(web, [instance(node) for node in range(20)])
+    subscriber = Subscriber(web)
+    deltas = deploy(web, subscriber, nodes=20, turns=40)
+    assert len(subscriber.views) >= 3
+    assert ring == 8 or sum(delta.snapshot for delta in deltas) == 1
+    web.run()
+    subscriber.read()
+    assert subscriber.is_current()
+
+
+def test_evicted_batch_continues_at_the_position(web: Desk) -> None:
+    run_together(web, [instance(node) for node in range(20)])
+    subscriber = Subscriber(web)
+    subscriber.read()
+    (watch,) = web.side.watches.subscriptions_of(subscriber.connection)
+    assert watch.stream is not None
+    watch.stream.is_outpaced, watch.credit = True, 2
+    run_together(web, [instance(node, port=1) for node in range(20)])
+    assert watch.stream.batch is not None
+    web.side.reads.forget()
+    web.ask(Credit(subscriber.subscription.number, 8), connection=subscriber.connection)
+    assert [(delta.snapshot, len(expect(Health, delta.value).entries)) for delta in subscriber.read()] == [
+        (False, 2)
+    ] * 10
+    assert subscriber.is_current()
+
+
+def test_long_run_of_hidden_changes_sends_nothing(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog, "MAX_TOUCHES", 2)
+    grant(web, "narrow", ONE_NODE)
+    subscriber = Subscriber(web, token="narrow")
+    subscriber.read()
+    run(web, c.Register("n9", "10.0.0.1", services=tuple(c.ServiceDefinition(name, "web") for name in "abcdefg")))
+    assert subscriber.read() == []
+    assert [watch.dirty for watch in web.side.watches.subscriptions_of(subscriber.connection)] == [False]

@@ -1,0 +1,172 @@
+"""The index of a result that depends on permissions wakes every reader that has other content."""
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordd.messages import acl
+from coordd.messages import command as c
+from coordd.messages.client import Read, ReadResult, Subscribe, View
+from coordd.messages.prepared_query import FindPreparedQuery, PreparedQuery, PutPreparedQuery
+from coordd.messages.query import KvList, ListChecks, ListNodes, ListServices, Query, ServiceHealth
+from coordd.messages.timeline import ListTimeline, Timeline
+from coordd.server.requests import filtered_index
+from coordd.server.requests.filtered_index import RestrictedIndexes
+from tests.unit.server.builders import expect, write
+from tests.unit.server.requests.subscriber import ALL_NODES, ROOT, WEB, Subscriber, grant, register, run
+from tests.unit.server.support import Desk, upgrade
+
+SOME = (
+    '{"service": {"web": "read"}, "node": {"n1": "read", "n2": "read"},'
+    ' "key_prefix": {"app/": "read", "app/hidden": "deny"}, "query": {"q": "read"}}'
+)
+FEWER = SOME.replace(', "n2": "read"', "")
+ALL = '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}, "key_prefix": {"": "read"}}'
+KEYS = KvList("app/")
+QUERIES = (WEB, ListNodes(), ListServices(), ListChecks(status="critical"), KEYS, KvList("app/", keys_only=True))
+PREPARED = (ServiceHealth("web", prepared="q"), FindPreparedQuery("q"))
+
+
+def read(desk: Desk, query: Query = WEB) -> ReadResult:
+    return expect(ReadResult, desk.answer(Read(query), token="reader"))
+
+
+def canary(node: int) -> c.Register:
+    check = c.CheckDefinition("up", "up", "critical", "web")
+    return c.Register(
+        f"n{node}", "10.0.0.1", services=(c.ServiceDefinition("web", "web", ("canary",)),), checks=(check,)
+    )
+
+
+def prepare(desk: Desk) -> Desk:
+    register(desk, 1)
+    run(desk, PutPreparedQuery("id-q", PreparedQuery("web", "q")))
+    grant(desk, "reader", SOME)
+    return desk
+
+
+@pytest.fixture
+def web(upgraded: Desk) -> Desk:
+    return prepare(upgraded)
+
+
+@pytest.fixture
+def servers(tmp_path: Path) -> Iterator[list[Desk]]:
+    """Three servers that have the same log, if each gets the same commands."""
+    desks = []
+    for number in range(3):
+        (tmp_path / str(number)).mkdir()
+        desks.append(desk := Desk(tmp_path / str(number)))
+        desk.lead()
+        upgrade(desk)
+        prepare(desk)
+    yield desks
+    for desk in desks:
+        desk.close()
+
+
+def random_command(chance: random.Random) -> c.Command:
+    node, key = chance.choice([2, 2, 3]), chance.choice(["app/a", "app/hidden"])
+    if chance.random() < 0.15:
+        return c.AclPutPolicy("reader", chance.choice([SOME, SOME, FEWER, ALL]))
+    return chance.choice([canary(node), c.Deregister(f"n{node}"), c.KvPut(key, chance.randbytes(8)), c.KvDelete(key)])
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_index_rises_with_every_change_for_a_reader_that_alternates_between_servers(
+    servers: list[Desk], seed: int
+) -> None:
+    chance = random.Random(seed)
+    last = {query: read(servers[0], query) for query in (*QUERIES, *PREPARED)}
+    at_server: dict[tuple[int, Query], int] = {}
+    for _ in range(60):
+        commands = [random_command(chance) for _ in range(chance.choice([1, 1, 3]))]
+        for desk in servers:
+            for command in commands:
+                desk.put_in(write(command), token=ROOT)
+            desk.run()
+        for query, before in last.items():
+            server = chance.randrange(3)
+            after = last[query] = read(servers[server], query)
+            assert after.value == before.value or after.index > before.index, query
+            assert after.index >= at_server.get((server, query), 0), query
+            at_server[server, query] = after.index
+
+
+@pytest.mark.parametrize("query", [WEB, KEYS])
+def test_index_hides_changes_while_the_server_sees_each_of_them(web: Desk, query: Query) -> None:
+    index = read(web, query).index
+    blocked = web.ask(Read(query, index=index, wait_ms=5_000), token="reader")
+    for command in (canary(3), c.KvPut("app/hidden", b""), c.Deregister("n3"), c.KvDelete("app/hidden")) * 2:
+        run(web, command)
+    assert (web.told.to(blocked), read(web, query).index) == ([], index)
+
+
+def test_index_ignores_any_number_of_changes_of_other_topics_and_tokens(web: Desk) -> None:
+    index = read(web).index
+    for number in range(3):
+        run(web, c.KvPut("app/a", b"%d" % number))
+        grant(web, "other", [SOME, ALL][number % 2])
+    assert read(web).index == index
+
+
+def test_new_snapshot_does_not_get_the_index_of_an_earlier_one_with_the_same_content(web: Desk) -> None:
+    subscriber = Subscriber(web, token="reader")
+    added = register(web, 2)
+    subscriber.read()
+    assert subscriber.views[-1].changed == added
+    run(web, c.Deregister("n2"))
+    web.pass_time(1.2)  # the first page is no longer reused
+    later = Subscriber(web, token="reader")
+    later.read()
+    assert later.views[-1].changed > added
+
+
+def test_stream_index_rises_when_narrower_permissions_restore_earlier_content(web: Desk) -> None:
+    subscriber = Subscriber(web, token="reader")
+    added = register(web, 2)
+    grant(web, "reader", FEWER)
+    subscriber.read()
+    assert (subscriber.nodes, subscriber.views[-1].changed > added) == (["n1"], True)
+
+
+@pytest.mark.parametrize("budget", [12_000, 1])
+def test_gain_of_all_permissions_wakes_reads_and_subscriptions(web: Desk, budget: int) -> None:
+    web.world.budget.query = budget
+    register(web, 3)
+    index = read(web).index
+    blocked = web.ask(Read(WEB, index=index, wait_ms=5_000), token="reader")
+    views = web.ask(Subscribe(1, WEB), token="reader")
+    subscriber = Subscriber(web, token="reader")
+    gained = run(web, c.AclPutPolicy("reader", ALL_NODES))
+    subscriber.read()
+    assert [expect(ReadResult, body).index for body in web.told.to(blocked)] == [gained]
+    assert (expect(View, web.told.to(views)[-1]).changed, subscriber.views[-1].changed) == (gained, gained)
+    assert (read(web).index, read(web).filtered) == (gained, False)
+    assert expect(ReadResult, web.answer(Read(WEB), token=ROOT)).index < gained
+
+
+def test_default_policy_that_allows_everything_raises_the_index(web: Desk) -> None:
+    index = read(web, ListNodes()).index
+    assert index < run(web, acl.AclConfigure("allow")) == read(web, ListNodes()).index
+
+
+def test_entries_are_bounded_and_anonymous_clients_evict_only_their_own(
+    web: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(filtered_index, "MAX_BYTES", 10_000)
+    index = read(web).index
+    for number in range(50):
+        web.answer(Read(KvList(f"invented/{number}")))
+    assert len(web.world.node.machine.topic_history) < 15
+    register(web, 3)
+    assert read(web).index == index
+
+
+def test_timeline_search_position_is_not_a_change(web: Desk) -> None:
+    indexes, machine = RestrictedIndexes(), web.world.node.machine
+    first = machine.applied
+    for applied in (first, first + 1):
+        assert indexes.index(machine, "", ListTimeline(), Timeline((), f"{applied} 1", applied), applied) == first
