@@ -19,6 +19,7 @@ from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
 from coordd.state.backups import restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
+from coordd.state.file.indexes import NODE_IS_ALIVE
 from coordd.state.keys import retention
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.locks import locks, sessions
@@ -101,8 +102,9 @@ class LeaderQueries:
 
     @property
     def agent_count(self) -> int:
-        """Return the number of nodes that an agent has registered."""
-        return self._rows.node_runs.count
+        """Count the agents that have not failed, at a cost that grows only with their number."""
+        owners = self._rows.node_runs.count
+        return owners and min(owners, self._rows.checks.scalar("count(*)", f"WHERE {NODE_IS_ALIVE}"))
 
     @property
     def topic_floor(self) -> Index:

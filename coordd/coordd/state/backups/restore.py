@@ -22,7 +22,8 @@ Clients rely on monotonicity (rule 86), so some things are not taken from the ar
   noticed (`sessions.py`). Archived sessions are not restored: their holders would believe they hold
   locks that others can acquire. Below level 4 only the sessions of holders are invalidated, with
   their lock delay, and archived sessions are restored.
-- Deduplication state, the log position, the membership and node ownership are unchanged.
+- Deduplication state, the log position, the membership and node ownership are unchanged. From
+  level 13 on, nodes that the archive lacks lose their owner.
 - Tokens and policies are replaced only if the archive has ACLs enabled. Otherwise a restore could
   open the cluster to everyone, or leave no usable token.
 """
@@ -44,6 +45,7 @@ from coordd.state.locks import keys as lock_keys
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows
 from coordd.state.schema import ACCESS_CONTROL, TABLES, RestoreRow
+from coordd.state.services import ownership
 from coordd.types import Term
 
 _UNDER_WAY, _FINISHED = "under way", "finished"
@@ -115,6 +117,8 @@ def finish(rows: Rows, command: FinishRestore) -> Done:
             sessions.end_holders(rows)
         with datacenters.keeping_tokens(rows):
             _exchange(rows, bool(under_way.access_control))
+        if rows.feature_level >= 13:
+            ownership.drop_orphans(rows)
         mvcc.reset(rows)
         mirror.after_restore(rows)
         if rows.commit_pauses.count:  # the root is restored last, and the client's token may be gone now

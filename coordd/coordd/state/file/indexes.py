@@ -6,6 +6,7 @@ from functools import cache
 
 from coordd.messages.key_bytes import BYTES
 from coordd.messages.keyspace import LEASE
+from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.state.schema import ACCESS_CONTROL, ARCHIVED
 
@@ -20,6 +21,8 @@ LOCKED_KEY = f"session <> '' AND session NOT GLOB '{LEASE}*' AND key NOT GLOB '*
 """Condition for a key that is listed as locked (`kv.is_locked`)."""
 NOT_PASSING = "status <> 'passing'"
 """Condition for a failing check. SQLite uses their index only for a statement that contains it."""
+NODE_IS_ALIVE = f"id = '{NODE_CHECK}' AND status = 'passing'"
+"""Condition for the check of a node whose agent is alive."""
 LENT_TOKEN = (
     "CASE WHEN json_valid(definition)"
     f" THEN json_extract(definition, '$[{PreparedQuery.__struct_fields__.index('token')}]') END"
@@ -99,6 +102,7 @@ _INDEXES = (
     "CREATE INDEX IF NOT EXISTS nodes_by_address ON nodes (address)",
     "CREATE INDEX IF NOT EXISTS prepared_queries_by_owner ON prepared_query_owners (accessor)",
     f"CREATE INDEX IF NOT EXISTS failing_checks ON checks (node, id) WHERE {NOT_PASSING}",
+    f"CREATE INDEX IF NOT EXISTS live_nodes ON checks (id, status) WHERE {NODE_IS_ALIVE}",
     "CREATE UNIQUE INDEX IF NOT EXISTS tokens_by_secret ON tokens (secret_sha256) WHERE secret_sha256 <> ''",
 )
 

@@ -1,9 +1,9 @@
 """The catalog: nodes and their service instances. `health.py` has their checks.
 
 Registration is idempotent: an unchanged entry wakes no watchers. Node names are case-insensitive:
-if `web-1` is registered, `Web-1` is refused. A node id belongs to one name. Removing a node removes
-everything on it. Nodes without an agent follow the rules of Consul's catalog instead
-(`Register.external`).
+if `web-1` is registered, `Web-1` is refused, unless an agent may replace the node (`ownership.py`). A
+node id belongs to one name. Removing a node removes everything on it. Nodes without an agent follow
+the rules of Consul's catalog instead (`Register.external`).
 """
 
 from itertools import chain
@@ -101,7 +101,7 @@ def changes_node(rows: Rows, command: Register) -> bool:
 
 
 def renamed_by(rows: Rows, command: Register) -> list[str]:
-    """Return the nodes that the command replaces, because they have its node id under another name."""
+    """Return the nodes that the command replaces, such as those with its node id under another name."""
     if command.run is not None:
         return ownership.earlier_names(rows, command, command.run)
     if not command.external or not command.node_id:
@@ -163,8 +163,9 @@ def _check_identity(rows: Rows, command: Register) -> None:
         if command.skip_node_update and not command.address and not command.external:
             raise Refused("invalid", f"node {command.node!a} is not registered; give its address")
         alike = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (command.node,))
-        if alike:
-            raise Refused("conflict", f"node {alike[0].node!a} is registered under another spelling of this name")
+        if others := [row.node for row in alike if not ownership.may_respell(rows, command, row.node)]:
+            remedy = "; use that spelling, or deregister it first" if rows.feature_level >= 13 else ""
+            raise Refused("conflict", f"node {others[0]!a} is registered under another spelling of this name{remedy}")
     if not command.node_id or (old is not None and command.skip_node_update) or command.run is not None:
         return
     if old is not None and old.node_id not in ("", command.node_id) and not health.node_is_dead(rows, old.node):

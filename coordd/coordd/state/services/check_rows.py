@@ -2,15 +2,14 @@
 
 from collections.abc import Iterable
 
+from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.stream import SEPARATOR
 from coordd.state.events import timeline
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, CheckTimeRow, ServiceRow
 from coordd.state.topics import fold
 
-SERF_HEALTH = "serfHealth"
-"""The node check that reports whether its agent is alive. The agent creates it with the node, and
-the leader changes it."""
+SERF_HEALTH = NODE_CHECK
 
 
 def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:

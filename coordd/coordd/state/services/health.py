@@ -10,6 +10,7 @@ from coordd.messages.command import CheckDefinition, CheckDetails, Done, Registe
 from coordd.messages.definition import in_maintenance, worst_of
 from coordd.messages.durations import parse_duration
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.node_check import ALIVE
 from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, trouble_of
 from coordd.messages.validation import MAX_OUTPUT, check_fault
 from coordd.state.access import visible
@@ -24,7 +25,6 @@ from coordd.state.services.check_rows import SERF_HEALTH as SERF_HEALTH
 from coordd.state.services.check_rows import touch_service as touch_service
 from coordd.state.topics import fold
 
-_SERF_NAME = "Serf Health Status"
 _AFTER = "DeregisterCriticalServiceAfter"
 MAX_CRITICAL = 1000
 """Maximum services returned at once. The rest follow once these are deregistered."""
@@ -114,7 +114,7 @@ def set_node_status(rows: Rows, command: SetNodeStatus) -> Done:
     for status in command.nodes:
         check_text("check output", status.output, MAX_OUTPUT)
     for status in command.nodes:
-        check = CheckDefinition(SERF_HEALTH, _SERF_NAME, status.status, output=status.output)
+        check = CheckDefinition(SERF_HEALTH, ALIVE.name, status.status, output=status.output)
         if rows.nodes.get(status.node) is not None and put_checks(rows, status.node, [check]):
             rows.touch("node", fold(status.node))
     return Done(rows.index)

@@ -2,7 +2,7 @@
 
 An agent's data directory lists its previous runs, so a restarted agent reclaims its node
 immediately, even if the host was renamed. An agent with a different data directory can take over
-only from a dead owner.
+only from a dead owner. From feature level 13 the same holds for a name that differs only in case.
 
 A cloned data directory looks like a restart at first, so the clone takes the node. When the
 original insists, it gets the node back and the clone is rejected permanently.
@@ -16,6 +16,7 @@ from coordd.state.services import health
 
 _MAX_RUNS = 16
 _LEVEL = 2
+_RESPELLING_LEVEL = 13
 
 
 def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
@@ -41,8 +42,22 @@ def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
 
 
 def earlier_names(rows: Rows, command: Register, run: AgentRun) -> list[str]:
-    """Return the nodes that this agent owns under other names. The new name replaces them."""
+    """Return the nodes that the new name replaces: the agent's own under other names, and a dead one
+    under another spelling."""
     return [name for name in _other_names(rows, command) if _may_take(rows, name, command.node_id, run)]
+
+
+def may_respell(rows: Rows, command: Register, node: str) -> bool:
+    """Return whether the command replaces a node whose name differs from its own only in case."""
+    if command.run is None or rows.feature_level < _RESPELLING_LEVEL:
+        return False
+    return node in earlier_names(rows, command, command.run)
+
+
+def drop_orphans(rows: Rows) -> None:
+    """Delete the owners of nodes that don't exist, as after a restore."""
+    for (node,) in rows.look("SELECT node FROM node_runs WHERE node NOT IN (SELECT node FROM nodes) ORDER BY node", ()):
+        rows.node_runs.delete(node)
 
 
 def lives_for(rows: Rows, node: str, node_id: str, run: str) -> bool | None:
@@ -67,10 +82,16 @@ def require_owner(rows: Rows, node: str, run: str) -> None:
 
 
 def _other_names(rows: Rows, command: Register) -> list[str]:
-    if not command.node_id:
-        return []
-    nodes = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
-    return [row.node for row in nodes]
+    """Return the other nodes that have the command's node id, and then those that an agent has
+    registered under another spelling of its name."""
+    names: list[str] = []
+    if command.node_id:
+        nodes = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
+        names += [row.node for row in nodes]
+    if rows.feature_level >= _RESPELLING_LEVEL and rows.nodes.get(command.node) is None:
+        alike = rows.nodes.select("WHERE node = ? COLLATE NOCASE ORDER BY node", (command.node,))
+        names += [row.node for row in alike if rows.node_runs.get(row.node) or health.node_is_dead(rows, row.node)]
+    return list(dict.fromkeys(names))
 
 
 def _may_take(rows: Rows, name: str, node_id: str, run: AgentRun) -> bool:

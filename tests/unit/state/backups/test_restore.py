@@ -15,6 +15,7 @@ from coordd.messages.command import (
     AclBootstrap,
     AclDeleteToken,
     AclPutToken,
+    AgentRun,
     CheckDefinition,
     DestroySession,
     Done,
@@ -111,9 +112,18 @@ def fill(world: World) -> None:
 
 def test_every_table_is_archived_or_has_a_reason_not_to_be(world: World) -> None:
     """Whoever adds one decides."""
-    of_the_log = {"meta", "clients", "topics", "restores", "key_events", "key_history"}
+    of_the_log = {
+        "meta",
+        "clients",
+        "topics",
+        "restores",
+        "key_events",
+        "key_history",
+        "key_retention",
+        "deleted_ranges",
+    }
     of_the_moment = {"kv_delays", "locks", "lock_waiters", "events", "coordinates", "node_runs", "ending_sessions"}
-    of_the_moment |= {"lock_grants", "lock_requests", "lost_locks"}
+    of_the_moment |= {"lock_grants", "lock_requests", "lost_locks", "held_keys"}
     of_the_moment |= {"intents", "commits", "commit_pauses"}  # a backup pauses commits and waits for them
     of_the_cluster = {"admission", "datacenters", "invitations", "copies", "copy_doubts", "kept_aside"}
     of_the_cluster |= {"groups", "homes", "offers", "datacenter_tokens"}
@@ -516,3 +526,13 @@ def test_tokens_of_joined_datacenters_outlive_a_restore(disk: World) -> None:
     found = disk.machine.authorizer("shown")
     assert found is not None
     assert found[1].allows("key", "a", "read")
+
+
+@pytest.mark.parametrize(("level", "owned"), [(12, ["archived", "later"]), (13, ["archived"])])
+def test_node_that_the_archive_lacks_loses_its_owner(disk: World, level: int, owned: list[str]) -> None:
+    disk.done(RaiseFeatureLevel(disk.term, level))
+    disk.done(Register("archived", "10.0.0.1", run=AgentRun("run1")))
+    saved = archive(disk)
+    disk.done(Register("later", "10.0.0.2", run=AgentRun("run2")))
+    restore(disk, *saved)
+    assert [row[0] for row in disk.content()["node_runs"]] == owned

@@ -3,6 +3,8 @@
 import msgspec
 import pytest
 
+from coordd.access.authorizer import Authorizer
+from coordd.access.rules import parse_rules
 from coordd.messages.command import (
     AgentRun,
     Deregister,
@@ -139,3 +141,37 @@ def test_a_node_from_before_there_were_runs_is_registered_again_once_the_cluster
 def test_limits(world: World) -> None:
     world.failed(Register("h1", "1", "id-1", run=AgentRun("")))
     world.failed(Register("h1", "1", "id-1", run=AgentRun("x", tuple(map(str, range(17))))))
+
+
+def test_agent_changes_the_case_of_its_name_from_level_13_on(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 12))
+    assert "another spelling" in refused(world, "H1", SECOND)
+    world.done(RaiseFeatureLevel(world.term, 13))
+    claim(world, "H1", SECOND)
+    assert list(nodes(world)) == ["H1"]
+    assert world.machine.lives_for("H1", "id-1", SECOND.id)
+
+
+def test_replacement_host_takes_another_spelling_once_the_node_is_dead(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 13))
+    successor = AgentRun("successor")
+    assert "deregister it first" in refused(world, "H1", successor, "id-2")
+    dies(world)
+    world.failed(Register("H1", "10.0.0.2"), "conflict")
+    claim(world, "H1", successor, "id-2")
+    assert list(nodes(world)) == ["H1"]
+    refused(world, "h1", STILL_FIRST)
+
+
+def test_agent_does_not_replace_an_external_node_of_another_spelling(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 13))
+    world.done(Register("db", "10.0.0.9", external=True))
+    assert "another spelling" in refused(world, "DB", AgentRun("other"), "id-2")
+
+
+def test_token_for_the_new_spelling_may_replace_the_node(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 13))
+    authorizer = Authorizer([parse_rules('{"node": {"H1": "write"}}')])
+    required = world.machine.required(Register("H1", "10.0.0.1", "id-1", run=SECOND))
+    assert {permission.name for permission in required} == {"h1", "H1"}
+    assert all(permission.granted(authorizer) for permission in required)
