@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 
 from coordd.errors import CoorddError
-from tests.bench.scale import fleet_cases, service_cases, state_cases
+from tests.bench.scale import fleet_cases, progress_cases, service_cases, state_cases
 from tests.bench.scale.report import HEADER, SHORT, Row, Sizes
 
 CASES = {
@@ -15,6 +15,7 @@ CASES = {
         service_cases.flip,
         service_cases.deployment,
         service_cases.large_view,
+        progress_cases.churn,
         state_cases.policies,
         state_cases.progress,
         state_cases.state,

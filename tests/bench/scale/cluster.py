@@ -148,9 +148,9 @@ class Cluster(contextlib.ExitStack):
         self.write([AclBootstrap("root", hashlib.sha256(b"secret").digest())])
         self.token = "secret"
 
-    def start_agent(self, **settings: Any) -> LocalAgent:
+    def start_agent(self, name: str = "real", **settings: Any) -> LocalAgent:
         """Start a real agent, whose CPU time is measured too."""
-        agent = self._agent = LocalAgent(self._directory / "agent", "real", tuple(own_ports(2)))
+        agent = self._agent = LocalAgent(self._directory / f"agent-{name}", name, tuple(own_ports(2)))
         agent.configure(self.servers, settings)
         agent.start()
         self.callback(agent.kill)

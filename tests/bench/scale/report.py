@@ -21,9 +21,10 @@ class Sizes:
     policies: int = 10_000
     keys: int = 100_000
     changes: int = 30_000
+    probes: int = 500
 
 
-SHORT = Sizes(100, 60, 1.0, 1.0, 100, 10, 50, 200, 2_000, 1_000)
+SHORT = Sizes(100, 60, 1.0, 1.0, 100, 10, 50, 200, 2_000, 1_000, 20)
 
 
 class Row(NamedTuple):

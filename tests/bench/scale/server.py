@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.bench.scale.clock import SharedClock, map_floats
-from tests.bench.scale.hosts import is_doomed, number_of
+from tests.bench.scale.hosts import SHARED_SERVICE, is_doomed, number_of
 
 
 class Counter(enum.IntEnum):
@@ -24,6 +24,8 @@ class Counter(enum.IntEnum):
     """Nodes marked as failed, by `hosts.is_doomed`."""
     REQUEST_DELAY = 5
     """Set by the benchmark: the seconds for which the loop blocks on each request."""
+    SNAPSHOTS = 6
+    """Snapshots of the shared service that the change stream has begun."""
 
 
 def open_counters(path: Path) -> "memoryview[float]":
@@ -42,10 +44,13 @@ def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
 
 
 def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) -> None:
+    from coordd.messages.query import ServiceHealth
     from coordd.server.daemon import Daemon
     from coordd.server.leader.duties import LeaderDuties
     from coordd.server.leader.expiry import HeartbeatTimers
     from coordd.server.requests.api import Api
+    from coordd.server.requests.stream import Stream
+    from coordd.server.requests.watches import StreamState, Subscription
     from coordd.transport.clients import ClientSocket
 
     def sent(connection: bytes, frame: bytes) -> None:
@@ -57,6 +62,10 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
     def flipped(node: str, passing: bool, now: float) -> None:
         if not passing and node.startswith("host-"):
             counters[Counter.FAILED_DOOMED if is_doomed(number_of(node)) else Counter.FAILED_OTHERS] += 1
+
+    def streamed(watch: Subscription, state: StreamState, *_: object) -> None:
+        if state.cursor == "" and watch.request.query == ServiceHealth(SHARED_SERVICE):
+            counters[Counter.SNAPSHOTS] += 1
 
     def delay(*_: object) -> None:
         if seconds := counters[Counter.REQUEST_DELAY]:
@@ -75,6 +84,7 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
     _observe(ClientSocket, "send", sent)
     _observe(LeaderDuties, "_take_office", elected)
     _observe(HeartbeatTimers, "_flip", flipped)
+    _observe(Stream, "_delta", streamed)
     _observe(Api, "handle", delay)
     Daemon._turn = timed_turn
 
