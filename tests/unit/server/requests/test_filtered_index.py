@@ -8,7 +8,7 @@ import pytest
 
 from coordd.messages import acl
 from coordd.messages import command as c
-from coordd.messages.client import Read, ReadResult, Subscribe, View
+from coordd.messages.client import Keepalive, Read, ReadResult, Subscribe, View
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQuery, PutPreparedQuery
 from coordd.messages.query import KvList, ListChecks, ListNodes, ListServices, Query, ServiceHealth
 from coordd.messages.timeline import ListTimeline, Timeline
@@ -170,3 +170,25 @@ def test_timeline_search_position_is_not_a_change(web: Desk) -> None:
     first = machine.applied
     for applied in (first, first + 1):
         assert indexes.index(machine, "", ListTimeline(), Timeline((), f"{applied} 1", applied), applied) == first
+
+
+def test_stream_reports_a_change_that_was_undone_before_it_was_sent(web: Desk) -> None:
+    subscriber = Subscriber(web, token="reader")
+    subscriber.read()
+    web.told.deaf.add(subscriber.connection)
+    added = register(web, 2)
+    run(web, c.Deregister("n2"))
+    web.told.deaf.clear()
+    web.ask(Keepalive(), connection=subscriber.connection)
+    subscriber.read()
+    assert subscriber.views[-1].changed > added
+
+
+@pytest.mark.parametrize("budget", [12_000, 1])
+def test_blocking_read_keeps_the_higher_index_of_another_server(web: Desk, budget: int) -> None:
+    web.world.budget.query = budget
+    read(web)
+    index = run(web, c.KvPut("unrelated", b""))
+    blocked = web.ask(Read(WEB, index=index, wait_ms=1_000), token="reader")
+    web.pass_time(1.2)
+    assert [expect(ReadResult, body).index for body in web.told.to(blocked)] == [index]
