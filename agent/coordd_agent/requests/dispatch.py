@@ -29,6 +29,7 @@ from coordd.messages.client import (
     ReplyBody,
     Servers,
     ServersRequest,
+    View,
     Write,
     Written,
 )
@@ -307,8 +308,8 @@ class Requests:
             loop = asyncio.get_running_loop()
             deadline = loop.time() + budget_s
             until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
-            past, known, view, retries = body.index, body.index, None, 0
-            read_at = until
+            past, known, retries, read_at = body.index, body.index, 0, until
+            view: View | None = None
             if self._subscriptions.was_reset_recently:  # the caller's index may be from the lost cluster
                 read = self._reads.join(body, token, budget_s, woken=True)
                 if (result := _unwrap(await read)).index != body.index:
@@ -316,8 +317,8 @@ class Requests:
             while True:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(read_at):
-                        before, view = view, await self._subscriptions.wait_past(body.query, token, past, known)
-                        retries, read_at = retries if view is before else 0, until
+                        woken_by = await self._subscriptions.wait_past(body.query, token, past, known)
+                        view, retries, read_at = woken_by, retries if woken_by is view else 0, until
                 if (streamed := await self._read_from_stream(body, token, deadline - loop.time())) is None:
                     read = self._reads.join(body, token, deadline - loop.time(), woken=True)
                     result = _unwrap(await read)
