@@ -17,6 +17,7 @@ There is no web framework, because the table of endpoints is all the routing tha
 
 import dataclasses
 import html
+import math
 import re
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from functools import partial
@@ -29,10 +30,11 @@ from coordd.errors import BusyError, CoorddError, NoPathError, invariant
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
 from coordd_agent.consul import filtering, replies, tenancy
+from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write
 from coordd_agent.consul.errors import from_request_error
-from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.parameters import CacheControl, read_options
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
 from coordd_agent.consul.services.plans import Plan, Plans
 from coordd_agent.future import Future
@@ -219,6 +221,8 @@ class Application:
                 agent, caller = agent.for_datacenter(there), caller.at(there)
             if endpoint.reads:
                 caller.options = read_options(parameters, headers.get("cache-control", ""))
+                if caller.options.cache is not None:
+                    caller.cache = _cached_reads(endpoint, caller.options.cache)
             context = caller.token, caller, agent
             request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *context, moved)
             if parameters or "x-consul-namespace" in headers or "x-consul-partition" in headers:
@@ -271,7 +275,7 @@ class Application:
                 slow = filtering.is_slow(request)
                 body = await self._plans.aside.run(fitting, outcome.body) if slow else fitting(outcome.body)
                 outcome = msgspec.structs.replace(outcome, body=body)
-            return self._with_common_headers(_packed(outcome, {}, request))
+            return self._with_common_headers(_packed(_with_cache_headers(outcome, request), {}, request))
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error))
 
@@ -315,9 +319,9 @@ class Application:
             outcome, result = await _read_with_inputs(endpoint, outcome, request)
             show = partial(_render_read, endpoint, outcome, request, keep)
             if slow:
-                about = (_woken_key(request), *caller.about_cache.items())
+                about = (_woken_key(request), *caller.cache_headers().items())
                 return self._with_common_headers(await self._plans.written_aside(about, result, show))
-            if options.index and not options.cached and not judged:
+            if options.index and caller.cache is None and not judged:
                 return self._with_common_headers(self._plans.written(_woken_key(request), result, show))
             return self._with_common_headers(show(result))
         except Exception as error:
@@ -363,12 +367,23 @@ def _woken_key(request: Request) -> Hashable:
 
 def _is_simple(outcome: Read, caller: Caller) -> bool:
     """Return whether a read neither waits nor comes from the cache, and depends on its query alone.
-    Options that the endpoint does not take are dropped first."""
-    options = caller.options
-    if (options.index and not outcome.waits) or (options.cached and outcome.fresh):
-        index, cached = options.index * outcome.waits, options.cached and not outcome.fresh
-        options = caller.options = dataclasses.replace(options, index=index, cached=cached)
-    return not (caller.judged or options.index or options.cached)
+    If the endpoint does not support blocking, the `index` is dropped first."""
+    if caller.options.index and not outcome.waits:
+        caller.options = dataclasses.replace(caller.options, index=0)
+    return not (caller.judged or caller.options.index or caller.cache)
+
+
+def _cached_reads(endpoint: Endpoint, control: CacheControl) -> CachedReads | None:
+    if endpoint.method != "GET" or endpoint.cache == "none":
+        return None
+    if endpoint.cache == "background":
+        control = dataclasses.replace(control, stale_if_error_s=math.inf)
+    return CachedReads(control)
+
+
+def _with_cache_headers(answer: Answer, request: Request) -> Answer:
+    headers = request.cluster.cache_headers()
+    return msgspec.structs.replace(answer, headers={**answer.headers, **headers}) if headers else answer
 
 
 def _render_read(
@@ -384,11 +399,11 @@ def _render_read(
             raise result.with_traceback(None)
         about = {
             **replies.query_meta_headers(result, options.consistency, request.token),
-            **request.cluster.about_cache,
+            **request.cluster.cache_headers(),
         }
         if not outcome.waits:
             about[replies.INDEX] = "1"
-        if outcome.streamed and (options.index or options.cached):
+        if outcome.streamed and (options.index or options.cache):
             about["X-Consul-Query-Backend"] = "streaming"
         shown = outcome.show(result.value)
         if isinstance(shown, Answer):

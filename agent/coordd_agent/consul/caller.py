@@ -5,6 +5,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -17,6 +18,8 @@ from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import ListCoordinates, Query
 from coordd.types import Index
 from coordd_agent.cluster.client import send_with_downgrade
+from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.consul.cache import CachedReads, Fetch
 from coordd_agent.consul.parameters import DEFAULT_READ, ReadOptions
 from coordd_agent.requests.datacenters import Datacenter
 from coordd_agent.requests.dispatch import AnyBody, Requests, time_left
@@ -36,8 +39,9 @@ class Caller:
     __slots__ = (
         "_authorizer",
         "_deadline",
+        "_local",
         "_wait_until",
-        "about_cache",
+        "cache",
         "inputs",
         "judged",
         "options",
@@ -61,9 +65,9 @@ class Caller:
         self.inputs: dict[Query, Index] = {}
         """The queries that this request has read so far, with the index of each result."""
         self.options: ReadOptions = DEFAULT_READ
-        self.about_cache: dict[str, str] = {}
-        """Headers that say whether the answer came from the agent's cache."""
-        self.requests = requests
+        self.cache: CachedReads | None = None
+        """Set if all reads come from the agent's cache."""
+        self.requests = self._local = requests
         self._authorizer = authorizer
         self._deadline = time.monotonic() + REQUEST_S
         self._wait_until = 0.0
@@ -77,14 +81,33 @@ class Caller:
         """Return the client for another datacenter, where the agent's default token means nothing."""
         self.judged = True  # the remote datacenter authorizes it
         caller = Caller(there.requests, self.shown, there.authorizers.of)
-        caller.options = self.options
+        caller.options, caller._local = self.options, self._local
         return caller
+
+    def cache_headers(self) -> dict[str, str]:
+        return self.cache.headers() if self.cache is not None else {}
 
     async def read(self, query: Query) -> ReadResult:
         """Return the result of a query at once, even if the request has an `index` to wait for."""
-        result = await self.ask(Read(query, self.options.consistency, self.options.max_stale_ms), ReadResult)
+        fetch = partial(self.ask, Read(query, self.options.consistency, self.options.max_stale_ms), ReadResult)
+        if self.cache is None:
+            result = await fetch()
+        else:
+            self.judged = True
+            cached = await self.requests.cached(query, self.token, time_left(self._deadline))
+            result = await self.cache.validate(query, cached, fetch, time_left(self._deadline))
         self.inputs[query] = result.index
         return result
+
+    async def read_across(self, query: AnyQuery, token: str, fetch: Fetch, timeout_s: float) -> ReadResult:
+        """Run a query about other datacenters, which the local servers forward. `fetch` runs it
+        without the cache. The query has its own timeout, as a WAN link may be down."""
+        if self.cache is None:
+            return await fetch()
+        try:
+            return await self.cache.validate(query, await self._local.cached(query, token, timeout_s), fetch, timeout_s)
+        finally:
+            self.allow(REQUEST_S)
 
     async def find(self, query: Query, kind: type[T]) -> T:
         """Read at once, and return the value of the result, which must be of this kind."""
@@ -96,15 +119,12 @@ class Caller:
         return request_types.expect(await self.request(body, server), kind)
 
     async def read_as_asked(self, query: Query) -> ReadResult:
-        """Return the result of a query: after a change if the request has an `index`, or from the
-        cache if it has `cached`.
+        """Return the result of a query: after a change if the request has an `index`.
 
         The index also covers the earlier reads of this request, and a change to any of them ends the
         wait. So the caller must repeat those reads afterwards.
         """
         options = self.options
-        if options.cached and not options.index:
-            return await self._read_cached(query)
         inputs = self.indexed_inputs
         if not inputs.keys() - {query}:
             return await (self.read_after(query, options.index) if options.index else self.read(query))
@@ -134,19 +154,15 @@ class Caller:
             spread = 1 + random.random() * JITTER  # noqa: S311  spreads load, guards nothing
             self._wait_until = time.monotonic() + options.wait_s * spread
         wait_s = max(0.0, self._wait_until - time.monotonic())
+        if self.cache is not None:
+            cached = await self.requests.cached(query, self.token, REQUEST_S, index=index, wait_s=wait_s)
+            self.cache.record(query, cached)
+            self.allow(REQUEST_S)
+            return await self.read(query)
         body = Read(query, options.consistency, options.max_stale_ms, index, int(wait_s * 1000))
         reply = await self.requests.ask(body, self.token, wait_s + REQUEST_S)
         self.allow(REQUEST_S)  # the wait does not count against the reads that follow it
         return request_types.expect(reply, ReadResult)
-
-    async def _read_cached(self, query: Query) -> ReadResult:
-        self.judged = True
-        cached = await self.requests.cached(query, self.token, time_left(self._deadline))
-        if cached.age_s > self.options.max_age_s or not self.options.max_age_s:
-            self.about_cache = {"X-Cache": "MISS"}
-            return await self.read(query)
-        self.about_cache = {"X-Cache": "HIT", "Age": str(int(cached.age_s))} if cached.hit else {"X-Cache": "MISS"}
-        return cached.result
 
     async def read_as(self, token: str, query: Query) -> ReadResult:
         """Read with another token: one that this request creates, or whose secret it names."""

@@ -52,5 +52,7 @@ def _copy(one: MirrorInfo) -> Json:
 
 
 ENDPOINTS = (
-    Endpoint("GET", "/v1/coordd/datacenters", _datacenters, "Joined datacenters, Raft groups and their mirrors"),
+    Endpoint(
+        "GET", "/v1/coordd/datacenters", _datacenters, "Joined datacenters, Raft groups and their mirrors", cache="none"
+    ),
 )

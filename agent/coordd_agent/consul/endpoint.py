@@ -89,8 +89,6 @@ class Read(msgspec.Struct, Generic[T], frozen=True):
     waits: bool = True
     """Whether the endpoint supports blocking queries. If not, the reply always has index 1, so no
     client blocks."""
-    fresh: bool = False
-    """Whether `cached` is ignored: locks are built on keys and sessions."""
 
 
 class Write(msgspec.Struct, Generic[T], frozen=True):
@@ -219,7 +217,10 @@ class Endpoint(msgspec.Struct, frozen=True):
     general: bool | None = None
     """Whether the common read parameters, such as `index`, are validated. None means yes if the
     endpoint reads the cluster."""
-
+    cache: Literal["none", "simple", "background"] = "simple"
+    """How a GET treats `cached`, in Consul's terms. With "simple", all its reads come from the
+    agent's cache, subject to `Cache-Control`. "background" also implies `stale-if-error` without a
+    limit, because Consul never fails such a request for its age. "none" ignores `cached`."""
     about_host: bool = False
     """Whether the answer is about this host, and so never comes from another datacenter."""
     handles_unclean_path: bool = False

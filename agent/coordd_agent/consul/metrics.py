@@ -161,7 +161,7 @@ def _label_name(name: str) -> str:
 
 ENDPOINTS = (
     Endpoint("GET", "/metrics", _metrics, "Agent metrics for Prometheus", READ),
-    Endpoint("GET", "/metrics/servers", _servers, "Server metrics for Prometheus"),
+    Endpoint("GET", "/metrics/servers", _servers, "Server metrics for Prometheus", cache="none"),
     Endpoint(
         "GET",
         "/v1/agent/metrics",
@@ -177,5 +177,6 @@ ENDPOINTS = (
         _targets,
         "Service instances as targets for Prometheus' `http_sd_configs`",
         parameters=(Parameter("service", "Only this service", repeated=True), TAG, NODE_META),
+        cache="none",
     ),
 )

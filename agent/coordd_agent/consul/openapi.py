@@ -22,8 +22,8 @@ _READING = (
     Parameter("stale", "Any server may answer", "boolean"),
     Parameter("consistent", "Require a linearizable read", "boolean"),
     Parameter("max_stale", "As `stale`, from a state no older than this", "duration"),
-    Parameter("cached", "The agent may answer from its cache", "boolean"),
 )
+_CACHED = Parameter("cached", "The agent may answer from its cache", "boolean")
 _ALL = (
     Parameter("dc", "Forward to this datacenter; the token must be valid there"),
     Parameter("pretty", "Indent the answer", "boolean"),
@@ -76,7 +76,8 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
 
 def _operation(endpoint: Endpoint, answer: Json) -> Json:
     reading = endpoint.method == "GET" and endpoint.reads
-    by_name = {one.name: one for one in (*(_READING if reading else ()), *_ALL, *endpoint.parameters)}
+    cached = (_CACHED,) if reading and endpoint.cache != "none" else ()
+    by_name = {one.name: one for one in (*(_READING if reading else ()), *cached, *_ALL, *endpoint.parameters)}
     path_parameters = [
         {"name": name, "in": "path", "required": True, "schema": _SCHEMAS["string"]}
         for name in _PLACE.findall(endpoint.path)

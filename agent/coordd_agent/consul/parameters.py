@@ -16,31 +16,46 @@ Parameters = Mapping[str, Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True)
+class CacheControl:
+    """The directives of a request's `Cache-Control` header."""
+
+    max_age_s: float = math.inf
+    """0 for `must-revalidate`."""
+    stale_if_error_s: float = 0.0
+
+    def requires_revalidation(self, age_s: float) -> bool:
+        return age_s > self.max_age_s or not self.max_age_s
+
+    def allows_stale(self, age_s: float) -> bool:
+        """Return whether a result of this age may be served if its revalidation fails."""
+        return bool(self.stale_if_error_s) and age_s <= self.stale_if_error_s
+
+
+@dataclass(frozen=True, slots=True)
 class ReadOptions:
     consistency: Consistency = "default"
     max_stale_ms: int = 0
     index: int = 0
     """If it is above 0, the read waits until the data has a higher index."""
     wait_s: float = DEFAULT_WAIT_S
-    cached: bool = False
-    max_age_s: float = math.inf
-    """The maximum age of a cached response."""
+    cache: CacheControl | None = None
+    """None unless the request has `cached`."""
 
 
 DEFAULT_READ = ReadOptions()
 
 
-def read_options(parameters: Parameters, cache_control: str = "") -> ReadOptions:
+def read_options(parameters: Parameters, cache_header: str = "") -> ReadOptions:
     """Parse the read options. Raises: HttpError for the first invalid parameter, in Consul's
     order."""
     if not parameters.keys() & _READING:
-        if cache_control:
-            cache_age(cache_control)
+        if cache_header:
+            cache_control(cache_header)
         return DEFAULT_READ
     level, max_stale_ms = consistency(parameters)
-    max_age_s = cache_age(cache_control) if cache_control else math.inf
+    control = cache_control(cache_header)
     index, wait_s = waiting(parameters)
-    return ReadOptions(level, max_stale_ms, index, wait_s, "cached" in parameters, max_age_s)
+    return ReadOptions(level, max_stale_ms, index, wait_s, control if "cached" in parameters else None)
 
 
 def consistency(parameters: Parameters) -> tuple[Consistency, int]:
@@ -64,9 +79,9 @@ def waiting(parameters: Parameters) -> tuple[int, float]:
     return min(int(index or 0), _HIGHEST_INDEX), min(wait_s, LONGEST_WAIT_S) if wait_s else DEFAULT_WAIT_S
 
 
-def cache_age(header: str) -> float:
-    """Return the maximum age of a cached response in seconds. Raises: HttpError."""
-    max_age_s = math.inf
+def cache_control(header: str) -> CacheControl:
+    """Parse a `Cache-Control` header, whose directives are separated by commas. Raises: HttpError."""
+    max_age_s, stale_if_error_s = math.inf, 0.0
     for part in header.split(","):
         name, equals, value = part.strip().lower().partition("=")
         if name == "must-revalidate" and not equals:
@@ -76,9 +91,13 @@ def cache_age(header: str) -> float:
                 seconds = parse_int(value)
             except JsonError as error:
                 raise HttpError(400, "Invalid Cache-Control header.") from error
-            if name == "max-age" and seconds >= 0:
+            if seconds < 0:
+                continue
+            if name == "max-age":
                 max_age_s = min(max_age_s, float(seconds))
-    return max_age_s
+            else:
+                stale_if_error_s = float(seconds)
+    return CacheControl(max_age_s, stale_if_error_s)
 
 
 _READING = frozenset(("index", "wait", "stale", "consistent", "max_stale", "cached"))

@@ -60,6 +60,7 @@ ENDPOINTS = (
         _save,
         "Save a snapshot",
         parameters=(Parameter("stale", "Any server may answer, even if it lags", "boolean"),),
+        cache="none",
     ),
     Endpoint(
         "PUT",

@@ -7,18 +7,14 @@ services, checks and settings.
 """
 
 import time
-from typing import NamedTuple
 
 from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
-from coordd.messages.prepared_query import PreparedQueryInfo
-from coordd.messages.query import Health, HealthEntry
-from coordd.services.query_selection import select_instances
+from coordd.messages.query import Query
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.prepared_queries import failover_order, instances_query
-from coordd_agent.cluster.remote import Remote, joined
+from coordd_agent.cluster.remote import JoinedNames, Remote, RemoteQuery, joined
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
 from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
@@ -26,7 +22,7 @@ from coordd_agent.limits import record_refusal
 from coordd_agent.requests.dispatch import Requests
 
 _FRESH_S = 30.0
-_TIMEOUT_S = 5.0
+TIMEOUT_S = 5.0
 MAX_LOOKUPS = 64
 """Concurrent lookups of names that the agent does not know yet. Any client can invent them."""
 
@@ -44,23 +40,14 @@ class Datacenter:
     async def refresh(self) -> None:
         """Fetch the datacenter's servers, and whether it has ACLs enabled. Raises: RequestError."""
         self.refreshed_at = time.monotonic()
-        reply = await self._remote.request(ServersRequest(), timeout=_TIMEOUT_S)
+        reply = await self._remote.request(ServersRequest(), timeout=TIMEOUT_S)
         self.servers = request_types.expect(reply, Servers).servers
         await self.authorizers.of("")
 
 
-class Failover(NamedTuple):
-    """The result of a prepared query's failover to other datacenters."""
-
-    instances: tuple[HealthEntry, ...] = ()
-    datacenter: str = ""
-    """The last datacenter queried, or ""."""
-    attempts: int = 0
-
-
 class Datacenters:
     def __init__(self, here: str, cluster: ClusterClient, start_task: StartTask) -> None:
-        self._here = here
+        self.here = here
         self._cluster = cluster
         self._start_task = start_task
         self._known: dict[str, Datacenter] = {}
@@ -79,32 +66,16 @@ class Datacenters:
             self._start_task(self._refresh(datacenter))
         return datacenter
 
-    async def names(self) -> tuple[str, ...]:
-        """Return the joined datacenters, the nearest first. Raises: CoorddError."""
-        return await joined(self._cluster)
-
-    async def fail_over(self, prepared: PreparedQueryInfo, token: str, failed: str) -> Failover:
-        """Try a prepared query's failover datacenters in order until one has instances. An
-        unreachable datacenter counts as empty.
-
-        `failed` is the query's own datacenter. `token` must be valid there and have read permission
-        on the service, unless the query has its own token.
-        """
-        query = prepared.query
-        names = [name for name in (self._here, *await self.names()) if name != failed]
-        result = Failover()
-        body = Read(instances_query(prepared, is_known=failed == self._here), "stale")
-        for name in failover_order(query, names):
-            result = Failover((), name, result.attempts + 1)
-            target = Remote(self._cluster, name, by_own_token=True) if name != self._here else self._cluster
-            try:
-                reply = await target.ask(request_types.relay(body, token, _TIMEOUT_S))
-                health = request_types.expect(request_types.expect(reply, ReadResult).value, Health)
-            except CoorddError:
-                continue
-            if instances := select_instances(query, health):
-                return result._replace(instances=instances)
-        return result
+    async def read(self, query: Query | RemoteQuery | JoinedNames, token: str) -> ReadResult:
+        """Read a query at once, and accept a stale result. A `RemoteQuery` is authorized by the
+        local servers. Raises: CoorddError."""
+        if isinstance(query, JoinedNames):
+            return ReadResult(1, await joined(self._cluster))  # type: ignore[arg-type]  # as in its view
+        target = self._cluster
+        if isinstance(query, RemoteQuery):
+            target, query = Remote(self._cluster, query.datacenter, by_own_token=True), query.query
+        reply = await target.ask(request_types.relay(Read(query, "stale"), token, TIMEOUT_S))
+        return request_types.expect(reply, ReadResult)
 
     def _lookup(self, name: str) -> Future[Datacenter | CoorddError]:
         """Return the running lookup of a name, or start one. Raises: BusyError."""

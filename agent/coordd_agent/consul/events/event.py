@@ -138,5 +138,6 @@ ENDPOINTS = (
             Parameter("name", "Events of this name"),
             *(Parameter(name, f"Events that reach this {name}") for name, _ in _FILTERS),
         ),
+        cache="none",
     ),
 )

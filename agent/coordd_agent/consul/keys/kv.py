@@ -87,12 +87,12 @@ def _get(request: Request) -> Read[Sequence[Key | str]]:
     key = _key(request)
     if request.has("keys"):
         separator = request.first("separator") or request.first("seperator")
-        return Read(KvList(key, True, separator), lambda found: _keys(found, key), fresh=True)
+        return Read(KvList(key, True, separator), lambda found: _keys(found, key))
     if request.has("recurse"):
-        return Read(KvList(key), _pairs, fresh=True)
+        return Read(KvList(key), _pairs)
     if not key:
         raise HttpError(400, "Missing key name")
-    return Read(KvGet(key), _raw if request.has("raw") else _pairs, fresh=True)
+    return Read(KvGet(key), _raw if request.has("raw") else _pairs)
 
 
 def _pairs(found: KvPairs) -> Json:
@@ -244,6 +244,7 @@ ENDPOINTS = (
             Parameter("raw", "Return the raw value", "boolean"),
         ),
         handles_unclean_path=True,
+        cache="none",
     ),
     Endpoint(
         "PUT",
@@ -286,6 +287,7 @@ ENDPOINTS = (
             Parameter("containing", "Only keys that contain this string after the prefix, ignoring case"),
             Parameter("limit", f"Maximum number of results; default {_KEYS}", "integer"),
         ),
+        cache="none",
     ),
     Endpoint(
         "GET",
@@ -293,5 +295,6 @@ ENDPOINTS = (
         _count,
         "Count the keys with a prefix",
         parameters=(Parameter("prefix", "The key prefix; a directory ends with a slash"),),
+        cache="none",
     ),
 )

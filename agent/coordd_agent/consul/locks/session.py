@@ -170,17 +170,17 @@ def _uuid_error(identity: str) -> str:
 
 
 def _info(request: Request) -> Read[list[Session]]:
-    return Read(ListSessions(id=_id(request)), _sessions, fresh=True)
+    return Read(ListSessions(id=_id(request)), _sessions)
 
 
 def _of_node(request: Request) -> Read[list[Session]]:
     if not (node := request.arguments["node"]):
         raise HttpError(400, "Missing node name")
-    return Read(ListSessions(node=node), _sessions, fresh=True)
+    return Read(ListSessions(node=node), _sessions)
 
 
 def _list(request: Request) -> Read[list[Session]]:
-    return Read(ListSessions(), _sessions, fresh=True)
+    return Read(ListSessions(), _sessions)
 
 
 def _destroy(request: Request) -> Write[bool]:
@@ -220,7 +220,7 @@ ENDPOINTS = (
         "PUT", "/v1/session/destroy/{id}", _destroy, "Destroy a session: its locks are released or its keys deleted"
     ),
     Endpoint("PUT", "/v1/session/renew/{id}", _renew, "Renew a session's TTL", general=True),
-    Endpoint("GET", "/v1/session/info/{id}", _info, "One session"),
-    Endpoint("GET", "/v1/session/node/{node}", _of_node, "The sessions of a node"),
-    Endpoint("GET", "/v1/session/list", _list, "All sessions"),
+    Endpoint("GET", "/v1/session/info/{id}", _info, "One session", cache="none"),
+    Endpoint("GET", "/v1/session/node/{node}", _of_node, "The sessions of a node", cache="none"),
+    Endpoint("GET", "/v1/session/list", _list, "All sessions", cache="none"),
 )

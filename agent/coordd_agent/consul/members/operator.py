@@ -312,7 +312,9 @@ _CAS = Parameter("cas", "Only if this is the current ModifyIndex", "integer")
 _KEYS = Access("agent", "keyring", "write")
 
 ENDPOINTS = (
-    Endpoint("GET", "/v1/operator/raft/configuration", _configuration, "The servers of the cluster", _READ),
+    Endpoint(
+        "GET", "/v1/operator/raft/configuration", _configuration, "The servers of the cluster", _READ, cache="none"
+    ),
     Endpoint(
         "DELETE",
         "/v1/operator/raft/peer",
@@ -329,7 +331,9 @@ ENDPOINTS = (
         _WRITE,
         parameters=(Parameter("id", "The target server; chosen automatically by default"),),
     ),
-    Endpoint("GET", "/v1/operator/autopilot/configuration", _get_settings, "Read the autopilot configuration"),
+    Endpoint(
+        "GET", "/v1/operator/autopilot/configuration", _get_settings, "Read the autopilot configuration", cache="none"
+    ),
     Endpoint(
         "PUT",
         "/v1/operator/autopilot/configuration",
@@ -338,9 +342,16 @@ ENDPOINTS = (
         parameters=(_CAS,),
         takes=_Settings,
     ),
-    Endpoint("GET", "/v1/operator/autopilot/health", _show_health, "Server health; 429 if any is unhealthy", _READ),
-    Endpoint("GET", "/v1/operator/autopilot/state", _show_state, "Server health and roles", _READ),
-    Endpoint("GET", "/v1/operator/usage", _usage, "How many nodes, services and instances there are"),
+    Endpoint(
+        "GET",
+        "/v1/operator/autopilot/health",
+        _show_health,
+        "Server health; 429 if any is unhealthy",
+        _READ,
+        cache="none",
+    ),
+    Endpoint("GET", "/v1/operator/autopilot/state", _show_state, "Server health and roles", _READ, cache="none"),
+    Endpoint("GET", "/v1/operator/usage", _usage, "How many nodes, services and instances there are", cache="none"),
     Endpoint("GET", "/v1/operator/keyring", _keyring, "There is none", Access("agent", "keyring")),
     Endpoint("POST", "/v1/operator/keyring", _keyring, "There is none", _KEYS, takes=_Key),
     Endpoint("PUT", "/v1/operator/keyring", _keyring, "There is none", _KEYS, takes=_Key),

@@ -177,7 +177,9 @@ async def _ready(request: Request) -> Answer[str]:
 
 
 ENDPOINTS = (
-    Endpoint("GET", "/v1/coordd/servers", _servers, "Servers with their progress, and the leader's metrics"),
+    Endpoint(
+        "GET", "/v1/coordd/servers", _servers, "Servers with their progress, and the leader's metrics", cache="none"
+    ),
     Endpoint("GET", "/v1/coordd/agents", _agents, "Agents with their versions"),
     Endpoint(
         "GET",
@@ -186,6 +188,6 @@ ENDPOINTS = (
         "Whether this agent has joined the cluster",
         Access("anybody", why="probes have no token, and learn nothing else"),
     ),
-    Endpoint("GET", "/v1/status/leader", _leader, "Address of the leader", _OPEN, general=True),
-    Endpoint("GET", "/v1/status/peers", _peers, "Addresses of the voting servers", _OPEN, general=True),
+    Endpoint("GET", "/v1/status/leader", _leader, "Address of the leader", _OPEN, general=True, cache="none"),
+    Endpoint("GET", "/v1/status/peers", _peers, "Addresses of the voting servers", _OPEN, general=True, cache="none"),
 )

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -10,7 +9,7 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
-from coordd.errors import ConflictError, CoorddError, DeniedError
+from coordd.errors import ConflictError, DeniedError
 from coordd.messages.query import (
     Catalog,
     CatalogEntry,
@@ -28,12 +27,14 @@ from coordd.services.check_kinds import RESERVED_CHECKS
 from coordd.services.server_instances import SERVERS
 from coordd_agent.access.local_permissions import may_see_service
 from coordd_agent.catalog.node_ids import find_by_id, is_id, is_id_prefix
+from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Read, Request
 from coordd_agent.consul.filtering import compiled
-from coordd_agent.consul.parameters import cache_age, consistency, read_options
+from coordd_agent.consul.parameters import cache_control, consistency, read_options
 from coordd_agent.consul.replies import query_meta_headers
 from coordd_agent.consul.schemas import CatalogService, Node, NodeWithServices, Service
 from coordd_agent.consul.services import documents
+from coordd_agent.consul.services.failover import joined_names
 from coordd_agent.consul.services.registration import (
     Deregistration,
     Registration,
@@ -61,17 +62,17 @@ from coordd_agent.httpserver.reply import TEXT
 
 async def _datacenters(request: Request) -> Answer:
     """Return the agent's own datacenter and the joined ones, the nearest first."""
-    names, problems = [request.agent.datacenter], []
-    with suppress(CoorddError):
-        names += await request.agent.datacenters.names()
-    for fault_of in (
-        lambda: consistency(request.parameters),
-        lambda: cache_age(request.headers.get("cache-control", "")),
-    ):
-        try:
-            fault_of()
-        except HttpError as error:
-            problems.append(error.text)
+    problems = []
+    try:
+        consistency(request.parameters)
+    except HttpError as error:
+        problems.append(error.text)
+    try:
+        control = cache_control(request.headers.get("cache-control", ""))
+        request.cluster.cache = CachedReads(control) if request.has("cached") else None
+    except HttpError as error:
+        problems.append(error.text)
+    names = [request.agent.datacenter, *await joined_names(request)]
     if problems:  # Consul reports an error here, but still answers
         return Answer("".join(problems).encode() + msgspec.json.encode(names), 400, TEXT)
     return Answer(names)
@@ -285,13 +286,21 @@ ENDPOINTS = (
         "Names of all services with their tags",
         parameters=(NODE_META, FILTER),
     ),
-    Endpoint("GET", "/v1/catalog/service/{service}", _instances, "Instances of a service", parameters=(TAG, *_LIST)),
+    Endpoint(
+        "GET",
+        "/v1/catalog/service/{service}",
+        _instances,
+        "Instances of a service",
+        parameters=(TAG, *_LIST),
+        cache="background",
+    ),
     Endpoint(
         "GET",
         "/v1/catalog/connect/{service}",
         partial(_instances, mesh=True),
         "Instances that serve a service in a mesh",
         parameters=(TAG, *_LIST),
+        cache="background",
     ),
     Endpoint(
         "GET",

@@ -183,6 +183,7 @@ ENDPOINTS = (
         _instances,
         "Instances of a service, with their nodes and checks",
         parameters=(_PASSING, TAG, *_LIST),
+        cache="background",
     ),
     Endpoint(
         "GET",
@@ -190,8 +191,11 @@ ENDPOINTS = (
         partial(_instances, mesh=True),
         "Instances that serve a service in a mesh",
         parameters=(_PASSING, TAG, *_LIST),
+        cache="background",
     ),
-    Endpoint("GET", "/v1/health/ingress/{service}", _ingress, "Ingress gateways of a service: none"),
+    Endpoint(
+        "GET", "/v1/health/ingress/{service}", _ingress, "Ingress gateways of a service: none", cache="background"
+    ),
     Endpoint("GET", "/v1/health/node/{node}", _of_node, "Checks on a node", parameters=(FILTER,)),
     Endpoint("GET", "/v1/health/checks/{service}", _of_service, "Checks of a service's instances", parameters=_LIST),
     Endpoint(

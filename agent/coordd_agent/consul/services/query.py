@@ -29,11 +29,11 @@ from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Read, Requ
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.replies import LEVELS
 from coordd_agent.consul.services.documents import health_entry
+from coordd_agent.consul.services.failover import Failover, fail_over
 from coordd_agent.consul.services.selection import NEAR, by_distance
 from coordd_agent.consul.services.server_service import entries
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
-from coordd_agent.requests.datacenters import Failover
 from coordd_agent.services.consul_definitions import meta_error
 from coordd_agent.services.consul_json import JsonError, parse_bool, parse_duration, parse_int
 
@@ -297,7 +297,7 @@ async def _failover(request: Request, found: PreparedQueryInfo) -> Failover | No
     health = await request.cluster.find(instances_query(found), Health)
     if select_instances(found.query, health):
         return None
-    return await request.agent.datacenters.fail_over(found, request.token, request.agent.datacenter)
+    return await fail_over(request, found)
 
 
 def _limit(request: Request) -> int:

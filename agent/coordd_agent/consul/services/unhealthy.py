@@ -116,4 +116,8 @@ def _reason(checks: Iterable[CheckInfo]) -> str:
     return next((check.check.notes for check in checks if in_maintenance(check.check.id) is not None), "")
 
 
-ENDPOINTS = (Endpoint("GET", "/v1/coordd/troubles", _troubles, "Unhealthy nodes and services, with instance counts"),)
+ENDPOINTS = (
+    Endpoint(
+        "GET", "/v1/coordd/troubles", _troubles, "Unhealthy nodes and services, with instance counts", cache="none"
+    ),
+)

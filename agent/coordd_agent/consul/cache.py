@@ -1,0 +1,75 @@
+"""`?cached`: serves the reads of one HTTP request from the agent's views, and applies `Cache-Control`.
+
+A response may be built from several reads, such as a prepared query, its instances and the
+coordinates. It is a hit only if all of them are, and it is as old as the oldest.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from coordd.errors import CoorddError
+from coordd.messages.client import ReadResult
+from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.consul.parameters import CacheControl
+from coordd_agent.requests.dispatch import Cached
+
+_REVALIDATION_SHARE = 0.5
+"""The share of a request's remaining time that a revalidation gets if `stale-if-error` applies."""
+
+Fetch = Callable[[], Awaitable[ReadResult]]
+"""Reads a query from the servers."""
+
+
+class CachedReads:
+    """The reads of one request that has `?cached`."""
+
+    def __init__(self, control: CacheControl) -> None:
+        self._control = control
+        self._reads: dict[AnyQuery, Cached] = {}
+        """The latest result of each query. A blocking query repeats its reads after the wait."""
+        self._missed = False
+        self._revalidation_failed = False
+
+    async def validate(self, query: AnyQuery, cached: Cached, fetch: Fetch, budget_s: float) -> ReadResult:
+        """Return the cached result, or the result of `fetch` if `Cache-Control` requires a newer
+        one. Raises: CoorddError."""
+        if self._control.requires_revalidation(cached.age_s):
+            if self._control.allows_stale(cached.age_s):
+                result = await self._try_fetch(cached, fetch, budget_s * _REVALIDATION_SHARE)
+            else:
+                result = await fetch()
+            if result is not None:
+                cached = Cached(result, False, result.age_ms / 1000)
+        self.record(query, cached)
+        return cached.result
+
+    async def _try_fetch(self, cached: Cached, fetch: Fetch, timeout_s: float) -> ReadResult | None:
+        """Return None after a transient error, or at once if the cluster is known to be unavailable."""
+        if self._revalidation_failed or not cached.result.known_leader:
+            return None
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await fetch()
+        except (TimeoutError, CoorddError) as error:
+            if isinstance(error, CoorddError) and not error.retryable:
+                raise
+            self._revalidation_failed = True
+            return None
+
+    def record(self, query: AnyQuery, cached: Cached) -> None:
+        self._reads[query] = cached
+        self._missed = self._missed or not cached.hit
+
+    def headers(self) -> dict[str, str]:
+        """Return the headers that describe all reads so far. A miss has an `Age` only if some of
+        its data is old."""
+        if not self._reads:
+            return {}
+        age_s = max(read.age_s for read in self._reads.values())
+        known_leader = all(read.result.known_leader for read in self._reads.values())
+        headers = {
+            "X-Cache": "MISS" if self._missed else "HIT",
+            "X-Consul-KnownLeader": "true" if known_leader else "false",
+            "X-Consul-LastContact": str(max(0, *(read.result.age_ms for read in self._reads.values()))),
+        }
+        return headers if self._missed and age_s < 1 else headers | {"Age": str(int(age_s))}

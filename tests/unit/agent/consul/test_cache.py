@@ -1,0 +1,92 @@
+"""`Cache-Control`, the headers of a response that has several reads, and blocking on the cache."""
+
+import asyncio
+
+import pytest
+
+from coordd.errors import CoorddError, DeniedError, NoLeaderError
+from coordd.messages.client import ReadResult
+from coordd.messages.query import ListNodes, ListServices, Nodes
+from coordd_agent.consul.cache import CachedReads
+from coordd_agent.consul.parameters import cache_control
+from coordd_agent.requests.dispatch import Cached
+from tests.unit.agent.consul.served import Served
+
+CACHED, FETCHED = 1, 2
+"""The indexes of the two results."""
+
+
+def cached(age_s: float, *, hit: bool = True) -> Cached:
+    return Cached(ReadResult(CACHED, Nodes(()), int(age_s * 1000), known_leader=not age_s), hit, age_s)
+
+
+@pytest.mark.parametrize(
+    ("header", "age_s", "error", "expected"),
+    [
+        ("", 1000, NoLeaderError(), CACHED),
+        ("max-age=5", 5, NoLeaderError(), CACHED),
+        ("max-age=5", 6, None, FETCHED),
+        ("max-age=5", 6, NoLeaderError(), NoLeaderError),
+        ("max-age=5, stale-if-error=60", 60, NoLeaderError(), CACHED),
+        ("max-age=5, stale-if-error=60", 61, NoLeaderError(), NoLeaderError),
+        ("max-age=0", 0, None, FETCHED),
+        ("must-revalidate", 0, NoLeaderError(), NoLeaderError),
+        ("must-revalidate, stale-if-error=60", 0, None, FETCHED),
+        ("must-revalidate, stale-if-error=60", 0, NoLeaderError(), CACHED),
+        ("must-revalidate, stale-if-error=60", 0, DeniedError(), DeniedError),
+    ],
+)
+async def test_cache_control_selects_the_result(
+    header: str, age_s: float, error: CoorddError | None, expected: int | type[CoorddError]
+) -> None:
+    async def fetch() -> ReadResult:
+        if error is not None:
+            raise error
+        return ReadResult(FETCHED, Nodes(()))
+
+    reads = CachedReads(cache_control(header))
+    validating = reads.validate(ListNodes(), cached(age_s), fetch, 600)
+    if isinstance(expected, int):
+        assert (await validating).index == expected
+        assert reads.headers()["X-Cache"] == ("HIT" if expected == CACHED else "MISS")
+    else:
+        with pytest.raises(expected):
+            await validating
+
+
+async def test_hung_servers_delay_a_response_only_once() -> None:
+    fetches: list[asyncio.Future[ReadResult]] = []
+
+    def fetch() -> asyncio.Future[ReadResult]:
+        fetches.append(asyncio.Future())
+        return fetches[-1]
+
+    reads = CachedReads(cache_control("must-revalidate, stale-if-error=60"))
+    for query in (ListNodes(), ListServices()):
+        assert (await reads.validate(query, cached(0), fetch, 0.002)).index == CACHED
+    assert len(fetches) == 1
+
+
+@pytest.mark.parametrize("hit", [True, False])
+def test_headers_describe_the_oldest_read(hit: bool) -> None:
+    reads = CachedReads(cache_control(""))
+    reads.record(ListNodes(), cached(7.5))
+    reads.record(ListServices(), cached(0, hit=hit))
+    assert reads.headers() == {
+        "X-Cache": "HIT" if hit else "MISS",
+        "Age": "7",
+        "X-Consul-KnownLeader": "false",
+        "X-Consul-LastContact": "7500",
+    }
+
+
+async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(served: Served) -> None:
+    node = {"Node": "n1", "Address": "10.0.0.2", "Check": {"CheckID": "up", "Name": "up", "Status": "warning"}}
+    assert (await served.put("/v1/catalog/register", node)).status == 200
+    target = "/v1/health/state/warning?cached&node-meta=rack:1"
+    before = await served.get(target)
+    waiting = asyncio.ensure_future(served.get(f"{target}&index={before.index}&wait=10m"))
+    assert (await served.put("/v1/catalog/register", node | {"NodeMeta": {"rack": "1"}})).status == 200
+    after = await waiting
+    assert (before.json, [check["Node"] for check in after.json]) == ([], ["n1"])
+    assert (after.index > before.index, after.headers["x-cache"]) == (True, "HIT")
