@@ -241,8 +241,11 @@ class Backend:
             reply = await self.requests.ask(Read(GetHistory(), consistency), self.own_token(), LEADER_TIMEOUT_S)
             return request_types.expect(request_types.expect(reply, ReadResult).value, HistoryInfo).revision
 
-        with _suppress_transient():
+        try:
             return await read("default")
+        except CoorddError as error:
+            if not error.retryable:
+                raise
         return await read("stale")
 
 

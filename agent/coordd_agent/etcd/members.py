@@ -95,7 +95,7 @@ async def _status(caller: Caller, request: Message) -> Message:
         header=await caller.header() if caller.cluster.id else wire.ResponseHeader(),
         version=VERSION,
         dbSize=state.bytes,
-        dbSizeInUse=state.bytes,
+        dbSizeInUse=state.bytes_in_use or state.bytes,
         leader=caller.cluster.leader if has_leader else 0,
         raftIndex=state.applied,
         raftTerm=state.term,
