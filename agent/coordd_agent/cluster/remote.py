@@ -60,6 +60,22 @@ WAIT_S = 30.0
 """Timeout of a subscription's blocking query. Each response shows that the WAN link is up."""
 
 
+class ForwardedFreshness(Freshness):
+    """The age of a view that is confirmed seldom. It begins to grow as soon as no local server is connected."""
+
+    __slots__ = ("_cluster",)
+
+    def __init__(self, cluster: ClusterClient) -> None:
+        super().__init__()
+        self._cluster = cluster
+
+    def is_current(self, now: float | None = None) -> bool:
+        return bool(self._cluster.connected) and super().is_current(now)
+
+    def exceeds_at(self, max_age_s: float) -> float:
+        return super().exceeds_at(max_age_s) if self._cluster.connected else self.current_at + max_age_s
+
+
 class Remote:
     """A `ClusterClient` for the datacenter across a WAN link.
 

@@ -58,7 +58,15 @@ from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S, Authorizers
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.remote import AnyQuery, follow, poll
+from coordd_agent.cluster.remote import (
+    AnyQuery,
+    ForwardedFreshness,
+    JoinedNames,
+    JoinedServers,
+    RemoteQuery,
+    follow,
+    poll,
+)
 from coordd_agent.internal_errors import to_client_error
 
 StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
@@ -389,7 +397,7 @@ class Subscriptions:
             self._leave(key, shared, is_caller=True)
 
     def _enter(self, key: _Key, *, is_caller: bool) -> SharedView:
-        shared = self._shared.get(key) or SharedView()
+        shared = self._shared.get(key) or SharedView(freshness=self._new_freshness(key))
         if is_caller and shared.held is None:
             shared.held = self.quota.acquire(key.token, encoded_size(key.query))
         if shared.task is None:
@@ -402,6 +410,10 @@ class Subscriptions:
         shared.followers += 1
         shared.callers += is_caller
         return shared
+
+    def _new_freshness(self, key: _Key) -> Freshness:
+        is_forwarded = self._is_remote or isinstance(key.query, RemoteQuery | JoinedNames | JoinedServers)
+        return ForwardedFreshness(self._cluster) if is_forwarded or key.is_polled else Freshness()
 
     def _leave(self, key: _Key, shared: SharedView, *, is_caller: bool) -> None:
         shared.followers -= 1
