@@ -18,6 +18,8 @@ __all__ = ["LIST", "find_slow", "leave_out", "name_of", "read_seconds"]
 LIST = Path(__file__).with_name("slow.txt")
 LONG_S = 4.0
 """From here on `--slow` takes a test only with its part."""
+SAMPLED = ("tests/e2e/neighbours/test_limits.py::test_quiet_client_loses_nothing",)
+"""Tests of which each case is long. `--rest` divides their cases among its parts."""
 
 
 def name_of(nodeid: str) -> str:
@@ -61,11 +63,15 @@ def leave_out(config: pytest.Config, items: list[pytest.Item]) -> None:
     seconds = read_seconds()
     slow = find_slow(seconds, {name_of(item.nodeid) for item in items})
     late = set() if quick else others_long(seconds, config.option.rest)
+    cases = [item.nodeid for item in items if name_of(item.nodeid) in SAMPLED]
+    own_cases = () if quick else part_of(cases, config.option.rest)
 
     def is_quick(item: pytest.Item) -> bool:
         return name_of(item.nodeid) not in slow or item.get_closest_marker("promised") is not None
 
     def runs(item: pytest.Item) -> bool:
+        if item.nodeid in cases:
+            return item.nodeid in own_cases
         if quick:
             return is_quick(item)
         return not (is_quick(item) and item.get_closest_marker("needs") is None) and name_of(item.nodeid) not in late
@@ -79,7 +85,7 @@ def others_long(seconds: Mapping[str, float], part: tuple[int, int]) -> set[str]
     """Return the long ones of all parts but this. Those of a file stay together: they may share a cluster."""
     files = Counter[str]()
     for name, measured in seconds.items():
-        if measured >= LONG_S:
+        if measured >= LONG_S and name not in SAMPLED:
             files[file_of(name)] += int(measured)
     own = part_of([file for file, _ in files.most_common()], part)
     return {name for name in seconds if seconds[name] >= LONG_S and file_of(name) not in own}

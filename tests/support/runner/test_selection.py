@@ -45,6 +45,14 @@ def test_every_test_is_quick_or_in_the_rest(monkeypatch: pytest.MonkeyPatch) -> 
     assert taken(every, None, named=True) == set(every)
 
 
+def test_cases_of_a_sampled_test_are_divided_among_the_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selection, "read_seconds", lambda: SECONDS)
+    monkeypatch.setattr(selection, "SAMPLED", ("t/b.py::test_1",))
+    cases = [Item(f"t/b.py::test_1[{number}]") for number in range(4)]
+    assert [taken(cases, part) for part in (None, (1, 2), (2, 2))] == [set(), set(cases[::2]), set(cases[1::2])]
+    assert taken(cases, None, named=True) == set(cases)
+
+
 def test_a_new_test_counts_as_its_neighbours_do() -> None:
     listed = ["slow/a.py::test_1", "slow/a.py::test_2", "quick/b.py::test_1"]
     new = ["slow/a.py::test_new", "slow/new.py::test_new", "quick/b.py::test_new", "quick/new.py::test_new"]

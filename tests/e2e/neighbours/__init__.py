@@ -1,0 +1,8 @@
+"""The noisy-neighbour test: a client at the documented limits costs another client nothing.
+
+    pytest tests/e2e/neighbours -k revoke
+
+manual.py  reads the limits from the manual's tables
+noise.py   one operation at each limit
+quiet.py   the other client, which holds leases, sessions, locks and watches at the same agent
+"""

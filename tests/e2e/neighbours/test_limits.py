@@ -1,0 +1,45 @@
+"""A client at each documented limit costs another client of the same agent nothing."""
+
+import hashlib
+import json
+from contextlib import ExitStack, closing
+
+import pytest
+
+from coordd.client import Client
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.neighbours import noise, quiet
+from tests.support.etcd_client import DEADLINE_S, EtcdClient
+from tests.support.ports import own_ports
+
+
+def enable_access_control(cluster: ServerCluster) -> None:
+    """Create the tokens `management`, `quiet` and `noisy`."""
+    with cluster.client() as client:
+        client.write(AclBootstrap("root", hashlib.sha256(b"management").digest()))
+    with cluster.client(token="management") as client:
+        for name, rules in (("quiet", quiet.RULES), ("noisy", noise.RULES)):
+            client.write(AclPutPolicy(name, json.dumps(rules)))
+            client.write(AclPutToken(f"{name}-accessor", hashlib.sha256(name.encode()).digest(), (name,)))
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("operation", noise.OPERATIONS, ids=lambda operation: operation.__name__)
+def test_quiet_client_loses_nothing(cluster: ServerCluster, operation: noise.Operation) -> None:
+    enable_access_control(cluster)
+    agent, address = AgentProcess(cluster, "a"), f"127.0.0.1:{own_ports(1)[0]}"
+    (token_file := agent.directory / "token").touch(0o600)
+    token_file.write_text("management")
+    agent.configure(f'token_file = "{token_file}"\n[etcd]\naddress = "{address}"')
+    with ExitStack() as stack:
+        agent.start()
+        stack.callback(agent.kill)
+        with Client(agent=f"ipc://{agent.socket}", token="management", timeout=DEADLINE_S) as client:
+            wait_for(lambda: client.info().figures["last_sync_ms"] != -1, "the node of the Consul session")
+        quiet_client = quiet.QuietClient(stack, agent, address, "quiet")
+        etcd = stack.enter_context(closing(EtcdClient(address, "noisy")))
+        library = stack.enter_context(Client(agent=f"ipc://{agent.socket}", token="noisy", timeout=DEADLINE_S))
+        operation(noise.Neighbour(etcd, library, address, "noisy", stack))
+        quiet_client.assert_nothing_lost()
