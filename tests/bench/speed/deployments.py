@@ -54,15 +54,15 @@ def coordd_agent(servers: int, *, etcd_api: bool) -> Iterator[Deployment]:
 
 
 @contextmanager
-def etcd() -> Iterator[Deployment]:
-    """Run three servers of etcd 3.5. Clients connect to the leader."""
+def etcd(*, follower: bool = False) -> Iterator[Deployment]:
+    """Run three servers of etcd 3.5. Clients connect to the leader, or to a follower."""
     with etcd_servers(debian_program("etcd", "trixie", "etcd-server")) as servers:
 
         def roles() -> Roles:
             leader, *followers = leader_first(servers)
             return {"leader": [leader.pid], "follower": [follower.pid for follower in followers]}
 
-        yield Deployment(servers[0].address, roles)
+        yield Deployment(servers[1 if follower else 0].address, roles)
 
 
 @contextmanager
