@@ -59,6 +59,7 @@ keep_alive.py      lease renewals that record the history
 lease_clients.py   clients of leases, locks and elections, which the simulator runs too
 workload.py        the workload of keys
 lease_workload.py  the workload of leases
+simulated.py       that workload with simulated servers and agents
 faults.py          kills, pauses and partitions
 admin.py           requests in coordd's own protocol
 network.py         proxies that partition the processes

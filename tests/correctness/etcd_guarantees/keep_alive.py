@@ -23,6 +23,7 @@ class KeepAlive:
         self.leases: dict[int, Lease] = {}
         """The leases that are renewed. One that is reported as not found is removed."""
         self._due: dict[int, float] = {}
+        self._is_abandoning = False
 
     def add(self, lease: Lease) -> None:
         self.leases[lease.id], self._due[lease.id] = lease, 0.0
@@ -30,6 +31,11 @@ class KeepAlive:
     def remove(self, lease: int) -> None:
         self.leases.pop(lease, None)
         self._due.pop(lease, None)
+
+    def abandon_all(self) -> None:
+        """Renew each lease once more, all at the same time, so that they expire together."""
+        self._is_abandoning = True
+        self._due = dict.fromkeys(self._due, 0.0)
 
     async def run(self) -> None:
         for number in itertools.count(self._endpoint):
@@ -47,6 +53,8 @@ class KeepAlive:
                     if is_open and (lease := self.leases.get(number)):
                         lease.renewals.append(renewal := Renewal(endpoint, self._client.now()))
                         unanswered.setdefault(number, deque()).append(renewal)
+                        if self._is_abandoning:
+                            self.remove(number)
                         yield wire.LeaseKeepAliveRequest(ID=number).SerializeToString()
                 await asyncio.sleep(RESEND_S)
 
@@ -58,7 +66,7 @@ class KeepAlive:
                 renewal.end, renewal.ttl = self._client.now(), max(0, response.TTL)
                 if not renewal.ttl:
                     self.remove(response.ID)
-                elif response.ID in self.leases:
+                elif response.ID in self.leases and not self._is_abandoning:
                     self._due[response.ID] = self._client.now() + renewal.ttl / 3
         except CallError:
             return

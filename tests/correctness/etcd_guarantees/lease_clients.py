@@ -9,6 +9,7 @@ probes       write all the time, which shows when an endpoint is responsive
 
 import asyncio
 import itertools
+import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from random import Random
@@ -39,6 +40,7 @@ MEMBERS = ("L/members/", "L/members0")
 LOCK, ELECTION = "L/lock", "L/election"
 HELD_TTL_S, SHORT_TTL_S = 5, 3
 _CONCURRENT_GRANTS = 16
+_REGISTRARS = 6
 
 
 class Sizes(NamedTuple):
@@ -60,14 +62,15 @@ class LeaseClients:
         self._holder = KeepAlive(client, 0)
         self._keep_alives = [KeepAlive(client, endpoint) for endpoint in client.endpoints]
         self._stopping = asyncio.Event()
+        self._stopped_at = math.inf
         self.has_granted = asyncio.Event()
         """Set when the holder has all of its leases."""
 
     def stop(self) -> None:
         """Abandon the held leases, and take no new ones."""
         self._stopping.set()
-        for lease in list(self._holder.leases):
-            self._holder.remove(lease)
+        self._stopped_at = self._client.now()
+        self._holder.abandon_all()
 
     async def run(self) -> None:
         """Run until `stop`, and then until all leases have ended and the change log is complete."""
@@ -79,7 +82,7 @@ class LeaseClients:
             background = [tasks.create_task(coroutine) for coroutine in work]
             finished = asyncio.Event()
             work = [self._probe(endpoint, finished) for endpoint in endpoints]
-            work += [self._register(endpoint, finished) for endpoint in endpoints]
+            work += [self._register(number, finished) for number in range(_REGISTRARS)]
             writers = [tasks.create_task(coroutine) for coroutine in work]
             work = [self._hold(), *(self._repeat(f"visitor {n}", self._visit) for n in range(self._sizes.visitors))]
             for number in range(self._sizes.contenders):
@@ -136,15 +139,20 @@ class LeaseClients:
             await self._client.execute(endpoint, Request((self._put(f"L/probe/{endpoint}"),)), 2.0)
             await asyncio.sleep(self._sizes.probe_pause_s)
 
-    async def _register(self, endpoint: int, finished: asyncio.Event) -> None:
-        """Move a few keys between leases. List all members while the held leases expire."""
-        random = self._random(f"registrar {endpoint}")
+    async def _register(self, number: int, finished: asyncio.Event) -> None:
+        """Move a few keys between leases. While the held leases expire, list all members without a pause."""
+        random, has_held_keys = self._random(f"registrar {number}"), True
+        endpoint = number % len(self._client.endpoints)
         while not finished.is_set():
             lease = random.choice([0, *self._keep_alives[endpoint].leases])
             put = self._put(f"L/members/moving/{random.randrange(4)}", lease)
-            members = MEMBERS if self._stopping.is_set() else ("L/members/moving/", MEMBERS[1])
-            await self._client.execute(endpoint, Request((put, Get(*members))), 2.0)
-            await asyncio.sleep(0.01 if self._stopping.is_set() else 0.2)
+            is_expiring = has_held_keys and self._client.now() > self._stopped_at + HELD_TTL_S
+            members = MEMBERS if is_expiring else ("L/members/moving/", MEMBERS[1])
+            outcome = await self._client.execute(endpoint, Request((put, Get(*members))))
+            if is_expiring and isinstance(outcome, Response):
+                has_held_keys = any("/held/" in pair.key for pair in outcome.results[1])
+            else:
+                await asyncio.sleep(random.uniform(0.2, 0.8))
 
     # --- leases -------------------------------------------------------------------------------------------------------
 
@@ -178,7 +186,6 @@ class LeaseClients:
             else:
                 self.has_granted.set()
             await asyncio.sleep(0.5)
-        self.stop()
 
     async def _visit(self, random: Random, endpoint: int) -> None:
         keep_alive = self._keep_alives[endpoint]
