@@ -5,6 +5,7 @@
 
 import resource
 import socket
+import struct
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
@@ -13,15 +14,20 @@ from itertools import takewhile
 from typing import Any, NamedTuple
 
 import grpc
+import hpack
 
 from coordd.client import Client
 from coordd.messages.command import CreateSession, DestroySession, KvPut, Step
 from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.connection.stream import END_STREAM
+from tests.bench import grpc_calls
 from tests.e2e.cluster import wait_for
 from tests.e2e.neighbours.quiet import TTL_S
 from tests.support.etcd_client import DEADLINE_S, EtcdClient, Fields, prefix
 
 KIB, MIB = 1 << 10, 1 << 20
+_DATA, _HEADERS = 0, 1
+"""Types of HTTP/2 frames."""
 KEYS = b"noisy/"
 RULES = {"key_prefix": {"noisy/": "write", "noisy0": "write"}, "session_prefix": {"": "write"}}
 _LARGE = MIB - KIB
@@ -191,6 +197,29 @@ def fill_memory_with_calls(neighbour: Neighbour) -> None:
     wait_for(lambda: sum(call.done() and call.code() == refused for call in calls) >= 32, "refusals", DEADLINE_S)
 
 
+def fill_memory_with_keepalives(neighbour: Neighbour) -> None:
+    """Open keepalive streams until the agent refuses one. grpcio would need a thread for each."""
+    renewal = wire.LeaseKeepAliveRequest(ID=neighbour.etcd.call("LeaseGrant", TTL=3600).ID).SerializeToString()
+    headers = grpc_calls.headers_of(neighbour.address, "/etcdserverpb.Lease/LeaseKeepAlive")
+    headers += hpack.Encoder().encode([hpack.NeverIndexedHeaderTuple("token", neighbour.token)])
+    host, _, port = neighbour.address.partition(":")
+    connection = neighbour.stack.enter_context(socket.create_connection((host, int(port)), DEADLINE_S))
+    connection.sendall(grpc_calls.BEGINNING)
+    responses, batch = neighbour.stack.enter_context(connection.makefile("rb")), 500
+    for first in range(0, 2 * 256 * KIB // 9, batch):
+        streams = {2 * number + 1 for number in range(first, first + batch)}
+        connection.sendall(b"".join(grpc_calls.request(n, headers, renewal, ended=False) for n in sorted(streams)))
+        while streams:
+            length, kind, flags, stream = struct.unpack(">3sBBI", responses.read(9))
+            responses.read(int.from_bytes(length))
+            if kind == _HEADERS and flags & END_STREAM:
+                assert first > 192 * KIB // 9 // 2, "a stream was refused far below the limit"
+                return
+            if kind == _DATA:
+                streams.discard(stream)
+    raise AssertionError("the agent accepts streams beyond its memory")
+
+
 def _watch(neighbour: Neighbour, ranges: list[Fields]) -> Any:
     stream = neighbour.etcd.stream("Watch")
     for keys in ranges:
@@ -307,7 +336,9 @@ LIMITS = {
         "Response to a transaction, or to a range that is not sorted by key": _limit((), sort_largest_range),
         "Leases and sessions together": _limit((65_536,), grant_all_leases),
         "History": _limit((5, 64), overrun_history),
-        "Memory of an agent for open calls and unsent responses": _limit((256, 192, 5, 9), fill_memory_with_calls),
+        "Memory of an agent for open calls and unsent responses": _limit(
+            (256, 192, 5, 9, 256), fill_memory_with_calls, fill_memory_with_keepalives
+        ),
         "Watches on one stream": _limit((100_000,), watch_most_keys),
         "Watches of different ranges or tokens at one agent": _limit(
             (1, 1024, 256, 12_288, 500), watch_most_ranges, write_between_watches
