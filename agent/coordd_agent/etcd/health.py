@@ -34,13 +34,16 @@ class Health:
         return await asyncio.shield(self._probe_task)
 
     async def _probe(self) -> bool:
+        began = time.monotonic()
         try:
             # Renewing no session needs no permission, and the leader confirms its quorum for it. A
             # read would also wait for a long entry, and make a busy leader look absent.
             await self._requests.ask(RenewSession(""), "", PROBE_TIMEOUT_S)
             return True
-        except (NoLeaderError, NotLeaderError, TimedOutError):
+        except (NoLeaderError, NotLeaderError):
             return False
+        except TimedOutError:  # the probe may only have been slow
+            return self._requests.renewals.answered_at > began
         except CoorddError:  # even an error response proves that there is a leader
             return True
         finally:

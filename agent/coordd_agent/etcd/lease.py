@@ -33,6 +33,8 @@ MIN_TTL_S = 2
 """Shorter TTLs are raised to this minimum, as in etcd."""
 MAX_PIPELINED = 4096
 """Unanswered requests of one stream at which backpressure starts."""
+_BACKLOG = 64
+"""Unanswered requests of one stream from which further ones yield to other clients."""
 _REQUEST_BYTES = 512
 """Memory charged for an unanswered request."""
 
@@ -118,7 +120,8 @@ async def _submit_all(caller: Caller, requests: AsyncIterator[Message], pipeline
             except BusyError:  # without memory, the stream continues with one request at a time
                 await pipeline.join()
             deadline = time.monotonic() + REQUEST_S
-            outcome = await lane.submit(RenewSession(session_of(request.ID)), caller.token, deadline)
+            body = RenewSession(session_of(request.ID))
+            outcome = await lane.submit(body, caller.token, deadline, is_backlog=pipeline.qsize() >= _BACKLOG)
             await pipeline.put(_Submitted(request.ID, deadline, outcome))
     except Exception as error:
         await pipeline.put(error)

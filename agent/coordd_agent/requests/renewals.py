@@ -18,6 +18,7 @@ which waits until the leader's state is sure to include the token.
 """
 
 import asyncio
+import math
 import time
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
@@ -88,8 +89,11 @@ class RenewalLane:
         self._start_task = start_task
         self._quota = TokenQuota("renewals", MAX_RENEWALS, "renewals", authorizers, _SLOT_BYTES)
         self._unsent: dict[_Request, _Pending] = {}
-        self._queues: OrderedDict[str, deque[_Pending]] = OrderedDict()
-        """The unsent renewals by token. Tokens that no server has accepted share the key ""."""
+        self._queues: OrderedDict[tuple[str, bool], deque[_Pending]] = OrderedDict()
+        """The unsent renewals by token and `is_backlog`. Tokens that no server has accepted count as
+        the token ""."""
+        self.answered_at = -math.inf
+        """When a leader last answered a batch, in monotonic seconds."""
         self._in_flight: set[object] = set()
 
     async def renew(self, body: RenewSession, token: str, budget_s: float, *, describe: bool = False) -> Outcome:
@@ -98,10 +102,11 @@ class RenewalLane:
         return await outcome_by(deadline, await self.submit(body, token, deadline, describe=describe))
 
     async def submit(
-        self, body: RenewSession, token: str, deadline: float, *, describe: bool = False
+        self, body: RenewSession, token: str, deadline: float, *, describe: bool = False, is_backlog: bool = False
     ) -> Future[Outcome]:
         """Queue a renewal, and return its future, which may complete after the monotonic `deadline`.
-        Waits only if the token has used up its share. Raises: BusyError, TimedOutError."""
+        Waits only if the token has used up its share. With `is_backlog`, the renewal takes turns
+        with the token's other renewals instead of delaying them. Raises: BusyError, TimedOutError."""
         request = _Request(token, (body.session, *body.others), describe)
         if body.only_look or body.batch or not _fits(request):
             unhandled: Future[Outcome] = Future()
@@ -112,17 +117,18 @@ class RenewalLane:
             if (held := self._quota.try_acquire(token, size)) is None:
                 await self._quota.authenticate(token, size)
                 held = await self._quota.wait(token, size, None, deadline - time.monotonic())
-            self._enqueue(_Pending(request, deadline, held))
+            self._enqueue(_Pending(request, deadline, held), is_backlog)
         pending = self._unsent[request]
         pending.deadline = max(pending.deadline, deadline)
         return pending.outcome
 
-    def _enqueue(self, pending: _Pending) -> None:
+    def _enqueue(self, pending: _Pending, is_backlog: bool) -> None:
         token = pending.request.token
         if self._unsent.setdefault(pending.request, pending) is not pending:  # queued during the wait for a slot
             self._quota.release(pending.held)
             return
-        self._queues.setdefault(token if token in self._authorizers.accepted else "", deque()).append(pending)
+        party = token if token in self._authorizers.accepted else ""
+        self._queues.setdefault((party, is_backlog), deque()).append(pending)
         self._send_soon()
 
     # --- batches ------------------------------------------------------------------------------------------------------
@@ -177,6 +183,7 @@ class RenewalLane:
             reply = await self._cluster.ask(self._request(parts, timeout_s))
         except (NotFoundError, DeniedError):
             reply = None
+        self.answered_at = time.monotonic()
         if not isinstance(reply, Renewed) or len(reply.results) != len(parts):
             await self._send_separately(batch)
             return

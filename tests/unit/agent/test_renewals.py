@@ -17,6 +17,7 @@ from coordd.messages.renewals import MAX_SESSIONS, Renewal
 from coordd_agent.etcd import lease
 from coordd_agent.etcd.caller import KEEP_ALIVE, Caller
 from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.requests import dispatch, renewals
 from tests.unit.agent.consul.served import Guarded, Served, StateCluster
@@ -237,3 +238,33 @@ async def test_cancelled_stream_releases_its_memory(monkeypatch: pytest.MonkeyPa
     gate.opened.set()
     await settle()
     assert not etcd.cluster.keepalive_memory
+
+
+async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
+    etcd = Etcd()
+    gate = Gate(etcd.state, monkeypatch)
+    large = asyncio.create_task(responses(etcd, keepalives(range(1, 4_000))))
+    await settle()
+    small = asyncio.create_task(responses(etcd, keepalives([5_000])))
+    await settle()
+    gate.opened.set()
+    await asyncio.gather(large, small)
+    assert session_of(5_000) in gate.requests[2].batch[0].sessions
+
+
+async def test_slow_probe_counts_replies_to_other_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A false alarm would end the streams of an agent that is only overloaded."""
+    etcd, timed_out = Etcd(), asyncio.Event()
+
+    async def time_out(*arguments: object) -> None:
+        await timed_out.wait()
+        raise TimedOutError("deadline exceeded")
+
+    monkeypatch.setattr(etcd.requests, "ask", time_out)
+    probe = asyncio.create_task(etcd.cluster.health.has_leader())
+    await settle()
+    await etcd.requests.renewals.renew(RenewSession("s"), "", 60)
+    timed_out.set()
+    assert await probe
+    assert not await Health(etcd.requests).has_leader()
