@@ -1,6 +1,6 @@
 """Asks Linux about TCP connections whose descriptors libzmq owns.
 
-libzmq may close a descriptor at any time, and the number is then reused. So `cookie` tells whether it
+libzmq may close a descriptor at any time, and the number is then reused. So `cookie` shows whether it
 is still the same connection, and a closed descriptor yields zeros instead of an error. A descriptor
 is never duplicated: closing the copy would release SQLite's locks if the number belongs to a
 database by then.
@@ -56,7 +56,7 @@ def unread_bytes(fd: int) -> int:
 
 
 def peer_host(fd: int, local_port: int) -> str:
-    """Return the peer's IP address, or "" if the descriptor is no connection to this local port."""
+    """Return the peer's IP address, or "" if the descriptor is not connected to this local port."""
 
     def host(borrowed: socket.SocketType) -> str:
         local = borrowed.getsockname()

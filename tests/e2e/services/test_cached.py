@@ -224,7 +224,7 @@ def test_cached_reads_survive_the_loss_of_the_quorum_and_of_all_servers(
     assert_served_from_cache(agent, tokens, bodies)
     cluster.servers[0].kill()
     assert_served_from_cache(agent, tokens, bodies)
-    target = "/v1/health/service/web"  # as in Consul, its age is no reason to fail
+    target = "/v1/health/service/web"  # as in Consul, it is served at any age
     assert call(agent, with_cached(target), tokens[target], "max-age=1").body == bodies[target, "", ""]
 
 

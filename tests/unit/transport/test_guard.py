@@ -114,7 +114,7 @@ def test_delivered_bytes_equal_the_kernels_count() -> None:
         assert server.clients._incoming.delivered == {fd: tcp.byte_counts(fd)[1] - handshake}
 
 
-def test_backpressure_on_the_largest_requests_is_no_offence() -> None:
+def test_backpressure_on_the_largest_requests_keeps_the_connection() -> None:
     with serving() as server:
         client, request = server.dealer(), zmq.Frame(bytes(MAX_REQUEST_BYTES - 100))
         client.tcp_maxrt = 0  # a client otherwise leaves a server that reads nothing for 3 s
