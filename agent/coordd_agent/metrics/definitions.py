@@ -89,6 +89,7 @@ _REQUESTS = (
     _former_gauge("reads_stale", "Reads answered without a check for staleness."),
     _former_gauge("requests_refused", "Requests rejected because of overload. Their clients were told to retry."),
     _former_gauge("requests_failed", "Requests that failed with an internal error."),
+    _counter("connections_closed", "Connections that were refused or closed at a limit on connections or bytes."),
     _counter("replies_dropped", "Replies that could not be sent, because their client was gone or did not read them."),
     _gauge("pending_writes", "", "Writes that wait to be committed."),
     _gauge("watches", "", "Blocking reads and subscriptions."),

@@ -560,6 +560,7 @@ class Daemon:
             "state_damaged_at_start": self._damaged_at_start,
             "state_bytes": self._files.path(self._node.state_file).stat().st_size if self._node.has_state else 0,
             "disk_free_bytes": shutil.disk_usage(self._settings.data_dir).free,
+            "connections_closed": self._listeners.gate.guard.disconnects,
             "replies_dropped": self._client_socket.undelivered,
             "watches": len(self._clients.watches),
             **self._gateway.metrics(),
