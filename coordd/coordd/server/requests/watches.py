@@ -404,7 +404,7 @@ class Watches:
 
     def _wake_backlog(self) -> None:
         """Wake a slice of the backlog. Even subscriptions without credit become due, because the
-        loop goes on without waiting only while a watch is due."""
+        loop continues without waiting only while a watch is due."""
         for watch in list(islice(self._backlog, MAX_WOKEN)):
             self.wake(watch)
             self.make_due(watch)
