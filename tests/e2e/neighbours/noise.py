@@ -136,10 +136,10 @@ def read_most_bytes_in_transaction(neighbour: Neighbour) -> None:
 
 
 def read_between_writes(neighbour: Neighbour) -> None:
-    neighbour.etcd.fill(KEYS, 900, KIB)
+    neighbour.etcd.fill(KEYS, 60, 16 * KIB)
     operations = [_put(KEYS + b"a"), {"request_range": prefix(KEYS)}, _put(KEYS + b"b")]
     for response in neighbour.etcd.call_each("Txn", [{"success": operations}] * 32, concurrency=8):
-        assert len(response.responses[1].response_range.kvs) > 900
+        assert len(response.responses[1].response_range.kvs) > 60
 
 
 def grant_all_leases(neighbour: Neighbour) -> None:
