@@ -734,6 +734,28 @@ LAST: list[c.Command] = [
 """These stand at the end, because no key lives here after them."""
 
 
+def mass_expiry(index: int) -> list[c.Command]:
+    """Return commands from this index on that defer an expiry, and let the history drop deletions."""
+    large, small = k.lease_session("131"), k.lease_session("132")
+    fill = [
+        k.KvChange(k.Choice(success=tuple(k.Put(f"mass/{part}/{number}", b"", large) for number in range(128))))
+        for part in "ab"
+    ]
+    return [
+        *(c.CreateSession(lease, "", "etcd", 10_000, 0, "delete", ()) for lease in (large, small)),
+        k.SetHistory(enabled=False),
+        k.SetHistory(keep_ms=0),
+        *fill,
+        k.KvChange(k.Put("mass/small", b"", small)),
+        c.ExpireSessions(2, ((large, index), (small, index + 1))),
+        k.KvChange(k.Choice(success=(k.Put("mass/new", b""), k.ReadRange("mass/", "mass0")))),
+        c.ExpireClients(2, ()),
+        *(k.KvChange(k.Choice(success=tuple(k.Put(f"mass/{n}", b"") for n in range(128)))) for _ in "ab"),
+        k.KvChange(k.DeleteRange("mass/", "mass0")),
+        k.SetHistory(),
+    ]
+
+
 def as_a_group(before: list[tuple[Term, bytes]]) -> list[tuple[Term, bytes]]:
     """Return entries that follow `LAST`: they take over a prefix, and prepare transactions in it."""
     index, time = len(before) + 1, decode_command(before[-1][1])[0].state_time
@@ -776,7 +798,7 @@ def log_as_root() -> Iterator[tuple[Term, bytes]]:
     yield 1, NOOP_ENTRY
     yield 2, NOOP_ENTRY
     time = 1_700_000_000 * SECOND
-    for command in STORY:
+    for command in (*STORY, *mass_expiry(len(STORY) + 4)):
         time += SECOND // 2
         yield 2, entry(command, time)
     joint = msgspec.structs.replace

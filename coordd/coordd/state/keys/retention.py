@@ -8,7 +8,8 @@ From feature level 13 on:
 - Deletions of the current and the previous minute raise the size limit by their own size, so that
   watchers can read them. That does not enlarge the state, which held those bytes before. The extra
   size is at most `Limits.deleted_bytes`, or the size of one larger deletion.
-- The leader's entries drop events too, so that an idle cluster releases the space.
+- The leader's entries drop excess and compacted events too, so that an idle cluster releases their
+  space. It keeps its other events, however old they are.
 - Dropped deletions are summarized in `deleted_ranges.py`.
 """
 
@@ -57,8 +58,10 @@ def next_cleanup(rows: Rows) -> int | None:
     if _is_oversized(rows, at):
         return rows.now
     ((revision, time),) = rows.look("SELECT revision, time FROM key_events ORDER BY revision, place LIMIT 1", ())
-    due = int(time) + _lifetime_ns(at, revision) + _OVERDUE_NS
-    return min(due, (rows.now // _MINUTE_NS + 1) * _MINUTE_NS) if _excess(at) > 0 else due
+    times = [int(time) + _lifetime_ns(rows, at, revision) + _OVERDUE_NS] if revision <= at.compacted else []
+    if _excess(at) > 0:
+        times.append((rows.now // _MINUTE_NS + 1) * _MINUTE_NS)
+    return min(times, default=None)
 
 
 def clean_up(rows: Rows) -> None:
@@ -92,9 +95,10 @@ def _is_oversized(rows: Rows, at: KeyHistoryRow) -> bool:
     return excess > 0 and excess > _allowance(rows, at)
 
 
-def _lifetime_ns(at: KeyHistoryRow, revision: Index) -> int:
+def _lifetime_ns(rows: Rows, at: KeyHistoryRow, revision: Index) -> int:
     keep_ns = at.keep_ms * 10**6
-    return min(keep_ns, _MINUTE_NS) if revision < at.compacted else keep_ns
+    is_compacted = revision < at.compacted or (revision < at.begins and rows.feature_level >= 13)
+    return min(keep_ns, _MINUTE_NS) if is_compacted else keep_ns
 
 
 def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
@@ -103,7 +107,7 @@ def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
 
     def goes(event: KeyEventRow) -> bool:
         nonlocal size, begins
-        is_due = event.time < rows.now - _lifetime_ns(at, event.revision) or at.bytes - size > max_bytes
+        is_due = event.time < rows.now - _lifetime_ns(rows, at, event.revision) or at.bytes - size > max_bytes
         if event.revision == rows.index or not is_due or (is_tracked and size >= _DROPPED_BYTES):
             return False
         size += EVENT_BYTES + len(event.key) + len(event.value)

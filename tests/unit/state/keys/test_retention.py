@@ -133,20 +133,20 @@ def test_idle_history_returns_to_its_size_after_a_deletion() -> None:
         put_large(world, prefix)
     world.done(c.DestroySession(LEASE))
     run_leader(world, 2 * MINUTE)
-    assert history(world).bytes <= MIB + MIB // 8
-    run_leader(world, 4 * MINUTE)
-    assert (run_leader(world, 60 * MINUTE), history(world).bytes) == (0, 0)
+    assert history(world).bytes <= MIB
+    assert run_leader(world, 60 * MINUTE) == 0
 
 
-@pytest.mark.parametrize(("is_compacted", "minutes"), [(True, 2), (False, 6)])
-def test_idle_history_drops_expired_events(is_compacted: bool, minutes: int) -> None:
+def test_idle_history_drops_only_compacted_events() -> None:
     world = with_history()
     world.done(SetHistory())
     put(world, ["a"] * 8, MIB // 2)
-    if is_compacted:
-        world.done(CompactHistory(world.index))
-    assert run_leader(world, MINUTE) == 0
-    run_leader(world, (minutes - 1) * MINUTE)
+    assert run_leader(world, 60 * MINUTE) == 0
+    put(world, ["a"] * 8, MIB // 2)
+    world.done(CompactHistory(world.index))
+    run_leader(world, MINUTE)
+    assert history(world).events == 8
+    run_leader(world, MINUTE)
     assert history(world).bytes <= MIB
 
 
