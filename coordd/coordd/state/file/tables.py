@@ -150,24 +150,27 @@ class Table(Generic[Row]):
             helps = helps and self.read_ahead(batch)
             yield from map(self.need, batch)
 
-    def pop_each(self, keys: Sequence[SqlValue]) -> Iterator[Row]:
-        """Delete and yield the row of each one-column key, reading those with small values
-        several at once. The caller may flush meanwhile, but not change the rows to come."""
+    def pop_batches(self, keys: Sequence[SqlValue]) -> Iterator[list[Row]]:
+        """Delete and yield the row of each one-column key, in order. A row with a large value ends
+        its batch. The caller may flush meanwhile, but not change the rows to come."""
         for start in range(0, len(keys), READ_AT_ONCE):
-            batch = keys[start : start + READ_AT_ONCE]
-            matches = self._read(self._get_small, _padded(batch))
+            wanted, batch = keys[start : start + READ_AT_ONCE], list[Row]()
+            matches = self._read(self._get_small, _padded(wanted))
             small = {stored[0]: stored for stored in matches if stored[:1] not in self.changed}
-            for key in batch:
+            self._meter.spend(ROW_CHANGED * len(small))
+            for key in wanted:
                 if key in small:
                     row, hashed = self._verified(small[key])
-                    self._meter.spend(ROW_CHANGED)
                     self.changed[key,] = None, hashed
-                    self._touched[self] = None
                     self.count -= 1
+                    batch.append(row)
                 else:
-                    row = self.need(key)
+                    batch.append(self.need(key))
                     self.delete(key)
-                yield row
+                    yield batch
+                    batch = []
+            self._touched[self] = None
+            yield batch
 
     def put_each(self, rows: Iterable[Row]) -> None:
         """Put small rows with distinct keys that differ only in the last column. Several are looked
@@ -196,6 +199,13 @@ class Table(Generic[Row]):
         self._absent = ()
         self._touched[self] = None
         self.count += 1
+
+    def add_all(self, rows: Sequence[Row]) -> None:
+        self._meter.spend(ROW_CHANGED * len(rows))
+        self.changed.update([(row[: self._width], (row, 0)) for row in rows])
+        self._absent = ()
+        self._touched[self] = None
+        self.count += len(rows)
 
     def delete(self, *key: SqlValue) -> bool:
         if self._replaced_by(key, None) is None:
@@ -315,18 +325,23 @@ class Table(Generic[Row]):
             return
         puts: list[Key] = []
         deletes: list[Key] = []
-        digest, keep = self.digest, self._evict if evict else self._keep
+        digest = self.digest
         for key, (row, before) in self.changed.items():
             digest -= before
             if row is not None:
                 hashed = self._hash(row)
                 digest += hashed
                 puts.append((*row, hashed & _CHECKSUM))
-                keep(key, row, hashed)
+                if not evict:
+                    self._keep(key, row, hashed)
             elif before:
                 deletes.append(key)
-                keep(key, None, 0)
+                if not evict:
+                    self._keep(key, None, 0)
         self.digest = digest % MODULUS
+        if evict:
+            for key in self._cache.keys() & self.changed.keys():
+                del self._cache[key]
         if self._marked:
             self._written.update(self.changed)
         self.changed = {}
@@ -442,9 +457,6 @@ class Table(Generic[Row]):
                 " which then fetches the state from another one"
             )
         return row, hashed
-
-    def _evict(self, key: Key, row: Row | None, hashed: int) -> None:
-        self._cache.pop(key, None)
 
     def _keep(self, key: Key, row: Row | None, hashed: int) -> None:
         last, cache = row[-1] if row is not None else 0, self._cache

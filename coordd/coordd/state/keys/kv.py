@@ -212,10 +212,11 @@ def remove_all(rows: Rows, keys: Sequence[SqlValue]) -> None:
             remove(rows, row.key)
         return
     released, unflushed = Counter[str](), 0
-    for row in mvcc.note_deletions(rows, rows.kv.pop_each(keys)):
-        _note_removal(rows, row)
-        released[row.session] += 1
-        unflushed += len(row.value)
+    for batch in mvcc.note_deletions(rows, rows.kv.pop_batches(keys)):
+        for row in batch:
+            _note_removal(rows, row)
+            unflushed += len(row.value)
+        released.update([row.session for row in batch])
         if len(rows.kv.changed) >= _FLUSH_KEYS or unflushed >= _FLUSH_BYTES:
             rows.kv.flush(evict=True)
             rows.key_events.flush(evict=True)

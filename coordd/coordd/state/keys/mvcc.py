@@ -43,19 +43,20 @@ def note(rows: Rows, key: str, old: KvRow | None, *, deleted: int = 0) -> None:
     _extend(rows, at, place, EVENT_BYTES + len(key) + len(old.value), is_deletion=deleted > 0)
 
 
-def note_deletions(rows: Rows, deleted: Iterable[KvRow]) -> Iterator[KvRow]:
-    """Yield the same rows, and add an event for each if the history is on. The caller must consume
-    all of them, and add no other events meanwhile."""
+def note_deletions(rows: Rows, batches: Iterable[list[KvRow]]) -> Iterator[list[KvRow]]:
+    """Yield the same deleted rows, and add an event for each if the history is on. The caller must
+    consume all of them, and add no other events meanwhile."""
     if not current_revision(rows):
-        yield from deleted
+        yield from batches
         return
-    at, add, index, now = rows.key_history.need(KEYS), rows.key_events.add, rows.index, rows.now
+    at, index, now = rows.key_history.need(KEYS), rows.index, rows.now
     place, size = at.place if at.revision == index else 0, 0
-    for row in deleted:
-        place += 1
-        size += EVENT_BYTES + len(row.key) + len(row.value)
-        add(KeyEventRow(index, place, now, DELETED, *row))
-        yield row
+    for batch in batches:
+        events = [KeyEventRow._make((index, n, now, DELETED, *row)) for n, row in enumerate(batch, place + 1)]
+        rows.key_events.add_all(events)
+        place += len(batch)
+        size += sum([EVENT_BYTES + len(row.key) + len(row.value) for row in batch])
+        yield batch
     _extend(rows, at, place, size, is_deletion=True)
 
 
