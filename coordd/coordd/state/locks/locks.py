@@ -374,9 +374,6 @@ def _settle_one(rows: Rows, name: str) -> None:
         queue = lock_waits.queue(rows, name, group)
         for waiter in queue:
             request = lock_waits.request(rows, waiter)
-            if waiter.deadline <= rows.now and rows.feature_level >= 13:
-                _leave(rows, request)
-                continue
             if waiter.sequence > claimed or not _has_turn(rows, request, name):
                 return
             for wanted in wanted_by(request):
