@@ -205,7 +205,8 @@ def test_two_phase_lookup_cost(machines: Machines, name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name, member in vars(LeaderQueries).items() if isinstance(member, property)])
 def test_property_cost(machines: Machines, name: str) -> None:
-    check(machines, outgrows_result(machines, partial(lookup_cost, lookup=Lookup(attrgetter(name)))), "")
+    reason = "it counts the index entries of live agents, once a tick" if name == "agent_count" else ""
+    check(machines, outgrows_result(machines, partial(lookup_cost, lookup=Lookup(attrgetter(name)))), reason)
 
 
 def test_later_page_does_not_recount(machines: Machines) -> None:
