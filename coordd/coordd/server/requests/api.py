@@ -383,7 +383,8 @@ class Api:
             return servers
         metrics = self._operator.overview.info(now).figures
         size, is_full = int(metrics.get("state_bytes", 0)), bool(metrics["disk_full"])
-        state = wire.ServerState(int(metrics["term"]), int(metrics["applied_index"]), size, is_full)
+        in_use = min(size, self._node.machine.file_usage().used)  # new pages may be only in the WAL
+        state = wire.ServerState(int(metrics["term"]), int(metrics["applied_index"]), size, is_full, in_use)
         return msgspec.structs.replace(servers, state=state)
 
     def _info(self, request: wire.Request, body: wire.InfoRequest, waiter: Waiter, now: float) -> wire.ReplyBody:
