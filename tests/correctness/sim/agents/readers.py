@@ -13,10 +13,11 @@ from collections.abc import Callable, Hashable, Sequence
 
 import dnslib
 
+from coordd.client import Freshness
 from coordd.errors import CoorddError, DeniedError
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import DENIED, PRECONDITION, UNAUTHENTICATED
-from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, Cluster
 from tests.correctness.sim.agents.grpc import GrpcError
 from tests.correctness.sim.agents.host import Host
 from tests.correctness.sim.agents.http import Response
@@ -25,9 +26,9 @@ from tests.correctness.sim.randomness import Chance
 
 RETRY_S = 0.2
 POLL_S = 0.4
-AGE_TOLERANCE_S = 3.0
-"""By how much a response may be older than its `Age`: the 2 s in which a change may be under way,
-and 1 s of rounding."""
+AGE_TOLERANCE_S, SOCKET_AGE_TOLERANCE_S = 3.5, 6.5
+"""By how much a view may be older than its age says, at the agent and in a program on its socket:
+an age is 0 until a confirmation is overdue."""
 _RANGE = {"key": ETCD_PREFIX.encode(), "range_end": ETCD_END.encode()}
 _DELETE = 1
 
@@ -73,6 +74,9 @@ class Reader(ABC):
                 self._excused_until, self._shown = self.current_at, None
             await asyncio.sleep(self.delay_s or RETRY_S)
 
+    def check_age(self) -> None:  # noqa: B027  most readers learn an age only with a response
+        """Check that the reader knows how old its view is."""
+
     @abstractmethod
     async def _read(self) -> None:
         """Poll once, or follow the view for as long as possible."""
@@ -113,13 +117,25 @@ class Reader(ABC):
 
 
 class DnsReader(Reader):
+    """DNS has no field for an age. So if the answers are old, the agent's metrics must show it."""
+
     kind, delay_s = "DNS", POLL_S
 
+    async def run(self) -> None:
+        self._client = self.hosts[0].client(MANAGEMENT_TOKEN, timeout=1.0)
+        await super().run()
+
     async def _read(self) -> None:
+        not_before, began = 0.0, time.monotonic()
+        if self._shown is not None and self.current_at < began - AGE_TOLERANCE_S:
+            with contextlib.suppress(DeniedError):
+                oldest_ms = int((await self._client.info()).figures["views_oldest_ms"])
+                not_before = began - oldest_ms / 1000 - AGE_TOLERANCE_S
         reply = await self.hosts[0].dns(self.view.subject.name, "SRV")
         if reply.header.rcode not in (dnslib.RCODE.NOERROR, dnslib.RCODE.NXDOMAIN):
             raise UnavailableError(dnslib.RCODE[reply.header.rcode])
-        self._show(frozenset((str(record.rdata.target).partition(".")[0], record.rdata.port) for record in reply.rr))
+        instances = frozenset((str(record.rdata.target).partition(".")[0], record.rdata.port) for record in reply.rr)
+        self._show(instances, not_before)
 
 
 class CachedReader(Reader):
@@ -184,9 +200,17 @@ class Subscriber(Reader):
         self._client = self.hosts[0].client(self.view.token)
         await super().run()
 
+    def check_age(self) -> None:
+        if self._shown not in (None, REFUSED):
+            hidden_s = time.monotonic() - self.current_at - self._freshness.age()
+            if hidden_s > SOCKET_AGE_TOLERANCE_S:
+                self._fail(self, f"has a view that is {hidden_s:.1f} s older than it claims")
+
     async def _read(self) -> None:
+        self._freshness = Freshness()
+        results = self._client.subscribe(self.view.subject.query, freshness=self._freshness)
         try:
-            async with contextlib.aclosing(self._client.subscribe(self.view.subject.query)) as results:
+            async with contextlib.aclosing(results):
                 async for result in results:
                     self._show(self.view.subject.from_result(result.value))
         except DeniedError:

@@ -216,6 +216,7 @@ class _Simulation:
         while True:
             await asyncio.sleep(_CHECK_S)
             for reader in self._readers:
+                reader.check_age()
                 if all(host.name in self._current_from for host in reader.hosts):
                     current_from = max(self._current_from[host.name] for host in reader.hosts)
                     if time.monotonic() > max(current_from, reader.current_at + HEALTHY_S) + reader.delay_s:
@@ -227,8 +228,7 @@ class _Simulation:
         while True:
             await asyncio.sleep(1.0)
             with contextlib.suppress(CoorddError):
-                metrics = (await client.info()).figures
-                if metrics.get("view_restarts"):
+                if (await client.info()).figures["view_restarts"]:
                     self._fail(f"the watchdog of {host.name}", "has restarted a view")
 
     def _fail(self, who: object, what: str) -> None:
