@@ -7,6 +7,7 @@ contract. Readers themselves check what must hold even during faults.
 
 import asyncio
 import contextlib
+import itertools
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
@@ -161,8 +162,8 @@ class BlockingReader(Reader):
     async def _read(self) -> None:
         break_probability = self._chance.choice([0.0, 0.0, 0.2])
         self._shown = self._value
-        while True:
-            await self._request(self._chance.choice(self.hosts))
+        for host in itertools.cycle(self._chance.sample(self.hosts, len(self.hosts))):
+            await self._request(host)
             pause_s = 0.05 if self._index else RETRY_S
             if self._chance.happens(break_probability):
                 pause_s = self._chance.choice([1.0, 11.0])

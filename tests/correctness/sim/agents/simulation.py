@@ -145,7 +145,10 @@ class _Simulation:
         cluster = self._cluster
         dns_tokens = self._add_hosts()
         self._readers = [self._new_reader(kind, subjects, dns_tokens) for kind, subjects in _READERS]
-        self._readers += [self._new_reader(*self._chance.choice(_READERS[2:5]), dns_tokens) for _ in range(2)]
+        self._readers.append(self._new_reader(*self._chance.choice(_READERS[2:5]), dns_tokens))
+        # The hardest case for an index: a filtered result with two values, and no server that sees both.
+        hosts, view = list(cluster.hosts.values())[:HEALTHY_HOSTS], self._oracle.view(views.CANARY, TEAM)
+        self._readers.append(readers.StaleBlockingReader(cluster, hosts, view, self._chance.branch("canary"), self._fail))
         cluster.on_applied = self._oracle.applied
         await self._workload.provision()
         if self._plan.bootstraps_again:

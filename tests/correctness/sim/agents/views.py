@@ -64,7 +64,7 @@ def _records(service: str, tag: str) -> Subject:
     )
 
 
-WEB, API = _instances("web"), _instances("api")
+WEB, API, CANARY = _instances("web"), _instances("api"), _instances("canary")
 NODES = Subject(
     "nodes",
     ListNodes(),

@@ -82,6 +82,7 @@ class Workload:
             self._operate(),
             self._alternate(_instance("api", "a1", 1, "v1", "new"), Deregister("a1", service_id="api")),
             self._alternate(_instance("api", "b9", 1, "v1"), Deregister("b9")),
+            self._alternate(_instance("canary", "a0", 1), Deregister("a0", service_id="canary")),
             self._alternate(_health("a0", "critical"), _health("a0", "passing")),
             self._alternate(KvPut("app/flag", b""), KvDelete("app/flag")),
             self._alternate(KvPut("app/secret/key", b""), KvDelete("app/secret/key")),
