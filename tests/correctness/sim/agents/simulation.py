@@ -148,7 +148,9 @@ class _Simulation:
         self._readers.append(self._new_reader(*self._chance.choice(_READERS[2:5]), dns_tokens))
         # The hardest case for an index: a filtered result with two values, and no server that sees both.
         hosts, view = list(cluster.hosts.values())[:HEALTHY_HOSTS], self._oracle.view(views.CANARY, TEAM)
-        self._readers.append(readers.StaleBlockingReader(cluster, hosts, view, self._chance.branch("canary"), self._fail))
+        self._readers.append(
+            readers.StaleBlockingReader(cluster, hosts, view, self._chance.branch("canary"), self._fail)
+        )
         cluster.on_applied = self._oracle.applied
         await self._workload.provision()
         if self._plan.bootstraps_again:
