@@ -178,7 +178,7 @@ def test_large_command_is_a_gap(
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_BYTES", 2000), ("MAX_PENDING", 5)])
-def test_large_command_is_no_gap_for_other_ranges(
+def test_large_command_leaves_other_ranges_complete(
     world: World, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(key_log, limit, value)

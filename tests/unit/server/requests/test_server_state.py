@@ -1,0 +1,20 @@
+"""The state of a server as etcd's Status reports it."""
+
+import pytest
+
+from coordd.messages.client import Servers, ServersRequest
+from coordd.messages.command import KvDelete, KvPut
+from coordd.server.runtime.metrics import ServerMetrics
+from tests.unit.server.builders import expect
+from tests.unit.server.support import Desk
+
+
+def test_bytes_in_use_exclude_free_pages(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ServerMetrics, "values", lambda self: {"state_bytes": 1 << 30})
+    in_use = []
+    for command in (KvPut("large", bytes(500_000)), KvDelete("large")):
+        desk.write(command)
+        state = expect(Servers, desk.answer(ServersRequest(state=True))).state
+        assert state is not None
+        in_use.append(state.bytes_in_use)
+    assert in_use[0] - 400_000 > in_use[1] > 0
