@@ -29,7 +29,11 @@ KIB, MIB = 1 << 10, 1 << 20
 _DATA, _HEADERS = 0, 1
 """Types of HTTP/2 frames."""
 KEYS = b"noisy/"
-RULES = {"key_prefix": {"noisy/": "write", "noisy0": "write"}, "session_prefix": {"": "write"}}
+RULES = {
+    "key_prefix": {"noisy/": "write", "noisy0": "write"},
+    "key_range": {"noisy/\0noisy1": "read"},
+    "session_prefix": {"": "write"},
+}
 _LARGE = MIB - KIB
 """A value that is just under 1 MiB together with its key and metadata."""
 
@@ -237,7 +241,7 @@ def watch_most_keys(neighbour: Neighbour) -> None:
 
 
 def watch_most_ranges(neighbour: Neighbour) -> None:
-    """Each range spans two prefixes of the token, so the watches can't share a subscription."""
+    """No range is under a prefix that the token may read, so the watches can't share a subscription."""
     count = 1024 + 12_288 + 500
     stream = _watch(neighbour, [{"key": KEYS + b"%06d" % number, "range_end": b"noisy0z"} for number in range(count)])
     neighbour.etcd.call("Put", key=b"noisy0")
