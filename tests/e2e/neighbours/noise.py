@@ -338,8 +338,8 @@ LIMITS = {
         ),
         "A range between two writes to it in one transaction": _limit((1,), read_between_writes),
         "Response to a transaction, or to a range that is not sorted by key": _limit((), sort_largest_range),
-        "Leases and sessions together": _limit((65_536,), grant_all_leases),
-        "History": _limit((5, 64), overrun_history),
+        "Leases": _limit((65_536, 8192), grant_all_leases),
+        "History": _limit((5, 64, 512), overrun_history),
         "Memory of an agent for open calls and unsent responses": _limit(
             (256, 192, 5, 9, 256), fill_memory_with_calls, fill_memory_with_keepalives
         ),
