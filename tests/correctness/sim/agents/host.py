@@ -118,7 +118,7 @@ class Host:
         for listener in (self.udp, *self.listeners.values()):
             listener.close()
         while tasks := asyncio.all_tasks(self.loop):
-            for task in tasks:
+            for task in sorted(tasks, key=hash):
                 task.cancel()
             await asyncio.sleep(_POLL_S)
         self.loop.close()

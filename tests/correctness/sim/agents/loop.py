@@ -31,6 +31,25 @@ class DeadlockError(Exception):
     """The test waits, and nothing else will happen."""
 
 
+class _Numbered:
+    """Has a hash that does not depend on its address, so sets have the same order in each run."""
+
+    def __init__(self, number: int, *args: Any, **options: Any) -> None:
+        self._number = number
+        super().__init__(*args, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class _Future(_Numbered, asyncio.Future[Any]):
+    pass
+
+
+class _Task(_Numbered, asyncio.Task[Any]):
+    pass
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop whose iterations are events of a `Schedule`. Its file descriptors are numbers
     from `new_descriptor`, which `notify` makes readable."""
@@ -41,7 +60,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.is_paused = False
         self._callbacks: deque[asyncio.Handle] = deque()
         self._is_scheduled = self._is_stopped = False
-        self._descriptors = itertools.count(3)
+        self._numbers = itertools.count(3)
         self._readers: dict[int, tuple[Callable[..., object], tuple[Any, ...]]] = {}
         self._readable: set[int] = set()
 
@@ -57,6 +76,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._wake()
 
     # --- callbacks and timers -----------------------------------------------------------------------------------------
+
+    def create_future(self) -> "asyncio.Future[Any]":
+        return _Future(next(self._numbers), loop=self)
+
+    def create_task(self, coro: Any, **options: Any) -> "asyncio.Task[Any]":
+        return _Task(next(self._numbers), coro, loop=self, **options)
 
     def call_soon(self, callback: Any, *args: Any, context: contextvars.Context | None = None) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
@@ -96,7 +121,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     # --- descriptors --------------------------------------------------------------------------------------------------
 
     def new_descriptor(self) -> int:
-        return next(self._descriptors)
+        return next(self._numbers)
 
     def add_reader(self, fd: Any, callback: Any, *args: Any) -> None:
         self._readers[fd] = callback, args
