@@ -34,6 +34,9 @@ INTERVAL_S, MAX_INTERVAL_S = 2.0, 20.0
 TIMEOUT_S = 3.0
 _OLDER_SERVER_LAG_S = 5.0
 """An older server or agent that confirms a view has everything that was committed this long before."""
+_BLIND_MOVE_S = 10.0
+"""The minimum time between two moves to a server that may be no better. An older server reports its
+state only to its subscribers, so a client must move to learn it."""
 
 Result = ReplyBody | RequestError
 StartCall = Callable[[Call, float, Callable[[Result, float], None]], None]
@@ -64,6 +67,7 @@ class Prober:
         """The last progress report of each connected server."""
         self._polled_at: dict[str, float] = {}
         """When each connected server was last asked for a report."""
+        self._moved_blindly_at = -math.inf
         self._stale_warning = StaleWarning()
         placement.on_placed, placement.on_first_view = self._placed, self._first_view
 
@@ -160,12 +164,27 @@ class Prober:
             if self.heard_at.get(server, -math.inf) < sent_at and len(self._servers.up) > 1:
                 self._exchange.move_blocking(server, now)
                 self._abandon_server(server, now)
-        elif isinstance(result, NotFoundError):  # an older server has dropped the subscriptions
-            for subscription in self._subscriptions.at(server):
+        elif isinstance(result, NotFoundError):
+            self._older_server_has_no_subscriptions(server, now)
+        elif len(self._servers.up) > 1 and self._try_blind_move(now):  # an older server is cut off from the leader
+            self._abandon_server(server, now)
+
+    def _older_server_has_no_subscriptions(self, server: str, now: float) -> None:
+        """Subscribe again if the server has dropped them. Otherwise try it in place of a stale server."""
+        if dropped := self._subscriptions.at(server):
+            for subscription in dropped:
                 if subscription.has_view:
                     self._placement.place_at(server, subscription, now)
-        elif len(self._servers.up) > 1:  # an older server is cut off from the leader
-            self._abandon_server(server, now)
+            return
+        stale = [other for other, report in self._reports.items() if report.is_stale and self._subscriptions.at(other)]
+        if stale and self._try_blind_move(now):
+            self._replace_servers(stale, server, now)
+
+    def _try_blind_move(self, now: float) -> bool:
+        if now - self._moved_blindly_at < _BLIND_MOVE_S:
+            return False
+        self._moved_blindly_at = now
+        return True
 
     def _reported(self, server: str, progress: Progress, report: Report, now: float, *, is_exact: bool = True) -> None:
         """Confirm the subscriptions at a server, and move those that another server would serve better."""
@@ -180,17 +199,21 @@ class Prober:
                 subscription.believed = subscription.request
         if self._servers.agent:  # the agent fails over, and has no substitute
             return
-        for other in sorted(other for other, theirs in self._reports.items() if report.is_ahead_of(theirs)):
-            del self._reports[other]
-            self._polled_at.pop(other, None)
-            self._servers.suspect(other, now)
-            for subscription in self._subscriptions.at(other):
-                self._placement.move(subscription, server, now)
+        stale = [other for other, theirs in self._reports.items() if report.is_ahead_of(theirs)]
+        self._replace_servers(stale, server, now)
         if not report.is_stale:
             self._restart_stalled(report, now)
         elif server == self._servers.preferred or self._subscriptions.at(server):
             for other in sorted(self._servers.up - {server}):
                 self._probe_if_due(other, now)
+
+    def _replace_servers(self, stale: list[str], server: str, now: float) -> None:
+        for other in sorted(stale):
+            del self._reports[other]
+            self._polled_at.pop(other, None)
+            self._servers.suspect(other, now)
+            for subscription in self._subscriptions.at(other):
+                self._placement.move(subscription, server, now)
 
     def _restart_stalled(self, report: Report, now: float) -> None:
         for subscription in self.watchdog.stalled(self._subscriptions.placed(), report, now):

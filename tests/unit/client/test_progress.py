@@ -1,10 +1,12 @@
 """The client core confirms its subscriptions from progress reports, and moves those that lag."""
 
+from collections.abc import Callable
+
 import pytest
 
 from coordd.client.freshness import Freshness
 from coordd.client.subscriptions import Subscription
-from coordd.messages.client import Ok, Progress, Request, Subscribe
+from coordd.messages.client import Error, Ok, Progress, ReplyBody, Request, Subscribe
 from tests.unit.client.core_harness import World, indexes, subscribe, view
 
 
@@ -127,3 +129,33 @@ def test_watchdog_ignores_outages_and_slow_applications() -> None:
         world.report("a", behind=((1, -1),))
         world.wait(2)
     assert world.core.watchdog.restarts == 0
+
+
+def answer_probes(world: Subscriber, seconds: int, reply_of: Callable[[str], ReplyBody]) -> None:
+    answered = 0
+    for _ in range(seconds):
+        while answered < len(world.probes):
+            server, request = world.probes[answered]
+            answered += 1
+            world.reply(server, request, reply_of(server))
+            world.fetch()
+        world.wait(1)
+
+
+def test_subscription_seldom_moves_between_older_servers_without_a_quorum() -> None:
+    world = Subscriber("a", "b", "c")
+    answer_probes(world, 59, lambda server: Error("no-leader", "cut off"))
+    assert 4 <= len(world.subscribes) <= 7
+
+
+def test_subscription_leaves_a_stale_server_for_an_older_one() -> None:
+    """An older server reports its state only to a client that has subscriptions there."""
+    world = Subscriber("a", "b", "c")
+
+    def reply_of(server: str) -> ReplyBody:
+        if server == world.home:
+            return Ok(progress=Progress("id", 4_000, 1))
+        return Ok() if server == world.subscription.server else Error("not-found", "no subscriptions")
+
+    answer_probes(world, 10, reply_of)
+    assert [server == world.home for server, _ in world.subscribes] == [True, False]
