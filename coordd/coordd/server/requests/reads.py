@@ -222,8 +222,10 @@ class Reads:
         return None if age is None else now - age
 
     def _is_behind(self, watch: Subscription) -> bool:
-        """Return whether the subscription may be owed a change of the state."""
-        return watch.dirty or watch in self._deferred or (watch.stream is not None and watch.stream.more)
+        """Return whether the subscription may be owed a change of the state. One without credit
+        always may: its `dirty` flag would reveal changes that are hidden from its token."""
+        is_incomplete = watch.stream is not None and watch.stream.more
+        return watch.dirty or watch.credit <= 0 or watch in self._deferred or is_incomplete
 
     def told(self, ready: list[ReadReady]) -> None:
         """Queue read indexes for `turn`. The node calls this in the middle of a step."""
@@ -287,7 +289,7 @@ class Reads:
             for watch in until(begin_slice(clock), self._watches.take_due(_MAX_A_SLICE, clock)):
                 self._woken(watch, clock())
                 if isinstance(watch, Subscription) and not self._is_behind(watch):
-                    watch.current_at = current_at
+                    watch.current_at, watch.is_settled = current_at, True
 
     def expire(self, now: float) -> None:
         """Drop reads whose clients have stopped waiting, and wake the watches of tokens that have
@@ -295,6 +297,7 @@ class Reads:
         if expired := self.authority.newly_expired():
             self.forget()
             self._watches.changed(expired)
+        self._watches.state_is_current(self._current_at(now))
         retried, self._retried = self._retried, []
         for watch in filter(self._watches.holds, retried):
             self._watches.make_due(watch)
@@ -530,6 +533,7 @@ class Reads:
         if not watch.dirty:
             watch.current_at = current_at
         watch.dirty |= is_outdated
+        watch.is_settled = not self._is_behind(watch)
 
     # --- watches ------------------------------------------------------------------------------------------------------
 

@@ -147,6 +147,8 @@ class Subscription:
     """Set if the subscription gets deltas instead of views."""
     current_at: float | None = None
     """The client has been sent all changes that were committed before this time."""
+    is_settled: bool = False
+    """Whether it is owed no change. It then stays current, and `wake` updates `current_at`."""
 
 
 Watch = BlockedRead | Subscription
@@ -185,6 +187,8 @@ class Watches:
         self._later: dict[Watch, None] = {}
         """Woken watches of the timeline. They are due at `_later_at`."""
         self._later_at = 0.0
+        self._woken_through: float | None = None
+        """All changes that were committed before this time have woken their watches."""
         self.due: FairQueue[Watch] = FairQueue()
         """Watches that must be evaluated."""
         self.throttled: FairQueue[Subscription] = FairQueue()
@@ -433,10 +437,17 @@ class Watches:
         """Make a watch due, unless it is a subscription without credit."""
         self._backlog.pop(watch, None)
         if isinstance(watch, Subscription):
+            if watch.is_settled:
+                watch.is_settled, watch.current_at = False, self._woken_through
             watch.dirty = True
             if watch.credit <= 0:
                 return
         self.make_due(watch)
+
+    def state_is_current(self, current_at: float | None) -> None:
+        """Record that `changed` has had all changes that were committed before this time."""
+        if not (self._backlog or self._later):
+            self._woken_through = current_at
 
     def tick(self, now: float) -> None:
         """Wake blocking reads that have timed out, and expire the subscriptions of idle clients."""

@@ -116,8 +116,8 @@ async def test_views_age_without_a_quorum(cluster_of_three: Cluster, caplog: pyt
         await asyncio.sleep(25)
         response = await host.http("GET", CACHED)
         assert (response.status, response.headers["x-consul-knownleader"]) == (200, "false")
-        assert 25 <= int(response.headers["age"]) <= 27
-        assert 25_000 <= int((await metrics(host))["views_oldest_ms"]) <= 27_000
+        assert 24 <= int(response.headers["age"]) <= 27  # a leader is current until its lease ends
+        assert 24_000 <= int((await metrics(host))["views_oldest_ms"]) <= 27_000
         assert 24 <= freshness.age() <= 28
         assert "subscriptions may be outdated" in caplog.text
 

@@ -1,0 +1,52 @@
+"""A progress report has the true age of each subscription, and reveals no hidden change."""
+
+import pytest
+
+from coordd.messages.client import Keepalive, Ok, Progress, Subscribe
+from coordd.messages.command import KvPut
+from coordd.messages.query import KvList
+from coordd.server.requests import watches
+from tests.unit.server.builders import expect, write
+from tests.unit.server.requests.subscriber import ROOT, grant, run
+from tests.unit.server.support import Desk
+
+RULES = '{"key_prefix": {"app/": "read", "app/hidden": "deny"}}'
+
+
+def progress(desk: Desk) -> Progress:
+    return expect(Progress, expect(Ok, desk.answer(Keepalive(progress=True))).progress)
+
+
+def apply_without_sending(desk: Desk, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+    """Write a key, while the server has no time for its subscriptions."""
+    monkeypatch.setattr(desk.side.reads, "_view", lambda watch, now: None)
+    desk.ask(write(KvPut(key, b"")), token=ROOT)
+
+
+def test_report_is_the_same_after_a_hidden_change_without_credit(upgraded: Desk) -> None:
+    grant(upgraded, "reader", RULES)
+    upgraded.ask(Subscribe(1, KvList("app/"), 1), token="reader")
+    upgraded.pass_time(1)
+    before = progress(upgraded).behind
+    run(upgraded, KvPut("app/hidden", b""))
+    assert progress(upgraded).behind == before
+
+
+def test_quiet_subscription_ages_from_its_next_change(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    grant(upgraded, "reader", RULES)
+    upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
+    upgraded.pass_time(10)
+    apply_without_sending(upgraded, monkeypatch, "app/a")
+    upgraded.pass_time(2)
+    apply_without_sending(upgraded, monkeypatch, "app/b")
+    assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300
+
+
+def test_subscription_in_the_backlog_ages_from_its_change(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    grant(upgraded, "reader", RULES)
+    upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
+    upgraded.pass_time(10)
+    monkeypatch.setattr(watches, "MAX_WOKEN", 0)
+    apply_without_sending(upgraded, monkeypatch, "app/a")
+    upgraded.pass_time(2)
+    assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300
