@@ -2,14 +2,17 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from coordd.backoff import Backoff
-from coordd.client.request_types import write_body, written
+from coordd.client.request_types import expect, write_body, written
 from coordd.errors import CoorddError, DeniedError
-from coordd.messages.keyspace import SetHistory
+from coordd.messages.client import Read, ReadResult
+from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
 from coordd_agent.etcd.caller import REQUEST_S, Backend
 
 _MIN_RETRY_S, _MAX_RETRY_S = 0.05, 2.0
+_POLL_S = 0.5
 
 
 async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> None:
@@ -20,13 +23,33 @@ async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> 
     first `REQUEST_S`. An agent whose token is denied counts as ready: it can't check the history,
     and clients have their own tokens.
     """
-    timer = asyncio.get_running_loop().call_later(REQUEST_S, cluster.prepared.set)
+    admission = asyncio.create_task(_admit_requests(cluster, is_enrolling))
     backoff = Backoff(_MIN_RETRY_S, _MAX_RETRY_S)
     try:
         while is_enrolling() or not await _try_to_enable(cluster):  # noqa: ASYNC110  the cluster sends no notice
             await asyncio.sleep(backoff.next_with_jitter())
     finally:
-        timer.cancel()
+        admission.cancel()
+
+
+async def _admit_requests(cluster: Backend, is_enrolling: Callable[[], bool]) -> None:
+    """Admit requests once any server has the history, or after `REQUEST_S`. Watches and serializable
+    reads need no quorum, so they must not wait for a write."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(REQUEST_S):
+            while True:
+                await asyncio.sleep(_POLL_S)
+                if cluster.prepared.is_set() or (not is_enrolling() and await _is_enabled(cluster)):
+                    break
+    cluster.prepared.set()
+
+
+async def _is_enabled(cluster: Backend) -> bool:
+    try:
+        reply = await cluster.requests.ask(Read(GetHistory(), "stale"), cluster.own_token(), REQUEST_S)
+    except CoorddError:
+        return False
+    return expect(expect(reply, ReadResult).value, HistoryInfo).enabled
 
 
 async def _try_to_enable(cluster: Backend) -> bool:
