@@ -23,8 +23,11 @@ from coordd.messages.command import (
     LockCancel,
     LockGrant,
     LockRelease,
+    RaiseFeatureLevel,
     ReleaseLocks,
+    Transaction,
 )
+from coordd.messages.keyspace import KvChange
 from tests.unit.state.locks.lock_model import LockModel, RefusedError
 
 Result = tuple[Any, ...]
@@ -42,6 +45,8 @@ MODELLED = (
     ForceLockRelease,
 )
 """Commands that the model knows."""
+_USING_KEYS = (KvPut, KvDelete, KvDeleteTree, KvChange, Transaction)
+"""From feature level 13 on, no wait or lock delay expires in the entries of these commands."""
 MS = 1_000_000
 
 
@@ -92,19 +97,22 @@ class Model:
         self.clients: dict[int, dict[int, Result]] = {}
         self.lowest: dict[int, int] = {}
         self.index = self.now = 0
+        self.term = self.level = 1
 
     def apply(self, index: int, now: int, command: Command, client: int, number: int, lowest: int) -> Result:
         self.index, self.now = index, now
-        self.let_time_pass()
-        if client:
-            known = self.known(client, number, lowest)
-            if known is not None:
-                self.grant_all()
-                return known
-        result = self.run(command)
-        self.grant_all()
-        if client:
-            self.clients[client][number] = result
+        changes_locks = self.level < 13 or not isinstance(command, _USING_KEYS)
+        if changes_locks:
+            self.let_time_pass()
+        if isinstance(command, RaiseFeatureLevel) and command.term == self.term:
+            self.level = max(self.level, command.level)
+        result = self.known(client, number, lowest) if client else None
+        if result is None:
+            result = self.run(command)
+            if client:
+                self.clients[client][number] = result
+        if changes_locks:
+            self.grant_all()
         return result
 
     def known(self, client: int, number: int, lowest: int) -> Result | None:
