@@ -65,6 +65,11 @@ class Reader(ABC):
         until = None if self._shown is None else self.view.current_until(self._shown)
         return max(self._excused_until, min(time.monotonic(), until or 0.0))
 
+    @property
+    def behind_since(self) -> float:
+        """The time from which the contract counts."""
+        return self.current_at
+
     async def run(self) -> None:
         while True:
             try:
@@ -121,6 +126,11 @@ class DnsReader(Reader):
     """DNS has no field for an age. So if the answers are old, the agent's metrics must show it."""
 
     kind, delay_s = "DNS", POLL_S
+
+    @property
+    def behind_since(self) -> float:
+        """An agent keeps its answers while its token is refused."""
+        return max(self.current_at, min(time.monotonic(), self.view.current_until(REFUSED) or 0.0))
 
     async def run(self) -> None:
         self._client = self.hosts[0].client(MANAGEMENT_TOKEN, timeout=1.0)

@@ -138,6 +138,7 @@ class _Simulation:
             time.monotonic, lambda view: cluster.say("true", f"{view}: {readers.describe(view.value)}")
         )
         self._readers: list[Reader] = []
+        self._replica_reads: dict[str, int] = {}
         self._current_from: dict[str, float] = {}
         """For each healthy host, the time from which its views must be current."""
 
@@ -158,7 +159,7 @@ class _Simulation:
         for host in cluster.hosts.values():
             await host.start()
         background = [*self._workload.writers(), *(reader.run() for reader in self._readers)]
-        background += [self._check_readers(), *map(self._check_watchdog, cluster.hosts.values())]
+        background += [self._check_readers(), *map(self._check_metrics, cluster.hosts.values())]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(work) for work in background]
             await self._faults.run(FAULTS_S)
@@ -169,6 +170,7 @@ class _Simulation:
         counts.update(self._workload.counts + self._faults.counts)
         for reader in self._readers:
             counts[f"updates: {reader.kind}"] += reader.updates
+        counts["replica reads"] += sum(self._replica_reads.values())
         for server in cluster.servers.values():
             counts["long queries"] += server.node.observed.long_queries
 
@@ -224,16 +226,18 @@ class _Simulation:
                 reader.check_age()
                 if all(host.name in self._current_from for host in reader.hosts):
                     current_from = max(self._current_from[host.name] for host in reader.hosts)
-                    if time.monotonic() > max(current_from, reader.current_at + HEALTHY_S) + reader.delay_s:
-                        behind_s = time.monotonic() - reader.current_at
+                    if time.monotonic() > max(current_from, reader.behind_since + HEALTHY_S) + reader.delay_s:
+                        behind_s = time.monotonic() - reader.behind_since
                         self._fail(reader, f"is {behind_s:.1f} s behind {reader.last_error}".strip())
 
-    async def _check_watchdog(self, host: Host) -> None:
+    async def _check_metrics(self, host: Host) -> None:
         client = host.client(MANAGEMENT_TOKEN)
         while True:
             await asyncio.sleep(1.0)
             with contextlib.suppress(CoorddError):
-                if (await client.info()).figures["view_restarts"]:
+                metrics = (await client.info()).figures
+                self._replica_reads[host.name] = int(metrics["key_replica_reads"])
+                if metrics["view_restarts"]:
                     self._fail(f"the watchdog of {host.name}", "has restarted a view")
 
     def _fail(self, who: object, what: str) -> None:

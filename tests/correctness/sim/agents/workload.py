@@ -17,6 +17,7 @@ from coordd.client import archives
 from coordd.errors import CoorddError
 from coordd.messages.client import TransferRequest
 from coordd.messages.command import (
+    AclDeleteToken,
     CheckDefinition,
     CheckStatus,
     Command,
@@ -28,7 +29,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.groups import AddGroup, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
-from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.cluster import Cluster, accessor_of
 from tests.correctness.sim.agents.views import ETCD_PREFIX
 from tests.correctness.sim.randomness import Chance
 
@@ -46,7 +47,7 @@ _POLICY_CHANGES = (
 )
 _TIMEOUT_S = 1.0
 _OUTAGE_S = 3.5
-"""How long etcd's API is off for the keys: longer than a watch may stay silent."""
+"""How long the operator makes views unreadable: longer than their readers may go without noticing."""
 
 
 class Workload:
@@ -128,6 +129,7 @@ class Workload:
         chance = self._chance.branch("operator")
         operations: dict[str, Callable[[], Awaitable[object]]] = {
             "policy change": lambda: self._cluster.put_token(TEAM, _TEAM_RULES | chance.choice(_POLICY_CHANGES)),
+            "token deletion": self._delete_token,
             "leadership transfer": lambda: self._client.request(TransferRequest()),
             "restore": lambda: self._client.follow(archives.restore(self._backup.meta.info, self._backup.chunks())),
             "history off": self._disable_history,
@@ -141,6 +143,11 @@ class Workload:
             with contextlib.suppress(CoorddError):
                 await operations[name]()
                 self.counts[name] += 1
+
+    async def _delete_token(self) -> None:
+        await self._write(AclDeleteToken(accessor_of(TEAM)))
+        await asyncio.sleep(_OUTAGE_S)
+        await self._cluster.put_token(TEAM, _TEAM_RULES)
 
     async def _disable_history(self) -> None:
         await self._write(SetHistory(enabled=False))
