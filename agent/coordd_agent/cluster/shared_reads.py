@@ -42,6 +42,7 @@ class _Key(NamedTuple):
     token: str
     consistency: Consistency
     max_stale_ms: int
+    direct: bool
 
 
 class _SharedRead:
@@ -75,9 +76,12 @@ class SharedReads:
     def __len__(self) -> int:
         return len(self._next) + self._all
 
-    def join(self, body: Read, token: str, budget_s: float, *, woken: bool = False) -> Future[ReadResult | CoorddError]:
-        """Return the next read of this kind. `woken` says that the caller has waited for a change."""
-        key = _Key(body.query, token, body.consistency, body.max_stale_ms)
+    def join(
+        self, body: Read, token: str, budget_s: float, *, woken: bool = False, direct: bool = False
+    ) -> Future[ReadResult | CoorddError]:
+        """Return the next read of this kind. `woken` says that the caller has waited for a change.
+        A `direct` read bypasses replicas, whose indexes ignore changes of the token's permissions."""
+        key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct)
         read = self._next.get(key)
         if read is None:
             read = self._next[key] = _SharedRead(key, budget_s, woken)
@@ -107,6 +111,7 @@ class SharedReads:
         key = read.key
         if (
             self._replicas is None
+            or key.direct
             or key.consistency != "default"
             or read.budget_s < _MIN_REPLICA_BUDGET_S
             or not self._replicas.read(key.query, key.token, partial(self._on_replica_result, read))

@@ -320,7 +320,7 @@ class Requests:
                         woken_by = await self._subscriptions.wait_past(body.query, token, past, known)
                         view, retries, read_at = woken_by, retries if woken_by is view else 0, until
                 if (streamed := await self._read_from_stream(body, token, deadline - loop.time())) is None:
-                    read = self._reads.join(body, token, deadline - loop.time(), woken=True)
+                    read = self._reads.join(body, token, deadline - loop.time(), woken=True, direct=retries > 0)
                     result = _unwrap(await read)
                 else:
                     result = streamed
