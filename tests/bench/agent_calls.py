@@ -50,6 +50,7 @@ from coordd.messages.query import KvGet, KvPair, KvPairs
 from coordd.transport.security import generate
 from coordd.types import make_server_id
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
 from coordd_agent.etcd.caller import Backend
@@ -64,7 +65,7 @@ from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.dispatch import Requests
 from tests.bench.calls import Cost
 from tests.bench.grpc_calls import BEGINNING, headers_with_timeouts, request
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import About
 
 SERVER, KEY = "127.0.0.1:1", generate().public
 VALUE = bytes(256)
@@ -200,9 +201,9 @@ class Agent:
 
     def __init__(self) -> None:
         self.client = AsyncClient(f"{SERVER}@{KEY}")
-        served, authorizers = Served(), Authorizers(self.client)
-        requests = Requests(self.client, served.subscriptions, authorizers, served.agent.local, served._start)
-        about = cast(AboutAgent, served.agent)
+        authorizers, about = Authorizers(self.client), cast(AboutAgent, About(self.client, asyncio.ensure_future))
+        subscriptions = Subscriptions(self.client, asyncio.ensure_future, authorizers)
+        requests = Requests(self.client, subscriptions, authorizers, about.local, asyncio.ensure_future)
         self.answers = Application(about, requests, authorizers.of, authorizers.proves_management, Routes())
         methods = {method.name: method for method in METHODS}
         self.calls = Calls(Backend(requests, authorizers), methods, self.answers)

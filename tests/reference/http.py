@@ -17,7 +17,9 @@ from coordd_agent.consul.endpoint import Endpoint
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.reference import markdown
 from tests.unit.access import permission_matrix as matrix
+from tests.unit.access.reuse import Reused
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.socket_loop import SocketLoop
 
 Levels = Mapping[str, str]
 """The access level for each resource."""
@@ -43,20 +45,19 @@ _WITHOUT_EXPERIMENT = {
 
 
 class _Experiment:
-    def __init__(self, endpoint: Endpoint, shared: Served) -> None:
+    def __init__(self, endpoint: Endpoint, agents: Reused[Served]) -> None:
         self._endpoint = endpoint
-        self._served: Served | None = shared if endpoint.method == "GET" else None
+        self._agents = agents
 
     async def outcome(self, levels: Levels) -> str:
         """Return "yes", "some" or "no" for a token with these levels."""
-        served = self._served = self._served or await matrix.served()
+        served = await self._agents.get()
         secret = _create_token(served, levels)
+        self._agents.keep()
         response = await matrix.request(served, self._endpoint, "", secret)
         if self._endpoint.method == "GET":
             return matrix.verdict(self._endpoint, response, await matrix.request(served, self._endpoint, "", "root"))
-        if (verdict := matrix.verdict(self._endpoint, response, response)) != "no":
-            self._served = None  # the request has changed the state
-        return verdict
+        return matrix.verdict(self._endpoint, response, response)
 
     async def minimum(self, levels: Levels, accepted: tuple[str, ...]) -> Levels:
         """Return the lowest levels, up to the given ones, whose outcome is accepted."""
@@ -94,12 +95,12 @@ def _format(levels: Levels) -> str:
     return ", ".join(f"`{resource}:{level}`" for resource, level in sorted(levels.items()))
 
 
-async def _permission(endpoint: Endpoint, shared: Served) -> str:
+async def _permission(endpoint: Endpoint, agents: Reused[Served]) -> str:
     if declared := _WITHOUT_EXPERIMENT.get(f"{endpoint.method} {endpoint.path}"):
         return declared
     if endpoint.access.by == "agent" and (endpoint.method, endpoint.path) in matrix.NOT_TRIED:
         return _format({endpoint.access.resource: endpoint.access.verb})
-    experiment, everything = _Experiment(endpoint, shared), dict.fromkeys((*RESOURCES, *WHOLES), "write")
+    experiment, everything = _Experiment(endpoint, agents), dict.fromkeys((*RESOURCES, *WHOLES), "write")
     if (best := await experiment.outcome(everything)) == "no":
         return "a management token"
     if best == "some":  # the response changes from call to call
@@ -115,14 +116,14 @@ def _topic(endpoint: Endpoint) -> str:
     return f"/v1/{parts[2]}" if (parts[1] == "v1" and len(parts) > 3) or parts[-1] in ("query", "txn") else "Other"
 
 
-async def _page() -> str:
-    shared, parts = await matrix.served(), [_INTRODUCTION]
+async def _page(agents: Reused[Served]) -> str:
+    parts = [_INTRODUCTION]
     ordered = sorted(ENDPOINTS, key=lambda endpoint: (_topic(endpoint), endpoint.path, endpoint.method))
     for topic, endpoints in groupby(ordered, _topic):
         rows = [
             (
                 f"`{endpoint.method} {endpoint.path.replace('*', '')}`",
-                await _permission(endpoint, shared),
+                await _permission(endpoint, agents),
                 endpoint.summary,
                 ", ".join(f"`{parameter.name}`" for parameter in endpoint.parameters),
             )
@@ -133,4 +134,9 @@ async def _page() -> str:
 
 
 def page() -> str:
-    return asyncio.run(_page())
+    async def main() -> str:
+        async with Reused(matrix.served, Served.state) as agents:
+            return await _page(agents)
+
+    with asyncio.Runner(loop_factory=SocketLoop) as runner:
+        return runner.run(main())

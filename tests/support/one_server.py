@@ -1,8 +1,6 @@
-"""What a cluster of one server answers, by the real replicated state: without consensus, a disk or sockets.
+"""The replies of a single server, computed from the real replicated state without consensus or a disk.
 
-Doubles of a cluster are thin ways to it: `tests/unit/agent/consul/served.py` speaks like `AsyncClient`,
-`tests/unit/cli/small_cluster.py`
-has real sockets.
+`tests/unit/cli/small_cluster.py` serves them on real sockets.
 """
 
 import time
@@ -13,7 +11,6 @@ import msgspec
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.client.request_types import expect
 from coordd.errors import DeniedError, InvalidError, NotFoundError
-from coordd.messages import levels
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FollowLog, LogPiece, SaveRequest, StateChunk
 from coordd.messages.client import (
@@ -59,11 +56,6 @@ class OneServer:
         server = make_server_id("a", "0" * 32)
         self.server = ServerInfo(server, "127.0.0.1:8300", "127.0.0.1:8301", "", True, True)
         self.cluster_id = self.cluster_name = ""
-        self.healthy = True
-        self.supported = levels.SUPPORTED
-        """The feature level of the servers' version. They can't read a command with a later field."""
-        self.reads_batches = True
-        """False for servers of a version that ignores `RenewSession.batch`."""
 
     def run(self, command: Command, client: int = 0, number: int = 0, lowest: int = 0) -> Any:
         self.world.time = time.time_ns()
@@ -104,7 +96,7 @@ class OneServer:
                 if isinstance(body, Subscribe):
                     return View(body.subscription, found.index, 0, found.value, filtered=found.filtered)
                 return ReadResult(found.index, found.value, filtered=found.filtered)
-            case RenewSession(batch=batch) if batch and self.reads_batches:
+            case RenewSession(batch=batch) if batch:
                 return Renewed(0, results=tuple(map(self._renew, batch)))
             case RenewSession(session=session):
                 if not body.only_look:
@@ -122,8 +114,8 @@ class OneServer:
             case FollowLog(after=after):
                 return LogPiece(self.cluster_id, tuple(self.world.log[after:]), 0)
             case HealthRequest():
-                health = ServerHealth(self.server.id, "127.0.0.1:8300", True, True, self.healthy, 5, 2, 9, 1000)
-                return ClusterHealth(self.healthy, 0, (health,))
+                health = ServerHealth(self.server.id, "127.0.0.1:8300", True, True, True, 5, 2, 9, 1000)
+                return ClusterHealth(True, 0, (health,))
             case ServersRequest():
                 return Servers(self.cluster_id, self.cluster_name, (self.server,), 3)
             case InfoRequest():
@@ -156,8 +148,6 @@ class OneServer:
 
     def _write(self, body: Write, token: str) -> Any:
         command = command_decoder.decode(body.command)
-        if levels.level_of(command) > self.supported:
-            raise InvalidError("unreadable command: Expected `array` of at most length 9, got 10")
         meant = self.world.machine.known_ids(command)
         _, authorizer = self.require(token, meant)
         if isinstance(meant, Transaction):

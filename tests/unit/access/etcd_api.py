@@ -1,16 +1,20 @@
 """Who gets through etcd's API: each method, asked with each kind of token."""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
 from typing import Any
 
 from coordd.messages.command import Command
-from coordd.types import make_server_id
+from coordd.messages.query import KvGet, KvPairs
 from coordd_agent.etcd.audit import READ_ONLY_METHODS
 from coordd_agent.etcd.caller import numeric_id
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import DENIED, NO_USER, NOT_FOUND, UNAUTHENTICATED, UNIMPLEMENTED, EtcdError
+from tests.unit.access.reuse import Reused
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.proxy import accept_membership_changes
 
 NOTE = """A management token has created the user `ann`, lease 7 and the leader of `other/e`. Users have their roles' permissions.
 
@@ -21,7 +25,6 @@ NOTE = """A management token has created the user `ann`, lease 7 and the leader 
   key back. `AuthEnable` and changes of users and roles are complete or can be repeated, and nobody waits for them."""
 KEY, LEASE = {"key": b"other/a"}, {"ID": 7}
 """The lease is management's, as the user `ann` is."""
-LEADER = {"leader": {"name": b"other/e", "key": b"other/e/7", "lease": 7, "rev": 28}}
 REQUESTS: dict[str, dict[str, Any]] = {
     "Range": KEY,
     "RangeStream": KEY,
@@ -30,7 +33,6 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "Txn": {"success": [{"request_put": KEY}]},
     "Compact": {"revision": 9},
     "Watch": {"create_request": KEY},
-    "MoveLeader": {"targetID": numeric_id(make_server_id("a", "0" * 32))},
     "LeaseGrant": {"TTL": 60},
     "LeaseRevoke": LEASE,
     "LeaseKeepAlive": LEASE,
@@ -40,8 +42,6 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "Campaign": {"name": b"other/e", "lease": 7},
     "Leader": {"name": b"other/e"},
     "Observe": {"name": b"other/e"},
-    "Proclaim": LEADER,
-    "Resign": LEADER,
     "Authenticate": {"name": "ann", "password": "a"},
     "UserAdd": {"name": "bob"},
     "UserGet": {"name": "ann"},
@@ -58,11 +58,19 @@ REQUESTS: dict[str, dict[str, Any]] = {
 """What each method is asked, if it needs to be told something."""
 
 
-async def served(commands: Callable[[], Iterable[Command]]) -> Etcd:
+def fields_of(etcd: Etcd, method: str) -> dict[str, Any]:
+    """Return the fields of a request to a populated cluster."""
+    (claim,) = etcd.world.get(KvPairs, KvGet("other/e/7")).pairs
+    leader = {"leader": {"name": b"other/e", "key": b"other/e/7", "lease": 7, "rev": claim.create_index}}
+    own = {"MoveLeader": {"targetID": numeric_id(etcd.simulated.server.id)}, "Proclaim": leader, "Resign": leader}
+    return {} if method.startswith("grpc.health.") else (REQUESTS | own).get(method.partition("/")[2], {})
+
+
+async def populated(cluster: UnitCluster, commands: Callable[[], Iterable[Command]]) -> Etcd:
     """`commands` make the tokens, with `root` for management, and begin access control."""
-    etcd = Etcd()
+    etcd = Etcd(cluster)
     for command in commands():
-        etcd.state.world.run(command)
+        etcd.world.run(command)
     for role in ("web", "app"):
         await etcd.call("RoleAdd", "root", name=role)
     await etcd.call("RoleGrantPermission", "root", name="web", perm={"key": b"a"})
@@ -74,7 +82,7 @@ async def served(commands: Callable[[], Iterable[Command]]) -> Etcd:
     await etcd.call("LeaseGrant", "root", TTL=60, ID=7)
     for key in (b"other/a", b"other/e/7"):
         await etcd.call("Put", "root", key=key, lease=7)
-    assert (await etcd.call("Leader", "root", name=b"other/e")).kv.create_revision == LEADER["leader"]["rev"]
+    cluster.proxy.on_reply = accept_membership_changes
     return etcd
 
 
@@ -82,23 +90,28 @@ async def rows(
     commands: Callable[[], Iterable[Command]], tokens: Mapping[str, str]
 ) -> AsyncIterator[tuple[str, list[str]]]:
     """`tokens`: secrets by the heading of their column; the first is management's."""
-    readers = await served(commands)
-    for method in sorted(METHODS, key=lambda one: one.name):
-        service, _, name = method.name.rpartition(".")[2].partition("/")
-        told = []
-        for token in tokens.values():
-            etcd = readers if method.name in READ_ONLY_METHODS else await served(commands)
-            told.append(await _told(etcd, method.name, token))
-        if told[0] != "not there":
-            assert told[0] != "no", f"{method.name} can't be tried"
-            looks = method.name in READ_ONLY_METHODS
-            words = [one if isinstance(one, str) else "some" if looks and one != told[0] else "yes" for one in told]
-            yield f"`{service}.{name}`", words
+
+    @asynccontextmanager
+    async def start() -> AsyncIterator[Etcd]:
+        async with UnitCluster() as cluster:
+            yield await populated(cluster, commands)
+
+    async with Reused(start, lambda etcd: etcd.simulated.digests()) as agents:
+        for method in sorted(METHODS, key=lambda one: one.name):
+            service, _, name = method.name.rpartition(".")[2].partition("/")
+            told = []
+            for token in tokens.values():
+                told.append(await _told(await agents.get(), method.name, token))
+            if told[0] != "not there":
+                assert told[0] != "no", f"{method.name} can't be tried"
+                looks = method.name in READ_ONLY_METHODS
+                words = [one if isinstance(one, str) else "some" if looks and one != told[0] else "yes" for one in told]
+                yield f"`{service}.{name}`", words
 
 
 async def _told(etcd: Etcd, name: str, token: str) -> Message | str:
     try:
-        fields = {} if name.startswith("grpc.health.") else REQUESTS.get(name.partition("/")[2], {})
+        fields = fields_of(etcd, name)
         response = await etcd.call(name, token, **fields)
     except EtcdError as error:
         if error.code == UNIMPLEMENTED:

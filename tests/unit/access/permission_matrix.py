@@ -8,11 +8,12 @@
 import asyncio
 import hashlib
 import json
+import logging
 import re
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, cast
 from urllib.parse import quote
@@ -29,11 +30,13 @@ from coordd.messages.client import (
     PROTOCOL_VERSION,
     Body,
     Error,
+    Info,
     InfoRequest,
     Ok,
     Read,
     ReadResult,
     ReplyBody,
+    Request,
     Subscribe,
     Write,
     Written,
@@ -64,7 +67,12 @@ from coordd_agent.consul.endpoint import Endpoint
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.dns.resolver import Resolver
 from tests.unit.access import etcd_api, remote_api
-from tests.unit.agent.consul.served import Got, Served, StateCluster
+from tests.unit.access.reuse import Reused
+from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.gateway import Gateway
+from tests.unit.agent.support.proxy import accept_membership_changes
+from tests.unit.agent.support.socket_loop import SocketLoop
 from tests.unit.server.requests import test_api as native
 from tests.unit.server.support import Desk
 from tests.unit.state.world import World
@@ -151,6 +159,7 @@ PARAMETERS = {
     ("DELETE", "/v1/operator/raft/peer"): "?id=gone",
     ("GET", "/v1/coordd/why"): "?accessor=anonymous&resource=operator&access=read",
 }
+_NOT_COMPARED = ("SecretID", "Token", "Hash", "CollectionTime", "Memory", "Disk", "procs", "uptime")
 NOT_TRIED = {
     ("GET", "/v1/agent/metrics/stream"): "a stream without an end",
     ("GET", "/v1/agent/monitor"): "a stream without an end",
@@ -166,29 +175,42 @@ NOT_TRIED = {
 # --- HTTP ---------------------------------------------------------------------------------------------------------------
 
 
-async def served() -> Served:
-    """An agent with something of everything, and the seven tokens."""
-    made = Served()
-    world = made.cluster.world
-    for command in (*_content(world), *_tokens()):
-        world.run(command)
-    made.agent.acl_enabled = True
-    made.agent.local.resolver = cast(Resolver, _Resolver())
-    as_root = {"X-Consul-Token": "root"}
-    assert (await made.ask("PUT", "/v1/agent/service/register", SERVICE, as_root)).status == 200
-    return made
+@asynccontextmanager
+async def served() -> AsyncIterator[Served]:
+    """Start an agent whose cluster has one object of each kind, and the seven tokens."""
+    async with UnitCluster() as cluster:
+        made = Served(cluster)
+        cluster.proxy.on_reply = _reproducible
+        for command in (*_content(), *_tokens()):
+            cluster.world.run(command)
+        made.agent.acl_enabled = True
+        made.agent.local.resolver = cast(Resolver, _Resolver())
+        as_root = {"X-Consul-Token": "root"}
+        assert (await made.ask("PUT", "/v1/agent/service/register", SERVICE, as_root)).status == 200
+        yield made
 
 
-async def served_with_others() -> Served:
-    """The same agent, with a joined datacenter and a group."""
-    made = await served()
-    joined = made.cluster.joined[remote_api.JOINED] = StateCluster()
-    group = made.cluster.joined[remote_api.GROUP] = remote_api.Group(made.cluster)
-    for command in (*_content(joined.world), *_tokens("there ")):
-        joined.world.run(command)
-    for command in _content(group.world):
-        group.world.run(command)
-    return made
+@asynccontextmanager
+async def served_with_others() -> AsyncIterator[Served]:
+    """Start the same agent, with a remote datacenter and a Raft group."""
+    async with served() as made, UnitCluster(seed=1) as remote, UnitCluster(seed=2) as group:
+        for command in (*_content(), *_tokens("there ")):
+            remote.world.run(command)
+        for command in _content():
+            group.world.run(command)
+        remote.proxy.on_reply = group.proxy.on_reply = _reproducible
+        gateway = Gateway(made.cluster)
+        gateway.remotes[remote_api.JOINED] = remote
+        gateway.add_group(remote_api.GROUP, group)
+        made.remotes = [remote, group]
+        yield made
+
+
+def _reproducible(request: Request, reply: ReplyBody) -> ReplyBody:
+    """Drop the metrics that change with each request, so that responses to different tokens can be compared."""
+    if isinstance(reply, Info):
+        return Info({name: reply.figures[name] for name in ("role", "term", "last_index")}, reply.peers)
+    return accept_membership_changes(request, reply)
 
 
 class _Resolver:
@@ -196,8 +218,7 @@ class _Resolver:
         return Ok()
 
 
-def _content(world: World) -> Iterator[c.Command]:
-    yield c.RaiseFeatureLevel(world.term, levels.SUPPORTED)
+def _content() -> Iterator[c.Command]:
     yield SetHistory()
     checks = c.CheckDefinition("up", "", "passing"), c.CheckDefinition("web1:up", "", "passing", "web1")
     proxy = c.ServiceDetails("proxy", "connect-proxy", "web")
@@ -262,36 +283,32 @@ async def request(made: Served, endpoint: Endpoint, datacenter: str, secret: str
     return await made.ask(endpoint.method, place, body, {"X-Consul-Token": secret} if secret else {})
 
 
-async def _through(endpoint: Endpoint, readers: Served) -> list[str]:
-    """What each token gets. Whatever may change something is tried on a state of its own."""
+async def _through(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
+    """Return what each token gets. Each request finds the initial state."""
     if (endpoint.method, endpoint.path) in NOT_TRIED:
         access = endpoint.access
         if access.by != "agent":
             return ["-"] * len(TOKENS)
-        permissions = [await _authorizer(readers, name) for name in TOKENS]
+        permissions = [_found((await agents.get()).cluster.world, name) for name in TOKENS]
         return ["yes" if one.allows(access.resource, "here", access.verb) else "no" for one in permissions]
-    answers = [await _ask(readers if endpoint.method == "GET" else await served(), endpoint, name) for name in TOKENS]
+    answers = [await _ask(await agents.get(), endpoint, name) for name in TOKENS]
     whole = answers[0]
     assert whole.status not in (403, 404), f"{endpoint.method} {target(endpoint)} fails: {whole}"
     assert whole.body not in (b"[]", b"{}", b"null"), (
         f"{endpoint.path} has nothing to show: there must be something to hide"
     )
-    assert b"internal error" not in whole.body, f"{endpoint.path}: {whole}"
+    assert b"internal error" not in re.sub(rb"# HELP .*", b"", whole.body), f"{endpoint.path}: {whole}"
     return [verdict(endpoint, one, whole) for one in answers]
 
 
 async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
-    there = remote_api.Doors(served_with_others, request, _same)
-    for one in endpoints:
-        if (one.method, one.path) not in NOT_TRIED:
-            yield f"`{one.method} {one.path}`", await there.through(one)
-    made = await served_with_others()
-    for body in OF_AGENT:
-        yield f"`{type(body).__name__}`", await remote_api.of_agent(made, body)
-
-
-async def _authorizer(made: Served, name: str) -> Authorizer:
-    return made.cluster.permissions(name if TOKENS[name] is not None else "")[1]
+    async with Reused(served_with_others, Served.state) as agents:
+        remote = remote_api.RemoteRequests(agents, request, _same)
+        for one in endpoints:
+            if (one.method, one.path) not in NOT_TRIED:
+                yield f"`{one.method} {one.path}`", await remote.through(one)
+        for body in OF_AGENT:
+            yield f"`{type(body).__name__}`", await remote_api.of_agent(await agents.get(), body)
 
 
 def verdict(endpoint: Endpoint, answer: Got, whole: Got) -> str:
@@ -311,7 +328,7 @@ def _same(one: Got, other: Got) -> bool:
 
 def _plain(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {name: _plain(one) for name, one in value.items() if name not in ("SecretID", "Token", "Hash")}
+        return {name: _plain(one) for name, one in value.items() if name not in _NOT_COMPARED}
     return [_plain(one) for one in value] if isinstance(value, list) else value
 
 
@@ -321,7 +338,7 @@ def _plain(value: Any) -> Any:
 def _native() -> Iterator[tuple[str, list[str]]]:
     """Commands and queries as the servers judge them: each is looked up by its kind, so none can be left out."""
     world = World()
-    for command in (*_content(world), *_tokens()):
+    for command in (c.RaiseFeatureLevel(world.term, levels.SUPPORTED), *_content(), *_tokens()):
         world.run(command)
     authorizers = [_found(world, name) for name in TOKENS]
     for kind, item in sorted((native.COMMANDS | native.QUERIES).items(), key=lambda one: one[0].__name__):
@@ -384,14 +401,14 @@ OF_AGENT: tuple[LocalBody | Body, ...] = (
 )
 
 
-async def _of_agent() -> AsyncIterator[tuple[str, list[str]]]:
+async def _of_agent(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
     """What an agent answers itself, asked by `POST /v1/coordd/request`."""
     for body in OF_AGENT:
         asked = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
-        made, answers = await served(), []
+        made, answers = await agents.get(), []
         for name in TOKENS:
             if isinstance(body, DeregisterService):  # what is gone belongs to nobody
-                made = await served()
+                made = await agents.get()
             headers = {"X-Consul-Token": name} if TOKENS[name] is not None else {}
             answers.append(decode_reply((await made.ask("POST", "/v1/coordd/request", asked, headers)).body))
         bodies = [one.body for one in answers]
@@ -491,10 +508,10 @@ def _got(one: ReplyBody, whole: ReplyBody) -> str:
     return "yes"
 
 
-async def _http_claims() -> AsyncIterator[tuple[str, list[str]]]:
+async def _http_claims(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
     """As natively."""
     for label, method, path, body in HTTP_CLAIMS:
-        made, told = await served(), {}
+        made, told = await agents.get(), {}
         lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent"), secret_hash=_hash("root"))
         for command in (*_possessions(), lent):
             made.cluster.world.done(command)
@@ -542,9 +559,10 @@ and `--node-identity n1` may be combined; with `--expires-after 8h` a token expi
 
 
 async def page() -> str:
-    readers = await served()
     endpoints = sorted(ENDPOINTS, key=lambda one: (one.path, one.method))
-    http = [(f"`{one.method} {one.path}`", await _through(one, readers)) for one in endpoints]
+    async with Reused(served, Served.state) as agents:
+        http = [(f"`{one.method} {one.path}`", await _through(one, agents)) for one in endpoints]
+        of_agent, http_claims = [row async for row in _of_agent(agents)], [row async for row in _http_claims(agents)]
     sections = [
         ("Consul's HTTP API", "A dash: `tests/unit/access/permission_matrix.py` says why it is not tried.", http),
         (
@@ -566,14 +584,14 @@ async def page() -> str:
         (
             "What an agent answers itself",
             "On its local socket, who shows no token acts as the agent, whose token the servers judge.",
-            _as_code([one async for one in _of_agent()]),
+            _as_code(of_agent),
         ),
         (
             "What belongs to others",
             "Here the things are management's: the key `mine/a`, an instance of the service `db`, the prepared query `lent` for\n"
             "`web`, and the node `down`. What management is refused too is a name that somebody has.\n"
             "`Login` makes new tokens alone.",
-            [*_claims(), *[one async for one in _http_claims()]],
+            [*_claims(), *http_claims],
         ),
     ]
     tables = [(title, note, _table(rows, TOKENS)) for title, note, rows in sections]
@@ -612,7 +630,9 @@ def permissions(text: str) -> set[tuple[str, str, str]]:
 
 
 def main() -> int:
-    PAGE.write_text(asyncio.run(page()), encoding="utf-8")
+    logging.disable(logging.WARNING)  # the agents log each denial
+    with asyncio.Runner(loop_factory=SocketLoop) as runner:
+        PAGE.write_text(runner.run(page()), encoding="utf-8")
     print(json.dumps({"written": str(PAGE)}))
     return 0
 

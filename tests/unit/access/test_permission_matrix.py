@@ -1,5 +1,6 @@
 """Every endpoint and every native request lets through whom the table says, and nobody without an entry."""
 
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import get_args
 
@@ -11,11 +12,19 @@ from coordd_agent.etcd.audit import READ_ONLY_METHODS
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.errors import EtcdError
 from tests.unit.access import etcd_api, permission_matrix
-from tests.unit.agent.consul.served import Got
+from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.support.cluster import UnitCluster
+
+pytestmark = pytest.mark.usefixtures("real_io")
+
+
+@pytest.fixture
+async def made() -> AsyncIterator[Served]:
+    async with permission_matrix.served() as served:
+        yield served
 
 
 @pytest.mark.timeout(900)  # thousands of requests
-@pytest.mark.asyncio
 async def test_permissions_match_the_docs() -> None:
     """A difference is a right that somebody has won or lost. If that was meant: python -m tests.unit.access.permission_matrix"""
     now, then = await permission_matrix.page(), permission_matrix.PAGE.read_text(encoding="utf-8")
@@ -27,10 +36,8 @@ def test_every_request_that_an_agent_answers_itself_is_asked() -> None:
     assert {type(one) for one in permission_matrix.OF_AGENT} == {*get_args(LocalBody), InfoRequest}
 
 
-@pytest.mark.asyncio
-async def test_nothing_changes_without_permission() -> None:
+async def test_nothing_changes_without_permission(made: Served) -> None:
     """Whoever is told no has changed nothing either."""
-    made = await permission_matrix.served()
     before = made.cluster.world.content(), made.agent.registry.registered
     for endpoint in permission_matrix.ENDPOINTS:
         if endpoint.method != "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED:
@@ -52,11 +59,9 @@ KNOWN_BY_NAME = ("/v1/query/{id}/execute", "/v1/query/{id}/explain")
 """Whoever knows a prepared query's name may execute it, as at Consul."""
 
 
-@pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["none", "operator", "service web", "keys other/"])
-async def test_what_is_hidden_is_answered_as_what_does_not_exist(name: str) -> None:
+async def test_what_is_hidden_is_answered_as_what_does_not_exist(made: Served, name: str) -> None:
     """Status, headers and body, for each endpoint that shows one thing. Indexes are the servers': see `filtered_index.py`."""
-    made = await permission_matrix.served()
     headers = {"X-Consul-Token": name} if permission_matrix.TOKENS[name] is not None else {}
     compared = 0
     for endpoint in permission_matrix.ENDPOINTS:
@@ -81,14 +86,11 @@ def _told(answer: Got, name: str) -> str:
     return repr((answer.status, headers, answer.body)).replace(name, "")
 
 
-@pytest.mark.asyncio
-async def test_without_a_token_nothing_changes_through_etcds_api() -> None:
-    etcd = await etcd_api.served(permission_matrix._tokens)
-    before = etcd.state.world.content()
+async def test_without_a_token_nothing_changes_through_etcds_api(cluster: UnitCluster) -> None:
+    etcd = await etcd_api.populated(cluster, permission_matrix._tokens)
+    before = cluster.world.content()
     for method in METHODS:
         if method.name not in READ_ONLY_METHODS:
             with suppress(EtcdError):
-                await etcd.call(
-                    method.name.partition("/")[2], **etcd_api.REQUESTS.get(method.name.partition("/")[2], {})
-                )
-            assert etcd.state.world.content() == before, method.name
+                await etcd.call(method.name.partition("/")[2], **etcd_api.fields_of(etcd, method.name))
+            assert cluster.world.content() == before, method.name

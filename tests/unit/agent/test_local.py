@@ -4,13 +4,14 @@ import asyncio
 import contextlib
 import stat
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
-from coordd.client import core
 from coordd.client.aio import AsyncClient
 from coordd.errors import ConflictError, DeniedError, InUseError, NoLeaderError
 from coordd.messages.client import (
@@ -21,25 +22,26 @@ from coordd.messages.client import (
     Keepalive,
     Ok,
     Read,
-    ReadResult,
     ReplyBody,
-    ServerInfo,
-    Servers,
+    Request,
     ServersRequest,
     Subscribe,
+    View,
 )
 from coordd.messages.local import DeregisterService, ListLocalServices, LocalBody
-from coordd.messages.query import Health, KvGet, KvPairs, ServiceHealth
-from coordd.transport.clients import ClientSocket
-from coordd.types import make_server_id
+from coordd.messages.query import Health, KvGet, ServiceHealth
+from coordd.messages.stream import Delta
+from coordd.transport.clients import ClientSocket, Connection
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.relay import Relay
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.requests import local as module
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
-from tests.unit.agent.fakes import FakeCluster, eventually, running
-from tests.unit.agent.test_cache import health
+from tests.correctness.sim.agents.connections import VirtualClientSocket, VirtualConnector
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
+from tests.unit.agent.support.socket_loop import SocketLoop
+from tests.unit.agent.support.tasks import eventually, running
 
 WEB, OTHER = ServiceHealth("web"), ServiceHealth("other")
 
@@ -62,32 +64,51 @@ def agent_info() -> Info:
     return Info({"kind": "agent"})
 
 
-@pytest.fixture
-def cluster() -> FakeCluster:
-    made = FakeCluster()
-    made.values[WEB] = made.values[OTHER] = health("web", "10.0.0.1")
-    made.reply = ReadResult(3, KvPairs(()))
-    return made
+@pytest.fixture(autouse=True)
+async def _services(cluster: UnitCluster) -> None:
+    cluster.register("web")
+    cluster.register("other")
+
+
+def subscribed(cluster: UnitCluster) -> list[object]:
+    return [query for query, _ in cluster.proxy.subscriptions]
+
+
+async def missing_key(cluster: UnitCluster) -> ReplyBody:
+    """Return the server's reply to a read of a key that does not exist."""
+    return await cluster.client().request(Read(KvGet("k")))
+
+
+def connect(cluster: UnitCluster, path: Path, token: str = "") -> AsyncClient:
+    connector = Connection if isinstance(cluster.loop, SocketLoop) else VirtualConnector(cluster.switch, "h1")
+    return AsyncClient(agent=f"ipc://{path}", token=token, timeout=60, connector=connector)
 
 
 @contextlib.asynccontextmanager
-async def local_socket(directory: Path, cluster: FakeCluster) -> AsyncIterator[tuple[Own, Relay, AsyncClient]]:
-    own = Own()
+async def local_socket(directory: Path, cluster: UnitCluster) -> AsyncIterator[tuple[Own, Relay, AsyncClient]]:
+    """Open the socket. It is a real one only with the fixture `real_io`."""
+    own, is_real = Own(), isinstance(cluster.loop, SocketLoop)
+    bind = ClientSocket.on_path if is_real else partial(VirtualClientSocket.on_path, cluster.switch, "h1")
     with contextlib.ExitStack() as after:
         async with running() as group:
-            relay = Relay(Subscriptions(cluster, group.create_task), group.create_task)
+            relay = Relay(Subscriptions(cluster.agent_client, group.create_task), group.create_task)
             requests = Requests(
-                cluster, Subscriptions(cluster, group.create_task), Authorizers(cluster), own, group.create_task
+                cluster.agent_client,
+                Subscriptions(cluster.agent_client, group.create_task),
+                Authorizers(cluster.agent_client),
+                own,
+                group.create_task,
             )
             own.waiting = lambda: requests.waiting
-            local = LocalSocket(directory / "agent.sock", requests, agent_info, relay, group.create_task)
+            local = LocalSocket(directory / "agent.sock", requests, agent_info, relay, group.create_task, bind)
             after.callback(local.close)
             group.create_task(local.run())
-            async with AsyncClient(agent=f"ipc://{directory / 'agent.sock'}", token="secret", timeout=60) as client:
+            async with connect(cluster, directory / "agent.sock", "secret") as client:
                 yield own, relay, client
 
 
-async def test_own_requests_are_answered_here(cluster: FakeCluster, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("real_io")
+async def test_own_requests_are_answered_here(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (own, _, client):
         assert await client.request(ListLocalServices()) == Ok(7)
         assert await client.request(InfoRequest()) == Info({"kind": "agent"})
@@ -98,78 +119,78 @@ async def test_own_requests_are_answered_here(cluster: FakeCluster, tmp_path: Pa
     assert not (tmp_path / "agent.sock").exists()
 
 
-async def test_others_are_passed_on_with_token_and_time(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_others_are_passed_on_with_token_and_time(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
-        assert await client.request(Read(KvGet("k")), timeout=60) == ReadResult(3, KvPairs(()))
-        token, budget = cluster.asked_with[-1]
-        assert token == "secret"
-        assert budget is not None
-        assert 1 < budget <= 59.75  # less than the program's own, so that it hears why there was no answer
+        assert await client.request(Read(KvGet("k")), timeout=60) == await missing_key(cluster)
+        assert cluster.proxy.requests[-1].token == "secret"
+        assert (
+            1_000 < cluster.proxy.requests[-1].budget_ms <= 59_750
+        )  # less than the program's own, so that it hears why there was no answer
 
 
-async def test_replies_to_a_batch_share_a_frame(cluster: FakeCluster, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("real_io")
+async def test_replies_to_a_batch_share_a_frame(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
         await client.request(InfoRequest())
         await asyncio.gather(client.request(InfoRequest()), client.request(InfoRequest()))  # negotiates batches
         with patch.object(ClientSocket, "send", autospec=True, side_effect=ClientSocket.send) as frames:
             replies = await asyncio.gather(*(client.request(Read(KvGet("k"))) for _ in range(20)))
-        assert replies == [ReadResult(3, KvPairs(()))] * 20
+        assert replies == [await missing_key(cluster)] * 20
         assert frames.call_count < 10
 
 
+@pytest.mark.usefixtures("real_io")
 async def test_a_wait_ends_with_its_program_or_when_that_gives_up(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SWEEP_S", 0.05)
     async with local_socket(tmp_path, cluster) as (own, _, client):
         for gives_up in (True, False):
-            program = client if gives_up else AsyncClient(agent=client.agent, timeout=60)
-            asked = asyncio.ensure_future(program.read(KvGet("k"), index=5, wait=60))
+            program = client if gives_up else connect(cluster, tmp_path / "agent.sock")
+            asked = asyncio.ensure_future(program.read(KvGet("k"), index=cluster.world.index, wait=60))
             await eventually(lambda: own.waiting() == 1)
             asked.cancel() if gives_up else program.close()
             await eventually(lambda: own.waiting() == 0)
             await asyncio.wait((asked,))
 
 
-async def test_errors_come_back_as_they_are(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_errors_come_back_as_they_are(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
-        cluster.fault = lambda thing: DeniedError("key:read is needed")
+        cluster.proxy.error = DeniedError("key:read is needed")
         with pytest.raises(DeniedError, match="key:read is needed"):
             await client.request(Read(KvGet("k")))
-        cluster.down()
+        cluster.proxy.error = NoLeaderError("no quorum")
         with pytest.raises(NoLeaderError):
             await client.request(Read(KvGet("k")), timeout=3)
 
 
-async def test_a_client_that_hears_of_servers_stays_with_its_agent(cluster: FakeCluster, tmp_path: Path) -> None:
-    server = ServerInfo(make_server_id("s1", "0" * 32), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, True, True)
-    cluster.reply = Servers("id", "c", (server,), 5)
+async def test_a_client_that_hears_of_servers_stays_with_its_agent(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
-        assert await client.request(ServersRequest()) == cluster.reply
+        assert await client.request(ServersRequest()) == await cluster.client().request(ServersRequest())
         for _ in range(20):
             assert await client.request(ListLocalServices()) == Ok(7)
 
 
-async def test_subscriptions_are_relayed_in_order_with_their_own_credits(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_subscriptions_are_relayed_in_order_with_their_own_credits(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, relay, client):
         views = client.subscribe(WEB)
-        assert (await anext(views)).value == health("web", "10.0.0.1")
+        assert (await anext(views)).value == cluster.world.value(WEB)
         # Nobody reads: what comes beyond the credit is folded into the newest view.
         for number in range(2, 100):
-            cluster.push(WEB, health("web", f"10.0.0.{number}"))
-        await eventually(lambda: cluster.watchers[WEB][0].empty())
+            last = cluster.register("web", f"10.0.0.{number}")
+            await asyncio.sleep(SETTLE_S)
         seen: list[object] = []
         async with asyncio.timeout(60):
-            while not seen or seen[-1] != health("web", "10.0.0.99"):
+            while not seen or seen[-1] != last:
                 seen.append((await anext(views)).value)
         assert len(seen) < 30
         assert all(isinstance(value, Health) for value in seen)
         await views.aclose()
-        await eventually(lambda: not cluster.watched())
+        await eventually(lambda: not subscribed(cluster))
         assert not relay._subscriptions
 
 
-async def test_programs_that_watch_the_same_share_a_subscription(cluster: FakeCluster) -> None:
+async def test_programs_that_watch_the_same_share_a_subscription(cluster: UnitCluster) -> None:
     seen: list[ReplyBody] = []
 
     def take(reply: ReplyBody) -> bool:
@@ -177,16 +198,16 @@ async def test_programs_that_watch_the_same_share_a_subscription(cluster: FakeCl
         return True
 
     async with running() as group:
-        relay = Relay(Subscriptions(cluster, group.create_task), group.create_task)
+        relay = Relay(Subscriptions(cluster.agent_client, group.create_task), group.create_task)
         for program, token in ((b"one", "same"), (b"two", "same"), (b"three", "other")):
             relay.subscribe(program, Subscribe(1, WEB), token, take)
         await eventually(lambda: len(seen) == 3)
-        assert len(cluster.watchers[WEB]) == 2
-        cluster.push(WEB, health("web", "10.0.0.2"))
+        assert subscribed(cluster) == [WEB, WEB]
+        cluster.register("web", "10.0.0.2")
         await eventually(lambda: len(seen) == 6)
 
 
-async def test_no_program_takes_all_subscriptions(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_program_takes_all_subscriptions(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.cluster.relay.MAX_SUBSCRIPTIONS", 4)
     refused: list[ReplyBody] = []
 
@@ -195,7 +216,7 @@ async def test_no_program_takes_all_subscriptions(cluster: FakeCluster, monkeypa
         return True
 
     async with running() as group:
-        relay = Relay(Subscriptions(cluster, group.create_task), group.create_task)
+        relay = Relay(Subscriptions(cluster.agent_client, group.create_task), group.create_task)
         for number in range(3):
             relay.subscribe(b"greedy", Subscribe(number, WEB), "", take)
         assert refused == [Error("busy", "too many subscriptions of this program; try again after a pause")]
@@ -204,40 +225,37 @@ async def test_no_program_takes_all_subscriptions(cluster: FakeCluster, monkeypa
 
 
 async def test_subscriptions_end_with_their_program(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SWEEP_S", 0.05)
     monkeypatch.setattr("coordd_agent.cluster.subscriptions.LINGER_S", 0.05)
     async with local_socket(tmp_path, cluster) as (_, _, client):
         views = client.subscribe(WEB)
         await anext(views)
-        async with AsyncClient(agent=client.agent) as program:
+        async with connect(cluster, tmp_path / "agent.sock") as program:
             await anext(program.subscribe(OTHER.__class__("web")))
             await anext(program.subscribe(WEB))
-        await eventually(lambda: len(cluster.watched()) == 1)
-        cluster.push(WEB, health("web", "10.0.0.2"))
-        assert (await anext(views)).value == health("web", "10.0.0.2")
+        await eventually(lambda: len(subscribed(cluster)) == 1)
+        cluster.register("web", "10.0.0.2")
+        assert (await anext(views)).value == cluster.world.value(WEB)
 
 
-async def test_stalled_program_subscribes_again(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(core, "_PROBE_IDLE_SECONDS", 0.1)
+async def test_stalled_program_subscribes_again(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, relay, client):
         views = client.subscribe(WEB)
         await anext(views)
         for program in relay.programs:
             relay.gone(program)
         assert not relay._subscriptions
-        cluster.push(WEB, health("web", "10.0.0.2"))
+        cluster.register("web", "10.0.0.2")
         async with asyncio.timeout(60):
-            assert (await anext(views)).value == health("web", "10.0.0.2")
+            assert (await anext(views)).value == cluster.world.value(WEB)
 
 
 @pytest.mark.parametrize("sign", ["credit", "keepalive"])
 @pytest.mark.parametrize("last", ["view", "error"])
 async def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign: str, last: str
+    cluster: UnitCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign: str, last: str
 ) -> None:
     """Another subscription lives on, so that the program has no other reason to subscribe anew."""
     async with local_socket(tmp_path, cluster) as (_, relay, client):
@@ -247,16 +265,16 @@ async def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(
         waiting = asyncio.ensure_future(anext(views))
         dropped: list[bytes] = []
 
-        def drop(socket: ClientSocket, connection: bytes, frame: bytes) -> bool:
+        def drop(connection: bytes, frame: bytes) -> bool:
             dropped.append(frame)
             return False
 
         with monkeypatch.context() as full:
-            full.setattr(ClientSocket, "send", drop)
+            full.setattr(cluster.switch.listeners[client.agent], "send", drop)
             if last == "view":
-                cluster.push(WEB, health("web", "10.0.0.2"))
+                cluster.register("web", "10.0.0.2")
             else:
-                cluster.watchers[WEB][0].put_nowait(DeniedError("service:read is needed"))
+                cluster.proxy.fail_subscription(WEB, DeniedError("service:read is needed"))
             await eventually(lambda: bool(dropped))
         if sign == "credit":
             connection, number = next(iter(relay._subscriptions))
@@ -264,7 +282,7 @@ async def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(
         else:
             await client.request(Keepalive())
         if last == "view":
-            assert (await asyncio.wait_for(waiting, 30)).value == health("web", "10.0.0.2")
+            assert (await asyncio.wait_for(waiting, 30)).value == cluster.world.value(WEB)
             assert len(relay._subscriptions) == 2
         else:
             with pytest.raises(DeniedError, match="service:read"):
@@ -272,17 +290,14 @@ async def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(
             await eventually(lambda: len(relay._subscriptions) == 1)
 
 
-async def test_an_agent_shows_no_older_state_after_a_newer_one(
-    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It may have found a server that was cut off long ago, and must not vouch for what that has."""
-    for setting, seconds in (
-        ("_PROBE_IDLE_SECONDS", 0.1),
-        ("_KEEPALIVE_TIMEOUT_SECONDS", 0.05),
-        ("_CURRENT_SECONDS", 0.0),
-    ):
-        monkeypatch.setattr(core, setting, seconds)
-    cluster.values.clear()
+async def test_agent_shows_no_older_state_after_a_newer_one(cluster: UnitCluster, tmp_path: Path) -> None:
+    """A restarted agent may find a server that was partitioned long ago, and must not confirm its state."""
+
+    def lag_behind(request: Request, reply: ReplyBody) -> ReplyBody | NoLeaderError:
+        if isinstance(request.body, Keepalive) and is_partitioned:
+            return NoLeaderError("this server is cut off from the leader")
+        return replace(reply, index=1, changed=1) if isinstance(reply, View | Delta) else reply
+
     async with local_socket(tmp_path, cluster) as (_, relay, client), running() as group:
         seen: list[int] = []
 
@@ -291,35 +306,29 @@ async def test_an_agent_shows_no_older_state_after_a_newer_one(
                 seen.append(view.index)
 
         group.create_task(follow())
-        await eventually(lambda: WEB in cluster.watched())
-        cluster._index = 100
-        cluster.push(WEB, health("web", "10.0.0.2"))
-        await eventually(lambda: seen == [101])
-        cluster._index = 50
-        cluster.values[WEB] = health("web", "10.0.0.1")
+        await eventually(lambda: seen)
+        (newest,), is_partitioned = seen, True
         relay.close()  # as if it had restarted
-        cluster.down()
-        cluster.fault = lambda thing: None
-        relay._cluster = Subscriptions(cluster, group.create_task)
-        await eventually(lambda: bool(relay.programs))
-        reports = []
-        keepalive = relay.keepalive
-        monkeypatch.setattr(relay, "keepalive", lambda *request: reports.append(request) or keepalive(*request))
-        await eventually(lambda: len(reports) > 10 or len(seen) > 1)
-        assert seen == [101]
+        relay._cluster = Subscriptions(cluster.agent_client, group.create_task)
+        cluster.proxy.on_reply = lag_behind
+        await eventually(lambda: relay.programs)
+        await asyncio.sleep(20)
+        assert seen == [newest]
         assert len({relayed.request for relayed in relay._subscriptions.values()}) == 1
-        cluster.up()
-        await eventually(lambda: seen == [101, 51])  # current, so the cluster was bootstrapped again
+        is_partitioned = False
+        await eventually(lambda: seen == [newest, 1])  # current, so the cluster was bootstrapped again
 
 
-async def test_many_requests_at_once(cluster: FakeCluster, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("real_io")
+async def test_many_requests_at_once(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
         replies = await asyncio.gather(*(client.request(Read(KvGet(f"k{n}"))) for n in range(500)))
-        assert replies == [cluster.reply] * 500
+        assert replies == [await missing_key(cluster)] * 500
 
 
-async def test_the_socket_of_a_running_agent_is_in_use(tmp_path: Path) -> None:
-    async with local_socket(tmp_path, FakeCluster()), running() as group:
-        relay = Relay(FakeCluster(), group.create_task)
+@pytest.mark.usefixtures("real_io")
+async def test_the_socket_of_a_running_agent_is_in_use(cluster: UnitCluster, tmp_path: Path) -> None:
+    async with local_socket(tmp_path, cluster), running() as group:
+        relay = Relay(Subscriptions(cluster.agent_client, group.create_task), group.create_task)
         with pytest.raises(InUseError, match="in use"):
             LocalSocket(tmp_path / "agent.sock", None, agent_info, relay, group.create_task)

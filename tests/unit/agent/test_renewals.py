@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from coordd.client import ClientRequest
-from coordd.errors import BusyError, DeniedError, NoLeaderError, NotFoundError, TimedOutError
-from coordd.messages.client import Body, Read, Renewed, RenewSession
+from coordd.errors import BusyError, DeniedError, InvalidError, NoLeaderError, TimedOutError
+from coordd.messages.client import Body, Read, Renewed, RenewSession, ReplyBody, Request
 from coordd.messages.command import CreateSession
 from coordd.messages.local import UpdateTtlCheck
 from coordd.messages.query import KvGet
@@ -20,33 +20,38 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.requests import dispatch, renewals
-from tests.unit.agent.consul.served import Guarded, Served, StateCluster
+from tests.unit.agent.consul.served import Guarded, Served
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.gateway import Gateway
+from tests.unit.agent.support.proxy import Forward
 
 
 class Gate:
-    """Holds back a cluster's replies to requests of one type until `opened` is set."""
+    """Holds back requests of one type until `opened` is set."""
 
-    def __init__(self, cluster: StateCluster, monkeypatch: pytest.MonkeyPatch, kind: type = RenewSession) -> None:
+    def __init__(self, cluster: UnitCluster, kind: type = RenewSession) -> None:
         self.opened = asyncio.Event()
         self.requests: list[Any] = []
-        ask = cluster.ask
+        cluster.proxy.intercept(kind, self._hold)
 
-        async def ask_later(request: ClientRequest[Any]) -> Any:
-            if isinstance(request.body, kind):
-                self.requests.append(request.body)
-                await self.opened.wait()
-            return await ask(request)
+    async def _hold(self, body: Body, forward: Forward) -> ReplyBody:
+        self.requests.append(body)
+        await self.opened.wait()
+        return await forward(body)
 
-        monkeypatch.setattr(cluster, "ask", ask_later)
+
+def ignore_batch(request: Request) -> Request | None:
+    """Ignore `RenewSession.batch`, as an older server does."""
+    return replace(request, body=replace(request.body, batch=())) if isinstance(request.body, RenewSession) else None
 
 
 async def settle() -> None:
-    for _ in range(20):
-        await asyncio.sleep(0)
+    await asyncio.sleep(0.002)
 
 
-def create(cluster: StateCluster, session: str, ttl_s: int = 10, owner: str = "") -> None:
+def create(cluster: UnitCluster, session: str, ttl_s: int = 10, owner: str = "") -> None:
     cluster.world.done(CreateSession(session, "", "", ttl_s * 1000, 0, "delete", (), owner=owner))
 
 
@@ -68,29 +73,29 @@ async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message]) -> list[t
     return [(response.ID, response.TTL) for response in map(wire.LeaseKeepAliveResponse.FromString, encoded)]
 
 
-async def test_waiting_renewals_of_all_tokens_share_one_request() -> None:
-    served = await Guarded().begin()
+async def test_waiting_renewals_of_all_tokens_share_one_request(cluster: UnitCluster) -> None:
+    served = await Guarded(cluster).begin()
     (one, first), (two, second) = await new_token(served), await new_token(served)
-    served.cluster.bodies.clear()
+    cluster.proxy.requests.clear()
     calls = [(RenewSession(first), one), (RenewSession(second), two), (RenewSession("gone", (first,)), one)] * 2
     replies = await asyncio.gather(*(served.requests.ask(body, token, 60) for body, token in calls))
     assert replies == [Renewed(10_000), Renewed(10_000), Renewed(0, ("gone",))] * 2
-    assert served.cluster.bodies == [RenewSession("", batch=(Renewal(one, (first, "gone")), Renewal(two, (second,))))]
+    assert cluster.proxy.bodies == [RenewSession("", batch=(Renewal(one, (first, "gone")), Renewal(two, (second,))))]
 
 
-async def test_denied_or_invalid_renewal_affects_only_its_caller() -> None:
-    served = await Guarded().begin()
+async def test_denied_or_invalid_renewal_affects_only_its_caller(cluster: UnitCluster) -> None:
+    served = await Guarded(cluster).begin()
     (one, first), (two, _) = await new_token(served), await new_token(served)
     calls = [(first, two), (first, "unknown"), (first, "x" * 5_000), ("ü" * 5_000, one), (first, one)]
     asked = (served.requests.ask(RenewSession(session), token, 60) for session, token in calls)
     replies = await asyncio.gather(*asked, return_exceptions=True)
-    assert list(map(type, replies)) == [DeniedError, DeniedError, DeniedError, NotFoundError, Renewed]
+    assert list(map(type, replies)) == [DeniedError, DeniedError, InvalidError, InvalidError, Renewed]
 
 
-async def test_renewal_does_not_join_one_that_was_already_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    etcd = Etcd()
-    create(etcd.state, "s")
-    gate, calls = Gate(etcd.state, monkeypatch), []
+async def test_renewal_does_not_join_one_that_was_already_sent(cluster: UnitCluster) -> None:
+    etcd = Etcd(cluster)
+    create(cluster, "s")
+    gate, calls = Gate(cluster), []
     for _ in range(5):
         calls.append(asyncio.create_task(etcd.requests.ask(RenewSession("s"), "", 60)))
         await settle()
@@ -99,13 +104,15 @@ async def test_renewal_does_not_join_one_that_was_already_sent(monkeypatch: pyte
     assert len(gate.requests) == 3, "two were in flight, and the others waited together"
 
 
-async def test_token_with_many_renewals_does_not_crowd_out_another(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_token_with_many_renewals_does_not_crowd_out_another(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(renewals, "MAX_RENEWALS", 8_000)
     monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
-    served = await Guarded().begin()
+    served = await Guarded(cluster).begin()
     (greedy, own), (other, session) = await new_token(served), await new_token(served)
     await served.requests.ask(RenewSession(own), greedy, 60)
-    gate = Gate(served.cluster, monkeypatch)
+    gate = Gate(cluster)
     bodies = [RenewSession(f"{call}", tuple(f"{call}-{n}" for n in range(499))) for call in range(20)]
     flood = [asyncio.create_task(served.requests.ask(body, greedy, 60)) for body in bodies]
     await settle()
@@ -118,38 +125,40 @@ async def test_token_with_many_renewals_does_not_crowd_out_another(monkeypatch: 
     assert max(sum(len(part.sessions) for part in request.batch) for request in gate.requests) <= MAX_SESSIONS
 
 
-async def test_lost_requests_do_not_block_the_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_requests_do_not_block_the_lane(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewals, "_OVERDUE_S", 0.01)
-    etcd = Etcd()
-    create(etcd.state, "s")
-    with monkeypatch.context() as patch:
-        gate = Gate(etcd.state, patch)
-        for _ in range(2):
-            outcome = await etcd.requests.renewals.submit(RenewSession("s"), "", time.monotonic() + 60)
-            await settle()
+    etcd = Etcd(cluster)
+    create(cluster, "s")
+    gate = Gate(cluster)
+    for _ in range(2):
+        outcome = await etcd.requests.renewals.submit(RenewSession("s"), "", time.monotonic() + 60)
+        await settle()
+    cluster.proxy.intercept(RenewSession, None)
     assert await etcd.requests.ask(RenewSession("s"), "", 60) == Renewed(10_000)
     gate.opened.set()
     await outcome
 
 
-async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    etcd = Etcd()
-    gate = Gate(etcd.state, monkeypatch)
+async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(cluster: UnitCluster) -> None:
+    etcd = Etcd(cluster)
+    gate = Gate(cluster)
     with pytest.raises(TimedOutError):
         await etcd.requests.ask(RenewSession("s"), "", 0.01)
     gate.opened.set()
-    etcd.state.fault = NoLeaderError("no leader")
+    cluster.proxy.error = NoLeaderError("no leader")
     with pytest.raises(NoLeaderError):
         await etcd.requests.ask(RenewSession("s"), "", 60)
 
 
-async def test_full_request_quota_blocks_no_renewal_or_ttl_update(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_request_quota_blocks_no_renewal_or_ttl_update(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dispatch, "MAX_REQUESTS", 4)
-    served = Served()
+    served = Served(cluster)
     session = await served.session(TTL="10s")
     assert (await served.put("/v1/agent/check/register", {"Name": "beat", "TTL": "10s"})).status == 200
     assert (await served.put("/v1/agent/check/pass/beat")).status == 200
-    gate = Gate(served.cluster, monkeypatch, Read)
+    gate = Gate(cluster, Read)
     reads = [asyncio.create_task(served.requests.ask(Read(KvGet(f"{n}")), "", 60)) for n in range(4)]
     await settle()
     with pytest.raises(BusyError):
@@ -166,12 +175,14 @@ async def test_full_request_quota_blocks_no_renewal_or_ttl_update(monkeypatch: p
 
 @pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
 @pytest.mark.parametrize("is_remote", [False, True], ids=["local", "remote"])
-async def test_consul_renewal_returns_the_session(reads_batches: bool, is_remote: bool) -> None:
-    served = Served()
-    served.cluster.token = "the agent's secret"
-    there = served.cluster.joined["dc2"] = Served().cluster
-    cluster, query = (there, "?dc=dc2") if is_remote else (served.cluster, "")
-    cluster.reads_batches = reads_batches
+async def test_consul_renewal_returns_the_session(
+    cluster: UnitCluster, start_cluster: StartCluster, reads_batches: bool, is_remote: bool
+) -> None:
+    served = Served(cluster)
+    cluster.agent_client.token = "the agent's secret"
+    there = Gateway(cluster).remotes["dc2"] = Served(await start_cluster()).cluster
+    target, query = (there, "?dc=dc2") if is_remote else (cluster, "")
+    target.proxy.on_request = None if reads_batches else ignore_batch
     for ttl in ("15s", ""):
         session = (await served.put(f"/v1/session/create{query}", {"Node": "here", "TTL": ttl})).json["ID"]
         renewed = await served.put(f"/v1/session/renew/{session}{query}")
@@ -181,39 +192,35 @@ async def test_consul_renewal_returns_the_session(reads_batches: bool, is_remote
         assert (await served.put(f"/v1/session/renew/{session}{query}")).status == 404
 
 
-async def test_remote_batch_does_not_carry_the_agents_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    served = Served()
-    served.cluster.token = "the agent's secret"
-    there = served.cluster.joined["dc2"] = Served().cluster
-    tokens, answer = list[str](), there.answer
+async def test_remote_batch_does_not_carry_the_agents_token(cluster: UnitCluster, start_cluster: StartCluster) -> None:
+    served = Served(cluster)
+    cluster.agent_client.token = "the agent's secret"
+    there = Gateway(cluster).remotes["dc2"] = Served(await start_cluster()).cluster
     await served.get("/v1/session/list?dc=dc2")
-
-    def record(body: Body, token: str = "") -> object:
-        tokens.append(token)
-        return answer(body, token)
-
-    monkeypatch.setattr(there, "answer", record)
+    there.proxy.requests.clear()
     await served.put("/v1/session/renew/00000000-0000-4000-8000-000000000001?dc=dc2")
-    assert tokens == [""]
+    assert [request.token for request in there.proxy.requests] == [""]
 
 
 @pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
-async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(reads_batches: bool) -> None:
-    etcd = Etcd()
-    etcd.state.reads_batches = reads_batches
-    create(etcd.state, session_of(1), 10)
-    create(etcd.state, session_of(2), 20)
+async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(
+    cluster: UnitCluster, reads_batches: bool
+) -> None:
+    etcd = Etcd(cluster)
+    cluster.proxy.on_request = None if reads_batches else ignore_batch
+    create(cluster, session_of(1), 10)
+    create(cluster, session_of(2), 20)
     assert await responses(etcd, keepalives([2, 1, 3, 0] * 50)) == [(2, 20), (1, 10), (3, 0), (0, 0)] * 50
-    sent = [body for body in etcd.state.bodies if isinstance(body, RenewSession)]
+    sent = [body for body in cluster.proxy.bodies if isinstance(body, RenewSession)]
     assert sent[0].batch == (Renewal("", tuple(map(session_of, (2, 1, 3, 0)))),)
     assert len(sent) == (1 if reads_batches else 5)
     assert not etcd.cluster.keepalive_memory
 
 
-async def test_stream_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_applies_backpressure(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease, "MAX_PIPELINED", 10)
-    etcd = Etcd()
-    gate, leases = Gate(etcd.state, monkeypatch), iter(range(1, 101))
+    etcd = Etcd(cluster)
+    gate, leases = Gate(cluster), iter(range(1, 101))
     stream = asyncio.create_task(responses(etcd, keepalives(leases)))
     await settle()
     assert next(leases) <= 13
@@ -221,16 +228,16 @@ async def test_stream_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> N
     assert len(await stream) == 99
 
 
-async def test_stream_continues_while_the_memory_quota_is_exhausted() -> None:
-    etcd = Etcd()
-    create(etcd.state, session_of(1))
+async def test_stream_continues_while_the_memory_quota_is_exhausted(cluster: UnitCluster) -> None:
+    etcd = Etcd(cluster)
+    create(cluster, session_of(1))
     etcd.cluster.keepalive_memory.maximum = 0
     assert await responses(etcd, keepalives([1, 2, 1])) == [(1, 10), (2, 0), (1, 10)]
 
 
-async def test_cancelled_stream_releases_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    etcd = Etcd()
-    gate = Gate(etcd.state, monkeypatch)
+async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster) -> None:
+    etcd = Etcd(cluster)
+    gate = Gate(cluster)
     stream = asyncio.create_task(responses(etcd, keepalives(range(1, 10_000))))
     await settle()
     assert etcd.cluster.keepalive_memory
@@ -240,10 +247,12 @@ async def test_cancelled_stream_releases_its_memory(monkeypatch: pytest.MonkeyPa
     assert not etcd.cluster.keepalive_memory
 
 
-async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
-    etcd = Etcd()
-    gate = Gate(etcd.state, monkeypatch)
+    etcd = Etcd(cluster)
+    gate = Gate(cluster)
     large = asyncio.create_task(responses(etcd, keepalives(range(1, 4_000))))
     await settle()
     small = asyncio.create_task(responses(etcd, keepalives([5_000])))
@@ -253,9 +262,11 @@ async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(mon
     assert session_of(5_000) in gate.requests[2].batch[0].sessions
 
 
-async def test_slow_probe_counts_replies_to_other_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_probe_counts_replies_to_other_renewals(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A false alarm would end the streams of an agent that is only overloaded."""
-    etcd, timed_out = Etcd(), asyncio.Event()
+    etcd, timed_out = Etcd(cluster), asyncio.Event()
 
     async def time_out(*arguments: object) -> None:
         await timed_out.wait()

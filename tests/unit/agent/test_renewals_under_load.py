@@ -7,9 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from coordd.client import ClientRequest
-from coordd.errors import request_error
-from coordd.messages.client import Body, Error, Read, ReplyBody
+from coordd.messages.client import Body, Read, RenewSession, ReplyBody, ServersRequest
 from coordd.messages.codec import decode_request
 from coordd.messages.command import CreateSession, KvDeleteTree, KvPut, Register, Step, Transaction
 from coordd.messages.query import KvList
@@ -17,8 +15,10 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.etcd.lease import METHODS
-from tests.unit.agent.consul.served import Served, StateCluster
+from tests.unit.agent.consul.served import Served
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.proxy import Forward
 from tests.unit.server.builders import write
 from tests.unit.server.support import Desk, upgrade
 
@@ -35,7 +35,6 @@ class BusyLeader:
         desk.lead()
         upgrade(desk)
         self.cost_s: dict[type, float] = {}
-        self._monkeypatch = monkeypatch
         self._replies: dict[int, asyncio.Future[ReplyBody]] = {}
         self._load: dict[int, Body] = {}
         handle = desk.side.api.handle
@@ -46,16 +45,15 @@ class BusyLeader:
 
         monkeypatch.setattr(desk.side.api, "handle", handle_slowly)
 
-    def serve(self, cluster: StateCluster) -> None:
-        """Send an agent's requests to this server."""
+    def serve(self, cluster: UnitCluster) -> None:
+        """Send an agent's reads and renewals to this server."""
 
-        async def ask(request: ClientRequest[Any]) -> Any:
-            reply = self._replies[self.desk.put_in(request.body)] = asyncio.get_running_loop().create_future()
-            if isinstance(body := await reply, Error):
-                raise request_error(body.code, body.text)
-            return request.result(body)
+        async def ask(body: Body, forward: Forward) -> ReplyBody:
+            reply = self._replies[self.desk.put_in(body)] = asyncio.get_running_loop().create_future()
+            return await reply
 
-        self._monkeypatch.setattr(cluster, "ask", ask)
+        for kind in (Read, RenewSession, ServersRequest):
+            cluster.proxy.intercept(kind, ask)
 
     def repeat(self, body: Body, clients: int, cost_s: float) -> None:
         """Let clients repeat a request on the agent's connection."""
@@ -64,8 +62,7 @@ class BusyLeader:
 
     async def turn(self) -> None:
         desk = self.desk
-        for _ in range(10):
-            await asyncio.sleep(0)
+        await asyncio.sleep(0.001)
         desk.turn()
         desk.world.persist()
         desk.world.let_peers_answer()
@@ -103,11 +100,11 @@ async def _keepalives() -> AsyncIterator[wire.Message]:
     ids=["listers", "writers"],
 )
 async def test_leases_of_one_stream_outlive_other_clients_load(
-    leader: BusyLeader, load: Body, clients: int, cost_s: float
+    cluster: UnitCluster, leader: BusyLeader, load: Body, clients: int, cost_s: float
 ) -> None:
-    desk, etcd = leader.desk, Etcd()
+    desk, etcd = leader.desk, Etcd(cluster)
     await etcd.cluster.refresh()
-    leader.serve(etcd.state)
+    leader.serve(cluster)
     for lease in LEASES:
         desk.put_in(write(CreateSession(session_of(lease), "", "etcd", 10_000, 0, "delete", ())))
     desk.run()
@@ -135,9 +132,9 @@ async def _begin_long_entry(leader: BusyLeader) -> None:
 
 @pytest.mark.parametrize("has_lease", [True, False])
 async def test_consul_session_is_renewed_during_a_long_entry(
-    leader: BusyLeader, monkeypatch: pytest.MonkeyPatch, has_lease: bool
+    cluster: UnitCluster, leader: BusyLeader, monkeypatch: pytest.MonkeyPatch, has_lease: bool
 ) -> None:
-    desk, served = leader.desk, Served()
+    desk, served = leader.desk, Served(cluster)
     leader.serve(served.cluster)
     desk.write(Register("here", "10.0.0.1"))
     desk.write(CreateSession(SESSION, "here", "job", 10_000, 0, node_checks=()))
@@ -152,10 +149,12 @@ async def test_consul_session_is_renewed_during_a_long_entry(
     ]
 
 
-async def test_leader_probe_succeeds_during_a_long_entry(leader: BusyLeader, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_probe_succeeds_during_a_long_entry(
+    cluster: UnitCluster, leader: BusyLeader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """etcd's Go client requires a leader for its keepalive stream."""
-    etcd = Etcd()
-    leader.serve(etcd.state)
+    etcd = Etcd(cluster)
+    leader.serve(cluster)
     await _begin_long_entry(leader)
     monkeypatch.setattr(leader.desk.world, "apply", lambda: None)
     probe = asyncio.create_task(etcd.cluster.health.has_leader())

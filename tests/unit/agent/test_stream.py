@@ -11,8 +11,8 @@ from coordd.client.deltas import Assembler
 from coordd.client.freshness import Freshness
 from coordd.errors import InvalidError
 from coordd.messages import command as c
-from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
-from coordd.messages.query import Health, HealthEntry, NodeInfo, Query, ServiceHealth, ServiceInfo
+from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View
+from coordd.messages.query import Health, HealthEntry, NodeInfo, ServiceHealth, ServiceInfo
 from coordd.messages.stream import Delta
 from coordd_agent.cluster import disk_cache
 from coordd_agent.cluster import subscriptions as subscriptions_module
@@ -20,9 +20,9 @@ from coordd_agent.cluster.relay import _Relayed
 from coordd_agent.cluster.subscriptions import encoded_size, size_after
 from coordd_agent.dns.views import ConversionCache
 from coordd_agent.requests import dispatch
-from tests.unit.agent.consul.served import StateCluster
-from tests.unit.agent.fakes import eventually
-from tests.unit.agent.test_requests import asked
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.requests import new_requests
+from tests.unit.agent.support.tasks import eventually
 from tests.unit.server.builders import expect
 
 WEB = ServiceHealth("web")
@@ -38,8 +38,8 @@ def register(port: int) -> c.Register:
     return c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("web", "web", port=port),))
 
 
-def whole_reads(cluster: StateCluster) -> int:
-    queries = [body.query for body in cluster.bodies if isinstance(body, Read)]
+def whole_reads(cluster: UnitCluster) -> int:
+    queries = [body.query for body in cluster.proxy.bodies if isinstance(body, Read)]
     return sum(isinstance(query, ServiceHealth) and not query.only_index for query in queries)
 
 
@@ -47,45 +47,48 @@ def port_of(reply: ReplyBody) -> int:
     return expect(Health, expect(ReadResult, reply).value).entries[0].port
 
 
-async def test_blocking_query_is_answered_from_the_subscription() -> None:
-    async with asked() as (requests, cluster, _):
-        index = cluster.world.done(register(1)).index
-        waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
-        await eventually(lambda: (WEB, "") in cluster.subscribed)
-        index = (await cluster.write(register(2))).index
-        reply = expect(ReadResult, await waiting)
-        assert (reply.index, port_of(reply), whole_reads(cluster)) == (index, 2, 0)
+async def test_blocking_query_is_answered_from_the_subscription(cluster: UnitCluster) -> None:
+    requests, _ = new_requests(cluster)
+    index = cluster.world.done(register(1)).index
+    waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
+    await eventually(lambda: (WEB, "") in cluster.proxy.subscriptions)
+    index = (await cluster.apply(register(2))).index
+    reply = expect(ReadResult, await waiting)
+    assert (reply.index, port_of(reply), whole_reads(cluster)) == (index, 2, 0)
 
 
-async def test_blocking_query_sees_a_write_that_the_subscription_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blocking_query_sees_a_write_that_the_subscription_lacks(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dispatch, "STREAM_LAG_S", 0.01)
-    async with asked() as (requests, cluster, subscriptions):
-        cluster.world.done(register(0))
-        cluster.world.done(register(1))
-        await subscriptions.latest(WEB, "")
-        cluster.world.done(register(2))  # acknowledged, but no subscriber is woken
-        assert port_of(await requests.ask(Read(WEB, index=1, wait_ms=60_000), "", 90)) == 2
+    requests, subscriptions = new_requests(cluster)
+    cluster.world.done(register(0))
+    cluster.world.done(register(1))
+    await subscriptions.latest(WEB, "")
+    cluster.proxy.on_reply = lambda request, reply: None if isinstance(reply, View | Delta) else reply
+    cluster.world.done(register(2))
+    assert port_of(await requests.ask(Read(WEB, index=1, wait_ms=60_000), "", 90)) == 2
 
 
 @pytest.mark.parametrize("reason", ["memory", "old server"])
-async def test_blocking_query_falls_back_to_the_index(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with asked() as (requests, cluster, _):
-        subscribe = cluster.subscribe
+async def test_blocking_query_falls_back_to_the_index(
+    cluster: UnitCluster, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests, _ = new_requests(cluster)
 
-        def only_small_views(query: Query, *, token: str | None = None, freshness: Freshness | None = None) -> object:
-            if query == WEB:
-                raise InvalidError("the response is too large")
-            return subscribe(query, token=token, freshness=freshness)
+    def only_small_views(request: Request) -> InvalidError | None:
+        is_large = isinstance(request.body, Subscribe) and request.body.query == WEB
+        return InvalidError("the response is too large") if is_large else None
 
-        if reason == "memory":
-            monkeypatch.setattr(subscriptions_module, "MAX_STREAMED_BYTES", 0)
-        else:
-            monkeypatch.setattr(cluster, "subscribe", only_small_views)
-        index = cluster.world.done(register(1)).index
-        waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
-        await eventually(lambda: cluster.subscribed == [(replace(WEB, only_index=True), "")])
-        await cluster.write(register(2))
-        assert port_of(await waiting) == 2
+    if reason == "memory":
+        monkeypatch.setattr(subscriptions_module, "MAX_STREAMED_BYTES", 0)
+    else:
+        cluster.proxy.on_request = only_small_views
+    index = cluster.world.done(register(1)).index
+    waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
+    await eventually(lambda: cluster.proxy.subscriptions == [(replace(WEB, only_index=True), "")])
+    await cluster.apply(register(2))
+    assert port_of(await waiting) == 2
 
 
 def test_relay_sends_pages_and_then_only_the_difference(monkeypatch: pytest.MonkeyPatch) -> None:

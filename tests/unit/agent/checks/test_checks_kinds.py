@@ -25,8 +25,8 @@ from coordd_agent.checks.network import Network, udp
 from coordd_agent.checks.programs import script, systemd
 from coordd_agent.services.runner import Probe, probe_of
 from tests.support.ports import own_ports
-from tests.unit.agent.fakes import eventually
 from tests.unit.agent.listening import Handler, answering, listening, refusing
+from tests.unit.agent.support.tasks import eventually
 
 NETWORK = Network(allow_link_local=False)
 

@@ -3,13 +3,14 @@
 import pytest
 
 from tests.unit.agent.consul.served import Guarded, Served
+from tests.unit.agent.support.cluster import UnitCluster
 
 
 @pytest.fixture
-def served() -> Served:
-    return Served()
+async def served(cluster: UnitCluster) -> Served:
+    return Served(cluster)
 
 
 @pytest.fixture
-async def guarded() -> Guarded:
-    return await Guarded().begin()
+async def guarded(cluster: UnitCluster) -> Guarded:
+    return await Guarded(cluster).begin()

@@ -7,10 +7,12 @@ from urllib.parse import parse_qs, quote
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.messages import levels
+from coordd.state.machine import Machine
 from coordd_agent.consul.routes import ENDPOINTS, Routes
 from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.state.every_write import NODE_ID, OBJECT_ID, SESSION, Batch, describe, every_command, field_changes
-from tests.unit.state.world import World
 
 PROD = "filter=" + quote('ServiceMeta.env == "prod"')
 RACK = "node-meta=rack:1"
@@ -91,6 +93,8 @@ NOT_BLOCKING = {
     *("/v1/query/{id}/execute", "/v1/query/{id}/explain"),
     *("/metrics/servers", "/v1/snapshot", "/v1/status/leader", "/v1/status/peers"),
 }
+PRELOADED = 2
+"""The length of a new server's log."""
 ONLY_SORTS = {"near"}
 """As in Consul, new coordinates do not wake a sorted list: they change all the time."""
 
@@ -111,13 +115,14 @@ def test_every_blocking_endpoint_and_parameter_has_a_target() -> None:
 class Watched(Served):
     """An agent whose every caller has all permissions, with one blocking request per target."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, cluster: UnitCluster) -> None:
+        super().__init__(cluster)
         self.agent.acl_enabled = True
-        self.cluster.world = World()
-        self.cluster.permissions = lambda token: (OBJECT_ID, ALLOW_ALL)  # type: ignore[method-assign]
         self.application._authorizer = self._allow_all
         self.waiters: dict[str, asyncio.Task[Got]] = {}
+
+    def _register_node(self) -> None:
+        """Leave the server's log as short as possible: the replayed state must be ahead of it."""
 
     async def _allow_all(self, token: str) -> Authorizer:
         return ALLOW_ALL
@@ -150,9 +155,23 @@ class Watched(Served):
         woken = done.pop().result()
         return "" if (woken.status, woken.body) == (new.status, new.body) else f"the waiter got {woken.text}"
 
+    def replace_state(self, log: list[Batch]) -> Machine:
+        """Let the server answer from an empty state, to which the test applies the entries. Raft would not accept them:
+        they have their own indexes, times and configurations."""
+        machine, server = Machine.open(":memory:"), self.cluster.server
+        for batch in log[:PRELOADED]:
+            machine.apply(machine.applied + 1, batch)
+        assert machine.applied >= server.node.committed
+        server.machine.close()
+        server.node.machine = machine
+        server.parts.clients.machine_replaced()
+        server.parts.duties.turn = server.parts.duties.tick = lambda *arguments, **options: None
+        server.parts.clients.api._authority.of = lambda token: (OBJECT_ID, ALLOW_ALL)
+        return machine
+
     async def replay(self, log: list[Batch], changed: set[str]) -> list[str]:
         """Return the changes that a waiter misses, and add the targets whose response changed to `changed`."""
-        machine, missed = self.cluster.world.machine, []
+        machine, missed, log = self.replace_state(log), [], log[PRELOADED:]
         before = await self.read_all()
         for batch in log:
             self.block(before)
@@ -161,7 +180,8 @@ class Watched(Served):
             machine.apply(machine.applied + 1, batch)
             if machine.digests | {"meta": 0} == tables:
                 continue
-            await self.cluster._wake()
+            self.cluster.server.parts.clients.watches.changed(machine.changes)
+            self.cluster.server.parts.clients.awake = True
             after = await self.read_all()
             for target, old in before.items():
                 if after[target].body != old.body:
@@ -200,11 +220,15 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_every_change_of_a_response_raises_the_index_and_wakes_the_waiter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._COALESCE_S", 0.0001)
     changed: set[str] = set()
-    missed = await Watched().replay(field_changes(), changed) + await Watched().replay(every_command(), changed)
+    missed: list[str] = []
+    for log in (field_changes(), every_command()):
+        async with UnitCluster(levels.FIRST) as cluster:
+            missed += await Watched(cluster).replay(log, changed)
     assert not missed, "\n".join(missed)
     assert changed == set(TARGETS), "no write changes these responses, so they test nothing"

@@ -10,8 +10,16 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from coordd.errors import BusyError, NoLeaderError
-from coordd.messages.client import HealthRequest, Info, InfoRequest, ServerInfo, Servers, ServersRequest
+from coordd.errors import NoLeaderError
+from coordd.messages.client import (
+    Info,
+    InfoRequest,
+    ReplyBody,
+    Request,
+    ServerInfo,
+    Servers,
+    ServersRequest,
+)
 from coordd.messages.command import (
     CheckDefinition,
     CheckStatus,
@@ -20,7 +28,6 @@ from coordd.messages.command import (
     LaterFields,
     LockAcquire,
     NodeStatus,
-    RaiseFeatureLevel,
     Register,
     ServiceDefinition,
     SetNodeStatus,
@@ -31,27 +38,20 @@ from coordd.state import views
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
 from tests.unit.agent.consul.served import Served
-from tests.unit.state.world import World
+from tests.unit.agent.support.fixtures import StartCluster
 
 
-async def test_servers_with_their_health_and_the_last_minutes(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = served.cluster._reply
-
-    async def reply(body: object, token: str) -> object:
-        if isinstance(body, HealthRequest) and not served.cluster.healthy:
-            raise BusyError("the leader has just been elected")
-        if isinstance(body, InfoRequest):
+async def test_servers_with_their_health_and_the_last_minutes(served: Served) -> None:
+    def answer(request: Request) -> ReplyBody | None:
+        if isinstance(body := request.body, InfoRequest):
             return Info({"term": 7, "version": "1.2"}, history=(Sample(5_000, 9, 7, 1.04, 3),) * body.history)
-        return await answer(body, token)  # type: ignore[arg-type]
+        return None
 
-    monkeypatch.setattr(served.cluster, "_reply", reply)
+    served.cluster.proxy.on_request = answer
     found = (await served.get("/v1/coordd/servers")).json
     assert found["Servers"][0]["Healthy"]
     assert found["Servers"][0]["Version"] == "1.2"
     assert found["History"] == [{"AgeMs": 5000, "LastIndex": 9, "Term": 7, "WriteP50Ms": 1.0, "WriteP99Ms": 3}]
-    served.cluster.healthy = False
-    (server,) = (await served.get("/v1/coordd/servers")).json["Servers"]
-    assert "Healthy" not in server, "a new leader does not know yet"
 
 
 async def test_each_server_is_queried_directly_without_a_leader(
@@ -92,17 +92,16 @@ async def test_agent_version_does_not_appear_in_consul_documents(served: Served)
     assert "1.2" not in str(node)
 
 
-async def test_the_first_names_of_however_many_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_first_names_of_however_many_keys(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     """The servers give some at a time. What is in a folder is passed over."""
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 80)
-    served = Served()
     many = [f"big/{number:03}" for number in range(200)]
     for key in (*many, "big0", "big/\N{GRINNING FACE}/x", "a", "small/1", "ü"):
         await served.cluster.apply(KvPut(key, b""))
-    asked = len(served.cluster.bodies)
+    asked = len(served.cluster.proxy.bodies)
     found = await served.get("/v1/coordd/keys")
     assert found.json == {"Keys": ["a", "big/", "big0", "small/", "ü"], "More": False}
-    assert len(served.cluster.bodies) - asked == 2
+    assert len(served.cluster.proxy.bodies) - asked == 2
     assert (await served.get("/v1/coordd/keys?prefix=big/&limit=2")).json == {"Keys": many[:2], "More": True}
     assert (await served.get("/v1/coordd/keys?prefix=big/&limit=90")).json == {"Keys": many[:90], "More": True}
     assert (await served.get("/v1/coordd/keys?prefix=big/19")).json == {"Keys": many[-10:], "More": False}
@@ -115,10 +114,9 @@ async def test_the_first_names_of_however_many_keys(monkeypatch: pytest.MonkeyPa
     assert "new" in (await waiting).json["Keys"]
 
 
-async def test_keys_are_searched_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_keys_are_searched_for_a_while(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each page is a request of its own, and a search ends after some of them."""
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
-    served = Served()
     for number in range(12):
         await served.cluster.apply(KvPut(f"a/{number:02}", b""))
     for key in ("b/Limits/1", "b/Limits/2", "c/limit"):
@@ -133,10 +131,11 @@ async def test_keys_are_searched_for_a_while(monkeypatch: pytest.MonkeyPatch) ->
     assert found == {"Keys": [], "More": False, "Unsearched": True}
 
 
-async def test_prefix_is_counted_and_deleted_except_for_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prefix_is_counted_and_deleted_except_for_later_writes(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 3)
-    served = Served()
     for number in range(7):
         await served.cluster.apply(KvPut(f"a/{number}", b""))
     counted = await served.get("/v1/coordd/keys/count?prefix=a/")
@@ -154,11 +153,12 @@ async def test_prefix_is_counted_and_deleted_except_for_later_writes(monkeypatch
     assert (await served.get("/v1/coordd/keys/count?prefix=b/")).json == {"Count": 9, "More": True}
 
 
-async def test_a_server_that_can_not_search_keys_finds_no_wrong_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_server_that_can_not_search_keys_finds_no_wrong_ones(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def of_earlier_version(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
         return views.folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
 
-    served = Served()
     await served.cluster.apply(KvPut("a/b", b""))
     monkeypatch.setattr(
         "coordd.state.queries.views", SimpleNamespace(**vars(views) | {"folded_keys": of_earlier_version})
@@ -184,16 +184,15 @@ async def test_web_ui_preloads_all_its_modules() -> None:
 async def test_each_status_has_its_time_of_change(served: Served) -> None:
     http = CheckDefinition("http", "HTTP", "critical", "web")
     for command in (
-        RaiseFeatureLevel(1, 7),
         Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(http,)),
         Register("n2", "10.0.0.2"),
-        SetNodeStatus(1, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))),
+        SetNodeStatus(served.cluster.world.term, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))),
     ):
         await served.cluster.apply(command)
 
     async def checks(query: str = "") -> list[tuple[str, str]]:
         all_found = (await served.get(f"/v1/coordd/checks{query}")).json
-        found = [one for one in all_found if one["Node"] != "here"]  # from before the level
+        found = [one for one in all_found if one["Node"] != "here"]
         assert all(one["Since"].startswith("20") for one in found)
         return [(one["Node"], one["CheckID"]) for one in found]
 
@@ -210,10 +209,8 @@ async def test_each_status_has_its_time_of_change(served: Served) -> None:
 # --- locks -------------------------------------------------------------------------------------------------------------
 
 
-async def _held() -> Served:
-    served = Served()
+async def hold_locks(served: Served) -> None:
     for command in (
-        RaiseFeatureLevel(1, 7),
         Register("n1", "10.0.0.1"),
         CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()),
         CreateSession("ours", "", "job (h2)", ttl_ms=10_000, node_checks=()),
@@ -221,11 +218,10 @@ async def _held() -> Served:
         LockAcquire("job", "ours"),
     ):
         await served.cluster.apply(command)
-    return served
 
 
-async def test_keys_that_are_locked_through_consuls_api_are_in_the_list() -> None:
-    served = await _held()
+async def test_keys_that_are_locked_through_consuls_api_are_in_the_list(served: Served) -> None:
+    await hold_locks(served)
     job, key = (await served.get("/v1/coordd/locks")).json
     assert job.pop("Token") > 0
     assert job == {
@@ -237,8 +233,8 @@ async def test_keys_that_are_locked_through_consuls_api_are_in_the_list() -> Non
     }
 
 
-async def test_both_kinds_are_freed_with_a_reason() -> None:
-    served = await _held()
+async def test_both_kinds_are_freed_with_a_reason(served: Served) -> None:
+    await hold_locks(served)
     for body in ({"Name": "job"}, {"Name": "app/leader", "Key": True}):
         path = "/v1/coordd/locks/release"
         assert (await served.ask("PUT", path, json.dumps(body).encode())).status == 400  # without a reason
@@ -259,7 +255,6 @@ async def _report(served: Served, status: CheckStatus) -> None:
 
 
 async def test_what_happened_to_a_service(served: Served) -> None:
-    await served.cluster.apply(RaiseFeatureLevel(1, 7))
     for status in ("passing", "critical", "passing"):
         await _report(served, status)  # type: ignore[arg-type]
     found = (await served.get("/v1/coordd/timeline?service=web&last=10m")).json
@@ -289,8 +284,8 @@ async def test_what_happened_to_a_service(served: Served) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
-async def test_what_makes_no_sense_is_refused(wrong: str) -> None:
-    found = await Served().get(f"/v1/coordd/timeline?{wrong}")
+async def test_what_makes_no_sense_is_refused(served: Served, wrong: str) -> None:
+    found = await served.get(f"/v1/coordd/timeline?{wrong}")
     assert found.status == (500 if wrong.startswith("key") else 400)
     assert found.text
 
@@ -311,15 +306,15 @@ async def test_an_agent_is_ready_once_the_cluster_has_taken_it_in(served: Served
 async def test_an_agent_that_starts_without_servers_is_ready_if_it_was_taken_in_before(served: Served) -> None:
     served.agent.anti_entropy.was_claimed, served.agent.anti_entropy.was_claimed_before = False, True
     assert (await served.get("/v1/coordd/ready")).status == 503, "a server can say it"
-    served.cluster.connected = frozenset()
+    await served.cluster.disconnect()
     assert (await served.get("/v1/coordd/ready")).status == 200
 
 
 # --- keys --------------------------------------------------------------------------------------------------------------
 
 
-async def test_prefix_of_any_size_is_deleted(served: Served) -> None:
-    served.cluster.world = World(limits=Limits(rows_for_one_command=2))
+async def test_prefix_of_any_size_is_deleted(start_cluster: StartCluster) -> None:
+    served = Served(await start_cluster(state_limits=Limits(rows_for_one_command=2)))
     for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
         served.cluster.world.done(KvPut(key, b""))
     assert (await served.ask("DELETE", "/v1/kv/a/?recurse")).json is True

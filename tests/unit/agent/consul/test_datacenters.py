@@ -4,13 +4,12 @@ import asyncio
 import contextlib
 import hashlib
 
-import msgspec
 import pytest
 
 from coordd.client.freshness import Freshness
-from coordd.errors import NoLeaderError, NoPathError
+from coordd.errors import NoPathError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
-from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Servers, ServersRequest, ServerState
+from coordd.messages.client import PROTOCOL_VERSION, Error, ServersRequest
 from coordd.messages.codec import decode_reply
 from coordd.messages.command import AclBootstrap, KvPut, NodeStatus, Register, ServiceDefinition, SetNodeStatus
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
@@ -20,18 +19,27 @@ from coordd_agent.cluster.remote import JoinedServers, follow
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.requests import dispatch
 from tests.unit.access import permission_matrix
-from tests.unit.agent.consul.served import Served, StateCluster
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.gateway import Gateway
+from tests.unit.agent.support.tasks import eventually
 
 
 @pytest.fixture
-def served() -> Served:
-    """An agent of dc1, where dc2 is joined. In dc2 is the service `web` on node `far`."""
-    served = Served()
-    there = served.cluster.joined["dc2"] = StateCluster()
-    there.world.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=80),)))
-    there.world.done(SetNodeStatus(there.world.term, (NodeStatus("far", "passing", ""),)))
-    return served
+async def dc2(start_cluster: StartCluster) -> UnitCluster:
+    """A remote datacenter with the service `web` on node `far`."""
+    dc2 = await start_cluster()
+    dc2.world.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=80),)))
+    dc2.world.done(SetNodeStatus(dc2.world.term, (NodeStatus("far", "passing", ""),)))
+    return dc2
+
+
+@pytest.fixture(autouse=True)
+async def gateway(cluster: UnitCluster, dc2: UnitCluster) -> Gateway:
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = dc2
+    return gateway
 
 
 async def test_a_service_is_found_in_the_datacenter_that_is_named(served: Served) -> None:
@@ -52,32 +60,30 @@ async def test_keys_are_written_and_read_there(served: Served) -> None:
     assert (await served.put(f"/v1/kv/lock?dc=dc2&acquire={session.json['ID']}", b"x")).json is True
 
 
-async def test_a_read_waits_for_a_change_there(served: Served) -> None:
-    there = served.cluster.joined["dc2"]
-    await there.apply(KvPut("a", b"1"))
+async def test_a_read_waits_for_a_change_there(dc2: UnitCluster, served: Served) -> None:
+    await dc2.apply(KvPut("a", b"1"))
     before = await served.get("/v1/kv/a?dc=dc2")
     waiting = asyncio.ensure_future(served.get(f"/v1/kv/a?dc=dc2&index={before.index}&wait=1m"))
     await served.cluster.apply(KvPut("a", b"here"))
-    await eventually(lambda: any(getattr(body, "index", 0) == before.index for body in there.bodies))
+    await eventually(lambda: any(getattr(body, "index", 0) == before.index for body in dc2.proxy.bodies))
     assert not waiting.done()
-    await there.apply(KvPut("a", b"2"))
+    await dc2.apply(KvPut("a", b"2"))
     assert (await waiting).index > before.index
 
 
-async def test_partitioned_and_unknown_datacenters_fail_at_once(served: Served) -> None:
+async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway, served: Served) -> None:
     assert (await served.get("/v1/kv/a?dc=dc2")).status == 404
-    served.cluster.joined["dc2"].fault = NoLeaderError("the line is cut")
+    gateway.partitioned.add("dc2")
     for target in ("/v1/kv/a?dc=dc2", "/v1/health/service/web?dc=dc2", "/v1/catalog/nodes?dc=dc3"):
         got = await served.get(target)
         assert (got.status, got.text) == (500, "No path to datacenter")
     assert (await served.put("/v1/kv/a?dc=dc3", b"")).text == "No path to datacenter"
 
 
-async def test_the_token_is_one_of_the_other_datacenter(served: Served) -> None:
-    there = served.cluster.joined["dc2"]
+async def test_the_token_is_one_of_the_other_datacenter(dc2: UnitCluster, served: Served) -> None:
     secret = "root"
-    there.world.done(AclBootstrap("root", hashlib.sha256(secret.encode()).digest()))
-    await there.apply(KvPut("a", b"1"))
+    dc2.world.done(AclBootstrap("root", hashlib.sha256(secret.encode()).digest()))
+    await dc2.apply(KvPut("a", b"1"))
     assert (await served.get("/v1/kv/a?dc=dc2")).status in (403, 404)
     assert (await served.get("/v1/kv/a?dc=dc2&raw", **{"X-Consul-Token": secret})).body == b"1"
     assert (await served.get("/v1/acl/tokens?dc=dc2", **{"X-Consul-Token": secret})).status == 200
@@ -100,9 +106,15 @@ async def test_what_concerns_this_agent_is_answered_here(served: Served) -> None
     ],
 )
 async def test_a_prepared_query_goes_to_other_datacenters(
-    served: Served, failover: dict[str, object], nodes: list[str], datacenter: str, asked: int
+    gateway: Gateway,
+    start_cluster: StartCluster,
+    served: Served,
+    failover: dict[str, object],
+    nodes: list[str],
+    datacenter: str,
+    asked: int,
 ) -> None:
-    served.cluster.joined["dc3"] = StateCluster()
+    gateway.remotes["dc3"] = await start_cluster()
     service = {"Service": "web", "Failover": failover}
     assert (await served.ask("POST", "/v1/query", {"Name": "q", "Service": service})).status == 200
     found = (await served.get("/v1/query/q/execute")).json
@@ -142,17 +154,18 @@ async def test_a_registration_goes_to_the_datacenter_in_its_body(served: Served)
     assert (await served.put("/v1/catalog/register", {**node, "Datacenter": "dc9"})).text == "No path to datacenter"
 
 
-async def test_the_servers_there_are_followed_for_dns(served: Served) -> None:
-    there = served.cluster.joined["dc2"]
-    async with contextlib.aclosing(follow(served.cluster, JoinedServers("dc2"), "", Freshness())) as views:
-        assert (await anext(views)).value == (await there.request(ServersRequest())).servers
-    there.fault = NoLeaderError("the line is cut")
+async def test_the_servers_there_are_followed_for_dns(dc2: UnitCluster, gateway: Gateway, served: Served) -> None:
+    async with contextlib.aclosing(follow(served.cluster.agent_client, JoinedServers("dc2"), "", Freshness())) as views:
+        assert (await anext(views)).value == (await dc2.agent_client.request(ServersRequest())).servers
+    gateway.partitioned.add("dc2")
     with pytest.raises(NoPathError):  # the cache asks again, and keeps what it has
-        await anext(follow(served.cluster, JoinedServers("dc2"), "", Freshness()))
+        await anext(follow(served.cluster.agent_client, JoinedServers("dc2"), "", Freshness()))
 
 
-async def test_web_ui_gets_joined_datacenters_and_mirrors(served: Served) -> None:
-    assert (await Served().get("/v1/coordd/datacenters")).json == {"Datacenters": [], "Copies": []}
+async def test_web_ui_gets_joined_datacenters_and_mirrors(
+    gateway: Gateway, start_cluster: StartCluster, served: Served
+) -> None:
+    assert (await Served(await start_cluster()).get("/v1/coordd/datacenters")).json == {"Datacenters": [], "Copies": []}
     there = (ServerElsewhere("127.0.0.1:1", "k" * 40),)
     served.cluster.world.done(JoinDatacenter("dc2", "c2", there, known_as="dc1"))
     for prefix in ("app/", "secret/"):
@@ -172,17 +185,19 @@ async def test_web_ui_gets_joined_datacenters_and_mirrors(served: Served) -> Non
     found = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": "reader"})).json
     assert [one["Prefix"] for one in found["Copies"]] == ["app/"], "the token may read no other"
 
-    served.cluster.joined["dc2"].fault = NoLeaderError("the line is cut")
+    gateway.partitioned.add("dc2")
     for token, fault in (("reader", ""), ("root", "192.0.2.1 is silent")):
         found = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": token})).json
         assert (found["Datacenters"][0]["Reached"], found["Datacenters"][0]["Fault"]) == (False, fault)
 
 
 @pytest.mark.parametrize("has_access_control", [True, False])
-async def test_remote_datacenter_authorizes_nothing_on_this_host(served: Served, has_access_control: bool) -> None:
+async def test_remote_datacenter_authorizes_nothing_on_this_host(
+    dc2: UnitCluster, served: Served, has_access_control: bool
+) -> None:
     """Neither its tokens nor its lack of access control open the agent."""
     if has_access_control:
-        served.cluster.joined["dc2"].world.done(AclBootstrap("root", hashlib.sha256(b"theirs").digest()))
+        dc2.world.done(AclBootstrap("root", hashlib.sha256(b"theirs").digest()))
     await served.put("/v1/agent/service/register", {"Name": "db"})
     served.cluster.world.done(AclBootstrap("root", hashlib.sha256(b"ours").digest()))
     served.agent.acl_enabled = True
@@ -202,33 +217,20 @@ async def test_remote_datacenter_authorizes_nothing_on_this_host(served: Served,
     assert served.agent.told.told == []
 
 
-class RemoteCluster(StateCluster):
-    """Reports its applied index, as a server does."""
-
-    async def _reply(self, body: Body, token: str) -> ReplyBody:
-        reply = await super()._reply(body, token)
-        if body == ServersRequest(state=True) and isinstance(reply, Servers):
-            return msgspec.structs.replace(reply, state=ServerState(1, self.world.machine.applied, 0, False))
-        return reply
-
-
 async def test_remote_blocking_read_waits_with_the_newer_index_of_another_key(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    dc2: UnitCluster, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "LAG_S", 0.0)
-    there = served.cluster.joined["dc2"] = RemoteCluster()
-    await there.apply(KvPut("a", b"1"))
-    await there.apply(KvPut("b", b"1"))
+    await dc2.apply(KvPut("a", b"1"))
+    await dc2.apply(KvPut("b", b"1"))
     index = (await served.get("/v1/kv/b?dc=dc2")).index
     waiting = asyncio.ensure_future(served.get(f"/v1/kv/a?dc=dc2&raw&index={index}&wait=1m"))
-    for _ in range(1000):  # the fake cluster does no I/O, so an early response arrives within these turns
-        await asyncio.sleep(0)
-    await there.apply(KvPut("a", b"2"))
+    await asyncio.sleep(1)
+    await dc2.apply(KvPut("a", b"2"))
     assert (await waiting).body == b"2"
 
 
-async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(served: Served) -> None:
-    there = served.cluster.joined["dc2"] = RemoteCluster()
-    await there.apply(KvPut("a", b"1"))
+async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: UnitCluster, served: Served) -> None:
+    await dc2.apply(KvPut("a", b"1"))
     response = await asyncio.wait_for(served.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
     assert response.body == b"1"

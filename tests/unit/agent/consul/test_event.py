@@ -9,6 +9,7 @@ import pytest
 
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.event import FireEvent
+from coordd.server.rpc import validation
 from coordd_agent.services.registrations import register
 from tests.unit.agent.consul.served import Served
 
@@ -61,13 +62,13 @@ async def test_an_agent_lists_what_is_for_its_host(served: Served) -> None:
         ("/v1/event/fire/x?dc=nope", 500, "No path to datacenter"),
     ],
 )
-async def test_what_is_refused(target: str, status: int, text: str) -> None:
-    got = await Served().put(target, b"p")
+async def test_what_is_refused(served: Served, target: str, status: int, text: str) -> None:
+    got = await served.put(target, b"p")
     assert (got.status, got.text) == (status, text)
 
 
-async def test_a_payload_has_a_limit() -> None:
-    got = await Served().put("/v1/event/fire/x", bytes(512))
+async def test_a_payload_has_a_limit(served: Served) -> None:
+    got = await served.put("/v1/event/fire/x", bytes(512))
     assert got.status == 500
     assert "exceeds configured limit of 512 bytes" in got.text
 
@@ -103,12 +104,13 @@ async def test_a_wait_for_events_ends_in_time(served: Served) -> None:
     assert (await served.get("/v1/event/list?index=999&wait=10s")).index < 999, "another last event than the known one"
 
 
-async def test_non_unicode_name_is_shown_as_in_consul() -> None:
-    assert (await Served().put("/v1/event/fire/a%FFb")).json["Name"] == "a\ufffdb"
+async def test_non_unicode_name_is_shown_as_in_consul(served: Served) -> None:
+    assert (await served.put("/v1/event/fire/a%FFb")).json["Name"] == "a\ufffdb"
 
 
-async def test_unusable_pattern_matches_nothing(served: Served) -> None:
+async def test_unusable_pattern_matches_nothing(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     """An earlier version has let it in."""
+    monkeypatch.setattr(validation, "require_readable", lambda command: None)  # older leaders accepted these
     for pattern in ("(" * 400 + "a" + ")" * 400, "(?:a{1000}){1000}", "(?V1)a"):
         await served.cluster.apply(FireEvent(str(uuid.uuid4()), "bad", node_filter=pattern))
         assert (await served.put(f"/v1/event/fire/x?node={quote(pattern)}")).status == 500

@@ -16,6 +16,8 @@ from coordd_agent.internal_errors import INTERNAL_ERRORS
 from tests.compat.differential.odd import VALUES, odd
 from tests.support.odd import STRINGS
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.socket_loop import SocketLoop
 
 ENDLESS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
 """They answer until the client goes."""
@@ -62,8 +64,7 @@ def body_for(endpoint: Endpoint, chance: random.Random) -> bytes:
 )
 @given(chance=st.randoms(use_true_random=False), texts=st.lists(STRINGS, min_size=8, max_size=8))
 def test_no_request_fails_an_agent(chance: random.Random, texts: list[str]) -> None:
-    async def ask_all() -> None:
-        served = Served()
+    async def ask_all(served: Served) -> None:
         for endpoint in chance.sample(ENDPOINTS, len(ENDPOINTS)):
             if endpoint.path in ENDLESS:
                 continue
@@ -81,4 +82,9 @@ def test_no_request_fails_an_agent(chance: random.Random, texts: list[str]) -> N
             assert INTERNAL_ERRORS.count == before, (endpoint.method, target[:300], got.text[:300])
         assert (await served.get("/v1/agent/self")).status == 200
 
-    asyncio.run(ask_all())
+    async def main() -> None:
+        async with UnitCluster() as cluster:
+            await ask_all(Served(cluster))
+
+    with asyncio.Runner(loop_factory=SocketLoop) as runner:
+        runner.run(main())

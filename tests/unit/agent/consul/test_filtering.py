@@ -148,9 +148,12 @@ def test_any_text_is_compiled_or_refused(expression: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/agent/services", "/v1/catalog/services"])
-async def test_slow_filter_does_not_block_other_requests(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("real_io")
+async def test_slow_filter_does_not_block_other_requests(
+    served: Served, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is read and applied beside the loop, and not for ever."""
-    served, threads = Served(), set[int]()
+    threads = set[int]()
     await served.agent.local.change(lambda known: register(known, ServiceDefinition("web", "web"), ()))
     await served.cluster.apply(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     name = "Service" if path.startswith("/v1/agent") else "Node"

@@ -9,8 +9,6 @@ from typing import cast
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from coordd.errors import DeniedError
-from coordd.messages.client import Info, InfoRequest
 from coordd_agent.consul import metrics
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
@@ -55,14 +53,14 @@ async def test_agent_metrics(served: Served) -> None:
         (";;,,", "application/json"),
     ],
 )
-async def test_prometheus_need_not_name_the_format(accept: str, kind: str) -> None:
-    got = await Served().get("/v1/agent/metrics", accept=accept)
+async def test_prometheus_need_not_name_the_format(served: Served, accept: str, kind: str) -> None:
+    got = await served.get("/v1/agent/metrics", accept=accept)
     assert got.headers["content-type"].startswith(kind)
 
 
-async def test_metrics_stream_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_stream_repeats(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "STREAM_S", 0.001)
-    reply = Served().application.answer(Incoming("GET", b"/v1/agent/metrics/stream", b""))
+    reply = served.application.answer(Incoming("GET", b"/v1/agent/metrics/stream", b""))
     assert not isinstance(reply, Reply)
     async with contextlib.aclosing(cast(AsyncGenerator[bytes], (await reply).body)) as summaries:
         for _ in range(2):
@@ -71,10 +69,10 @@ async def test_metrics_stream_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_several_sources_have_a_label() -> None:
-    text = exposition("coordd", {"s1": {"term": 3, "role": "leader"}, "s2": {"term": 4}}, label="name").decode()
+    text = exposition("coordd", {"here": {"term": 3, "role": "leader"}, "s2": {"term": 4}}, label="name").decode()
     found = samples(text)
     assert found["coordd_term", (("name", "s2"),)] == 4.0
-    assert found["coordd_info", (("name", "s1"), ("role", "leader"))] == 1.0
+    assert found["coordd_info", (("name", "here"), ("role", "leader"))] == 1.0
 
 
 async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> None:
@@ -96,32 +94,22 @@ async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> N
     }
 
 
-async def test_server_metrics(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = served.cluster._reply
-
-    async def reply(body: object, token: str) -> object:
-        return Info({"term": 7}) if isinstance(body, InfoRequest) else await answer(body, token)  # type: ignore[arg-type]
-
-    monkeypatch.setattr(served.cluster, "_reply", reply)
+async def test_server_metrics(served: Served) -> None:
     found = samples((await served.get("/metrics/servers")).text)
-    assert (found["coordd_term", (("name", "here"),)], found["coordd_up", (("name", "here"),)]) == (7.0, 1.0)
+    assert (found["coordd_term", (("name", "here"),)], found["coordd_up", (("name", "here"),)]) == (
+        served.cluster.world.term,
+        1.0,
+    )
 
 
 async def test_unresponsive_server_does_not_delay_metrics(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "SERVER_S", 0.01)
-    monkeypatch.setattr(served.cluster, "_reply", lambda body, token: asyncio.Event().wait())
+    served.cluster.server.pause()
     assert samples((await served.get("/metrics/servers")).text)["coordd_up", (("name", "here"),)] == 0.0
 
 
-async def test_missing_permission_is_not_reported_as_servers_down(
-    served: Served,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-
-    async def deny(body: object, token: str) -> object:
-        raise DeniedError("operator: read")
-
-    monkeypatch.setattr(served.cluster, "_reply", deny)
+async def test_missing_permission_is_not_reported_as_servers_down(served: Served) -> None:
+    await served.cluster.enable_acls()
     assert (await served.get("/metrics/servers")).status == 403
 
 

@@ -28,13 +28,14 @@ from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import create_authority, create_certificate
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.listening import refusing
+from tests.unit.agent.support.cluster import UnitCluster
 
 T = TypeVar("T")
 
 
 @pytest_asyncio.fixture
-async def served() -> AsyncIterator[tuple[Served, HttpClient]]:
-    served, listener = Served(), socket.create_server(("127.0.0.1", 0))
+async def served(real_io: None, cluster: UnitCluster) -> AsyncIterator[tuple[Served, HttpClient]]:
+    served, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     async with HttpServer(served.application, HttpSettings(), listener) as server:
         with HttpClient(server.address, timeout=30) as client:
@@ -116,9 +117,9 @@ async def test_permissions_are_those_of_the_token(served: tuple[Served, HttpClie
     ],
 )
 async def test_checks_that_reveal_host_details_need_a_setting(
-    check: CheckSpec, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, check: CheckSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    served = Served()
+    served = Served(cluster)
     body = RegisterService(ServiceDefinition("web", "web"), (CheckSpec(ttl_ms=1000), check))
     frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
 
@@ -135,10 +136,10 @@ async def test_checks_that_reveal_host_details_need_a_setting(
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.field)
-async def test_each_kind_of_check_says_whether_it_may_come_over_http(kind: Kind) -> None:
+async def test_each_kind_of_check_says_whether_it_may_come_over_http(cluster: UnitCluster, kind: Kind) -> None:
     check = msgspec.structs.replace(CheckSpec(), **{kind.field: "x"})
     with pytest.raises(DeniedError) if kind.about_host else nullcontext():
-        Served().agent.local.require_for_http([check])
+        Served(cluster).agent.local.require_for_http([check])
 
 
 async def test_a_kind_of_check_can_not_leave_that_out() -> None:
@@ -170,7 +171,7 @@ async def test_server_that_is_not_an_agent_is_detected() -> None:
             HttpClient(address)
 
 
-async def test_https_with_certificates_on_both_sides(tmp_path: Path) -> None:
+async def test_https_with_certificates_on_both_sides(real_io: None, cluster: UnitCluster, tmp_path: Path) -> None:
     authority = create_authority(tmp_path, "ours", 1)
     shown = create_certificate(authority, tmp_path, "h1", 1, ["h1.example"], [], client=False)
     own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
@@ -180,7 +181,7 @@ async def test_https_with_certificates_on_both_sides(tmp_path: Path) -> None:
         address="", cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate
     )
     certificates = {"cert_file": own.certificate, "key_file": own.key}
-    served, listener = Served(), socket.create_server(("127.0.0.1", 0))
+    served, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     address = f"https://127.0.0.1:{listener.getsockname()[1]}"
     async with HttpServer(served.application, HttpSettings(), listener, Certificates(settings).context):
@@ -239,9 +240,9 @@ async def test_agent_behind_a_proxy_is_called_with_its_path_and_password() -> No
         assert b"\r\nX-Consul-Token: secret\r\n" in request
 
 
-async def test_a_request_of_very_many_values_is_refused_before_it_is_read() -> None:
+async def test_a_request_of_very_many_values_is_refused_before_it_is_read(cluster: UnitCluster) -> None:
     frame = encode_local_request(
         LocalRequest(1, 1, "", 1000, RegisterService(ServiceDefinition("w", "w", ("",) * 40_000)))
     )
-    got = await Served().ask("POST", "/v1/coordd/request", frame)
+    got = await Served(cluster).ask("POST", "/v1/coordd/request", frame)
     assert (got.status, "values in one request" in got.text) == (400, True)

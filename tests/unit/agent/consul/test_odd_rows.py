@@ -17,6 +17,7 @@ from coordd.messages.command import (
     ServiceDefinition,
     ServiceDetails,
 )
+from coordd.server.rpc import validation
 from coordd_agent.consul.openapi import answer_type
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.unit.access import permission_matrix
@@ -81,7 +82,8 @@ def registered(check: CheckDetails, service: ServiceDetails) -> Register:
 
 
 @pytest.mark.parametrize("command", list(odd()), ids=lambda one: str(msgspec.json.encode(one)[40:100]))
-async def test_one_odd_row_breaks_no_list(served: Served, command: Command) -> None:
+async def test_one_odd_row_breaks_no_list(served: Served, command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(validation, "require_readable", lambda command: None)  # older leaders accepted these rows
     world = served.cluster.world
     world.done(command)
     for endpoint in LISTS:

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
@@ -12,9 +13,16 @@ from coordd_agent.consul.openapi import answer_type
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.services import consul_json
 from tests.unit.access import permission_matrix
+from tests.unit.access.reuse import Reused
 from tests.unit.agent.consul.served import Got, Served
 
 TRIED = [one for one in ENDPOINTS if (one.method, one.path) not in permission_matrix.NOT_TRIED]
+
+
+@pytest.fixture
+async def agents(real_io: None) -> AsyncIterator[Reused[Served]]:
+    async with Reused(permission_matrix.served, Served.state) as reused:
+        yield reused
 
 
 async def answer(endpoint: Endpoint, made: Served) -> Got:
@@ -22,18 +30,17 @@ async def answer(endpoint: Endpoint, made: Served) -> Got:
     return await made.ask(endpoint.method, permission_matrix.target(endpoint), body, {"X-Consul-Token": "root"})
 
 
-async def test_answers_have_the_form_that_is_declared() -> None:
+async def test_answers_have_the_form_that_is_declared(agents: Reused[Served]) -> None:
     declared = [one for one in TRIED if answer_type(one) is not None]
     assert len(declared) > 30
-    made = await permission_matrix.served()
     for endpoint in declared:
-        got = await answer(endpoint, made if endpoint.method == "GET" else await permission_matrix.served())
+        got = await answer(endpoint, await agents.get())
         assert got.status == 200, (endpoint.path, got)
         known = msgspec.convert(got.json, answer_type(endpoint))
         assert json.loads(msgspec.json.encode(known)) == got.json, f"{endpoint.path} answers more than it declares"
 
 
-async def test_bodies_have_the_form_that_is_declared(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bodies_have_the_form_that_is_declared(agents: Reused[Served], monkeypatch: pytest.MonkeyPatch) -> None:
     convert, shapes = consul_json.convert, list[Any]()
 
     def noted(given: Any, shape: Any, **options: Any) -> Any:
@@ -43,7 +50,7 @@ async def test_bodies_have_the_form_that_is_declared(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(consul_json, "convert", noted)
     for endpoint in TRIED:
         if endpoint.method != "GET":
-            made = await permission_matrix.served()
+            made = await agents.get()
             shapes.clear()
             await answer(endpoint, made)
             with_body = (endpoint.method, endpoint.path) in permission_matrix.BODIES

@@ -3,10 +3,12 @@
 from urllib.parse import quote
 
 import pytest
+from msgspec.structs import replace
 
-from coordd.messages.client import RemoveServersRequest, TransferRequest
+from coordd.messages.client import ClusterHealth, RemoveServersRequest, ReplyBody, Request, TransferRequest
 from coordd.messages.command import KvPut, Register, ServiceDefinition
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.proxy import accept_membership_changes
 
 SETTINGS = "/v1/operator/autopilot/configuration"
 PEER = "/v1/operator/raft/peer"
@@ -19,28 +21,38 @@ async def test_the_servers(served: Served) -> None:
         "Servers": [
             {
                 "ID": server,
-                "Node": "a",
-                "Address": "127.0.0.1:8300",
+                "Node": "here",
+                "Address": "10.0.0.1:8310",
                 "Leader": True,
                 "ProtocolVersion": "3",
                 "Voter": True,
-                "LastIndex": 9,
+                "LastIndex": served.cluster.world.index,
             }
         ],
         "Index": 0,
     }
-    assert (await served.ask("DELETE", f"{PEER}?address=127.0.0.1:8300")).status == 200
+    served.cluster.proxy.on_reply = accept_membership_changes
+    assert (await served.ask("DELETE", f"{PEER}?address=10.0.0.1:8310")).status == 200
     assert (await served.ask("POST", f"/v1/operator/raft/transfer-leader?id={quote(server)}")).json == {"Success": True}
-    assert served.cluster.bodies[-2:] == [RemoveServersRequest((server,)), TransferRequest(server)]
+    assert served.cluster.proxy.bodies[-2:] == [RemoveServersRequest((server,)), TransferRequest(server)]
 
 
-async def test_health_is_a_status_too(served: Served) -> None:
+async def test_health_sets_the_status_code(served: Served) -> None:
+    def fail_server(request: Request, reply: ReplyBody) -> ReplyBody:
+        if not isinstance(reply, ClusterHealth):
+            return reply
+        return replace(reply, healthy=False, servers=(replace(reply.servers[0], healthy=False, contact_ms=5),))
+
     got = await served.get("/v1/operator/autopilot/health")
     (server,) = got.json["Servers"]
-    assert (got.status, got.json["Healthy"], server["SerfStatus"], server["LastContact"]) == (200, True, "alive", "5ms")
-    served.cluster.healthy = False
+    assert (got.status, got.json["Healthy"], server["SerfStatus"], server["LastContact"]) == (200, True, "alive", "0s")
+    served.cluster.proxy.on_reply = fail_server
     got = await served.get("/v1/operator/autopilot/health")
-    assert (got.status, got.json["Servers"][0]["SerfStatus"]) == (429, "failed")
+    assert (got.status, got.json["Servers"][0]["SerfStatus"], got.json["Servers"][0]["LastContact"]) == (
+        429,
+        "failed",
+        "5ms",
+    )
     state = (await served.get("/v1/operator/autopilot/state")).json
     assert state["Voters"] == [state["Leader"]] == list(state["Servers"])
     shown = (await served.get("/v1/agent/self")).json["Config"]["Version"]
@@ -98,8 +110,8 @@ async def test_how_much_there_is(served: Served) -> None:
         ("PUT", "/v1/operator/keyring", b'{"Key": "AAAA"}', 500, "there is no keyring"),
     ],
 )
-async def test_what_is_refused(method: str, target: str, body: bytes, status: int, text: str) -> None:
-    got = await Served().ask(method, target, body)
+async def test_what_is_refused(served: Served, method: str, target: str, body: bytes, status: int, text: str) -> None:
+    got = await served.ask(method, target, body)
     assert got.status == status
     assert text in got.text
 
@@ -114,6 +126,7 @@ async def test_untouched_settings_have_an_index_that_can_be_compared(served: Ser
 # --- the state as a file -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("real_io")
 async def test_a_state_is_saved_and_restored(served: Served) -> None:
     served.cluster.world.done(KvPut("a", b"1"))
     saved = await served.get("/v1/snapshot")
@@ -133,6 +146,7 @@ async def test_a_state_is_saved_and_restored(served: Served) -> None:
         ("/v1/snapshot?stale", b"x", "stale not allowed for restore"),
     ],
 )
+@pytest.mark.usefixtures("real_io")
 async def test_which_archives_are_refused(served: Served, target: str, body: bytes, text: str) -> None:
     applied = served.cluster.world.index
     got = await served.put(target, body)
@@ -140,6 +154,7 @@ async def test_which_archives_are_refused(served: Served, target: str, body: byt
     assert served.cluster.world.index == applied
 
 
+@pytest.mark.usefixtures("real_io")
 async def test_a_damaged_file_changes_nothing(served: Served) -> None:
     saved = bytearray((await served.get("/v1/snapshot")).body)
     saved[len(saved) // 2] ^= 1

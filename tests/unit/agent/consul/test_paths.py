@@ -86,7 +86,7 @@ async def test_the_id_of_a_check_is_taken_as_written_too(served: Served) -> None
         ("/v1/kv", "/v1/kv/"),
     ],
 )
-async def test_the_rest_of_a_path_has_no_empty_parts(path: str, moved: str) -> None:
+async def test_the_rest_of_a_path_has_no_empty_parts(served: Served, path: str, moved: str) -> None:
     for method, status in (("GET", 301), ("PUT", 307), ("DELETE", 307)):
-        got = await Served().ask(method, path)
+        got = await served.ask(method, path)
         assert (got.status, got.headers["location"]) == (status, moved)

@@ -9,7 +9,6 @@ from functools import cache
 
 import pytest
 
-from coordd.errors import NoLeaderError
 from coordd.expressions import filters as expressions
 from coordd.expressions.parser import parse
 from coordd.expressions.schema import Shape, Test
@@ -18,7 +17,7 @@ from coordd.messages.command import KvDelete, KvPut
 from coordd_agent.consul import caller as caller_module
 from coordd_agent.httpserver.request import Incoming
 from tests.unit.agent.consul.served import Got, Served
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.tasks import eventually
 
 
 def ask(served: Served, target: str) -> "asyncio.Task[Got]":
@@ -26,7 +25,7 @@ def ask(served: Served, target: str) -> "asyncio.Task[Got]":
 
 
 async def settled(served: Served, count: int = 1) -> None:
-    await eventually(lambda: len(served.cluster.subscribed) == count)
+    await eventually(lambda: len(served.cluster.proxy.subscriptions) == count)
     for _ in range(10):
         await asyncio.sleep(0)
 
@@ -108,12 +107,12 @@ async def test_consistency_is_passed_on_and_shown(
 ) -> None:
     got = await served.get(f"/v1/kv/a?{parameters}")
     assert got.headers["x-consul-effective-consistency"] == shown
-    assert [body.consistency for body in served.cluster.bodies if isinstance(body, Read)] == [consistency]
+    assert [body.consistency for body in served.cluster.proxy.bodies if isinstance(body, Read)] == [consistency]
 
 
 async def test_a_bound_on_staleness_is_passed_on(served: Served) -> None:
     await served.get("/v1/kv/a?max_stale=1500ms")
-    assert [body.max_stale_ms for body in served.cluster.bodies if isinstance(body, Read)] == [1500]
+    assert [body.max_stale_ms for body in served.cluster.proxy.bodies if isinstance(body, Read)] == [1500]
 
 
 @pytest.mark.parametrize(
@@ -163,8 +162,8 @@ async def test_the_cache_answers_also_without_servers(served: Served) -> None:
     assert [got.headers["x-cache"] for got in (first, second)] == ["MISS", "HIT"]
     assert (first.headers.get("age"), second.headers["age"]) == (None, "0")
     assert first.json == second.json
-    assert not served.cluster.bodies
-    served.cluster.connected, served.cluster.fault = frozenset(), NoLeaderError("gone")
+    assert not served.cluster.proxy.bodies
+    await served.cluster.disconnect()
     assert (await served.get(f"{services}?cached")).json == first.json
     assert (await served.get(services)).status == 500
 
@@ -174,7 +173,7 @@ async def test_keys_and_sessions_are_never_old(served: Served, target: str) -> N
     for _ in range(2):
         got = await served.get(target + ("&" if "?" in target else "?") + "cached")
         assert "x-cache" not in got.headers
-    assert len(served.cluster.bodies) == 2
+    assert len(served.cluster.proxy.bodies) == 2
 
 
 @pytest.mark.parametrize("other", [{"Cache-Control": "must-revalidate"}, {"X-Consul-Token": "another"}])
@@ -205,6 +204,7 @@ async def test_path_reports_its_allowed_methods(served: Served) -> None:
     assert (got.status, got.headers["allow"], got.text) == (405, "OPTIONS,GET,PUT,DELETE", "method POST not allowed")
 
 
+@pytest.mark.usefixtures("real_io")
 async def test_the_parser_of_filters_is_loaded_beside_the_loop(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes 0.1 s, and this loop answers DNS too."""
     threads = []
@@ -235,14 +235,14 @@ SOMEBODY = "11111111-0000-0000-0000-000000000000"
         ("wait=x&index=x", "Invalid Cache-Control header."),
     ],
 )
-async def test_first_error_is_reported(parameters: str, text: str) -> None:
-    got = await Served().get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
+async def test_first_error_is_reported(served: Served, parameters: str, text: str) -> None:
+    got = await served.get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
     assert (got.status, got.text) == (400, text)
 
 
 @pytest.mark.parametrize("age", ["0", "0s", "-5s"])
-async def test_missing_max_age_does_not_allow_a_stale_answer(age: str) -> None:
-    got = await Served().get(f"/v1/catalog/nodes?max_stale={age}&consistent")
+async def test_missing_max_age_does_not_allow_a_stale_answer(served: Served, age: str) -> None:
+    got = await served.get(f"/v1/catalog/nodes?max_stale={age}&consistent")
     assert got.headers["x-consul-effective-consistency"] == "consistent"
 
 
@@ -257,8 +257,8 @@ async def test_missing_max_age_does_not_allow_a_stale_answer(age: str) -> None:
         (f"max-age={1 << 63}", 400),
     ],
 )
-async def test_ages_of_cached_answers(header: str, status: int) -> None:
-    assert (await Served().get("/v1/catalog/nodes", **{"Cache-Control": header})).status == status
+async def test_ages_of_cached_answers(served: Served, header: str, status: int) -> None:
+    assert (await served.get("/v1/catalog/nodes", **{"Cache-Control": header})).status == status
 
 
 @pytest.mark.parametrize(
@@ -275,14 +275,14 @@ async def test_which_token_counts(query: str, headers: dict[str, str], token: st
     assert Incoming("GET", b"/", query.encode(), headers).token == token
 
 
-async def test_of_several_values_the_first_counts() -> None:
+async def test_of_several_values_the_first_counts(served: Served) -> None:
     """As in Consul, also if it is empty."""
-    assert (await Served().get("/v1/catalog/nodes?index=&index=x&wait=&wait=x")).status == 200
+    assert (await served.get("/v1/catalog/nodes?index=&index=x&wait=&wait=x")).status == 200
 
 
-async def test_a_query_string_that_cannot_be_decoded_is_refused() -> None:
+async def test_a_query_string_that_cannot_be_decoded_is_refused(served: Served) -> None:
     for method in ("GET", "OPTIONS", "DELETE"):
-        got = await Served().ask(method, "/v1/catalog/nodes?filter=%zz")
+        got = await served.ask(method, "/v1/catalog/nodes?filter=%zz")
         assert (got.status, got.body) == (500, b"")
 
 
@@ -310,8 +310,8 @@ async def test_they_count_for_more_than_reads_of_the_state(served: Served, metho
 
 
 @pytest.mark.parametrize("path", ["/v1/coordinate/datacenters", "/v1/agent/self", "/v1/catalog/datacenters"])
-async def test_others_do_without_a_datacenter(path: str) -> None:
-    assert (await Served().get(f"{path}?dc=elsewhere&index=x")).status == 200
+async def test_others_do_without_a_datacenter(served: Served, path: str) -> None:
+    assert (await served.get(f"{path}?dc=elsewhere&index=x")).status == 200
 
 
 async def test_datacenters_are_listed_despite_invalid_parameters(served: Served) -> None:

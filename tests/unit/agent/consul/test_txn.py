@@ -1,36 +1,18 @@
 """Transactions in Consul's form: every operation, the list of errors, and that nothing is left of one that fails."""
 
-import base64
 from typing import Any
 
 import pytest
 
-from coordd.messages import levels
 from coordd.messages.client import Read
-from coordd.messages.command import KvPut, RaiseFeatureLevel
-from tests.unit.agent.consul.served import Got, Served
-
-NODE = {"Node": "n1", "Address": "10.5.0.1", "Meta": {"a": "b"}}
-
-
-def kv(verb: str, key: str, value: str = "", **given: object) -> dict[str, Any]:
-    return {"KV": {"Verb": verb, "Key": key, "Value": base64.b64encode(value.encode()).decode(), **given}}
-
-
-def node(verb: str, **given: object) -> dict[str, Any]:
-    return {"Node": {"Verb": verb, "Node": {**NODE, **given}}}
-
-
-def service(verb: str, **given: object) -> dict[str, Any]:
-    return {"Service": {"Verb": verb, "Node": "n1", "Service": {"ID": "s1", "Service": "web", **given}}}
+from coordd.messages.command import KvPut
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.txn_operations import kv, node, service, txn
+from tests.unit.agent.support.proxy import reject_commands_above
 
 
 def check(verb: str, **given: object) -> dict[str, Any]:
     return {"Check": {"Verb": verb, "Check": {"Node": "n1", "CheckID": "c1", "Name": "c", **given}}}
-
-
-async def txn(served: Served, *operations: object) -> Got:
-    return await served.put("/v1/txn", operations)
 
 
 async def errors(served: Served, *operations: object) -> list[tuple[int, str]]:
@@ -57,7 +39,7 @@ async def test_read_only_transaction_adds_no_log_entry(served: Served) -> None:
     assert got.headers["x-consul-knownleader"] == "true"
     assert "x-consul-index" not in got.headers
     assert served.cluster.world.machine.applied == applied
-    (asked,) = (body for body in served.cluster.bodies if isinstance(body, Read))
+    (asked,) = (body for body in served.cluster.proxy.bodies if isinstance(body, Read))
     assert asked.consistency == "stale"
 
 
@@ -111,9 +93,9 @@ async def test_a_failed_condition_changes_nothing_for_later_steps(served: Served
     ]
 
 
-async def test_node_is_not_looked_up_by_an_invalid_id() -> None:
+async def test_node_is_not_looked_up_by_an_invalid_id(served: Served) -> None:
     fault = "node lookup by ID failed, wrong UUID: uuid string is wrong length for 'x'"
-    assert await errors(Served(), node("get", ID="x")) == [(0, fault)]
+    assert await errors(served, node("get", ID="x")) == [(0, fault)]
 
 
 async def test_nodes_services_and_checks(served: Served) -> None:
@@ -131,7 +113,6 @@ async def test_nodes_services_and_checks(served: Served) -> None:
 
 
 async def test_another_spelling_of_a_node_is_the_same_node(served: Served) -> None:
-    served.cluster.world.done(RaiseFeatureLevel(served.cluster.world.term, levels.SUPPORTED))
     identity = "11111111-2222-3333-4444-555555555555"
     await txn(served, node("set", Node="Foo", Address="10.0.0.1", ID=identity))
     got = await txn(served, node("get", ID=identity.upper()), node("set", Node="foo", Address="10.0.0.2"))
@@ -170,8 +151,8 @@ async def test_service_and_check_require_a_name(served: Served) -> None:
     ("value", "fault"),
     [("MQ=", 3), ("MQ", 0), ("TWFuM", 4), ("MQ==x", 4), ("=", 0), ("M===", 1), ("MQ=x", 2), ("MWE=x", 4), ("TWFu=", 4)],
 )
-async def test_invalid_base64_value(value: str, fault: int) -> None:
-    got = await Served().put("/v1/txn", [{"KV": {"Verb": "set", "Key": "a", "Value": value}}])
+async def test_invalid_base64_value(served: Served, value: str, fault: int) -> None:
+    got = await served.put("/v1/txn", [{"KV": {"Verb": "set", "Key": "a", "Value": value}}])
     assert (got.status, got.text) == (400, f"Failed to parse body: illegal base64 data at input byte {fault}")
 
 
@@ -189,21 +170,21 @@ async def test_invalid_base64_value(value: str, fault: int) -> None:
         (b"[" + b" " * 524_288 + b"]", 413, "txn_max_req_len"),
     ],
 )
-async def test_bad_bodies(body: bytes, status: int, text: str) -> None:
-    got = await Served().put("/v1/txn", body)
+async def test_bad_bodies(served: Served, body: bytes, status: int, text: str) -> None:
+    got = await served.put("/v1/txn", body)
     assert got.status == status
     assert text in got.text
 
 
 @pytest.mark.parametrize("body", [b"null", b"[]", b"[{}]"])
-async def test_nothing_to_do(body: bytes) -> None:
-    got = await Served().put("/v1/txn", body)
+async def test_nothing_to_do(served: Served, body: bytes) -> None:
+    got = await served.put("/v1/txn", body)
     assert (got.status, got.json["Results"], got.json["Errors"]) == (200, [], None)
 
 
 async def test_servers_of_level_3_take_a_service_without_what_they_do_not_know(served: Served) -> None:
     """Agents may be upgraded before the servers."""
-    served.cluster.supported = 3
+    served.cluster.proxy.on_request = reject_commands_above(3)
     service = {"ID": "w", "Service": "web", "Port": 7, "Locality": {"Region": "r"}}
     asked = [{"Service": {"Verb": "set", "Node": "here", "Service": service}}]
     got = await served.put("/v1/txn", asked)

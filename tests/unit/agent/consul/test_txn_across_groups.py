@@ -2,27 +2,28 @@
 
 import pytest
 
-from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Written
-from coordd.messages.command import Done
+from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Written
+from coordd.messages.command import Done, Transaction
 from coordd.messages.groups import Groups, ListGroups, PrefixOwner
 from coordd.messages.query import KvPair, Transacted
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.consul.test_txn import kv, txn
+from tests.unit.agent.consul.txn_operations import kv, txn
+from tests.unit.agent.support.proxy import command_of
 
 COMMITTED = 900
 """The root's index of the commit. The group's indexes are lower, and prove nothing."""
 
 
 def lose_response(served: Served, value_in_group: bytes) -> None:
-    def answer(body: Body, token: str = "") -> ReplyBody:
-        if not isinstance(body, Read):
-            return Written(Done(COMMITTED))
+    def answer(request: Request) -> ReplyBody | None:
+        if not isinstance(body := request.body, Read):
+            return Written(Done(COMMITTED)) if isinstance(command_of(request), Transaction) else None
         if isinstance(body.query, ListGroups):
             return ReadResult(1, Groups((), (PrefixOwner("m/", "metrics", 2),)))
         pairs = KvPair("root", b"1", 0, COMMITTED, COMMITTED, 0, 1), KvPair("m/a", value_in_group, 0, 7, 7, 0, 1)
         return ReadResult(COMMITTED, Transacted(COMMITTED, (), tuple(enumerate(pairs))))
 
-    served.cluster.answer = answer  # type: ignore[method-assign]
+    served.cluster.proxy.on_request = answer
 
 
 async def test_keys_that_still_have_their_values_are_returned(served: Served) -> None:

@@ -4,29 +4,28 @@ from typing import Any
 
 import pytest
 
-from coordd.messages.client import Body, ReplyBody, Written
+from coordd.messages.client import ReplyBody, Request, Written
 from coordd.messages.command import Command, KvDelete, KvPut
 from coordd.messages.results import Transacted, without_details
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.consul.test_txn import kv, node, service, txn
+from tests.unit.agent.consul.txn_operations import kv, node, service, txn
+from tests.unit.agent.support.fixtures import StartCluster
 
 
 def lose_response(served: Served, *meanwhile: Command) -> list[Transacted]:
     """Answer the next transaction as servers answer its retry, after applying other commands.
     Return a list that receives the lost result."""
     lost: list[Transacted] = []
-    answer = served.cluster.answer
 
-    def deduplicated(body: Body, token: str = "") -> ReplyBody:
-        reply = answer(body, token)
+    def deduplicated(request: Request, reply: ReplyBody) -> ReplyBody:
         if lost or not (isinstance(reply, Written) and isinstance(reply.result, Transacted)):
             return reply
         lost.append(reply.result)
         for command in meanwhile:
-            served.cluster.run(command)
+            served.cluster.world.run(command)
         return Written(without_details(reply.result))
 
-    served.cluster.answer = deduplicated  # type: ignore[method-assign]
+    served.cluster.proxy.on_reply = deduplicated
     return lost
 
 
@@ -44,14 +43,13 @@ def lose_response(served: Served, *meanwhile: Command) -> list[Transacted]:
     ],
 )
 async def test_committed_transaction_returns_the_results_that_were_lost(
-    served: Served, operations: list[Any], meanwhile: tuple[Command, ...]
+    start_cluster: StartCluster, served: Served, operations: list[Any], meanwhile: tuple[Command, ...]
 ) -> None:
-    undisturbed = Served()
+    undisturbed = Served(await start_cluster())
     for one in (served, undisturbed):
-        await one.cluster.apply(KvPut("a", b"1"))
+        await one.cluster.agent_client.kv_put("a", b"1")
         await one.cluster.apply(KvPut("b", b"1"))
     expected = await txn(undisturbed, *operations)
-    undisturbed.cluster.world.close()
     lost = lose_response(served, *meanwhile)
     got = await txn(served, *operations)
     assert lost

@@ -25,7 +25,7 @@ from coordd_agent.settings import DnsSettings, ServiceTtl
 from tests.support.ports import own_ports
 from tests.unit.agent.dns.catalog import HandmadeCatalog
 from tests.unit.agent.dns.test_packets import large
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.tasks import eventually
 
 HOST = "127.0.0.1"
 

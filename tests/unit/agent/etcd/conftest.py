@@ -3,8 +3,9 @@
 import pytest
 
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.cluster import UnitCluster
 
 
 @pytest.fixture
-def etcd() -> Etcd:
-    return Etcd()
+async def etcd(cluster: UnitCluster) -> Etcd:
+    return Etcd(cluster)

@@ -1,71 +1,23 @@
-"""etcd's API over a real state in memory: its methods, without sockets or servers."""
+"""etcd's API of an agent with a simulated server. Methods are called directly, without gRPC."""
 
-import asyncio
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any, cast
 
-from coordd.client import ClientRequest
 from coordd.errors import CoorddError
-from coordd.messages import levels
-from coordd.messages.client import (
-    Body,
-    Info,
-    InfoRequest,
-    ReplyBody,
-    Servers,
-    ServersRequest,
-    ServerState,
-    Write,
-)
-from coordd.messages.command import RaiseFeatureLevel
-from coordd.messages.entry import encode_configuration
 from coordd.messages.keyspace import SetHistory
-from coordd.types import Configuration, Member
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message, message_class
+from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
-from tests.unit.agent.consul.served import StateCluster
+from tests.unit.agent.support.cluster import UnitCluster
 
 _METHODS = {method.name.partition("/")[2]: method for method in METHODS} | {method.name: method for method in METHODS}
 """By short and by full name. The short name `Watch` is etcd's method, not that of gRPC's health service."""
-
-
-class _State(StateCluster):
-    """Of a cluster with this id. The reply to one write may be lost, as if its caller had gone away."""
-
-    def __init__(self, name: str, level: int) -> None:
-        super().__init__()
-        self.name = name
-        self.supported = level
-        self.lost_write: int | None = None
-        """The next one is 0."""
-        member = Member(self.server.id, self.server.raft_address, self.server.client_address, "k" * 40, voter=True)
-        machine, world = self.world.machine, self.world
-        machine.apply(1, [(world.term, encode_configuration(Configuration(name, "dc1", (member,))))])
-        world.done(RaiseFeatureLevel(world.term, level))
-        world.done(SetHistory(first_use=True))
-
-    async def ask(self, ask: ClientRequest[Any]) -> Any:
-        result = await super().ask(ask)
-        if isinstance(ask.body, Write) and self.lost_write is not None:
-            self.lost_write -= 1
-            if self.lost_write < 0:
-                self.lost_write = None
-                raise asyncio.CancelledError
-        return result
-
-    async def _reply(self, body: Body, token: str) -> ReplyBody:
-        if isinstance(body, ServersRequest):
-            return Servers(self.name, "dc1", (self.server,), 1, ServerState(1, self.world.index, 4096, disk_full=False))
-        if isinstance(body, InfoRequest):
-            self.require(token, body)
-            return Info({"state_digest": "0"})
-        return await super()._reply(body, token)
 
 
 async def _alone(request: Message) -> AsyncIterator[Message]:
@@ -83,21 +35,16 @@ async def merged(response: Message | Chunk) -> Message:
 
 
 class Etcd:
-    """An agent of a cluster with one server."""
+    """An agent. `cluster` is its `Backend`, and `simulated` the real cluster behind that."""
 
-    def __init__(self, name: str = "c1", level: int | None = None) -> None:
-        self.state = _State(name, levels.SUPPORTED if level is None else level)
-        self._tasks: set[asyncio.Task[None]] = set()
-        authorizers = Authorizers(self.state)
-        subscriptions = Subscriptions(self.state, self._start)
-        self.requests = Requests(self.state, subscriptions, authorizers, cast(Any, None), self._start)
-        self.cluster = Backend(self.requests, authorizers)
-
-    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+    def __init__(self, simulated: UnitCluster, replicas: Replicas | None = None) -> None:
+        self.simulated, self.world, self.proxy = simulated, simulated.world, simulated.proxy
+        self.apply = simulated.apply
+        self.world.done(SetHistory(first_use=True))
+        client, spawn = simulated.agent_client, simulated.spawn
+        authorizers = Authorizers(client)
+        self.requests = Requests(client, Subscriptions(client, spawn), authorizers, cast(Any, None), spawn, replicas)
+        self.cluster = Backend(self.requests, authorizers, replicas=replicas)
 
     async def call(self, name: str, token: str = "", /, **fields: Any) -> Message:
         """Of a stream the first response. Raises: EtcdError."""

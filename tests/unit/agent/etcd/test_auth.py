@@ -1,41 +1,56 @@
 """etcd's users and roles: who may what, and what is left if a caller goes away between any two steps."""
 
 import asyncio
+import itertools
 from typing import Any
 
 import pytest
 
 from coordd.access.sealing import hash_of
 from coordd.messages.acl import AclSetToken
+from coordd.messages.client import ReplyBody, Request
+from coordd.messages.command import RegisterClient
 from coordd.messages.query import ListTokens, Tokens
 from coordd_agent.etcd.auth import USER
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.passwords import derive_secret
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.cluster import SETTLE_S
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.proxy import command_of
 from tests.unit.state.backups.exported import export_of
 from tests.unit.state.backups.test_restore import restore
 
 MAX_STEPS = 12
 
 
-async def ends_before(etcd: Etcd, step: int, name: str, token: str = "", /, **fields: Any) -> bool:
-    """Call a method whose caller goes away after so many writes. False: it has fewer."""
-    etcd.state.lost_write = step
-    try:
-        await etcd.call(name, token, **fields)
-    except asyncio.CancelledError:
+async def is_interrupted(etcd: Etcd, step: int, name: str, token: str = "", /, **fields: Any) -> bool:
+    """Call a method, and cancel it before the reply to its write number `step`. Return False if it has fewer writes."""
+    call, writes = asyncio.ensure_future(etcd.call(name, token, **fields)), itertools.count()
+
+    def cancel(request: Request, reply: ReplyBody) -> ReplyBody:
+        if not isinstance(command_of(request), RegisterClient | None) and next(writes) == step:
+            call.cancel()
+        return reply
+
+    etcd.proxy.on_reply = cancel
+    await asyncio.wait([call])
+    await asyncio.sleep(SETTLE_S)
+    etcd.proxy.on_reply = None
+    if call.cancelled():
         return True
-    finally:
-        etcd.state.lost_write = None
+    call.result()
     return False
 
 
-async def test_whenever_the_caller_goes_away_root_can_log_in_once_access_control_is_on() -> None:
+async def test_whenever_the_caller_goes_away_root_can_log_in_once_access_control_is_on(
+    start_cluster: StartCluster,
+) -> None:
     for step in range(MAX_STEPS):
-        etcd = Etcd()
+        etcd = Etcd(await start_cluster())
         await etcd.root()
-        interrupted = await ends_before(etcd, step, "AuthEnable")
+        interrupted = await is_interrupted(etcd, step, "AuthEnable")
         root = ""
         if (await etcd.call("AuthStatus")).enabled:
             root = await etcd.login("root", "r")
@@ -58,7 +73,7 @@ async def test_a_password_that_is_changed_leaves_no_other_and_the_same_leases(et
     await etcd.call("AuthEnable")
     root, before = await etcd.login("root", "r"), await etcd.login("ann", "old")
     lease = (await etcd.call("LeaseGrant", before, TTL=60)).ID
-    assert await ends_before(etcd, 0, "UserChangePassword", root, name="ann", password="new")
+    assert await is_interrupted(etcd, 0, "UserChangePassword", root, name="ann", password="new")
     after = await etcd.login("ann", "new")
     with pytest.raises(EtcdError, match="authentication failed"):
         await etcd.login("ann", "old")
@@ -71,7 +86,7 @@ async def test_a_second_password_of_an_earlier_version_ends_with_the_next_change
     """Also if the user returns to it."""
     for accessor, password in (("first", "old"), ("second", "new")):
         secret = hash_of(derive_secret("c1", "ann", password))
-        etcd.state.world.done(AclSetToken(accessor, secret, "ann", method=USER))
+        etcd.world.done(AclSetToken(accessor, secret, "ann", method=USER))
     await etcd.call("UserChangePassword", name="ann", password="old")
     tokens = await Caller(etcd.cluster, "").read(ListTokens(), Tokens)
     assert [one.accessor for one in tokens.tokens] == ["second"]
@@ -95,12 +110,13 @@ async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_key
     await etcd.call("LeaseRevoke", ann, ID=hers)
 
 
-async def test_passwords_go_along_into_another_cluster() -> None:
-    old, new = Etcd("old"), Etcd("new")
+async def test_passwords_go_along_into_another_cluster(start_cluster: StartCluster) -> None:
+    old, new = Etcd(await start_cluster()), Etcd(await start_cluster())
     await old.root()
     await old.call("AuthEnable")
-    export = export_of(old.state.world.machine)
-    restore(new.state.world, export.info, iter(export.next, b""))
+    old.world.machine.commit()
+    export = export_of(old.world.machine)
+    restore(new.world, export.info, iter(export.next, b""))
     await new.login("root", "r")
 
 
@@ -108,7 +124,7 @@ async def test_change_whose_caller_disconnected_blocks_no_other(etcd: Etcd) -> N
     await etcd.call("RoleAdd", name="web")
     await etcd.call("UserAdd", name="ann")
     for step in range(MAX_STEPS):
-        if not await ends_before(etcd, step, "UserGrantRole", user="ann", role="web"):
+        if not await is_interrupted(etcd, step, "UserGrantRole", user="ann", role="web"):
             break
         async with asyncio.timeout(30):
             await etcd.call("UserRevokeRole", name="ann", role="web")
@@ -170,9 +186,9 @@ async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: Etcd) -
 
 
 @pytest.mark.parametrize("level", [5, 6])
-async def test_servers_of_earlier_versions_take_all_but_a_new_password(level: int) -> None:
+async def test_servers_of_earlier_versions_take_all_but_a_new_password(start_cluster: StartCluster, level: int) -> None:
     """Agents may be upgraded first."""
-    etcd = Etcd(level=level)
+    etcd = Etcd(await start_cluster(level))
     await etcd.root()
     await etcd.call("RoleAdd", name="web")
     await etcd.call("RoleGrantPermission", name="web", perm={"key": b"a"})

@@ -112,7 +112,7 @@ async def test_abandoned_lock_request_leaves_no_key(etcd: Etcd) -> None:
     """Also while the key is on its way."""
 
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
-    for steps in range(40):
+    for steps in range(200):
         waiting = asyncio.ensure_future(etcd.call("Lock", name=b"job", lease=lease))
         for _ in range(steps):
             await asyncio.sleep(0)

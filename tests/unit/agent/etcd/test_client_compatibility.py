@@ -78,18 +78,19 @@ async def test_version_satisfies_kubeadm(etcd: Etcd) -> None:
 
 
 async def test_status_reports_a_lost_leader(etcd: Etcd) -> None:
+    await etcd.call("Put", key=b"a")  # registers the client, which would raise the index later
     before = await etcd.call("Status")
     assert (before.leader, list(before.errors)) == (before.header.member_id, [])
-    etcd.state.fault = NoLeaderError("no quorum")
+    etcd.proxy.error = NoLeaderError("no quorum")
     status = await etcd.call("Status")
     assert (status.leader, list(status.errors)) == (0, ["etcdserver: no leader"])
     assert (status.header, status.raftIndex) == (before.header, before.raftIndex)
-    etcd.state.fault = None
+    etcd.proxy.error = None
     assert await etcd.call("Status") == before
 
 
 async def test_status_works_before_any_server_was_reached(etcd: Etcd) -> None:
-    etcd.state.fault = NoLeaderError("no server can be reached")
+    etcd.proxy.error = NoLeaderError("no server can be reached")
     status = await etcd.call("Status")
     assert (status.leader, list(status.errors)) == (0, ["etcdserver: no leader"])
 
@@ -118,7 +119,7 @@ async def test_stream_errors_have_the_fields_of_etcd_3_5(etcd: Etcd) -> None:
 )
 async def test_individual_probes(etcd: Etcd, target: str, without_leader: int, without_servers: int) -> None:
     assert await get(etcd, target) == (200, b"ok\n")
-    etcd.state.fault = NoLeaderError("no quorum")
+    etcd.proxy.error = NoLeaderError("no quorum")
     assert (await get(etcd, target))[0] == without_leader
     etcd.cluster.connected = lambda: False
     assert (await get(etcd, target))[0] == without_servers
@@ -169,8 +170,8 @@ async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: Etcd) -> 
 
 async def test_operator_without_key_permissions_gets_only_the_current_hash(etcd: Etcd) -> None:
     root = await enable_auth(etcd)
-    etcd.state.world.done(AclPutPolicy("operator", '{"operator": "read"}'))
-    etcd.state.world.done(AclPutToken("operator", hash_of("operator"), policies=("operator",)))
+    etcd.world.done(AclPutPolicy("operator", '{"operator": "read"}'))
+    etcd.world.done(AclPutToken("operator", hash_of("operator"), policies=("operator",)))
     revision = (await etcd.call("Put", root, key=b"a")).header.revision
     assert (await etcd.call("HashKV", "operator")).hash == (await etcd.call("Hash", "operator")).hash
     with pytest.raises(EtcdError, match="permission denied"):

@@ -5,7 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from coordd.errors import ConflictError, DeniedError, NoLeaderError
@@ -21,16 +20,18 @@ from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, TlsSettings
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.test_client_compatibility import enable_auth
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.fixtures import StartCluster
 
 (MEMBER_LIST,) = [method for method in METHODS if method.name.endswith("/MemberList")]
 OWN = EtcdEndpoint("http://10.0.0.1:2379")
 
 
-def agent_at(own: EtcdEndpoint = OWN, **nodes: dict[str, Any]) -> Etcd:
-    etcd = Etcd()
+def agent_at(cluster: UnitCluster, own: EtcdEndpoint = OWN, **nodes: dict[str, Any]) -> Etcd:
+    etcd = Etcd(cluster)
     etcd.cluster.endpoints.own = lambda: own
     for node, fields in nodes.items():
-        etcd.state.world.done(Register(node, "10.0.0.9", later_fields=(LaterFields("node", "", fields),)))
+        etcd.world.done(Register(node, "10.0.0.9", later_fields=(LaterFields("node", "", fields),)))
     return etcd
 
 
@@ -69,8 +70,9 @@ def test_endpoint_follows_from_settings(
     assert etcd_endpoint(settings, "10.0.0.7") == expected
 
 
-async def test_only_endpoints_that_the_client_can_use_are_listed() -> None:
+async def test_only_endpoints_that_the_client_can_use_are_listed(cluster: UnitCluster) -> None:
     etcd = agent_at(
+        cluster,
         own_node=OWN.node_fields(),
         plain=advertised("http://10.0.0.2:2379"),
         tls=advertised("https://10.0.0.3:2379", "tls"),
@@ -79,7 +81,7 @@ async def test_only_endpoints_that_the_client_can_use_are_listed() -> None:
         without_etcd={"zone": "a"},
     )
     assert await listed(etcd) == [OWN.url, "http://10.0.0.2:2379"]
-    assert await listed(etcd, client="127.0.0.1") == [OWN.url, "http://127.0.0.1:22379", "http://10.0.0.2:2379"]
+    assert await listed(etcd, client="127.0.0.1") == [OWN.url, "http://10.0.0.2:2379", "http://127.0.0.1:22379"]
 
 
 @pytest.mark.parametrize(
@@ -96,19 +98,21 @@ async def test_only_endpoints_that_the_client_can_use_are_listed() -> None:
         "http://127.0.0.1:1",
     ],
 )
-async def test_invalid_advertised_url_is_skipped(url: object) -> None:
-    etcd = agent_at(bad={"etcd_url": url, "etcd_scope": "plain"}, good=advertised("http://[fd00::2]:2379"))
+async def test_invalid_advertised_url_is_skipped(cluster: UnitCluster, url: object) -> None:
+    etcd = agent_at(cluster, bad={"etcd_url": url, "etcd_scope": "plain"}, good=advertised("http://[fd00::2]:2379"))
     assert await listed(etcd, client="127.0.0.1") == [OWN.url, "http://[fd00::2]:2379"]
 
 
-async def test_member_list_is_bounded() -> None:
-    urls = await listed(agent_at(**{f"n{number}": advertised(f"http://10.0.1.{number}:2379") for number in range(40)}))
+async def test_member_list_is_bounded(cluster: UnitCluster) -> None:
+    urls = await listed(
+        agent_at(cluster, **{f"n{number}": advertised(f"http://10.0.1.{number}:2379") for number in range(40)})
+    )
     assert (urls[0], len(urls), len(set(urls))) == (OWN.url, MAX_ENDPOINTS, MAX_ENDPOINTS)
 
 
-async def test_other_endpoints_are_shown_only_to_valid_tokens() -> None:
+async def test_other_endpoints_are_shown_only_to_valid_tokens(cluster: UnitCluster) -> None:
     own = EtcdEndpoint("https://10.0.0.1:2379", "tls")
-    etcd = agent_at(own, b=advertised("https://10.0.0.2:2379", "tls"))
+    etcd = agent_at(cluster, own, b=advertised("https://10.0.0.2:2379", "tls"))
     user = await enable_auth_for_agent(etcd)
     assert await listed(etcd, user) == [own.url, "https://10.0.0.2:2379"]
     assert await listed(etcd) == [own.url]
@@ -116,18 +120,20 @@ async def test_other_endpoints_are_shown_only_to_valid_tokens() -> None:
         await listed(etcd, "deleted")
 
 
-async def test_with_access_control_plain_urls_must_lead_to_a_server_host() -> None:
+async def test_with_access_control_plain_urls_must_lead_to_a_server_host(start_cluster: StartCluster) -> None:
     """Otherwise any enrolled host could collect the passwords of clients."""
-    etcd = agent_at(any_host=advertised("http://10.0.0.66:2379"), server_host=advertised("http://10.0.0.2:2379"))
-    etcd.state.server = msgspec.structs.replace(etcd.state.server, client_address="10.0.0.2:8311")
+    cluster = await start_cluster(address="10.0.0.2")
+    etcd = agent_at(
+        cluster, any_host=advertised("http://10.0.0.66:2379"), server_host=advertised("http://10.0.0.2:2379")
+    )
     assert await listed(etcd) == [OWN.url, "http://10.0.0.2:2379", "http://10.0.0.66:2379"]
     assert await listed(etcd, await enable_auth_for_agent(etcd)) == [OWN.url, "http://10.0.0.2:2379"]
 
 
-async def test_member_list_does_not_shrink_while_servers_are_unreachable() -> None:
-    etcd = agent_at(b=advertised("http://10.0.0.2:2379"))
+async def test_member_list_does_not_shrink_while_servers_are_unreachable(cluster: UnitCluster) -> None:
+    etcd = agent_at(cluster, b=advertised("http://10.0.0.2:2379"))
     before = await listed(etcd)
-    etcd.state.fault = NoLeaderError("no server can be reached")
+    etcd.proxy.error = NoLeaderError("no server can be reached")
     assert await listed(etcd) == before == [OWN.url, "http://10.0.0.2:2379"]
 
 
@@ -140,7 +146,7 @@ def starting(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
 async def attempts(etcd: Etcd, count: int) -> None:
     """Wait until the cluster has received so many writes."""
     async with asyncio.timeout(60):
-        while sum(isinstance(body, Write) for body in etcd.state.bodies) < count:  # noqa: ASYNC110
+        while sum(isinstance(body, Write) for body in etcd.proxy.bodies) < count:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
 
@@ -149,11 +155,11 @@ async def test_history_is_not_requested_before_enrolment(etcd: Etcd, monkeypatch
     enrolling = [True, True, False]
 
     def is_enrolling() -> bool:
-        assert (etcd.state.bodies, etcd.cluster.health.is_starting) == ([], True)
+        assert (etcd.proxy.bodies, etcd.cluster.health.is_starting) == ([], True)
         return enrolling.pop(0)
 
     await history.enable_history(etcd.cluster, is_enrolling)
-    assert (enrolling, len(etcd.state.bodies), etcd.cluster.health.is_starting) == ([], 1, False)
+    assert (enrolling, len(etcd.proxy.bodies), etcd.cluster.health.is_starting) == ([], 1, False)
 
 
 @pytest.mark.parametrize(("error", "is_starting"), [(ConflictError("level 1"), True), (DeniedError("no token"), False)])
@@ -161,10 +167,10 @@ async def test_readiness_after_a_refusal(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch, error: ConflictError | DeniedError, is_starting: bool
 ) -> None:
     starting(etcd, monkeypatch)
-    etcd.state.fault = error
+    etcd.proxy.error = error
     task = asyncio.create_task(history.enable_history(etcd.cluster, lambda: False))
     await attempts(etcd, 2)
     assert etcd.cluster.health.is_starting == is_starting
-    etcd.state.fault = None
+    etcd.proxy.error = None
     await task
     assert (etcd.cluster.health.is_starting, etcd.cluster.prepared.is_set()) == (False, True)

@@ -1,75 +1,82 @@
 """Feeds cost what their listeners use, and notice a subscription that has gone silent."""
 
+import asyncio
+
 import pytest
 
 from coordd.messages.command import KvPut
 from coordd_agent.keys import feeds
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import Stream
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
+from tests.unit.agent.support.tasks import eventually
 
 
-def is_subscribed(etcd: Streamed, key: str) -> bool:
-    ranges = (feeds.KeyRange(query.key, query.end) for query, _ in etcd.subscriptions.values())
+@pytest.fixture
+async def etcd(cluster: UnitCluster) -> Streamed:
+    return Streamed(cluster)
+
+
+async def is_subscribed(etcd: Streamed, key: str) -> bool:
+    await asyncio.sleep(SETTLE_S)
+    ranges = (feeds.KeyRange(query.key, query.end) for query in etcd.subscriptions)
     return any(keys.to_bytes().has(key.encode()) for keys in ranges)
 
 
-def write_metrics(etcd: Streamed) -> None:
+async def write_metrics(etcd: Streamed) -> None:
     for number in range(10):
-        etcd.state.run(KvPut(f"/metrics/{number}", bytes(20_000)))
+        await etcd.apply(KvPut(f"/metrics/{number}", bytes(20_000)))
 
 
-async def test_widened_feed_is_dropped_if_its_writes_are_discarded() -> None:
-    etcd = Streamed()
+async def test_widened_feed_is_dropped_if_its_writes_are_discarded(etcd: Streamed) -> None:
     async with Stream(etcd) as stream:
         for number in range(feeds.WIDEN_FROM):
             await stream.create(key=b"/config/flag%d" % number)
         await stream.create(key=b"/leader")
-        write_metrics(etcd)
-        etcd.state.run(KvPut("/leader", b"1"))
+        await write_metrics(etcd)
+        await etcd.apply(KvPut("/leader", b"1"))
         assert await stream.values(1) == [b"1"]
         await stream.create(key=b"/other")
-        assert not is_subscribed(etcd, "/metrics/0")
+        assert not await is_subscribed(etcd, "/metrics/0")
         await stream.create(key=b"/", range_end=b"0")
-        write_metrics(etcd)
-        assert is_subscribed(etcd, "/metrics/0")
+        await write_metrics(etcd)
+        assert await is_subscribed(etcd, "/metrics/0")
 
 
-async def test_wide_feed_is_dropped_after_its_wide_watch_is_cancelled() -> None:
-    etcd = Streamed()
+async def test_wide_feed_is_dropped_after_its_wide_watch_is_cancelled(etcd: Streamed) -> None:
     async with Stream(etcd) as stream:
         wide = await stream.create(key=b"/", range_end=b"0")
         await stream.create(key=b"/leader")
         stream.send(cancel_request={"watch_id": wide.watch_id})
         assert (await stream.next()).canceled
         await eventually(lambda: len(etcd.cluster.events._buffers) == 1)
-        write_metrics(etcd)
-        etcd.state.run(KvPut("/leader", b"1"))
+        await write_metrics(etcd)
+        await etcd.apply(KvPut("/leader", b"1"))
         assert await stream.values(1) == [b"1"]
-        assert not is_subscribed(etcd, "/metrics/0")
+        assert not await is_subscribed(etcd, "/metrics/0")
 
 
-async def test_feed_without_listeners_gives_way_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_feed_without_listeners_gives_way_at_the_limit(etcd: Streamed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "MAX_FEEDS", 1)
-    etcd = Streamed()
     async with Stream(etcd) as stream:
         await stream.create(key=b"a")
     await eventually(lambda: not etcd.cluster.events._buffers)
     async with Stream(etcd) as stream:
         await stream.create(key=b"b")
-        assert (is_subscribed(etcd, "a"), is_subscribed(etcd, "b")) == (False, True)
+        assert (await is_subscribed(etcd, "a"), await is_subscribed(etcd, "b")) == (False, True)
 
 
 @pytest.mark.parametrize("is_pushing", [False, True])
-async def test_watchdog_replaces_only_a_silent_subscription(monkeypatch: pytest.MonkeyPatch, is_pushing: bool) -> None:
+async def test_watchdog_replaces_only_a_silent_subscription(
+    etcd: Streamed, monkeypatch: pytest.MonkeyPatch, is_pushing: bool
+) -> None:
     monkeypatch.setattr(feeds, "IDLE_SYNC_S", 0.01)
     monkeypatch.setattr(feeds, "WATCHDOG_S", 0.01)
-    etcd = Streamed()
     async with Stream(etcd) as stream:
         await stream.create(key=b"a")
         etcd.is_pushing = is_pushing
-        etcd.state.run(KvPut("a", b"1"))
+        await etcd.apply(KvPut("a", b"1"))
         assert await stream.values(1) == [b"1"]
-        sent = len(etcd.state.bodies)
-        await eventually(lambda: len(etcd.state.bodies) > sent + 3)
+        sent = len(etcd.proxy.bodies)
+        await eventually(lambda: len(etcd.proxy.bodies) > sent + 3)
         assert (etcd.replicas.feeds.watchdog_restarts, len(etcd.subscriptions)) == (not is_pushing, 1)

@@ -27,8 +27,8 @@ async def test_rate_limited_client_is_refused_before_the_request_is_read(
     assert (await ask(etcd, "kv/txn", b"unreadable")).status == 429
 
 
-async def test_transactions_inside_each_other_are_answered_however_deep() -> None:
-    etcd, nested = Etcd(), {"success": [{"request_put": {"key": "YQ=="}}]}
+async def test_transactions_inside_each_other_are_answered_however_deep(etcd: Etcd) -> None:
+    nested = {"success": [{"request_put": {"key": "YQ=="}}]}
     for depth in range(1, 120):
         nested = {"success": [{"request_txn": nested}]}
         assert (await ask(etcd, "kv/txn", json.dumps(nested).encode())).status == (200 if depth < 49 else 400)

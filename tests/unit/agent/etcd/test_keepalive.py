@@ -32,21 +32,19 @@ async def renewed_within(iterations: int, etcd: Etcd, link: Link) -> int:
     link.deliver()
     for _ in range(iterations):
         await asyncio.sleep(0)
-    batches = [body.batch for body in etcd.state.bodies if isinstance(body, RenewSession)]
+    batches = [body.batch for body in etcd.proxy.bodies if isinstance(body, RenewSession)]
     return sum(len(part.sessions) for batch in batches for part in batch)
 
 
-async def test_burst_of_keepalives_takes_few_loop_iterations() -> None:
+async def test_burst_of_keepalives_takes_few_loop_iterations(etcd: Etcd) -> None:
     """An iteration may take milliseconds while the agent serves other clients."""
-    etcd = Etcd()
     link = open_stream(etcd)
     assert await renewed_within(20, etcd, link) == len(LEASES)
     await link.disconnect()
     assert not etcd.cluster.keepalive_memory
 
 
-async def test_keepalives_continue_while_other_calls_hold_all_memory() -> None:
-    etcd = Etcd()
+async def test_keepalives_continue_while_other_calls_hold_all_memory(etcd: Etcd) -> None:
     etcd.cluster.memory.maximum = 0
     link = open_stream(etcd)
     assert await renewed_within(20, etcd, link) == len(LEASES)

@@ -30,7 +30,7 @@ PREFIX: dict[str, Any] = {"key": b"big/", "range_end": b"big0"}
 async def client(etcd: Etcd) -> Client:
     """Return a gRPC client of a cluster that holds `KEYS`."""
     for key in KEYS:
-        etcd.state.world.run(KvChange(Put(key_of(key), VALUE)))
+        etcd.world.run(KvChange(Put(key_of(key), VALUE)))
     client = Client(more=kv.METHODS)
     client.cluster.requests = etcd.requests
     client.cluster.memory = etcd.cluster.memory = Quota(QUOTA, "bytes")
@@ -38,7 +38,7 @@ async def client(etcd: Etcd) -> Client:
 
 
 def pages_read(etcd: Etcd) -> int:
-    return sum(isinstance(body, Read) and isinstance(body.query, KvRead) for body in etcd.state.bodies)
+    return sum(isinstance(body, Read) and isinstance(body.query, KvRead) for body in etcd.proxy.bodies)
 
 
 async def responses(client: Client, stream: int, kind: str = "RangeResponse") -> list[wire.Message]:
@@ -67,7 +67,7 @@ def resume(client: Client, stream: int) -> None:
 
 
 async def test_range_above_memory_quota_is_sent_at_one_revision_with_backpressure(client: Client, etcd: Etcd) -> None:
-    revision, stream = etcd.state.world.index, await stall(client)
+    revision, stream = etcd.world.index, await stall(client)
     assert pages_read(etcd) == len(KEYS) // 2
     assert client.cluster.memory.taken < QUOTA // 2
     await etcd.call("DeleteRange", key=KEYS[-2])
@@ -127,7 +127,7 @@ async def test_json_gateway_streams_a_range_above_memory_quota(client: Client, e
     assert reply.status == 200
     body = json.loads(b"".join([part async for part in cast(AsyncIterator[bytes], reply.body)]))
     assert [base64.b64decode(pair["key"]) for pair in body["kvs"]] == KEYS[:23]
-    assert (body["count"], body["more"], body["header"]["revision"]) == ("24", True, str(etcd.state.world.index))
+    assert (body["count"], body["more"], body["header"]["revision"]) == ("24", True, str(etcd.world.index))
     assert etcd.cluster.memory.taken == 0
 
 

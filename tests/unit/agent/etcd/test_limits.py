@@ -4,12 +4,13 @@ from typing import Any
 
 import pytest
 
-from coordd.messages.client import Body, Renewed, RenewSession, ReplyBody
+from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.keyspace import SetHistory
 from coordd.state.limits import Limits
 from coordd_agent.etcd.errors import OUT_OF_RANGE, EtcdError
 from coordd_agent.limits import REFUSALS
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.state.keys.test_byte_order import put_all
 
 PREFIX: dict[str, Any] = {"key": b"a/", "range_end": b"a0"}
@@ -39,38 +40,32 @@ async def test_lease_ttl_reaches_etcds_maximum(etcd: Etcd, ttl: int) -> None:
 
 
 @pytest.mark.parametrize(("level", "ttl"), [(10, 86_401), (11, 9_000_000_001)])
-async def test_longer_lease_ttl_gets_etcds_error(level: int, ttl: int) -> None:
-    error = await refused_at("lease_ttl", Etcd(level=level), "LeaseGrant", TTL=ttl)
+async def test_longer_lease_ttl_gets_etcds_error(start_cluster: StartCluster, level: int, ttl: int) -> None:
+    error = await refused_at("lease_ttl", Etcd(await start_cluster(level)), "LeaseGrant", TTL=ttl)
     assert (error.code, error.text) == (OUT_OF_RANGE, "etcdserver: too large lease TTL")
 
 
 @pytest.mark.parametrize(("left_ms", "seconds"), [(59_999, 59), (300, 0)])
-async def test_time_to_live_rounds_down(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch, left_ms: int, seconds: int
-) -> None:
-    lease, reply = (await etcd.call("LeaseGrant", TTL=60)).ID, etcd.state._reply
-
-    async def with_time_left(body: Body, token: str) -> ReplyBody:
-        return Renewed(left_ms) if isinstance(body, RenewSession) else await reply(body, token)
-
-    monkeypatch.setattr(etcd.state, "_reply", with_time_left)
+async def test_time_to_live_rounds_down(etcd: Etcd, left_ms: int, seconds: int) -> None:
+    lease = (await etcd.call("LeaseGrant", TTL=60)).ID
+    etcd.proxy.on_request = lambda request: Renewed(left_ms) if isinstance(request.body, RenewSession) else None
     response = await etcd.call("LeaseTimeToLive", ID=lease)
     assert (response.TTL, response.grantedTTL) == (seconds, 60)
 
 
-async def test_value_of_etcds_largest_request_is_stored(etcd: Etcd) -> None:
+async def test_value_of_etcds_largest_request_is_stored(start_cluster: StartCluster, etcd: Etcd) -> None:
     await etcd.call("Put", key=b"k" * 2_048, value=bytes(1_572_864))
     assert len((await etcd.call("Range", key=b"k" * 2_048)).kvs[0].value) == 1_572_864
     error = await refused_at("request_bytes", etcd, "Put", key=b"k", value=bytes(1_572_865))
     assert error.text == "etcdserver: request is too large"
-    await refused_at("request_bytes", Etcd(level=10), "Put", key=b"k", value=bytes(1_572_800))
+    await refused_at("request_bytes", Etcd(await start_cluster(10)), "Put", key=b"k", value=bytes(1_572_800))
     await refused_at("key_size", etcd, "Put", key=b"k" * 2_049)
 
 
-async def test_transactions_nest_as_deep_as_protobuf_decodes(etcd: Etcd) -> None:
+async def test_transactions_nest_as_deep_as_protobuf_decodes(start_cluster: StartCluster, etcd: Etcd) -> None:
     await etcd.call("Txn", **nested(49))
     assert (await etcd.call("Range", key=b"deep")).count == 1
-    await refused_at("txn_depth", Etcd(level=10), "Txn", **nested(9))
+    await refused_at("txn_depth", Etcd(await start_cluster(10)), "Txn", **nested(9))
 
 
 async def test_key_in_an_error_is_not_taken_for_a_limit(etcd: Etcd) -> None:
@@ -94,7 +89,7 @@ async def test_responses_before_first_write_have_previous_revision(etcd: Etcd) -
 
 
 async def test_delete_range_removes_more_than_10000_keys_at_one_revision(etcd: Etcd) -> None:
-    put_all(etcd.state.world, [b"a/%05d" % number for number in range(10_001)])
+    put_all(etcd.world, [b"a/%05d" % number for number in range(10_001)])
     response = await etcd.call("DeleteRange", **PREFIX)
     revision = response.header.revision
     counts = [(await etcd.call("Range", **PREFIX, count_only=True, revision=revision - n)).count for n in (1, 0)]
@@ -112,7 +107,7 @@ async def test_lease_holds_more_than_1024_keys(etcd: Etcd) -> None:
 
 
 async def test_keys_of_one_deletion_and_of_a_lease_are_limited(etcd: Etcd) -> None:
-    etcd.state.world.machine._rows.limits = Limits(keys_deleted_at_once=2)
+    etcd.world.machine._rows.limits = Limits(keys_deleted_at_once=2)
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
     for key in (b"a/1", b"a/2"):
         await etcd.call("Put", key=key, lease=lease)
@@ -123,11 +118,11 @@ async def test_keys_of_one_deletion_and_of_a_lease_are_limited(etcd: Etcd) -> No
 
 async def test_delete_range_returns_previous_values_that_fit_the_history(etcd: Etcd) -> None:
     keys = [b"a/%d" % number for number in range(5)]
-    put_all(etcd.state.world, keys, bytes(1_000_000))
-    etcd.state.world.done(SetHistory(keep_bytes=8 << 20))
+    put_all(etcd.world, keys, bytes(1_000_000))
+    etcd.world.done(SetHistory(keep_bytes=8 << 20))
     await refused_at("previous_values", etcd, "DeleteRange", **PREFIX, prev_kv=True)
-    etcd.state.world.done(SetHistory())
+    etcd.world.done(SetHistory())
     response = await etcd.call("DeleteRange", **PREFIX, prev_kv=True)
     assert [(pair.key, len(pair.value)) for pair in response.prev_kvs] == [(key, 1_000_000) for key in keys]
-    assert (response.deleted, response.header.revision) == (5, etcd.state.world.index)
+    assert (response.deleted, response.header.revision) == (5, etcd.world.index)
     assert (await etcd.call("Range", **PREFIX)).count == 0

@@ -10,25 +10,29 @@ import pytest
 from coordd.errors import CompactedError, CoorddError, InternalError, NoAnswerError
 from coordd.messages.client import Read
 from coordd.messages.keyspace import KvRead, ListKvEvents, SetHistory
-from coordd.messages.query import KvList
+from coordd.messages.query import Keys, KvList
 from coordd_agent.etcd import lock
-from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EtcdError
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.watch_client import before_reads
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.tasks import eventually
 
 OUTAGES = [(ListKvEvents, CompactedError), (KvRead, NoAnswerError)]
 
 
 def fail_once(etcd: Etcd, query: type, error: type[CoorddError]) -> list[CoorddError]:
-    """Fail the next read with this kind of query. The returned list is empty after that."""
+    """Fail the next call with this kind of query. The returned list is empty after that."""
     errors = [error("injected")]
 
     async def fail(read: Read) -> None:
         if errors and isinstance(read.query, query):
-            raise errors.pop()
+            if error is NoAnswerError:  # no attempt is answered until the call's deadline
+                await asyncio.sleep(2 * REQUEST_S)
+                errors.clear()
+            else:
+                raise errors.pop()
 
     before_reads(etcd, fail)
     return errors
@@ -41,17 +45,17 @@ async def acquire(etcd: Etcd, method: str, lease: int) -> Any:
 async def hold(etcd: Etcd, method: str) -> None:
     """Grant the leases 1 and 2, and acquire the lock with the first."""
     for lease in (1, 2):
-        await etcd.call("LeaseGrant", ID=lease, TTL=60)
+        await etcd.call("LeaseGrant", ID=lease, TTL=600)
     await acquire(etcd, method, 1)
 
 
 async def wait_until_blocked(etcd: Etcd) -> None:
-    await eventually(lambda: isinstance(body := etcd.state.bodies[-1], Read) and body.waits)
+    await eventually(lambda: isinstance(body := etcd.proxy.bodies[-1], Read) and body.waits)
 
 
 def claims(etcd: Etcd) -> list[str]:
-    reply: Any = etcd.state.answer(Read(KvList("job/", keys_only=True)))
-    return [key for key in reply.value.keys if key != "job/.lock"]
+    keys = etcd.world.get(Keys, KvList("job/", keys_only=True)).keys
+    return [key for key in keys if key != "job/.lock"]
 
 
 @pytest.mark.parametrize("method", ["Lock", "Campaign"])
@@ -109,7 +113,7 @@ async def test_waiter_fails_and_deletes_its_key_when_the_history_is_disabled(etc
     await hold(etcd, "Lock")
     waiter = asyncio.ensure_future(acquire(etcd, "Lock", 2))
     await wait_until_blocked(etcd)
-    await etcd.state.apply(SetHistory(enabled=False))
+    await etcd.apply(SetHistory(enabled=False))
     with pytest.raises(EtcdError, match="keeps no history"):
         await asyncio.wait_for(waiter, 60)
     assert claims(etcd) == ["job/1"]

@@ -1,29 +1,25 @@
-"""etcd's Maintenance service: hashes and snapshots."""
+"""etcd's Maintenance service: status, hashes and snapshots."""
 
+import gzip
 import hashlib
 import io
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.backups import archive_file
 from coordd.errors import InvalidError
-from coordd.messages.client import Body, Info, InfoRequest, ReplyBody
+from coordd.messages.client import Servers, ServerState
 from coordd_agent.etcd import members
 from coordd_agent.etcd.caller import Caller
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.fixtures import StartCluster
 
 
-async def test_hash_changes_only_with_the_keys(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hash_changes_only_with_the_keys(etcd: Etcd) -> None:
     """The digest of the whole state changes whenever an agent starts."""
-    original = etcd.state._reply
-
-    async def reply(body: Body, token: str) -> ReplyBody:
-        is_info = isinstance(body, InfoRequest)
-        return Info({"state_digest": str(etcd.state.world.index)}) if is_info else await original(body, token)
-
-    monkeypatch.setattr(etcd.state, "_reply", reply)
     await etcd.call("Put", key=b"a")
     before = (await etcd.call("Hash")).hash
     await etcd.call("LeaseGrant", TTL=60)
@@ -32,13 +28,35 @@ async def test_hash_changes_only_with_the_keys(etcd: Etcd, monkeypatch: pytest.M
     assert (await etcd.call("Hash")).hash != before
 
 
-async def test_snapshot_ends_with_its_sha256_and_is_an_archive(etcd: Etcd) -> None:
+@pytest.mark.parametrize(("reported", "expected"), [(1024, 1024), (0, 4096)])
+async def test_status_has_the_bytes_in_use_unless_the_server_is_too_old(
+    etcd: Etcd, reported: int, expected: int
+) -> None:
+    state = ServerState(1, 1, 4096, disk_full=False, bytes_in_use=reported)
+    etcd.proxy.on_reply = lambda request, reply: replace(reply, state=state) if isinstance(reply, Servers) else reply
+    status = await etcd.call("Status")
+    assert (status.dbSize, status.dbSizeInUse) == (4096, expected)
+
+
+async def save_snapshot(etcd: Etcd) -> bytes:
     async def request() -> AsyncIterator[Any]:
         yield None
 
     await etcd.call("Put", key=b"a")
     (method,) = (method for method in members.METHODS if method.name.endswith("/Snapshot"))
-    snapshot = b"".join([response.blob async for response in method.run(Caller(etcd.cluster, ""), request())])
+    return b"".join([response.blob async for response in method.run(Caller(etcd.cluster, ""), request())])
+
+
+@pytest.mark.usefixtures("real_io")
+async def test_snapshot_is_plain_gzip_while_older_versions_may_restore_it(start_cluster: StartCluster) -> None:
+    snapshot = await save_snapshot(Etcd(await start_cluster(12)))
+    assert len(snapshot) % 512 == 32
+    assert gzip.decompress(snapshot).startswith(b"meta.json")
+
+
+@pytest.mark.usefixtures("real_io")
+async def test_snapshot_ends_with_its_sha256_and_is_an_archive(etcd: Etcd) -> None:
+    snapshot = await save_snapshot(etcd)
     assert (len(snapshot) % 512, snapshot[-32:]) == (32, hashlib.sha256(snapshot[:-32]).digest())
     meta = archive_file.read(archive_file.archive_of(io.BytesIO(snapshot)), io.BytesIO()).meta
     assert meta.rows["kv"] == 1

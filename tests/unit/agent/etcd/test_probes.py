@@ -27,9 +27,8 @@ from tests.support.ports import own_ports
 from tests.unit.agent.etcd.served import Etcd
 
 
-async def test_probes_report_whether_there_is_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_probes_report_whether_there_is_a_leader(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
-    etcd = Etcd()
     probes = Probes(etcd.cluster, None)
 
     async def told(path: str, query: bytes = b"") -> tuple[int, bytes]:
@@ -38,7 +37,7 @@ async def test_probes_report_whether_there_is_a_leader(monkeypatch: pytest.Monke
 
     assert await told("/health") == (200, b'{"health":"true"}')
     assert await told("/readyz", b"verbose") == (200, b"[+]serving ok\nok\n")
-    etcd.state.fault = NoLeaderError("no majority")
+    etcd.proxy.error = NoLeaderError("no majority")
     assert await told("/health") == (503, b'{"health":"false"}')
     assert (await told("/readyz"))[0] == 503
     assert await told("/livez") == (200, b"ok\n"), "another start of the agent would not help"
@@ -46,35 +45,35 @@ async def test_probes_report_whether_there_is_a_leader(monkeypatch: pytest.Monke
     assert (await told("/v3/kv/range"))[0] == 403
 
 
-async def test_a_leader_that_is_lost_for_some_time_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_that_is_lost_for_some_time_ends_the_wait(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
-    etcd = Etcd()
     waiting = [asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss()) for _ in range(2)]
     done, _ = await asyncio.wait(waiting, timeout=0.05)
     assert not done
     waiting[0].cancel()
-    etcd.state.fault = NoLeaderError("no majority")
+    etcd.proxy.error = NoLeaderError("no majority")
     await asyncio.wait_for(waiting[1], 60)
 
 
-async def test_waiter_that_arrives_as_the_last_one_leaves_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiter_that_arrives_as_the_last_one_leaves_is_notified(
+    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
-    etcd = Etcd()
     first = asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss())
     await asyncio.sleep(0.01)
     first.cancel()
     second = asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss())
-    etcd.state.fault = NoLeaderError("no majority")
+    etcd.proxy.error = NoLeaderError("no majority")
     await asyncio.wait_for(second, 60)
 
 
-async def test_only_probes_get_in_without_the_certificate_that_clients_need(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("real_io")
+async def test_only_probes_get_in_without_the_certificate_that_clients_need(etcd: Etcd, tmp_path: Path) -> None:
     authority = create_authority(tmp_path, "ours", 1)
     shown = create_certificate(authority, tmp_path, "h1", 1, ["localhost", "etcd.example.com"], [], client=False)
     own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
     files = TlsSettings(cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate)
     certificates = Certificates(files, ("h2", "http/1.1"), defer_client_check=True)
-    etcd = Etcd()
     browsers = CrossOriginGuard((), lambda: certificates.names)
     answers = Probes(etcd.cluster, JsonGateway(etcd.cluster, {one.path: one for one in METHODS}, browsers))
     speaks = partial(ProtocolDetector, Calls(etcd.cluster, {}, answers), Probes(etcd.cluster, None))

@@ -10,7 +10,7 @@ import pytest
 
 from coordd.errors import NoLeaderError
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
-from coordd.messages.client import Read
+from coordd.messages.client import Read, ReplyBody
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import CompactHistory, DeleteRange, KvChange, Put, SetHistory
@@ -19,9 +19,17 @@ from coordd.state import pages
 from coordd_agent.etcd import replica_reads
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.keys import replicas
-from tests.unit.agent.etcd.streamed import Streamed
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.streamed import Streamed, ignore_after_index
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
+from tests.unit.agent.support.proxy import Forward
 
 KEYS = (b"a/", b"a/1", b"a/2", b"a/2/x", b"a/\x00", b"a/\xc3\xa4", b"a/\xc3", b"a/\xff", b"a0", b"b/1")
+
+
+@pytest.fixture
+async def etcd(cluster: UnitCluster) -> Streamed:
+    return Streamed(cluster)
 
 
 async def load(etcd: Streamed, token: str = "", key: bytes = b"a/1") -> None:
@@ -31,6 +39,7 @@ async def load(etcd: Streamed, token: str = "", key: bytes = b"a/1") -> None:
         await etcd.call("Range", token, key=key)
         if etcd.replicas.hits > hits:
             return
+        await asyncio.sleep(SETTLE_S / 10)
     pytest.fail("no replica answers")
 
 
@@ -38,9 +47,9 @@ async def value(etcd: Streamed, token: str = "") -> bytes | None:
     return next((pair.value for pair in (await etcd.call("Range", token, key=b"a/1")).kvs), None)
 
 
-def write_randomly(etcd: Streamed, rng: random.Random) -> None:
+async def write_randomly(etcd: Streamed, rng: random.Random) -> None:
     key, data = text_of(rng.choice(KEYS)), rng.choice((b"", b"1"))
-    revision = etcd.state.world.index - 3
+    revision = etcd.world.index - 3
     commands = {
         KvPut(key, data): 8,
         KvPut(key, data, flags=7): 1,
@@ -51,7 +60,7 @@ def write_randomly(etcd: Streamed, rng: random.Random) -> None:
         CompactHistory(max(0, revision)): 1,
     }
     etcd.is_pushing = rng.random() < 0.7
-    etcd.state.run(rng.choices(list(commands), list(commands.values()))[0])
+    await etcd.apply(rng.choices(list(commands), list(commands.values()))[0])
 
 
 def random_range(rng: random.Random) -> dict[str, Any]:
@@ -61,171 +70,170 @@ def random_range(rng: random.Random) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_replica_agrees_with_the_server(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replica_agrees_with_the_server(etcd: Streamed, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages are small, so that writes arrive during loading. Some pushes are lost."""
     monkeypatch.setattr(pages, "MAX_ROWS", 2)
     monkeypatch.setattr(replicas, "READS_PER_PAGE", 2)
-    etcd, rng = Streamed(), random.Random(seed)
+    direct, rng = Etcd(etcd.simulated), random.Random(seed)
     hits = {"etcd": 0, "consul": 0}
     for step in range(400):
-        write_randomly(etcd, rng)
+        await write_randomly(etcd, rng)
         if step % 100 == 99:
             etcd.replicas.sweep()
             etcd.replicas.sweep()
         fields, before = random_range(rng), etcd.replicas.hits
-        assert await etcd.call("Range", **fields) == await etcd.direct.call("Range", **fields), fields
+        assert await etcd.call("Range", **fields) == await direct.call("Range", **fields), fields
         hits["etcd"] += etcd.replicas.hits - before
         queries: list[Query] = [KvGet(text_of(rng.choice(KEYS))), KvList(rng.choice(("a/", "a/2")), rng.random() < 0.3)]
         read, before = Read(rng.choice(queries)), etcd.replicas.hits
-        assert await etcd.requests.ask(read, "", 10) == await etcd.direct.requests.ask(read, "", 10), read
+        assert await etcd.requests.ask(read, "", 10) == await direct.requests.ask(read, "", 10), read
         hits["consul"] += etcd.replicas.hits - before
     assert min(hits.values()) > 100
 
 
-async def test_page_does_not_undo_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    etcd = Streamed()
+async def test_page_does_not_undo_later_writes(etcd: Streamed, monkeypatch: pytest.MonkeyPatch) -> None:
     for key in ("a/1", "a/2"):
-        etcd.state.run(KvPut(key, b"old"))
+        await etcd.apply(KvPut(key, b"old"))
     on_page = replicas.Replica._on_page
 
     def write_first(replica: replicas.Replica, reply: Any) -> None:
-        etcd.state.run(KvPut("a/1", b"new"))
-        etcd.state.run(KvDelete("a/2"))
-        on_page(replica, reply)
+        etcd.world.run(KvPut("a/1", b"new"))
+        etcd.world.run(KvDelete("a/2"))
+        asyncio.get_running_loop().call_later(SETTLE_S, on_page, replica, reply)
 
     monkeypatch.setattr(replicas.Replica, "_on_page", write_first)
     await load(etcd)
     assert [pair.value for pair in (await etcd.call("Range", key=b"a/", range_end=b"a0")).kvs] == [b"new"]
 
 
-async def test_waiting_reads_share_one_round_trip() -> None:
-    etcd = Streamed()
+async def test_waiting_reads_share_one_round_trip(etcd: Streamed) -> None:
     await load(etcd)
-    etcd.state.bodies.clear()
+    etcd.proxy.requests.clear()
     await asyncio.gather(*(etcd.call("Range", key=b"a/%d" % number) for number in range(64)))
-    assert len(etcd.state.bodies) == 1
+    assert len(etcd.proxy.bodies) == 1
 
 
-async def test_read_does_not_use_a_sync_that_was_sent_before_it() -> None:
-    etcd = Streamed()
+async def test_read_does_not_use_a_sync_that_was_sent_before_it(etcd: Streamed) -> None:
+    answered, release = asyncio.Event(), asyncio.Event()
+
+    async def delay_reply(read: Read, forward: Forward) -> ReplyBody:
+        etcd.proxy.intercept(Read, None)
+        reply = await forward(read)
+        answered.set()
+        await release.wait()
+        return reply
+
     await load(etcd)
-    etcd.is_pushing, replies, post = False, list[Any](), etcd.post
-    etcd.post = lambda body, then, **options: replies.append((then, etcd.state.answer(body)))  # type: ignore[method-assign]
+    etcd.is_pushing = False
+    etcd.proxy.intercept(Read, delay_reply)
     first = asyncio.ensure_future(value(etcd))
-    while not replies:  # noqa: ASYNC110
-        await asyncio.sleep(0)
-    etcd.post = post  # type: ignore[method-assign]
-    etcd.state.run(KvPut("a/1", b"new"))
+    await answered.wait()
+    await etcd.apply(KvPut("a/1", b"new"))
     second = asyncio.ensure_future(value(etcd))
-    await asyncio.sleep(0)
-    ((then, reply),) = replies
-    then(reply)
+    await asyncio.sleep(SETTLE_S)
+    release.set()
     assert await second == b"new"
     await first
 
 
-async def test_identical_put_raises_the_version() -> None:
-    etcd = Streamed()
-    etcd.state.run(KvPut("a/1", b"1"))
+async def test_identical_put_raises_the_version(etcd: Streamed) -> None:
+    await etcd.apply(KvPut("a/1", b"1"))
     await load(etcd)
-    etcd.state.run(KvPut("a/1", b"1"))
+    await etcd.apply(KvPut("a/1", b"1"))
     hits = etcd.replicas.hits
     assert (await etcd.call("Range", key=b"a/1")).kvs[0].version == 2
     assert etcd.replicas.hits == hits + 1
 
 
-async def test_revoked_token_is_denied_although_no_push_has_arrived() -> None:
-    etcd = Streamed()
+async def test_revoked_token_is_denied_although_no_push_has_arrived(etcd: Streamed) -> None:
 
     def allow(access: str) -> None:
-        etcd.state.world.done(AclPutPolicy("p", json.dumps({"key_prefix": {"a/": access}})))
+        etcd.world.done(AclPutPolicy("p", json.dumps({"key_prefix": {"a/": access}})))
 
-    etcd.state.run(KvPut("a/1", b"1"))
+    await etcd.apply(KvPut("a/1", b"1"))
     await value(etcd)
-    etcd.state.run(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    await etcd.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
     allow("read")
-    etcd.state.run(AclPutToken("t", hashlib.sha256(b"t").digest(), ("p",)))
+    await etcd.apply(AclPutToken("t", hashlib.sha256(b"t").digest(), ("p",)))
     await load(etcd, "t")
     with pytest.raises(EtcdError):
         await value(etcd, "another")
+    etcd.is_pushing = False
     allow("deny")
     with pytest.raises(EtcdError, match="permission denied"):
         await value(etcd, "t")
-    assert (etcd.replicas.size, etcd.subscriptions) == (0, {})
+    await asyncio.sleep(SETTLE_S)
+    assert (etcd.replicas.size, etcd.subscriptions) == (0, [])
 
 
-async def test_restore_drops_the_replica() -> None:
-    etcd = Streamed()
-    etcd.state.run(KvPut("a/1", b"1"))
+async def test_restore_drops_the_replica(etcd: Streamed) -> None:
+    await etcd.apply(KvPut("a/1", b"1"))
     await load(etcd)
     etcd.is_pushing = False
-    etcd.state.run(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    etcd.state.run(FinishRestore("r", 0))
+    await etcd.apply(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    await etcd.apply(FinishRestore("r", 0))
     assert await value(etcd) is None
 
 
-async def test_consul_reads_need_no_history_but_etcd_reads_do() -> None:
-    etcd = Streamed()
-    etcd.state.run(KvPut("a/1", b"1"))
+async def test_consul_reads_need_no_history_but_etcd_reads_do(etcd: Streamed) -> None:
+    await etcd.apply(KvPut("a/1", b"1"))
     await load(etcd)
-    etcd.state.run(SetHistory(enabled=False))
+    await etcd.apply(SetHistory(enabled=False))
     hits, read = etcd.replicas.hits, Read(KvGet("a/1"))
-    assert await etcd.requests.ask(read, "", 10) == etcd.state.answer(read)
+    assert await etcd.requests.ask(read, "", 10) == await etcd.simulated.agent_client.request(read)
     with pytest.raises(EtcdError):
         await value(etcd)
     assert etcd.replicas.hits == hits + 1
 
 
-async def test_reads_fail_without_a_leader_and_bypass_the_replica() -> None:
-    etcd = Streamed()
+async def test_reads_fail_without_a_leader_and_bypass_the_replica(etcd: Streamed) -> None:
     await load(etcd)
-    etcd.state.fault = NoLeaderError("no leader")
+    etcd.proxy.error = NoLeaderError("no leader")
     with pytest.raises(EtcdError):
         await value(etcd)
     assert etcd.replicas.find("", b"a/1") is None
 
 
 @pytest.mark.parametrize("limit", ["MAX_BYTES", "MAX_REPLICA_BYTES"])
-async def test_replica_that_outgrows_its_memory_is_dropped(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+async def test_replica_that_outgrows_its_memory_is_dropped(
+    etcd: Streamed, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
     monkeypatch.setattr(replicas, limit, 10_000)
-    etcd = Streamed()
     await load(etcd)
-    etcd.state.run(KvPut("a/1", bytes(10_000)))
+    await etcd.apply(KvPut("a/1", bytes(10_000)))
     for _ in range(3 * replicas.READS_PER_PAGE):
         assert await value(etcd) == bytes(10_000)
-    assert (etcd.replicas.size, etcd.subscriptions) == (0, {})
+    assert (etcd.replicas.size, etcd.subscriptions) == (0, [])
 
 
-async def test_large_response_comes_from_the_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_response_comes_from_the_servers(etcd: Streamed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica_reads, "MAX_BYTES", 100)
-    etcd = Streamed()
     await load(etcd)
-    etcd.state.run(KvPut("a/1", bytes(200)))
+    await etcd.apply(KvPut("a/1", bytes(200)))
     hits = etcd.replicas.hits
     assert (await value(etcd), etcd.replicas.hits) == (bytes(200), hits)
 
 
 @pytest.mark.parametrize(("reads", "writes", "is_kept"), [(0, 0, False), (10, 0, True), (10, 100, False)])
-async def test_only_a_replica_that_pays_off_is_kept(reads: int, writes: int, is_kept: bool) -> None:
-    etcd = Streamed()
+async def test_only_a_replica_that_pays_off_is_kept(etcd: Streamed, reads: int, writes: int, is_kept: bool) -> None:
     await load(etcd)
     etcd.replicas.sweep()
     for _ in range(reads):
         await value(etcd)
-    for _ in range(writes):
-        etcd.state.run(KvPut("a/1", b""))
+    for number in range(writes):
+        await etcd.apply(KvPut("a/1", b"%d" % number))
     etcd.replicas.sweep()
+    await asyncio.sleep(SETTLE_S)
     assert len(etcd.replicas.feeds) == len(etcd.subscriptions) == is_kept
 
 
-async def test_old_server_is_asked_for_a_feed_only_once() -> None:
-    etcd = Streamed()
-    etcd.is_old = True
+async def test_old_server_is_asked_for_a_feed_only_once(etcd: Streamed) -> None:
+    etcd.proxy.on_request = ignore_after_index
     await value(etcd)
-    etcd.state.bodies.clear()
+    etcd.proxy.requests.clear()
     for _ in range(200):
         await value(etcd)
-    assert (etcd.replicas.hits, len(etcd.state.bodies), etcd.subscriptions) == (0, 201, {})
+    assert (etcd.replicas.hits, len(etcd.proxy.bodies), etcd.subscriptions) == (0, 201, [])
 
 
 @pytest.mark.parametrize(

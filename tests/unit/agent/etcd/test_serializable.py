@@ -2,48 +2,37 @@
 
 import pytest
 
-from coordd.errors import NoLeaderError
-from coordd.messages.client import Body, Read, ReplyBody
+from coordd.messages.client import Read, ReplyBody
+from coordd.messages.keyspace import SetHistory
 from coordd_agent.etcd.caller import Backend
 from coordd_agent.etcd.errors import EtcdError
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.watch_client import before_reads, require_stale
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.proxy import Forward
 
 
-def lag_behind(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Answer stale reads from a follower that applies none of the later writes."""
-    follower, reply = Etcd().state, etcd.state._reply
+async def lag_behind(etcd: Etcd, start_cluster: StartCluster) -> None:
+    """Answer stale reads from a server that applies none of the later writes."""
+    follower = Etcd(await start_cluster()).simulated.agent_client
 
-    async def route(body: Body, token: str) -> ReplyBody:
-        is_stale = isinstance(body, Read) and body.consistency == "stale"
-        return follower.answer(body, token) if is_stale else await reply(body, token)
+    async def route(read: Read, forward: Forward) -> ReplyBody:
+        return await (follower.request(read) if read.consistency == "stale" else forward(read))
 
-    monkeypatch.setattr(etcd.state, "_reply", route)
-
-
-def lose_leader(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
-    reply = etcd.state._reply
-
-    async def without_leader(body: Body, token: str) -> ReplyBody:
-        if isinstance(body, Read) and body.consistency != "stale":
-            raise NoLeaderError("no leader")
-        return await reply(body, token)
-
-    monkeypatch.setattr(etcd.state, "_reply", without_leader)
+    etcd.proxy.intercept(Read, route)
 
 
 @pytest.mark.parametrize("at_revision", [False, True])
-async def test_serializable_range_sees_own_put(etcd: Etcd, monkeypatch: pytest.MonkeyPatch, at_revision: bool) -> None:
-    lag_behind(etcd, monkeypatch)
+async def test_serializable_range_sees_own_put(etcd: Etcd, start_cluster: StartCluster, at_revision: bool) -> None:
+    await lag_behind(etcd, start_cluster)
     revision = (await etcd.call("Put", key=b"k", value=b"v")).header.revision
     response = await etcd.call("Range", key=b"k", serializable=True, revision=revision if at_revision else 0)
     assert (response.header.revision, [pair.value for pair in response.kvs]) == (revision, [b"v"])
 
 
-async def test_serializable_range_needs_no_leader_on_current_server(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_serializable_range_needs_no_leader_on_current_server(etcd: Etcd) -> None:
     revision = (await etcd.call("Put", key=b"k", value=b"v")).header.revision
-    lose_leader(etcd, monkeypatch)
+    before_reads(etcd, require_stale)
     assert (await etcd.call("Range", key=b"k", serializable=True)).count == 1
     with pytest.raises(EtcdError, match="future revision"):
         await etcd.call("Range", key=b"k", serializable=True, revision=revision + 1)
@@ -52,35 +41,30 @@ async def test_serializable_range_needs_no_leader_on_current_server(
 async def test_reported_revision_resets_with_new_cluster(etcd: Etcd) -> None:
     await etcd.call("Put", key=b"k")
     etcd.cluster.observe_revision(1_000)
-    etcd.state.name = "bootstrapped-again"
+    await etcd.simulated.bootstrap()
+    etcd.world.done(SetHistory(first_use=True))
     await etcd.cluster.refresh(now=True)
-    assert etcd.cluster.revision == etcd.state.world.index
+    assert etcd.cluster.revision == etcd.world.index
 
 
-async def test_serializable_range_sees_put_from_before_agent_restart(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    lag_behind(etcd, monkeypatch)
+async def test_serializable_range_sees_put_from_before_agent_restart(etcd: Etcd, start_cluster: StartCluster) -> None:
+    await lag_behind(etcd, start_cluster)
     revision = (await etcd.call("Put", key=b"k")).header.revision
     etcd.cluster = Backend(etcd.requests, etcd.cluster.authorizers)
     response = await etcd.call("Range", key=b"k", serializable=True)
     assert (response.header.revision, response.count) == (revision, 1)
 
 
-async def test_restarted_agent_serves_serializable_range_without_leader(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_restarted_agent_serves_serializable_range_without_leader(etcd: Etcd) -> None:
     await etcd.call("Put", key=b"k")
     etcd.cluster = Backend(etcd.requests, etcd.cluster.authorizers)
-    lose_leader(etcd, monkeypatch)
+    before_reads(etcd, require_stale)
     assert (await etcd.call("Range", key=b"k", serializable=True)).count == 1
 
 
-async def test_transaction_needs_no_leader_if_all_its_ranges_are_serializable(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_transaction_needs_no_leader_if_all_its_ranges_are_serializable(etcd: Etcd) -> None:
     await etcd.call("Put", key=b"k")
-    lose_leader(etcd, monkeypatch)
+    before_reads(etcd, require_stale)
     serializable, linearizable = ({"request_range": {"key": b"k", "serializable": flag}} for flag in (True, False))
     assert (await etcd.call("Txn", success=[serializable])).responses[0].response_range.count == 1
     for fields in ({"success": [serializable], "failure": [linearizable]}, {"compare": [{"key": b"k"}]}):

@@ -24,7 +24,7 @@ from coordd_agent.etcd.pages import Pages
 from coordd_agent.etcd.watch import METHODS
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.test_grpc import Client, NoAuthorizers, framed
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.tasks import eventually
 
 (METHOD,) = METHODS
 
@@ -274,7 +274,7 @@ async def test_a_watch_from_before_the_compaction_ends_only_if_it_has_missed_som
 
 async def test_after_a_restore_a_revision_of_the_former_cluster_is_compacted(etcd: Etcd) -> None:
     """Else its clients would miss all changes, until this cluster has come as far."""
-    world = etcd.state.world
+    world = etcd.world
     world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     world.done(FinishRestore("r", 0))
     revision = (await etcd.call("Put", key=b"a")).header.revision

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from coordd.client.aio import AsyncClient
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import Read
 from coordd.messages.command import KvPut
@@ -13,7 +14,8 @@ from coordd_agent.keys import feeds
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import Stream, before_reads, require_stale
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.tasks import eventually
 
 PREFIX = {"key": b"w/", "range_end": b"w0"}
 
@@ -32,8 +34,8 @@ async def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
     return int((await etcd.call("Put", key=key, value=value)).header.revision)
 
 
-async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revision() -> None:
-    etcd = Streamed()
+async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revision(cluster: UnitCluster) -> None:
+    etcd = Streamed(cluster)
     async with Stream(etcd) as stream:
         await stream.create(**PREFIX)
         etcd.is_pushing = False
@@ -42,8 +44,8 @@ async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revisi
         assert (await stream.create(key=b"w/1")).header.revision == reported
 
 
-async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before() -> None:
-    etcd = Streamed()
+async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before(cluster: UnitCluster) -> None:
+    etcd = Streamed(cluster)
     async with Stream(etcd) as other, Stream(etcd) as stream:
         await other.create(**PREFIX)
         etcd.is_pushing = False
@@ -54,19 +56,21 @@ async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before() -> 
         assert await stream.values(1) == [b"after"]
 
 
-async def test_revision_of_a_raft_group_does_not_make_a_watch_skip_events() -> None:
-    etcd = Streamed()
+async def test_revision_of_a_raft_group_does_not_make_a_watch_skip_events(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = Streamed(cluster)
     async with Stream(etcd) as other, Stream(etcd) as stream:
         await other.create(**PREFIX)
-        etcd.has_used_groups = True
+        monkeypatch.setattr(AsyncClient, "has_used_groups", True)
         etcd.cluster.observe_revision(1_000_000)
         await stream.create(key=b"w/1")
         await put(etcd, b"w/1", b"1")
         assert await stream.values(1) == [b"1"]
 
 
-async def test_short_watches_on_new_keys_come_to_share_a_feed() -> None:
-    etcd = Streamed()
+async def test_short_watches_on_new_keys_come_to_share_a_feed(cluster: UnitCluster) -> None:
+    etcd = Streamed(cluster)
     async with Stream(etcd) as stream:
         for number in range(200):
             if number == 2 * feeds.WIDEN_FROM:
@@ -75,8 +79,8 @@ async def test_short_watches_on_new_keys_come_to_share_a_feed() -> None:
             assert (await stream.next()).canceled
 
 
-async def test_watch_is_created_and_replays_the_history_without_a_quorum() -> None:
-    etcd = Streamed()
+async def test_watch_is_created_and_replays_the_history_without_a_quorum(cluster: UnitCluster) -> None:
+    etcd = Streamed(cluster)
     revision = await put(etcd, b"a", b"1")
     before_reads(etcd, require_stale)
     async with Stream(etcd) as stream:
@@ -84,23 +88,23 @@ async def test_watch_is_created_and_replays_the_history_without_a_quorum() -> No
         assert await stream.values(1) == [b"1"]
 
 
-async def test_lagging_revision_does_not_cancel_a_watch_in_a_restored_cluster() -> None:
+async def test_lagging_revision_does_not_cancel_a_watch_in_a_restored_cluster(cluster: UnitCluster) -> None:
     """The client has its start revision from another agent."""
-    etcd = Streamed()
-    etcd.state.run(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    etcd.state.run(FinishRestore("r", 0))
+    etcd = Streamed(cluster)
+    await etcd.apply(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    await etcd.apply(FinishRestore("r", 0))
     async with Stream(etcd) as other, Stream(etcd) as stream:
         await other.create(**PREFIX)
         etcd.is_pushing = False
-        revision = [etcd.state.run(KvPut("other", b"%d" % number)).index for number in range(3)][-1]
+        revision = [(await etcd.apply(KvPut("other", b"%d" % number))).index for number in range(3)][-1]
         await stream.create(key=b"w/1", start_revision=revision + 1)
         etcd.is_pushing = True
         await put(etcd, b"w/1", b"1")
         assert await stream.values(1) == [b"1"]
 
 
-async def test_buffered_events_do_not_hide_a_compaction() -> None:
-    etcd = Streamed()
+async def test_buffered_events_do_not_hide_a_compaction(cluster: UnitCluster) -> None:
+    etcd = Streamed(cluster)
     async with Stream(etcd) as other, Stream(etcd) as stream:
         await other.create(key=b"a")
         first, last = await put(etcd, b"a"), await put(etcd, b"a")
@@ -157,8 +161,8 @@ async def test_progress_request_without_watches_does_not_delay_a_creation(etcd: 
         assert (await stream.create(key=b"a")).created
 
 
-async def test_closed_stream_releases_the_buffers_of_pending_creations() -> None:
-    etcd = Streamed()
+async def test_closed_stream_releases_the_buffers_of_pending_creations(cluster: UnitCluster) -> None:
+    etcd = Streamed(cluster)
     await etcd.cluster.refresh()
     before_reads(etcd, never)
     async with Stream(etcd) as stream:

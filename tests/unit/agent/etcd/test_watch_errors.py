@@ -12,6 +12,7 @@ from coordd_agent.etcd.errors import UNAVAILABLE, EtcdError
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import GO, WATCH, Stream, add_reader, before_reads
+from tests.unit.agent.support.cluster import UnitCluster
 
 APP = {"key": b"app/", "range_end": b"app0"}
 CAUSES: dict[str, list[Command]] = {
@@ -27,27 +28,27 @@ async def expect_reconnect(stream: Stream) -> None:
 
 
 @pytest.mark.parametrize("reason", CAUSES)
-async def test_running_watch_is_cancelled_with_the_reason(reason: str) -> None:
-    etcd = Streamed()
+async def test_running_watch_is_cancelled_with_the_reason(cluster: UnitCluster, reason: str) -> None:
+    etcd = Streamed(cluster)
     async with Stream(etcd, await add_reader(etcd, "app/")) as stream:
         await stream.create(**APP)
-        etcd.state.run(KvPut("app/a", b"1"))
+        await etcd.apply(KvPut("app/a", b"1"))
         assert await stream.values(1) == [b"1"]
         for command in CAUSES[reason]:
-            await etcd.state.apply(command)
+            await etcd.apply(command)
         response = await stream.next()
     assert (response.canceled, response.compact_revision) == (True, 0)
     assert reason in response.cancel_reason
 
 
 @pytest.mark.parametrize("reason", CAUSES)
-async def test_go_client_gets_the_reason_when_it_resumes(reason: str) -> None:
-    etcd = Streamed()
+async def test_go_client_gets_the_reason_when_it_resumes(cluster: UnitCluster, reason: str) -> None:
+    etcd = Streamed(cluster)
     token = await add_reader(etcd, "app/")
     async with Stream(etcd, token, GO) as stream:
         revision = (await stream.create(**APP)).header.revision
         for command in CAUSES[reason]:
-            await etcd.state.apply(command)
+            await etcd.apply(command)
         await expect_reconnect(stream)
     async with Stream(etcd, token, GO) as stream:
         response = await stream.create(**APP, start_revision=revision)
@@ -56,18 +57,20 @@ async def test_go_client_gets_the_reason_when_it_resumes(reason: str) -> None:
 
 
 @pytest.mark.parametrize("user_agent", ["", GO])
-async def test_deleted_token_ends_the_stream_so_that_the_client_logs_in_again(user_agent: str) -> None:
-    etcd = Streamed()
+async def test_deleted_token_ends_the_stream_so_that_the_client_logs_in_again(
+    cluster: UnitCluster, user_agent: str
+) -> None:
+    etcd = Streamed(cluster)
     async with Stream(etcd, await add_reader(etcd, "app/"), user_agent) as stream:
         await stream.create(**APP)
-        await etcd.state.apply(AclDeleteToken("reader"))
+        await etcd.apply(AclDeleteToken("reader"))
         await expect_reconnect(stream)
 
 
 @pytest.mark.parametrize("agent", [Etcd, Streamed])
 @pytest.mark.parametrize("user_agent", ["", GO])
 async def test_permanent_error_of_a_progress_request_cancels_the_watch(
-    agent: Callable[[], Etcd], user_agent: str
+    cluster: UnitCluster, agent: Callable[[UnitCluster], Etcd], user_agent: str
 ) -> None:
     """A new watch would not meet this error, so the Go client must not resume."""
 
@@ -75,7 +78,7 @@ async def test_permanent_error_of_a_progress_request_cancels_the_watch(
         if not read.waits:
             raise InternalError("a bug")
 
-    etcd = agent()
+    etcd = agent(cluster)
     async with Stream(etcd, user_agent=user_agent) as stream:
         await stream.create(**APP)
         before_reads(etcd, fail)

@@ -1,7 +1,7 @@
 """Several watches on one stream: fragments and progress requests."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
@@ -10,19 +10,19 @@ from msgspec.structs import replace
 
 from coordd.client.routing import INDEXES
 from coordd.errors import CompactedError, NoLeaderError
-from coordd.messages.client import Body, Read, ReadResult, ReplyBody
+from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
 from coordd_agent.etcd import watch
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.test_grpc import Client, framed
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.cluster import SETTLE_S
+from tests.unit.agent.support.proxy import Forward
+from tests.unit.agent.support.tasks import eventually
 
 (METHOD,) = watch.METHODS
 ALL_WATCHES = -1
-
-Forward = Callable[[Body], Awaitable[ReplyBody]]
 
 
 class Stream:
@@ -75,24 +75,6 @@ async def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
     return int((await etcd.call("Put", key=key, value=value)).header.revision)
 
 
-async def settle() -> None:
-    """Let all tasks run until they block. No I/O or timer is involved."""
-    for _ in range(100):
-        await asyncio.sleep(0)
-
-
-def intercept_reads(etcd: Etcd, handle: Callable[[Read, Forward], Awaitable[ReplyBody]]) -> None:
-    """Pass each read of the cluster through `handle`."""
-    original = etcd.state._reply
-
-    async def reply(body: Body, token: str) -> ReplyBody:
-        if isinstance(body, Read):
-            return await handle(body, lambda forwarded: original(forwarded, token))
-        return await original(body, token)
-
-    etcd.state._reply = reply  # type: ignore[method-assign]
-
-
 def is_progress_check(read: Read, key: str) -> bool:
     """Return whether this read checks that an idle watch of `key` misses nothing."""
     query = read.query
@@ -112,9 +94,9 @@ async def test_no_response_gets_between_fragments(etcd: Etcd, monkeypatch: pytes
         big = await stream.create(b"big/", range_end=b"big0", fragment=True, prev_kv=True)
         small = await stream.create(b"small")
         await etcd.call("DeleteRange", key=b"big/", range_end=b"big0")
-        await settle()
+        await asyncio.sleep(SETTLE_S)
         await put(etcd, b"small")
-        await settle()
+        await asyncio.sleep(SETTLE_S)
         responses = [await stream.read() for _ in range(13)]
     expected = [(big, True)] * 11 + [(big, False), (small, False)]
     assert [(response.watch_id, response.fragment) for response in responses] == expected
@@ -127,9 +109,9 @@ async def test_cancel_does_not_interrupt_fragments(etcd: Etcd, monkeypatch: pyte
     async with open_stream(etcd) as stream:
         big = await stream.create(b"big/", range_end=b"big0", fragment=True, prev_kv=True)
         await etcd.call("DeleteRange", key=b"big/", range_end=b"big0")
-        await settle()
+        await asyncio.sleep(SETTLE_S)
         stream.cancel(big)
-        await settle()
+        await asyncio.sleep(SETTLE_S)
         fragments = []
         while not (response := await stream.read()).canceled:
             fragments.append(response.fragment)
@@ -144,14 +126,14 @@ async def test_progress_separates_earlier_from_later_events(etcd: Etcd) -> None:
         reply = await forward(read)
         if is_progress_check(read, "quiet"):
             written.extend([await put(etcd, b"other"), await put(etcd, b"busy")][1:])
-            await settle()
+            await asyncio.sleep(SETTLE_S)
         return reply
 
     async with open_stream(etcd) as stream:
         await stream.create(b"busy")
         await stream.create(b"quiet")
         requested_at = await put(etcd, b"other")
-        intercept_reads(etcd, write_after_check)
+        etcd.proxy.intercept(Read, write_after_check)
         stream.request_progress()
         before, progress = await stream.read_until_progress()
         assert before
@@ -183,13 +165,13 @@ async def test_stream_survives_a_progress_request_while_no_server_answers(etcd: 
     async with open_stream(etcd) as stream:
         await stream.create(b"key")
         unwanted = await stream.create(b"unwanted")
-        await settle()
-        etcd.state.fault, sent = NoLeaderError("no leader"), len(etcd.state.bodies)
+        await asyncio.sleep(SETTLE_S)
+        etcd.proxy.error, sent = NoLeaderError("no leader"), len(etcd.proxy.bodies)
         stream.request_progress()
-        await eventually(lambda: len(etcd.state.bodies) > sent)
+        await eventually(lambda: len(etcd.proxy.bodies) > sent)
         stream.cancel(unwanted)
         assert (await stream.read()).canceled
-        etcd.state.fault = None
+        etcd.proxy.error = None
         revision = await put(etcd, b"key")
         before, progress = await stream.read_until_progress()
         assert before == [revision][: progress >= revision]
@@ -207,7 +189,7 @@ async def test_progress_request_is_answered_without_a_leader(etcd: Etcd, watches
         for _ in range(watches):
             await stream.create(b"key")
         revision = await put(etcd, b"other")
-        intercept_reads(etcd, only_stale)
+        etcd.proxy.intercept(Read, only_stale)
         stream.request_progress()
         assert await stream.read_until_progress() == ([], revision)
 
@@ -228,7 +210,7 @@ async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -
             raise CompactedError("compacted", "5")
         return await forward(read)
 
-    intercept_reads(etcd, compacted)
+    etcd.proxy.intercept(Read, compacted)
     async with open_stream(etcd) as stream:
         old = await stream.create(b"old")
         await stream.create(b"key")
@@ -246,8 +228,8 @@ async def test_watch_from_a_future_revision_gets_no_progress(etcd: Etcd) -> None
     async with open_stream(etcd) as stream:
         await stream.create(b"later", start_revision=revision + 100, progress_notify=True)
         present = await stream.create(b"key")
-        sent = len(etcd.state.bodies)
-        await eventually(lambda: len(etcd.state.bodies) > sent + 5)
+        sent = len(etcd.proxy.bodies)
+        await eventually(lambda: len(etcd.proxy.bodies) > sent + 5)
         stream.request_progress()
         response = await stream.read()
         assert (response.watch_id, response.header.revision) == (present, revision)
@@ -261,7 +243,7 @@ async def test_watches_of_different_groups_get_their_own_progress(etcd: Etcd) ->
             await asyncio.Event().wait()
         return ReadResult(INDEXES + 2, KvEvents((), 2, cluster="group"))
 
-    intercept_reads(etcd, from_group)
+    etcd.proxy.intercept(Read, from_group)
     revision = await put(etcd, b"other")
     async with open_stream(etcd) as stream:
         expected = {await stream.create(b"key"): revision, await stream.create(b"grouped"): 2}
@@ -284,9 +266,9 @@ async def test_progress_does_not_wait_for_an_idle_watch_with_a_long_history(etcd
 
     async with open_stream(etcd) as stream:
         await stream.create(b"key")
-        await settle()
+        await asyncio.sleep(SETTLE_S)
         revision = [await put(etcd, b"other") for _ in range(5)][-1]
-        intercept_reads(etcd, one_revision_per_page)
+        etcd.proxy.intercept(Read, one_revision_per_page)
         stream.request_progress()
         assert await stream.read_until_progress() == ([], revision)
 

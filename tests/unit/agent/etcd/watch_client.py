@@ -4,15 +4,16 @@ import asyncio
 import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, cast
+from typing import Any
 
 from coordd.errors import NoLeaderError
-from coordd.messages.client import Body, Read, ReplyBody
+from coordd.messages.client import Read, ReplyBody
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.watch import METHODS
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.proxy import Forward
 
 (WATCH,) = METHODS
 GO = "grpc-go/1.71.1"
@@ -62,14 +63,12 @@ class Stream:
 
 def before_reads(etcd: Etcd, hook: Callable[[Read], Awaitable[None]]) -> None:
     """Await `hook` before the cluster answers a read. The hook may delay the read, or raise its error."""
-    original = etcd.state._reply
 
-    async def reply(body: Body, token: str) -> ReplyBody:
-        if isinstance(body, Read):
-            await hook(body)
-        return await original(body, token)
+    async def handle(read: Read, forward: Forward) -> ReplyBody:
+        await hook(read)
+        return await forward(read)
 
-    cast(Any, etcd.state)._reply = reply
+    etcd.proxy.intercept(Read, handle)
 
 
 async def require_stale(read: Read) -> None:
@@ -81,7 +80,7 @@ async def require_stale(read: Read) -> None:
 async def add_reader(etcd: Etcd, prefix: str) -> str:
     """Enable access control, and return a token with the policy `reader`, which may read a prefix."""
     await etcd.cluster.refresh()
-    etcd.state.run(AclBootstrap("root", hashlib.sha256(b"root").digest()))
-    etcd.state.run(AclPutPolicy("reader", json.dumps({"key_prefix": {prefix: "read"}})))
-    etcd.state.run(AclPutToken("reader", hashlib.sha256(b"secret").digest(), ("reader",)))
+    etcd.world.done(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    etcd.world.done(AclPutPolicy("reader", json.dumps({"key_prefix": {prefix: "read"}})))
+    etcd.world.done(AclPutToken("reader", hashlib.sha256(b"secret").digest(), ("reader",)))
     return "secret"

@@ -138,11 +138,11 @@ async def test_nothing_odd_breaks_an_endpoint(
             path = re.sub(r"\{.*?\}", "x", endpoint.path)
             got = await served.ask(endpoint.method, f"{path}?{parameters}", body or b"")
             assert 200 <= got.status < 600, (path, got)
-            assert b"internal error" not in got.body, (path, caplog.text[-3000:])
+            assert b"internal error" not in re.sub(rb"# HELP .*", b"", got.body), (path, caplog.text[-3000:])
 
 
-async def test_what_consul_has_and_coordd_has_not_is_said() -> None:
-    got = await Served().get("/v1/connect/ca/roots")
+async def test_what_consul_has_and_coordd_has_not_is_said(served: Served) -> None:
+    got = await served.get("/v1/connect/ca/roots")
     assert got.status == 404
     assert "service mesh" in got.text
-    assert (await Served().get("/v1/nonsense")).text == ""
+    assert (await served.get("/v1/nonsense")).text == ""

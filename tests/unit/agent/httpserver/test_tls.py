@@ -19,7 +19,8 @@ from coordd_cli.commands.access.certificates import Written, create_authority, c
 from tests.support.certificates import sign_itself
 from tests.support.ports import own_ports
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.httpserver.echo import Echo
+from tests.unit.agent.support.tasks import eventually
 
 
 def made(directory: Path, authority: Written, name: str, *, client: bool = False) -> Written:
@@ -68,7 +69,7 @@ async def test_only_the_authoritys_certificates_are_taken_and_new_ones_shown_aft
     shown = settings(server, authority.certificate)
     certificates = Certificates(shown)
     port = own_ports(1)[0]
-    async with HttpServer(Served().application, HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
+    async with HttpServer(Echo(), HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
         assert await ask(port, authority.certificate, ann) == ("HTTP/1.1 200 OK", "h1")
         with pytest.raises(ssl.SSLCertVerificationError):
             await ask(port, other.certificate, ann)
@@ -127,7 +128,7 @@ def test_after_a_reload_clients_of_another_authority_get_in_no_more(tmp_path: Pa
     async def play() -> None:
         certificates = Certificates(settings(server, old.certificate))
         port = own_ports(1)[0]
-        async with HttpServer(Served().application, HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
+        async with HttpServer(Echo(), HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
             answer, session = await asyncio.to_thread(status, port, ann)
             assert answer == b"HTTP/1.1 200"
             assert (await asyncio.to_thread(status, port, bob))[0] == b""
@@ -147,7 +148,7 @@ async def test_after_a_reload_a_certificate_with_another_kind_of_key_is_shown(tm
     rsa = made_with_rsa(tmp_path)
     certificates = Certificates(settings(first))
     port = own_ports(1)[0]
-    async with HttpServer(Served().application, HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
+    async with HttpServer(Echo(), HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
         assert (await ask(port, authority.certificate))[1] == "h1"
         certificates.reload(settings(rsa))
         assert (await ask(port, rsa.certificate))[1] == "rsa"
@@ -168,7 +169,7 @@ async def test_silent_connection_counts_towards_the_limit(
     certificates = Certificates(settings(made(tmp_path, authority, "h1")))
     port = own_ports(1)[0]
     async with HttpServer(
-        Served().application, HttpSettings(connections=16), bind(f"127.0.0.1:{port}"), certificates.context
+        Echo(), HttpSettings(connections=16), bind(f"127.0.0.1:{port}"), certificates.context
     ) as server:
         silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(16 + more)]
         await eventually(lambda: len(server) == 16 + more)

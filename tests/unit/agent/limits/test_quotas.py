@@ -2,14 +2,14 @@
 
 import asyncio
 import contextlib
-import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any, NamedTuple
 
 import pytest
 
-from coordd.client import ClientRequest, request_types
+from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, NoPathError, TimedOutError
+from coordd.messages.acl import AclConfigure
 from coordd.messages.client import Read, ReadResult, Written
 from coordd.messages.command import AclBootstrap, KvPut, Register, ServiceDefinition
 from coordd.messages.query import KvGet, KvPairs, ListNodes, ServiceHealth
@@ -21,37 +21,25 @@ from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.limits import REFUSALS
 from coordd_agent.requests import datacenters, dispatch
 from coordd_agent.requests.dispatch import Requests
-from tests.unit.agent.consul.served import Served, StateCluster
-from tests.unit.agent.fakes import eventually, running
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.gateway import Gateway
+from tests.unit.agent.support.tasks import eventually, running
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 PUT = request_types.write_body(KvPut("k", b"1"))
 
 
-class PausableCluster(StateCluster):
-    """Answers only while `running` is set. `received` has the token of each request."""
-
-    def __init__(self, *, acl: bool = True) -> None:
-        super().__init__()
-        self.running = asyncio.Event()
-        self.running.set()
-        self.received: list[str | None] = []
-        if acl:
-            self.enable_acl()
-
-    def enable_acl(self) -> None:
-        self.world.done(AclBootstrap("management", hashlib.sha256(b"root").digest()))
-
-    async def ask(self, ask: ClientRequest[Any]) -> Any:
-        self.received.append(ask.token)
-        await self.running.wait()
-        return await super().ask(ask)
-
-
 class Agent(NamedTuple):
-    cluster: PausableCluster
+    cluster: UnitCluster
     subscriptions: Subscriptions
     requests: Requests
     group: asyncio.TaskGroup
+
+    def tokens_sent(self) -> list[str]:
+        return [request.token for request in self.cluster.proxy.requests]
 
     async def start(self, calls: Iterable[Awaitable[Any]]) -> list[asyncio.Task[Any]]:
         """Start the calls, and let them run until they wait. Each task returns its reply or error."""
@@ -63,20 +51,21 @@ class Agent(NamedTuple):
                 return error
 
         tasks = [self.group.create_task(outcome(call)) for call in calls]
-        for _ in range(30):
-            await asyncio.sleep(0)
+        await asyncio.sleep(SETTLE_S)
         return tasks
 
 
 @contextlib.asynccontextmanager
 async def started(*, acl: bool = True) -> AsyncIterator[Agent]:
-    cluster = PausableCluster(acl=acl)
-    authorizers = Authorizers(cluster)
-    await authorizers.of("")
-    async with running() as group:
-        subscriptions = Subscriptions(cluster, group.create_task, authorizers)
+    async with UnitCluster() as cluster, running() as group:
+        if acl:
+            cluster.world.done(AclBootstrap("management", secret_hash("root")))
+        client = cluster.agent_client
+        authorizers = Authorizers(client)
+        await authorizers.of("")
+        subscriptions = Subscriptions(client, group.create_task, authorizers)
         yield Agent(
-            cluster, subscriptions, Requests(cluster, subscriptions, authorizers, None, group.create_task), group
+            cluster, subscriptions, Requests(client, subscriptions, authorizers, None, group.create_task), group
         )
 
 
@@ -96,13 +85,13 @@ async def test_unauthenticated_callers_share_one_quota(
     async with started() as agent:
         await asyncio.gather(*await agent.start(agent.requests.ask(Read(ListNodes()), token, 9) for token in tokens))
         await agent.requests.ask(Read(ListNodes()), "root", 9)
-        agent.cluster.running.clear()
+        agent.cluster.proxy.pause()
         refusals = REFUSALS.counts["requests"]
         writes = await agent.start(agent.requests.write(PUT, token, 9) for token in tokens * 24)
         (valid,) = await agent.start([agent.requests.write(PUT, "root", 9)])
         assert len(agent.requests._open) == 24 + 1
         assert REFUSALS.counts["requests"] - refusals == len(writes) - pending(writes) >= 20
-        agent.cluster.running.set()
+        agent.cluster.proxy.resume()
         assert isinstance(await valid, Written)
 
 
@@ -132,6 +121,7 @@ async def test_first_request_of_a_valid_token_passes_a_flood(way: str) -> None:
 async def test_first_blocking_read_of_a_valid_token_passes_a_flood(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscriptions_module, "MAX_FOR_CALLERS", 16)
     async with started() as agent:
+        agent.cluster.world.done(AclConfigure(default="allow"))
         index = agent.cluster.world.index
         flood = await agent.start(agent.requests.ask(blocking(f"{n}", index), "", 999) for n in range(16))
         assert pending(flood) == 12
@@ -143,7 +133,7 @@ async def test_first_blocking_read_of_a_valid_token_passes_a_flood(monkeypatch: 
 async def test_long_queries_use_more_of_the_quota() -> None:
     async with started() as agent:
         reads = [blocking(f"{n}".ljust(1 << 20, "x"), 99) for n in range(40)]
-        agent.cluster.running.clear()
+        agent.cluster.proxy.pause()
         tasks = await agent.start(agent.requests.wait_at_server(read, "", 999) for read in reads)
         assert 0 < pending(tasks) < 20
 
@@ -151,13 +141,13 @@ async def test_long_queries_use_more_of_the_quota() -> None:
 async def test_cancelled_reads_count_until_they_are_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatch, "MAX_REQUESTS", 4)
     async with started(acl=False) as agent:
-        agent.cluster.running.clear()
+        agent.cluster.proxy.pause()
         for task in await agent.start(agent.requests.ask(Read(KvGet(f"{n}")), "", 9) for n in range(4)):
             task.cancel()
         (refused,) = await agent.start([agent.requests.ask(Read(KvGet("k")), "", 9)])
         assert refused.done()
         assert isinstance(refused.result(), BusyError)
-        agent.cluster.running.set()
+        agent.cluster.proxy.resume()
         await eventually(lambda: not len(agent.requests._open))
 
 
@@ -165,18 +155,19 @@ async def test_queued_calls_wait_and_lanes_take_turns(monkeypatch: pytest.Monkey
     monkeypatch.setattr(dispatch, "MAX_SENT_FROM_QUEUE", 4)
     async with started(acl=False) as agent:
         queued = agent.requests.queued()
-        agent.cluster.running.clear()
-        agent.cluster.received.clear()
+        await queued.write(PUT, "", 99)  # registers the client
+        agent.cluster.proxy.pause()
+        agent.cluster.proxy.requests.clear()
         writes = await agent.start(queued.write(PUT, f"{n}", 99) for n in range(50))
         probe, late = await agent.start([queued.ask(Read(ListNodes()), "probe", 99), queued.write(PUT, "late", 0.001)])
         assert isinstance(await late, TimedOutError)
         writes.pop(10).cancel()
-        assert len(agent.cluster.received) == 4
-        agent.cluster.running.set()
+        assert len(agent.tokens_sent()) == 4
+        agent.cluster.proxy.resume()
         assert {type(reply) for reply in await asyncio.gather(*writes)} == {Written}
         assert isinstance(await probe, ReadResult)
-        assert agent.cluster.received.index("probe") < 12
-        assert [token for token in agent.cluster.received if token != "probe"] == [f"{n}" for n in range(50) if n != 10]
+        assert agent.tokens_sent().index("probe") < 12
+        assert [token for token in agent.tokens_sent() if token != "probe"] == [f"{n}" for n in range(50) if n != 10]
         assert not len(queued._open)
 
 
@@ -185,11 +176,11 @@ async def test_queued_flood_does_not_delay_a_valid_token(monkeypatch: pytest.Mon
     async with started() as agent:
         queued = agent.requests.queued()
         await queued.write(PUT, "root", 99)
-        agent.cluster.running.clear()
-        agent.cluster.received.clear()
+        agent.cluster.proxy.pause()
+        agent.cluster.proxy.requests.clear()
         tasks = await agent.start(queued.write(PUT, token, 99) for token in [*"abcdefgh", "root"])
-        assert agent.cluster.received == ["a", "b", "c", "root"]
-        agent.cluster.running.set()
+        assert agent.tokens_sent() == ["a", "b", "c", "root"]
+        agent.cluster.proxy.resume()
         await asyncio.gather(*tasks)
 
 
@@ -227,10 +218,13 @@ def test_remote_quotas_fit_the_share_at_the_server() -> None:
     assert OF_CONNECTION.part * gateway.MAX_REQUESTS >= dispatch.MAX_REMOTE_REQUESTS
 
 
-async def test_one_token_gets_three_quarters_of_the_remote_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_token_gets_three_quarters_of_the_remote_waits(
+    start_cluster: StartCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(subscriptions_module, "MAX_REMOTE", 16)
-    served = Served()
-    remote = served.cluster.joined["dc2"] = PausableCluster()
+    served = Served(await start_cluster())
+    remote = Gateway(served.cluster).remotes["dc2"] = await start_cluster()
+    await remote.enable_acls()
     for number in range(8):
         await served.get(f"/v1/health/service/unused-{number}?dc=dc2&cached")
     target = f"dc=dc2&index={remote.world.index}&wait=10m"
@@ -246,8 +240,8 @@ async def test_one_token_gets_three_quarters_of_the_remote_waits(monkeypatch: py
 async def test_lookups_of_unknown_datacenters_are_shared_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datacenters, "MAX_LOOKUPS", 2)
     async with started() as agent:
-        known = datacenters.Datacenters("dc1", agent.cluster, agent.group.create_task)
-        agent.cluster.running.clear()
+        known = datacenters.Datacenters("dc1", agent.cluster.agent_client, agent.group.create_task)
+        agent.cluster.proxy.pause()
         finds = await agent.start(known.find(name) for name in "abac")
-        agent.cluster.running.set()
+        agent.cluster.proxy.resume()
         assert [type(error) for error in await asyncio.gather(*finds)] == [NoPathError] * 3 + [BusyError]

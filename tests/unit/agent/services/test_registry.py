@@ -25,7 +25,8 @@ from coordd_agent.services.registrations import (
 )
 from coordd_agent.services.registry import CheckState, Registry, catalog_check
 from coordd_agent.services.services_files import Files
-from tests.unit.agent.fakes import eventually, put_service, running
+from tests.unit.agent.support.registry import put_service
+from tests.unit.agent.support.tasks import eventually, running
 
 WEB = ServiceDefinition("web", "web", port=80)
 TCP = CheckSpec(tcp="127.0.0.1:80")

@@ -18,8 +18,8 @@ from unittest import mock
 from coordd.errors import request_error
 from coordd.messages import levels
 from coordd.messages.client import Error, ReplyBody, Written
-from coordd.messages.command import Command, CommandResult
-from coordd.messages.query import Catalog, CatalogEntry, NodeCatalog
+from coordd.messages.command import Command, CommandResult, Register, ServiceDefinition
+from coordd.messages.query import Catalog, CatalogEntry, Health, NodeCatalog, ServiceHealth
 from coordd.raft.settings import RaftSettings
 from coordd.server.settings import ClientSettings
 from coordd.state.access import lookups
@@ -28,7 +28,7 @@ from coordd.state.limits import Limits
 from coordd.state.machine import PAGE_CACHE_MIB, Machine
 from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, Cluster, eventually
 from tests.correctness.sim.agents.connections import VirtualConnector
-from tests.correctness.sim.agents.loop import VirtualLoop, running_loop
+from tests.correctness.sim.agents.loop import DeadlockError, running_loop
 from tests.correctness.sim.agents.server import ServerOptions, SocketServer
 from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.network import Conditions
@@ -36,6 +36,7 @@ from tests.correctness.sim.world import memory_directory
 from tests.unit.agent.support.proxy import Proxy
 from tests.unit.state.world import World
 
+SERVER = "here"
 SETTLE_S = 0.01
 """Enough for a change to reach the subscribers."""
 _TUNING = dataclasses.replace(
@@ -45,6 +46,8 @@ _TUNING = dataclasses.replace(
     loop_latency=1e-5,
 )
 """An idle server costs almost no CPU time, and a request takes a fraction of a millisecond."""
+_MAX_TICKS = 2000
+_BOOKKEEPING = ("meta", "clients")
 _NO_NODE_FAILURES = ClientSettings(heartbeat_timeout_ms=10**9, reap_after_s=10**9)
 """Most tests register nodes that send no heartbeats."""
 
@@ -61,27 +64,42 @@ def _empty_state_file() -> bytes:
 
 
 class UnitCluster(Cluster):
-    """`options` are fields of `ServerOptions`."""
+    """One server on the host `here`. `options` are fields of `ServerOptions`."""
 
     def __init__(
-        self, level: int = levels.SUPPORTED, *, seed: int = 0, state_limits: Limits | None = None, **options: Any
+        self,
+        level: int = levels.SUPPORTED,
+        *,
+        seed: int = 0,
+        address: str = "10.0.0.1",
+        state_limits: Limits | None = None,
+        **options: Any,
     ) -> None:
         options = {"clients": _NO_NODE_FAILURES, "tick_s": 0.5, **options}
         super().__init__(seed=seed, options=ServerOptions(level=level, **options), tuning=_TUNING)
         self.network.usual = Conditions(least_delay=1e-5, mean_delay=0.0)
+        self._addresses = {SERVER: f"{address}:8311"}
         self.level = level
         self._limits = state_limits or Limits()
         self.proxy = Proxy(VirtualConnector(self.switch, CLIENT_HOST))
-        self.world = _ServerWorld(self, running_loop())
+        self.loop = running_loop()
+        self.world = _ServerWorld(self)
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
         with mock.patch.object(WatchedMachine, "open", self._create_state):
             await super().__aenter__()
+        await asyncio.sleep(2 * self._options.tick_s)  # for the new leader's own entries
+        self.schedule.after(_MAX_TICKS * self._options.tick_s, self._abort)
         self.agent_client = self.client(connector=self.proxy)
         """The client for the components under test."""
         await self.agent_client.servers()
         return self
+
+    def _abort(self) -> None:
+        """Fail a test that hangs. Virtual time would pass forever."""
+        if self.server.up:
+            raise DeadlockError(f"the test is still running after {self.schedule.now:.0f} s of virtual time")
 
     def _create_state(self, path: str, *, examined: bool) -> WatchedMachine:
         """Open a copy of an empty state file. Creating and verifying one would double a test's CPU time."""
@@ -112,13 +130,24 @@ class UnitCluster(Cluster):
 
     @property
     def server(self) -> SocketServer:
-        return self.servers["s1"]
+        return self.servers[SERVER]
 
     async def apply(self, command: Command) -> Any:
         """Commit a command, wait until subscribers have the change, and return the result."""
         result = self.world.run(command)
         await asyncio.sleep(SETTLE_S)
         return result
+
+    def digests(self) -> dict[str, int]:
+        """Return the digest of each table, without those that even a failed write changes."""
+        machine = self.server.machine
+        machine.commit()
+        return {table: digest for table, digest in machine.digests.items() if table not in _BOOKKEEPING}
+
+    def register(self, service: str, address: str = "10.0.0.1", node: str = "h1") -> Health:
+        """Register or move an instance, and return all instances of its service."""
+        self.world.done(Register(node, "10.0.0.1", services=(ServiceDefinition(service, service, address=address),)))
+        return self.world.get(Health, ServiceHealth(service))
 
     def entry(self, node: str) -> CatalogEntry | None:
         return next(iter(self.world.get(Catalog, NodeCatalog(node)).entries), None)
@@ -137,9 +166,8 @@ class _ServerWorld(World):
     """The server's state. A command is committed without authorization, while the test's loop is
     blocked."""
 
-    def __init__(self, cluster: UnitCluster, loop: VirtualLoop) -> None:
+    def __init__(self, cluster: UnitCluster) -> None:
         self._cluster = cluster
-        self._loop = loop
 
     @property
     def machine(self) -> Machine:  # type: ignore[override]
@@ -152,7 +180,7 @@ class _ServerWorld(World):
     def run(self, command: Command) -> CommandResult:  # type: ignore[override]
         replies: list[ReplyBody] = []
         self._cluster.server.propose(command, replies.append)
-        loops = [self._loop, *(host.loop for host in self._cluster.hosts.values() if host.up)]
+        loops = [self._cluster.loop, *(host.loop for host in self._cluster.hosts.values() if host.up)]
         running = [loop for loop in loops if not loop.is_paused]
         for loop in running:
             loop.pause()
@@ -166,3 +194,7 @@ class _ServerWorld(World):
             raise request_error(reply.code, reply.text)
         assert isinstance(reply, Written)
         return reply.result
+
+    def content(self) -> dict[str, list[tuple[Any, ...]]]:
+        self.machine.commit()
+        return {table: rows for table, rows in super().content().items() if table not in _BOOKKEEPING}

@@ -5,25 +5,33 @@ healthy server of this version does not produce on demand:
     proxy.on_request = lambda request: DeniedError("no")      # answer in place of the server
     proxy.on_request = lambda request: replace(request, …)    # hide a field, as an older server does
     proxy.on_reply = lambda request, reply: replace(reply, …)
+    proxy.intercept(Read, handler)                            # delay or reorder, in a coroutine
 """
 
+import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, cast
 
-from coordd.errors import InvalidError, RequestError
+from msgspec.structs import replace
+
+from coordd.errors import DeniedError, InvalidError, RequestError, request_error
 from coordd.messages import levels
 from coordd.messages.client import (
     Body,
     Credit,
+    Error,
     Keepalive,
+    Ok,
     Read,
+    RemoveServersRequest,
     Reply,
     ReplyBody,
     Request,
     ServersRequest,
     Subscribe,
+    TransferRequest,
     Unsubscribe,
     Write,
 )
@@ -40,6 +48,9 @@ RequestHook = Callable[[Request], Request | ReplyBody | RequestError | None]
 """Returns the request to forward, a reply or an error for the client, or None to change nothing."""
 ReplyHook = Callable[[Request, ReplyBody], ReplyBody | RequestError | None]
 """Returns the reply for the client, or None to drop it."""
+Forward = Callable[[Body], Awaitable[ReplyBody]]
+Handler = Callable[[Any, Forward], Awaitable[ReplyBody]]
+"""Returns the reply to a request's body, or raises its error. It may wait, and may forward a body."""
 
 
 def command_of(request: Request) -> Command | None:
@@ -62,6 +73,12 @@ def reject_commands_above(level: int) -> RequestHook:
     return reject
 
 
+def accept_membership_changes(request: Request, reply: ReplyBody) -> ReplyBody:
+    """Report success for an authorized removal or leadership transfer, which a single server rejects."""
+    is_denied = isinstance(reply, Error) and reply.code == DeniedError.code
+    return Ok() if isinstance(request.body, RemoveServersRequest | TransferRequest) and not is_denied else reply
+
+
 def _is_housekeeping(request: Request) -> bool:
     kinds = Credit | Keepalive | ServersRequest | Subscribe | Unsubscribe
     return isinstance(request.body, kinds) or isinstance(command_of(request), RegisterClient)
@@ -76,6 +93,7 @@ class Proxy:
         self.error: RequestError | None = None
         self.on_request: RequestHook | None = None
         self.on_reply: ReplyHook | None = None
+        self._handlers: dict[type, Handler] = {}
         self._connector = connector
         self._connections: list[_ProxiedConnection] = []
         self._held: list[tuple[_ProxiedConnection, Request]] | None = None
@@ -97,14 +115,21 @@ class Proxy:
         """The query and token of each subscription that the client has not ended."""
         return [(cast(Subscribe, request.body).query, request.token) for _, request in self._subscriptions()]
 
-    def fail_subscriptions(self, error: RequestError) -> None:
-        """Send an error to each subscription."""
+    def fail_subscription(self, query: Query, error: RequestError) -> None:
         for connection, request in self._subscriptions():
-            connection.reply(request, error)
+            if query_of(request) == query:
+                connection.reply(request, error)
 
     def _subscriptions(self) -> list[tuple["_ProxiedConnection", Request]]:
         connections = (connection for connection in self._connections if connection.up)
         return [(connection, request) for connection in connections for request in connection.subscriptions.values()]
+
+    def intercept(self, kind: type, handler: Handler | None) -> None:
+        """Pass the requests with this type of body to a handler, or to the server again with None."""
+        if handler is None:
+            del self._handlers[kind]
+        else:
+            self._handlers[kind] = handler
 
     def pause(self) -> None:
         """Hold requests back until `resume`, so that the server seems to hang."""
@@ -140,10 +165,12 @@ class Proxy:
             connection.forward(request)
             return
         outcome = self.error or (self.on_request and self.on_request(request)) or request
-        if isinstance(outcome, Request):
-            connection.forward(outcome)
-        else:
+        if not isinstance(outcome, Request):
             connection.reply(request, outcome)
+        elif handler := self._handlers.get(type(outcome.body)):
+            connection.handle(outcome, handler)
+        else:
+            connection.forward(outcome)
 
 
 class _ProxiedConnection:
@@ -154,6 +181,9 @@ class _ProxiedConnection:
         self._loop = running_loop()
         self._forwarded: dict[int, Request] = {}
         """The requests that may still get a reply, by id."""
+        self._handlers: set[asyncio.Task[None]] = set()
+        self._awaited: dict[int, asyncio.Future[ReplyBody]] = {}
+        """The replies that go to a handler instead of the client, by id."""
         self._injected: deque[bytes] = deque()
 
     def __getattr__(self, name: str) -> Any:
@@ -177,6 +207,24 @@ class _ProxiedConnection:
         self._forwarded[request.id] = request
         self._connection.send(encode_request(request))
 
+    def handle(self, request: Request, handler: Handler) -> None:
+        async def forward(body: Body) -> ReplyBody:
+            future = self._awaited[request.id] = self._loop.create_future()
+            self.forward(replace(request, body=body))
+            if isinstance(reply := await future, Error):
+                raise request_error(reply.code, reply.text, reply.hint)
+            return reply
+
+        async def run() -> None:
+            try:
+                self.reply(request, await handler(request.body, forward))
+            except RequestError as error:
+                self.reply(request, error)
+
+        task = self._loop.create_task(run())
+        self._handlers.add(task)
+        task.add_done_callback(self._handlers.discard)
+
     def reply(self, request: Request, reply: ReplyBody | RequestError) -> None:
         self._injected.append(_encode(request, reply))
         self._loop.notify(cast(int, self._connection.poll_target))
@@ -192,12 +240,19 @@ class _ProxiedConnection:
         request = self._forwarded.get(reply.id)
         if request is not None and not isinstance(request.body, Subscribe):
             del self._forwarded[reply.id]
+        if (future := self._awaited.pop(reply.id, None)) is not None:
+            future.set_result(reply.body)
+            return []
         if request is None or self._proxy.on_reply is None:
             return [frame]
         changed = self._proxy.on_reply(request, reply.body)
+        if changed is None and isinstance(request.body, Subscribe):  # the client can't return this credit
+            self._connection.send(encode_request(replace(request, id=0, body=Credit(request.body.subscription))))
         return [] if changed is None else [_encode(request, changed)]
 
     def close(self) -> None:
+        for task in self._handlers:
+            task.cancel()
         self._proxy._connections.remove(self)
         self._connection.close()
 

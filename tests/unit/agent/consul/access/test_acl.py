@@ -91,8 +91,10 @@ async def test_a_policy_in_hcl_holds_and_is_shown_as_it_was_written(guarded: Gua
         ("token", {"Roles": [{}], "Policies": [{"Name": "no"}]}, 400, 'No such ACL policy with name "no"'),
     ],
 )
-async def test_what_is_wrong_is_said_in_consuls_words(path: str, body: object, status: int, text: str) -> None:
-    got = await (await Guarded().begin()).as_root("PUT", f"/v1/acl/{path}", body)
+async def test_what_is_wrong_is_said_in_consuls_words(
+    guarded: Guarded, path: str, body: object, status: int, text: str
+) -> None:
+    got = await guarded.as_root("PUT", f"/v1/acl/{path}", body)
     assert got.status == status
     assert got.text.startswith(text)
 
@@ -289,6 +291,7 @@ async def test_a_secret_that_no_token_has_is_not_found_by_the_leader(guarded: Gu
         ("snapshot", 403, None),
     ],
 )
+@pytest.mark.usefixtures("real_io")
 async def test_which_refusals_come_with_the_headers_of_a_read(
     guarded: Guarded, path: str, status: int, leader: str | None
 ) -> None:
@@ -428,8 +431,8 @@ async def test_filtered_header_is_sent_only_to_callers_with_a_token(guarded: Gua
             assert not got.json
 
 
-async def test_what_is_ruled_as_a_whole_has_no_name() -> None:
-    got = await (await Guarded().begin()).get("/v1/operator/raft/configuration")
+async def test_what_is_ruled_as_a_whole_has_no_name(guarded: Guarded) -> None:
+    got = await guarded.get("/v1/operator/raft/configuration")
     assert got.text.startswith("Permission denied: anonymous token lacks permission 'operator:read'. ")
 
 

@@ -102,8 +102,8 @@ async def test_a_built_in_policy_may_be_sent_back_but_not_changed(guarded: Guard
         assert (got.status, got.text) == (400, text)
 
 
-async def test_the_first_form_of_access_control_is_gone() -> None:
-    got = await (await Guarded().begin()).as_root("PUT", "/v1/acl/create", {"Name": "x", "Type": "client"})
+async def test_the_first_form_of_access_control_is_gone(guarded: Guarded) -> None:
+    got = await guarded.as_root("PUT", "/v1/acl/create", {"Name": "x", "Type": "client"})
     assert got.status == 410
     assert got.text == "Endpoint /v1/acl/create for the legacy ACL system was removed in Consul 1.11."
 

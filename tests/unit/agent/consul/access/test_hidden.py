@@ -16,9 +16,8 @@ from tests.unit.agent.consul.served import Guarded
 _KNOWN, _SECRET = "11111111-2222-3333-4444-555555555555", "secret"
 
 
-async def with_secrets() -> tuple[Guarded, dict[str, str]]:
+async def with_secrets(served: Guarded) -> tuple[Guarded, dict[str, str]]:
     """A key, a node, a service and a check that the token must not know of, in the catalog and at the agent."""
-    served = await Guarded().begin()
     world = served.cluster.world
     world.done(KvPut("there", b"1"))
     world.done(Register(_SECRET, "10.0.0.8", _KNOWN))
@@ -48,8 +47,8 @@ async def with_secrets() -> tuple[Guarded, dict[str, str]]:
     ],
     ids=lambda one: "-".join(map(str, (*one, *next(iter(one.values())).values()))) if isinstance(one, dict) else None,
 )
-async def test_transaction_reveals_nothing_hidden(operation: dict[str, Any], writes: bool) -> None:
-    served, token = await with_secrets()
+async def test_transaction_reveals_nothing_hidden(guarded: Guarded, operation: dict[str, Any], writes: bool) -> None:
+    served, token = await with_secrets(guarded)
     served.cluster.world.done(Register("there", "10.0.0.7"))
     also = [{"KV": {"Verb": "set", "Key": "mine", "Value": ""}}] if writes else []
     told = set()
@@ -62,9 +61,9 @@ async def test_transaction_reveals_nothing_hidden(operation: dict[str, Any], wri
     assert _SECRET not in told.pop()
 
 
-async def test_no_refusal_names_what_is_hidden() -> None:
+async def test_no_refusal_names_what_is_hidden(guarded: Guarded) -> None:
     """What is there under an id keeps it, and who asks for that id is told no more."""
-    served, token = await with_secrets()
+    served, token = await with_secrets(guarded)
     world = served.cluster.world
     world.done(CreateSession(_KNOWN, _SECRET, node_checks=()))
     world.done(PutPreparedQuery(_KNOWN, PreparedQuery("web", _SECRET)))
@@ -97,8 +96,10 @@ async def test_no_refusal_names_what_is_hidden() -> None:
         lambda name: RegisterService(ServiceDefinition(name, "web")),
     ],
 )
-async def test_agent_reveals_nothing_hidden_to_local_programs(ask: Callable[[str], LocalBody]) -> None:
-    served, token = await with_secrets()
+async def test_agent_reveals_nothing_hidden_to_local_programs(
+    guarded: Guarded, ask: Callable[[str], LocalBody]
+) -> None:
+    served, token = await with_secrets(guarded)
     registered = served.agent.registry.registered
     told = []
     for name in ("there", "gone!"):

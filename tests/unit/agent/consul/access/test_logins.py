@@ -1,6 +1,5 @@
 """Logging in with a JSON Web Token."""
 
-import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -26,8 +25,13 @@ def pem(key: Any) -> str:
     return str(key.public_key().public_bytes(serialization.Encoding.PEM, form).decode())
 
 
+def real_time() -> float:
+    """Return the Unix time by which PyJWT checks expiry. It does not use the virtual clock."""
+    return datetime.now(UTC).timestamp()
+
+
 def bearer(key: Any = KEY, algorithm: str = "RS256", **claims: Any) -> str:
-    given = {"iss": "sso", "aud": "coordd", "exp": time.time() + 86_400, "sub": "ann", "team": "web", "groups": ["dev"]}
+    given = {"iss": "sso", "aud": "coordd", "exp": real_time() + 86_400, "sub": "ann", "team": "web", "groups": ["dev"]}
     return str(jwt.encode(given | claims, key, algorithm))
 
 
@@ -74,7 +78,7 @@ async def test_a_login_gives_what_its_rules_bind_until_its_time_is_over(ready: G
     "token",
     [
         bearer(OTHER),
-        bearer(exp=time.time() - 3600),
+        bearer(exp=real_time() - 3600),
         bearer(iss="else"),
         bearer(aud="else"),
         bearer(groups=["guests"]),
@@ -82,7 +86,7 @@ async def test_a_login_gives_what_its_rules_bind_until_its_time_is_over(ready: G
         bearer(team="web/../root"),
         bearer(team=["web"]),
         jwt.encode({"iss": "sso", "aud": "coordd", "team": "web", "groups": ["dev"]}, KEY, "RS256"),
-        jwt.encode({"exp": time.time() + 86_400}, "", "none"),
+        jwt.encode({"exp": real_time() + 86_400}, "", "none"),
         "no token",
     ],
     ids=["key", "expired", "issuer", "audience", "rule", "no policy", "name", "list", "endless", "unsigned", "text"],
@@ -112,7 +116,7 @@ async def test_a_token_for_an_audience_needs_a_method_that_names_it(
 
 async def native(served: Guarded, accessor: str, secret_hash: bytes) -> None:
     """Log in as programs do that speak the native protocol."""
-    await served.cluster.request(Login("sso", bearer().encode(), accessor, secret_hash, datacenter="dc1"))
+    await served.cluster.agent_client.request(Login("sso", bearer().encode(), accessor, secret_hash, datacenter="dc1"))
 
 
 async def test_a_login_makes_a_new_token_and_changes_none(ready: Guarded) -> None:
@@ -236,7 +240,7 @@ async def test_claims_are_mapped_as_in_consul(ready: Guarded) -> None:
     got = await login(ready, bearer(key, "ES256", **claims))
     assert got.status == 200, got
     assert got.json["ServiceIdentities"] == [{"ServiceName": "web-blue-2"}]
-    late = time.time() - 40
+    late = real_time() - 40
     assert (await login(ready, bearer(key, "ES256", **claims, exp=late))).status == 403
     await ready.made("/v1/acl/auth-method/sso", Config={**method, "ClockSkewLeeway": 90 * 10**9})
     assert (await login(ready, bearer(key, "ES256", **claims, exp=late))).status == 200

@@ -6,6 +6,7 @@ from coordd.messages.command import CheckDefinition, DestroySession, Register
 from coordd.messages.query import ListSessions
 from coordd_agent.consul.locks.session import MIN_TTL_NS
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.proxy import reject_commands_above
 
 SECOND = 10**9
 
@@ -55,17 +56,17 @@ async def test_a_ttl_is_shown_as_it_was_given(served: Served, given: str, kept: 
 
 async def test_servers_of_level_2_make_a_session_without_the_text_of_its_ttl(served: Served) -> None:
     """Agents may be upgraded before the servers."""
-    served.cluster.supported = 2
+    served.cluster.proxy.on_request = reject_commands_above(2)
     session = await served.session(TTL="24h", Name="long")
     (shown,) = (await served.get(f"/v1/session/info/{session}")).json
     assert (shown["TTL"], shown["Name"]) == ("86400s", "long")
 
 
 async def test_a_command_that_no_version_reads_is_sent_once(served: Served) -> None:
-    served.cluster.supported = 0
+    served.cluster.proxy.on_request = reject_commands_above(0)
     got = await served.put("/v1/session/create", {"TTL": "10s"})
     assert (got.status, "unreadable command" in got.text) == (400, True)
-    assert len(served.cluster.bodies) == 1
+    assert len(served.cluster.proxy.bodies) == 1
 
 
 @pytest.mark.parametrize(
@@ -100,8 +101,8 @@ async def test_a_session_names_its_checks(served: Served, given: dict[str, objec
         ([], 400, "Request decode failed"),
     ],
 )
-async def test_what_can_not_be_created(given: object, status: int, text: str) -> None:
-    got = await Served().put("/v1/session/create", given)
+async def test_what_can_not_be_created(served: Served, given: object, status: int, text: str) -> None:
+    got = await served.put("/v1/session/create", given)
     assert got.status == status
     assert got.text.startswith(text)
 
@@ -149,14 +150,14 @@ async def test_a_lost_lock_can_not_be_taken_before_its_delay(served: Served) -> 
     assert (await served.put(f"/v1/kv/a?acquire={other}")).json is False
 
 
-async def test_the_text_for_an_invalid_session_begins_as_patroni_expects() -> None:
-    got = await Served().put("/v1/kv/a?acquire=11111111-0000-0000-0000-000000000000")
+async def test_the_text_for_an_invalid_session_begins_as_patroni_expects(served: Served) -> None:
+    got = await served.put("/v1/kv/a?acquire=11111111-0000-0000-0000-000000000000")
     assert got.status == 500
     assert got.text.startswith("invalid session")
 
 
-async def test_session_id_must_be_a_uuid() -> None:
-    got = await Served().put("/v1/kv/a?acquire=x")
+async def test_session_id_must_be_a_uuid(served: Served) -> None:
+    got = await served.put("/v1/kv/a?acquire=x")
     assert (got.status, got.text) == (500, "failed session lookup: index error: UUID must be 36 characters")
 
 
@@ -177,6 +178,6 @@ async def test_lists_are_of_all_nodes_or_one(served: Served) -> None:
         ("1" * 35 + "x", "Invalid UUID: encoding/hex: invalid byte: U+0078 'x'"),
     ],
 )
-async def test_the_form_of_a_sessions_id(identity: str, fault: str) -> None:
-    got = await Served().get(f"/v1/session/info/{identity}")
+async def test_the_form_of_a_sessions_id(served: Served, identity: str, fault: str) -> None:
+    got = await served.get(f"/v1/session/info/{identity}")
     assert (got.status, got.text) == ((400, f"failed session lookup: index error: {fault}") if fault else (200, "[]"))

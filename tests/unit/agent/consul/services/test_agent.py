@@ -11,14 +11,12 @@ from typing import Any, cast
 import pytest
 
 from coordd.errors import DeniedError, TimedOutError
-from coordd.messages import levels
 from coordd.messages.command import (
     AclBootstrap,
     AclPutPolicy,
     AclPutToken,
     CheckDefinition,
     NodeStatus,
-    RaiseFeatureLevel,
     Register,
     ServiceDefinition,
     SetNodeStatus,
@@ -33,19 +31,18 @@ from tests.unit.agent.consul.served import Served
 SERVICES, CHECKS = "/v1/agent/services", "/v1/agent/checks"
 
 
-async def registered(*bodies: dict[str, Any]) -> Served:
-    served = Served()
+async def register_all(served: Served, *bodies: dict[str, Any]) -> None:
     for body in bodies:
         got = await served.put("/v1/agent/service/register", body)
         assert (got.status, got.body) == (200, b"")
-    return served
 
 
 # --- services ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_service_is_shown_as_it_was_registered() -> None:
-    served = await registered(
+async def test_a_service_is_shown_as_it_was_registered(served: Served) -> None:
+    await register_all(
+        served,
         {
             "ID": "web1",
             "name": "web",
@@ -56,7 +53,7 @@ async def test_a_service_is_shown_as_it_was_registered() -> None:
             "TaggedAddresses": {"lan": {"Address": "10.0.0.8", "Port": 1}},
             "Weights": {"Passing": 5},
             "Meta": None,
-        }
+        },
     )
     own = {"Address": "10.0.0.9", "Port": 80}
     shown = {
@@ -117,8 +114,8 @@ async def test_a_tagged_address_must_be_of_the_family_in_its_name(served: Served
         assert got.text == (f'Service tagged address "{name}" must be a valid ipv4 address' if status == 500 else "")
 
 
-async def test_checks_of_a_service_stay_unless_they_are_to_be_replaced() -> None:
-    served = await registered({"Name": "web", "Checks": [{"TTL": "1m"}, {"CheckID": "own", "TTL": "1m"}]})
+async def test_checks_of_a_service_stay_unless_they_are_to_be_replaced(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Checks": [{"TTL": "1m"}, {"CheckID": "own", "TTL": "1m"}]})
     assert set((await served.get(CHECKS)).json) == {"service:web:1", "own"}
     await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "new", "TTL": "1m"}})
     assert set((await served.get(CHECKS)).json) == {"service:web:1", "own", "new"}
@@ -126,8 +123,8 @@ async def test_checks_of_a_service_stay_unless_they_are_to_be_replaced() -> None
     assert set((await served.get(CHECKS)).json) == {"service:web"}
 
 
-async def test_maintenance_ends_with_the_checks_that_are_replaced() -> None:
-    served = await registered({"Name": "web"}, {"Name": "db"})
+async def test_maintenance_ends_with_the_checks_that_are_replaced(served: Served) -> None:
+    await register_all(served, {"Name": "web"}, {"Name": "db"})
     for name in ("web", "db"):
         await served.put(f"/v1/agent/service/maintenance/{name}?enable=true")
     await served.put("/v1/agent/service/register", {"Name": "web"})
@@ -136,18 +133,18 @@ async def test_maintenance_ends_with_the_checks_that_are_replaced() -> None:
     assert set((await served.get(CHECKS)).json) == {"_service_maintenance:db"}
 
 
-async def test_a_check_that_moves_to_another_service_keeps_its_result() -> None:
-    served = await registered({"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}}, {"Name": "db"})
+async def test_a_check_that_moves_to_another_service_keeps_its_result(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}}, {"Name": "db"})
     await served.put("/v1/agent/check/warn/c?note=slow")
     await served.put("/v1/agent/check/register", {"ID": "c", "Name": "c", "TTL": "1m", "ServiceID": "db"})
     (found,) = (await served.get(CHECKS)).json.values()
     assert (found["ServiceID"], found["Status"], found["Output"]) == ("db", "warning", "slow")
 
 
-async def test_services_that_choose_the_same_id_have_a_check_each() -> None:
+async def test_services_that_choose_the_same_id_have_a_check_each(served: Served) -> None:
     check = {"Check": {"CheckID": "alive", "TTL": "1m"}}
     again = {"ID": "w2", "Name": "web", "Check": {"CheckID": "alive", "TTL": "1m", "Status": "warning"}}
-    served = await registered({"Name": "web", "ID": "w1"} | check, again, {"Name": "db"} | check)
+    await register_all(served, {"Name": "web", "ID": "w1"} | check, again, {"Name": "db"} | check)
 
     async def shown() -> dict[str, tuple[str, str]]:
         return {key: (one["ServiceID"], one["Status"]) for key, one in (await served.get(CHECKS)).json.items()}
@@ -168,8 +165,8 @@ async def test_services_that_choose_the_same_id_have_a_check_each() -> None:
     assert await shown() == {}
 
 
-async def test_instances_that_register_the_same_standalone_check_get_one_each() -> None:
-    served = await registered({"Name": "web", "ID": "w1"}, {"Name": "web", "ID": "w2"})
+async def test_instances_that_register_the_same_standalone_check_get_one_each(served: Served) -> None:
+    await register_all(served, {"Name": "web", "ID": "w1"}, {"Name": "web", "ID": "w2"})
     for instance in ("w1", "w2", "w1", "w2"):
         await served.put("/v1/agent/check/register", {"Name": "alive", "TTL": "1m", "ServiceID": instance})
     found = (await served.get(CHECKS)).json
@@ -183,23 +180,23 @@ async def test_a_service_takes_no_check_from_the_host(served: Served) -> None:
     assert {key: one["ServiceID"] for key, one in found.items()} == {"disk": "", "disk:web": "web"}
 
 
-async def test_a_services_check_may_name_the_service_and_the_last_one_of_an_id_counts() -> None:
+async def test_a_services_check_may_name_the_service_and_the_last_one_of_an_id_counts(served: Served) -> None:
     checks = [{"CheckID": "c", "TTL": "1m", "ServiceID": "any"}, {"CheckID": "c", "TTL": "2m", "Name": "last"}]
-    served = await registered({"Name": "web", "Check": {"service_id": "web"}, "Checks": checks})
+    await register_all(served, {"Name": "web", "Check": {"service_id": "web"}, "Checks": checks})
     found = (await served.get(CHECKS)).json
     assert {name: (one["Name"], one["ServiceID"]) for name, one in found.items()} == {"c": ("last", "web")}
 
 
-async def test_invalid_port_number_counts_as_no_port() -> None:
+async def test_invalid_port_number_counts_as_no_port(served: Served) -> None:
     tagged = {"a": {"Address": "h", "Port": -1}, "b": {"Address": "h", "Port": 1}}
-    served = await registered({"Name": "a", "Port": -1, "TaggedAddresses": tagged}, {"Name": "b", "Port": 70_000})
+    await register_all(served, {"Name": "a", "Port": -1, "TaggedAddresses": tagged}, {"Name": "b", "Port": 70_000})
     shown = (await served.get(SERVICES)).json
     assert {one["Port"] for one in shown.values()} == {0}
     assert {name: one["Port"] for name, one in shown["a"]["TaggedAddresses"].items()} == {"a": 0, "b": 1}
 
 
-async def test_lists_take_filters() -> None:
-    served = await registered({"Name": "web", "Port": 80, "Check": {"TTL": "1m"}}, {"Name": "db"})
+async def test_lists_take_filters(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Port": 80, "Check": {"TTL": "1m"}}, {"Name": "db"})
     assert set((await served.get(f"{SERVICES}?filter=Port+==+80")).json) == {"web"}
     assert set((await served.get(f"{CHECKS}?filter=ServiceName+==+db")).json) == set()
     assert len((await served.get("/v1/agent/members?filter=Name+==+here")).json) == 1
@@ -207,16 +204,16 @@ async def test_lists_take_filters() -> None:
     assert (wrong.status, wrong.text[:46]) == (400, "Failed to create boolean expression evaluator:")
 
 
-async def test_removing_a_service() -> None:
-    served = await registered({"Name": "a b/ü"})
+async def test_removing_a_service(served: Served) -> None:
+    await register_all(served, {"Name": "a b/ü"})
     assert (await served.put("/v1/agent/service/deregister/a%20b/%C3%BC")).status == 200
     got = await served.put("/v1/agent/service/deregister/a%20b/%C3%BC")
     assert (got.status, got.text[:18]) == (404, "Unknown service ID")
     assert (await served.put("/v1/agent/service/deregister/")).status == 404
 
 
-async def test_waiting_until_a_service_changes() -> None:
-    served = await registered({"Name": "web"})
+async def test_waiting_until_a_service_changes(served: Served) -> None:
+    await register_all(served, {"Name": "web"})
     first = (await served.get("/v1/agent/service/web")).json["ContentHash"]
     same = await served.get(f"/v1/agent/service/web?hash={first}&wait=10ms")
     assert same.json["ContentHash"] == first
@@ -232,8 +229,8 @@ async def test_waiting_until_a_service_changes() -> None:
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_service_reports_for_its_ttl_check() -> None:
-    served = await registered({"Name": "web", "Check": {"TTL": "1m"}})
+async def test_a_service_reports_for_its_ttl_check(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Check": {"TTL": "1m"}})
 
     async def state() -> tuple[str, str]:
         shown = (await served.get(CHECKS)).json["service:web"]
@@ -253,8 +250,8 @@ async def test_a_service_reports_for_its_ttl_check() -> None:
     assert (status, output) == ("critical", "x" * 4096 + " ... (captured 4096 of 100000 bytes)")
 
 
-async def test_a_check_that_is_there_keeps_its_status_when_it_is_registered_again() -> None:
-    served = await registered({"Name": "web", "Check": {"CheckID": "c", "TTL": "1m", "Status": "warning"}})
+async def test_a_check_that_is_there_keeps_its_status_when_it_is_registered_again(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m", "Status": "warning"}})
     again = {"Name": "c", "TTL": "2m", "Status": "passing"}
     await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}})
     assert (await served.get(CHECKS)).json["c"]["Status"] == "warning"
@@ -265,15 +262,15 @@ async def test_a_check_that_is_there_keeps_its_status_when_it_is_registered_agai
     assert (await served.get(CHECKS)).json["c"]["Status"] == "passing"
 
 
-async def test_only_ttl_checks_are_reported_for() -> None:
-    served = await registered({"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1h"}})
+async def test_only_ttl_checks_are_reported_for(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1h"}})
     got = await served.put("/v1/agent/check/pass/service:web")
     assert (got.status, got.text) == (500, 'CheckID "service:web" does not have associated TTL')
     assert (await served.put("/v1/agent/check/pass/none")).status == 404
 
 
-async def test_standalone_checks() -> None:
-    served = await registered({"Name": "web"})
+async def test_standalone_checks(served: Served) -> None:
+    await register_all(served, {"Name": "web"})
     assert (await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})).status == 200
     of_service = {"Name": "deep", "ID": "d", "service_id": "web", "TTL": "1m", "Status": "passing", "Notes": "n"}
     assert (await served.put("/v1/agent/check/register", of_service)).status == 200
@@ -293,8 +290,9 @@ async def test_standalone_checks() -> None:
 # --- health and maintenance -------------------------------------------------------------------------------------------
 
 
-async def test_health_is_also_reported_by_http_status() -> None:
-    served = await registered(
+async def test_health_is_also_reported_by_http_status(served: Served) -> None:
+    await register_all(
+        served,
         {"ID": "w1", "Name": "web", "Check": {"TTL": "1m", "Status": "passing"}},
         {"ID": "w2", "Name": "web", "Check": {"TTL": "1m", "Status": "warning"}},
         {"Name": "bare"},
@@ -320,8 +318,8 @@ async def test_health_is_also_reported_by_http_status() -> None:
     assert (absent.status, absent.json["AggregatedStatus"]) == (404, "critical")
 
 
-async def test_maintenance_is_a_check_with_its_reason() -> None:
-    served = await registered({"Name": "web"})
+async def test_maintenance_is_a_check_with_its_reason(served: Served) -> None:
+    await register_all(served, {"Name": "web"})
     for target, check in (
         ("/v1/agent/maintenance", "_node_maintenance"),
         ("/v1/agent/service/maintenance/web", "_service_maintenance:web"),
@@ -351,7 +349,7 @@ async def test_agent_self_endpoint(served: Served) -> None:
     settings = told["DebugConfig"]
     assert (settings["ConnectEnabled"], settings["EnableDebug"], settings["GRPCPort"]) == (False, False, -1)
     assert (settings["DNSPort"], settings["DNSAddrs"]) == (8600, ["tcp://127.0.0.1:8600", "udp://127.0.0.1:8600"])
-    assert told["Stats"]["consul"]["leader_addr"] == "127.0.0.1:8300"
+    assert told["Stats"]["consul"]["leader_addr"] == "10.0.0.1:8310"
     assert (told["Coord"]["Error"], len(told["Coord"]["Vec"])) == (1.5, 8)
     host = (await served.get("/v1/agent/host")).json
     assert host["Memory"]["total"] > 0
@@ -359,7 +357,7 @@ async def test_agent_self_endpoint(served: Served) -> None:
 
 async def test_without_servers_it_names_the_leader_it_knew(served: Served) -> None:
     await served.get("/v1/agent/self")  # what the caller may do is known from now on
-    served.cluster.fault = TimedOutError("no answer")
+    served.cluster.proxy.error = TimedOutError("no answer")
     assert (await served.get("/v1/agent/self")).json["Stats"]["consul"]["leader_addr"] == "10.0.0.1:8310"
 
 
@@ -436,15 +434,14 @@ def with_permissions(served: Served, secret: str, rules: dict[str, Any]) -> dict
     """Headers of a caller with these rules, once access control is on."""
     world = served.cluster.world
     if not world.machine.acl_enabled:
-        world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
         world.done(AclBootstrap("root", hashlib.sha256(b"root").digest()))
     world.done(AclPutPolicy(secret, json.dumps(rules)))
     world.done(AclPutToken(secret, hashlib.sha256(secret.encode()).digest(), (secret,)))
     return {"X-Consul-Token": secret}
 
 
-async def test_what_may_not_be_seen_is_unknown() -> None:
-    served = await registered({"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
+async def test_what_may_not_be_seen_is_unknown(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
     web = with_permissions(served, "web", {"service": {"web": "write"}})
     for method, path in (
         ("GET", "service/{}"),
@@ -463,8 +460,8 @@ def denial(accessor: str, right: str) -> str:
     return f"Permission denied: token with AccessorID '{accessor}' lacks permission '{permission}' on \"{name}\""
 
 
-async def test_each_call_is_authorized_with_the_callers_token() -> None:
-    served = await registered({"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
+async def test_each_call_is_authorized_with_the_callers_token(served: Served) -> None:
+    await register_all(served, {"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
     web = with_permissions(served, "web", {"service": {"web": "write", "db": "read"}})
     for method, target, body, right in (
         ("PUT", "/v1/agent/service/register", {"Name": "db"}, "service:write on db"),
@@ -490,8 +487,9 @@ async def test_each_call_is_authorized_with_the_callers_token() -> None:
     assert (await served.ask("PUT", "/v1/agent/service/deregister/web", headers=web)).status == 200
 
 
-async def test_a_checks_id_is_its_owners() -> None:
-    served = await registered(
+async def test_a_checks_id_is_its_owners(served: Served) -> None:
+    await register_all(
+        served,
         {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1m"}},
         {"Name": "db", "ID": "db2", "Check": {"TTL": "1m"}},
     )
@@ -515,17 +513,17 @@ async def test_a_checks_id_is_its_owners() -> None:
     assert found.keys() - left.keys() == {"db-alive:web"}
 
 
-async def test_a_check_whose_id_another_service_has_chosen() -> None:
+async def test_a_check_whose_id_another_service_has_chosen(served: Served) -> None:
     """Whoever may write one service keeps no other from its checks."""
-    served = await registered({"Name": "db", "Check": {"CheckID": "service:web", "TTL": "1m"}})
+    await register_all(served, {"Name": "db", "Check": {"CheckID": "service:web", "TTL": "1m"}})
     web = with_permissions(served, "web", {"service": {"web": "write"}})
     got = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1m"}}, web)
     assert got.status == 200
     assert set((await served.ask("GET", CHECKS, headers=web)).json) == {"service:web:web"}
 
 
-async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_check() -> None:
-    served = await registered({"Name": "db", "ID": "db:1", "Check": {"TTL": "1m"}})
+async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_check(served: Served) -> None:
+    await register_all(served, {"Name": "db", "ID": "db:1", "Check": {"TTL": "1m"}})
     before = (await served.get(CHECKS)).json
     web = with_permissions(served, "web", {"service": {"web": "write"}})
     mine = {"Name": "web", "ID": "1", "Check": {"CheckID": "service:db", "TTL": "1h"}}
@@ -560,10 +558,10 @@ async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_
     ],
 )
 async def test_permissions_are_checked_against_the_state_when_the_change_applies(
-    path: str, body: object, monkeypatch: pytest.MonkeyPatch
+    served: Served, path: str, body: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other registrations may have come before, while this one waited for the disk. Without a path: over the local socket."""
-    served = await registered({"Name": "web"}, {"Name": "web", "ID": "old", "Check": {"CheckID": "old", "TTL": "1h"}})
+    await register_all(served, {"Name": "web"}, {"Name": "web", "ID": "old", "Check": {"CheckID": "old", "TTL": "1h"}})
     web = with_permissions(served, "web", {"service": {"web": "write", "db": "read"}})
     registrar = served.agent.registrar
     change, registry = registrar.change, served.agent.registry

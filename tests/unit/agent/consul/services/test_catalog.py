@@ -10,7 +10,7 @@ from coordd.messages.validation import MAX_OUTPUT
 from coordd.services.server_instances import CONSUL_VERSION
 from coordd_agent.catalog.locality import Location
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.tasks import eventually
 
 ID = "aaaaaaaa-0000-0000-0000-000000000001"
 EXTERNAL = {
@@ -91,7 +91,9 @@ async def test_impossible_weights_and_ports_of_an_external_service_are_passed_ov
 
 async def test_an_impossible_port_of_a_tagged_address_is_passed_over(served: Served) -> None:
     service = {"Service": "a", "TaggedAddresses": {"x": {"Address": "here", "Port": -1}}}
-    assert (await served.put("/v1/catalog/register", {"Node": "ext", "Address": "1", "Service": service})).json is True
+    assert (
+        await served.put("/v1/catalog/register", {"Node": "ext", "Address": "10.0.0.9", "Service": service})
+    ).json is True
     (found,) = (await served.get("/v1/catalog/service/a")).json
     assert found["ServiceTaggedAddresses"] == {"x": {"Address": "here", "Port": 0}}
 
@@ -121,18 +123,20 @@ async def test_health_answers_put_near_instances_first(served: Served, here: Loc
     assert "".join(one["Node"]["Node"] for one in found) == order
 
 
-async def test_a_node_may_have_a_place() -> None:
-    served, place = Served(), {"Region": "eu", "Zone": "a"}
-    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Locality": place})).json is True
+async def test_a_node_may_have_a_place(served: Served) -> None:
+    place = {"Region": "eu", "Zone": "a"}
+    assert (
+        await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Locality": place})
+    ).json is True
     (found,) = (await served.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
     assert found["Locality"] == place
-    change = [{"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "1", "Locality": {"Region": "us"}}}}]
+    change = [{"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "10.0.0.9", "Locality": {"Region": "us"}}}}]
     assert (await served.put("/v1/txn", change)).json["Results"][0]["Node"]["Locality"] == {"Region": "us"}
 
 
-async def test_a_service_may_have_a_socket_and_a_place() -> None:
-    served, place = Served(), {"Region": "eu", "Zone": "a"}
-    body = {"Node": "x", "Address": "1", "Service": {"Service": "a", "SocketPath": "/run/a", "Locality": place}}
+async def test_a_service_may_have_a_socket_and_a_place(served: Served) -> None:
+    place = {"Region": "eu", "Zone": "a"}
+    body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "a", "SocketPath": "/run/a", "Locality": place}}
     assert (await served.put("/v1/catalog/register", body)).json is True
     (found,) = (await served.get("/v1/catalog/service/a?filter=ServiceSocketPath+!=+``")).json
     assert (found["ServiceSocketPath"], found["ServiceLocality"]) == ("/run/a", place)
@@ -158,13 +162,15 @@ async def test_the_type_of_a_check_follows_from_its_definition(
 ) -> None:
     for name, given, shown in (("a", "", kind), ("b", "mine", "mine")):
         check = {"Name": name, "Type": given, "Definition": definition}
-        assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
+        assert (
+            await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})
+        ).json is True
         assert (await served.get(f"/v1/health/node/x?filter=Name=={name}")).json[0]["Type"] == shown
 
 
 async def test_check_definition_may_have_unknown_fields(served: Served) -> None:
     check = {"Name": "a", "Definition": {"TCP": "x:1", "IntervalDuration": "5s"}}
-    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
+    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
     (found,) = (await served.get("/v1/health/node/x")).json
     assert found["Definition"] == {"TCP": "x:1"}
 
@@ -178,7 +184,7 @@ async def test_of_one_check_that_is_given_twice_the_last_counts(served: Served) 
 
 async def test_long_output_is_truncated(served: Served) -> None:
     check = {"CheckID": "c", "Output": "x" * 20_000}
-    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
+    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
     assert len((await served.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
 
 
@@ -257,7 +263,7 @@ async def test_one_node_by_name_or_id(filled: Served) -> None:
 
 
 async def test_a_node_without_services_has_no_list_of_them_unless_it_is_filtered(served: Served) -> None:
-    assert (await served.put("/v1/catalog/register", {"Node": "bare", "Address": "1"})).json is True
+    assert (await served.put("/v1/catalog/register", {"Node": "bare", "Address": "10.0.0.9"})).json is True
     for query, services in (("", None), ("?filter=Port+==+1", [])):
         found = (await served.get(f"/v1/catalog/node-services/bare{query}")).json
         assert (found["Node"]["Node"], found["Services"]) == ("bare", services)
@@ -291,7 +297,7 @@ async def test_ids_are_the_same_in_any_case_of_their_letters(filled: Served) -> 
 
 async def test_instances_on_a_node_are_in_the_order_of_their_ids_in_lower_case(served: Served) -> None:
     for name in ("B", "c", "a"):
-        body = {"Node": "x", "Address": "1", "Service": {"ID": name, "Service": "web"}}
+        body = {"Node": "x", "Address": "10.0.0.9", "Service": {"ID": name, "Service": "web"}}
         assert (await served.put("/v1/catalog/register", body)).json is True
     ids = ["a", "B", "c"]
     assert list((await served.get("/v1/catalog/node/x")).json["Services"]) == ids
@@ -340,7 +346,7 @@ async def test_blocking_query_wakes_for_a_new_node(filled: Served, path: str) ->
     target = f"/v1/{path}?node-meta=rack:r1"
     before = await filled.get(target)
     waiting = asyncio.create_task(filled.get(f"{target}&index={before.index}&wait=1m"))
-    await eventually(lambda: len(filled.cluster.subscribed) == 2)
+    await eventually(lambda: len(filled.cluster.proxy.subscriptions) == 2)
     new = {**EXTERNAL, "Node": "ext-9", "ID": ""}
     assert (await filled.put("/v1/catalog/register", new)).json is True
     assert len((await asyncio.wait_for(waiting, 30)).json) > len(before.json)
@@ -407,14 +413,14 @@ async def test_services_in_the_mesh(filled: Served) -> None:
         ({}, "Must provide node"),
         ({"Node": "x"}, "Must provide address if SkipNodeUpdate is not set"),
         ({"Node": "x", "ID": "x"}, "Bad node ID: uuid string is wrong length"),
-        ({"Node": "x", "Address": "1", "Datacenter": "dc2"}, "No path to datacenter"),
-        ({"Node": "x", "Address": "1", "Foo": 1}, 'Request decode failed: json: unknown field "Foo"'),
-        ({"Node": "x", "Address": "1", "Service": {"ID": "x"}}, "Must provide service name with ID"),
+        ({"Node": "x", "Address": "10.0.0.9", "Datacenter": "dc2"}, "No path to datacenter"),
+        ({"Node": "x", "Address": "10.0.0.9", "Foo": 1}, 'Request decode failed: json: unknown field "Foo"'),
+        ({"Node": "x", "Address": "10.0.0.9", "Service": {"ID": "x"}}, "Must provide service name with ID"),
         (
-            {"Node": "x", "Address": "1", "Service": {"Service": "x", "Address": "::"}, "Check": {"Node": "y"}},
+            {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "x", "Address": "::"}, "Check": {"Node": "y"}},
             "Invalid service address",
         ),
-        ({"Node": "x", "Address": "1", "Check": {"Node": "y"}}, 'check node "y" does not match node "x"'),
+        ({"Node": "x", "Address": "10.0.0.9", "Check": {"Node": "y"}}, 'check node "y" does not match node "x"'),
         (
             {"Node": 5},
             "Request decode failed: json: cannot unmarshal number into Go struct field RegisterRequest.Node of type string",
@@ -424,13 +430,13 @@ async def test_services_in_the_mesh(filled: Served) -> None:
             "Request decode failed: json: cannot unmarshal number into Go struct field NodeService.Service.Tags of type []string",
         ),
         *(
-            ({"Node": "x", "Address": "1", **peer}, "cannot register requests with PeerName in them")
+            ({"Node": "x", "Address": "10.0.0.9", **peer}, "cannot register requests with PeerName in them")
             for peer in ({"PeerName": "y"}, {"Service": {"Service": "x", "PeerName": "y"}})
         ),
     ],
 )
-async def test_registrations_that_are_refused(body: object, text: str) -> None:
-    got = await Served().put("/v1/catalog/register", body)
+async def test_registrations_that_are_refused(served: Served, body: object, text: str) -> None:
+    got = await served.put("/v1/catalog/register", body)
     assert got.status >= 400
     assert got.text == text
 
@@ -446,9 +452,11 @@ async def test_registrations_that_are_refused(body: object, text: str) -> None:
         ({"Kind": "mesh-gateway"}, ["Port must be non-zero for a mesh-gateway"]),
     ],
 )
-async def test_proxies_that_could_not_be_reached_are_refused(service: dict[str, Any], faults: list[str]) -> None:
-    body = {"Node": "x", "Address": "1", "Service": {"Service": "p", **service}}
-    first, *lines = (await Served().put("/v1/catalog/register", body)).text.rstrip().split("\n")
+async def test_proxies_that_could_not_be_reached_are_refused(
+    served: Served, service: dict[str, Any], faults: list[str]
+) -> None:
+    body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "p", **service}}
+    first, *lines = (await served.put("/v1/catalog/register", body)).text.rstrip().split("\n")
     assert first == f"{len(faults)} error{'s' * (len(faults) > 1)} occurred:"
     assert all(fault in line for fault, line in zip(faults, lines, strict=True))
 
@@ -495,7 +503,7 @@ async def test_coordinates(filled: Served) -> None:
 
 
 @pytest.mark.parametrize("how", ["", "&index=1&wait=10ms", "&cached", "&stale"])
-async def test_services_that_fit_are_none_where_there_are_none(how: str) -> None:
-    got = await Served().get(f"/v1/catalog/services?filter=ServiceName==web{how}")
+async def test_services_that_fit_are_none_where_there_are_none(served: Served, how: str) -> None:
+    got = await served.get(f"/v1/catalog/services?filter=ServiceName==web{how}")
     assert (got.status, got.json) == (200, {})
     assert got.headers["x-consul-effective-consistency"] == ("stale" if "stale" in how else "leader")

@@ -20,11 +20,11 @@ from coordd_agent.httpserver.protocol import Connection
 from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.settings import HttpSettings
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.fakes import eventually
+from tests.unit.agent.support.tasks import eventually
 
 
 def reads(served: Served) -> int:
-    return sum(isinstance(body, Read) for body in served.cluster.bodies)
+    return sum(isinstance(body, Read) for body in served.cluster.proxy.bodies)
 
 
 async def test_concurrent_callers_share_one_read_and_its_reply(served: Served) -> None:
@@ -48,17 +48,16 @@ async def test_what_one_token_may_see_is_not_shown_to_another(served: Served) ->
 
 async def test_error_is_returned_each_time_until_its_cause_is_gone(served: Served) -> None:
     await served.get("/v1/kv/a")
-    served.cluster.fault = NoLeaderError("gone")
+    served.cluster.proxy.error = NoLeaderError("gone")
     for _ in range(2):
         got = await served.get("/v1/kv/a")
         assert (got.status, got.text) == (500, "No cluster leader")
-    served.cluster.fault = None
+    served.cluster.proxy.error = None
     assert (await served.get("/v1/kv/a")).status == 404
 
 
-async def test_nothing_is_kept_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nothing_is_kept_for_long(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plans, "KEPT_S", 0.01)
-    served = Served()
     for number in range(20):
         await served.get(f"/v1/kv/{number}")
     await asyncio.sleep(0.05)
@@ -129,6 +128,7 @@ async def wires(application: Application, count: int = 1) -> AsyncIterator[list[
         await eventually(lambda: not len(server))
 
 
+@pytest.mark.usefixtures("real_io")
 async def test_each_is_shown_what_is_there_now(served: Served, parsed: list[bytes]) -> None:
     async with wires(served.application, 2) as both:
         for value in (b"1", b"2", b"3", b"4"):
@@ -138,6 +138,7 @@ async def test_each_is_shown_what_is_there_now(served: Served, parsed: list[byte
     assert parsed == [READ] * 2
 
 
+@pytest.mark.usefixtures("real_io")
 async def test_remainder_of_another_request_is_not_parsed_as_a_request(served: Served, parsed: list[bytes]) -> None:
     await served.cluster.apply(KvPut("a", b"1"))
     async with wires(served.application) as (wire,):
@@ -147,8 +148,9 @@ async def test_remainder_of_another_request_is_not_parsed_as_a_request(served: S
         assert await wire.ask(b"PUT /v1/kv/b HTTP/1.1\r\nX: ", READ) == (200, b"true")
 
 
-async def test_another_default_token_counts_at_once() -> None:
-    served, token = Served(), ["root"]
+@pytest.mark.usefixtures("real_io")
+async def test_another_default_token_counts_at_once(served: Served) -> None:
+    token = ["root"]
     await served.cluster.apply(KvPut("a", b"1"))
     await served.cluster.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
 
@@ -163,9 +165,12 @@ async def test_another_default_token_counts_at_once() -> None:
         assert (await wire.ask(READ))[0] == 403
 
 
-async def test_a_long_one_is_not_remembered(parsed: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("real_io")
+async def test_a_long_one_is_not_remembered(
+    served: Served, parsed: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(protocol, "MAX_CACHED_REQUEST_BYTES", len(READ) - 1)
-    async with wires(Served().application) as (wire,):
+    async with wires(served.application) as (wire,):
         for _ in range(3):
             await wire.ask(READ)
     assert parsed == [READ] * 3
@@ -196,8 +201,8 @@ class _Slow(asyncio.Transport):
         return False
 
 
-async def test_each_reply_that_is_not_read_yet_counts_for_itself() -> None:
-    served, memory, size = Served(), protocol.BodyMemory(), protocol.LARGE_REPLY_BYTES + 1
+async def test_each_reply_that_is_not_read_yet_counts_for_itself(served: Served) -> None:
+    memory, size = protocol.BodyMemory(), protocol.LARGE_REPLY_BYTES + 1
     await served.cluster.apply(KvPut("a", bytes(size)))
     first, second = (_Slow(Connection(served.application, 60.0, memory=memory)) for _ in range(2))
     for _ in range(3):

@@ -180,8 +180,8 @@ async def test_a_template_is_not_carried_out_by_its_id(served: Served) -> None:
         assert (got.status, got.headers.get("x-consul-knownleader")) == (500, "false")
 
 
-async def test_body_is_validated_before_the_id() -> None:
-    assert (await Served().put("/v1/query/x", [])).status == 400
+async def test_body_is_validated_before_the_id(served: Served) -> None:
+    assert (await served.put("/v1/query/x", [])).status == 400
 
 
 async def test_empty_body_is_not_a_definition(served: Served) -> None:

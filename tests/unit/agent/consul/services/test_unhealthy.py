@@ -1,13 +1,16 @@
 """/v1/coordd/troubles: what is not well, and how much of it still works."""
 
 import asyncio
+import time
 
 import pytest
+from msgspec.structs import replace
 
-from coordd.messages.client import Read
+from coordd.messages.client import Read, Request
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.query import ListServices
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cluster import UnitCluster
 
 
 def on(node: str, service: str = "", *checks: CheckDefinition) -> Register:
@@ -24,11 +27,17 @@ async def services(served: Served) -> dict[str, tuple[str, int, int]]:
     return {one["Name"]: (one["Status"], one["Serving"], one["Instances"]) for one in found}
 
 
+def ignore_troubles(request: Request) -> Request | None:
+    """Ignore the field `troubles` of a query, as an older server does."""
+    if isinstance(body := request.body, Read) and isinstance(body.query, ListServices):
+        return replace(request, body=replace(body, query=replace(body.query, troubles=False)))
+    return None
+
+
 @pytest.fixture(params=[True, False], ids=["servers of this version", "of an earlier one"])
-def served(request: pytest.FixtureRequest) -> Served:
-    served = Served()
-    served.cluster.tells_troubles = request.param
-    return served
+async def served(cluster: UnitCluster, request: pytest.FixtureRequest) -> Served:
+    cluster.proxy.on_request = None if request.param else ignore_troubles
+    return Served(cluster)
 
 
 async def test_a_service_is_down_only_if_none_of_its_instances_serves(served: Served) -> None:
@@ -45,7 +54,10 @@ async def test_a_node_that_is_down_takes_its_instances_with_it_and_one_with_a_wa
     await served.cluster.apply(on("n1", "web", check("passing", "web")))
     await served.cluster.apply(on("n1", "", check("warning")))
     found = (await served.get("/v1/coordd/troubles")).json
-    assert found == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": ""}], "Services": []}
+    since = (
+        time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time())) if served.cluster.proxy.on_request is None else ""
+    )
+    assert found == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": since}], "Services": []}
     await served.cluster.apply(on("n1", "", check("critical")))
     assert await services(served) == {"web": ("critical", 0, 1)}
 
@@ -61,35 +73,41 @@ async def test_maintenance_is_reported_with_its_reason(served: Served) -> None:
     assert await services(served) == {"web": ("warning", 2, 3)}
 
 
-async def test_all_services_of_a_failed_node_are_reported() -> None:
-    served = Served()
+async def test_all_services_of_a_failed_node_are_reported(cluster: UnitCluster) -> None:
+    served = Served(cluster)
     many = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(250))
     await served.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
     assert await services(served) == {one.name: ("critical", 0, 1) for one in many}
 
 
-async def test_older_servers_report_the_last_of_many_by_their_checks_only(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_older_servers_report_the_last_of_many_by_their_checks_only(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_FALLBACK_READS", 1)
-    served = Served()
-    served.cluster.tells_troubles = False
+    served = Served(cluster)
+    cluster.proxy.on_request = ignore_troubles
     for name in ("a", "b"):
         await served.cluster.apply(on("n1", name, check("critical", name)))
     assert await services(served) == {"a": ("critical", 0, 1), "b": ("critical", 0, 0)}
 
 
-async def test_waiters_share_one_read_even_after_a_long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiters_share_one_read_even_after_a_long_wait(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("coordd_agent.consul.caller.REQUEST_S", 0.1)
-    served = Served()
+    served = Served(cluster)
     await served.cluster.apply(on("n1", "web", check("critical", "web")))
     index = (await served.get("/v1/coordd/troubles")).index
     path = f"/v1/coordd/troubles?index={index}&wait=10m"
     waiting = [asyncio.create_task(served.get(path)) for _ in range(20)]
     await asyncio.sleep(0.2)
-    served.cluster.bodies.clear()
+    served.cluster.proxy.requests.clear()
     await served.cluster.apply(on("n1", "web", check("warning", "web")))
     answers = await asyncio.wait_for(asyncio.gather(*waiting), 60)
     assert {one.json["Services"][0]["Status"] for one in answers} == {"warning"}
-    reads = [one for one in served.cluster.bodies if isinstance(one, Read) and one.query == ListServices(troubles=True)]
+    reads = [
+        one for one in served.cluster.proxy.bodies if isinstance(one, Read) and one.query == ListServices(troubles=True)
+    ]
     assert len(reads) <= 2  # the second for those that came while the first was under way
 
 
@@ -98,8 +116,8 @@ async def test_waiters_share_one_read_even_after_a_long_wait(monkeypatch: pytest
     [(on("n1", "web", check("warning", "web")), ("warning", 1, 1)), (on("n2", "web"), ("warning", 1, 2))],
     ids=["of a check", "an instance without checks"],
 )
-async def test_it_waits_for_a_change(change: Register, expected: tuple[str, int, int]) -> None:
-    served = Served()
+async def test_it_waits_for_a_change(cluster: UnitCluster, change: Register, expected: tuple[str, int, int]) -> None:
+    served = Served(cluster)
     await served.cluster.apply(on("n1", "web", check("critical", "web")))
     index = (await served.get("/v1/coordd/troubles")).index
     waiting = asyncio.create_task(served.get(f"/v1/coordd/troubles?index={index}&wait=10m"))
