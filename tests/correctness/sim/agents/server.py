@@ -66,7 +66,7 @@ class SocketServer(Server):
         self._wake()
 
     def discard(self) -> None:
-        """Exit for good. That is cheaper than `crash`, which copies the disk."""
+        """Exit permanently. That is cheaper than `crash`, which copies the disk."""
         for thread in (self.writer, self.worker, self.flusher):
             thread.end()
         self.writer.log.close()

@@ -39,7 +39,7 @@ HEALTHY_S, FAILOVER_S, BOOTSTRAP_S = 2.0, 10.0, 20.0
 """The contract: within what time a view shows a change in a healthy cluster, after the failure of a
 server, and after a new bootstrap."""
 FAULTS_S, STEADY_S = 6.0, 7.0
-"""How long the first phase lasts, and how long the second one goes on once all views must be current."""
+"""How long the first phase lasts, and how long the second one continues once all views must be current."""
 _CHECK_S = 0.1
 _PAUSE_S = 3.0
 _COMPACTING = dataclasses.replace(TUNING, checkpoint_entries=40, compact_after_entries=50, trailing_entries=10)

@@ -73,7 +73,7 @@ class Workload:
 
     async def raise_index(self) -> None:
         """Write more entries than a new cluster will. A reader that waits for the lost cluster's
-        index would otherwise recover by itself."""
+        index would otherwise recover anyway."""
         await asyncio.gather(*(self._client.write(KvPut("filler", b""), numbered=False) for _ in range(250)))
 
     def writers(self) -> list[Coroutine[None, None, None]]:
