@@ -2,7 +2,8 @@
 
 The agent handles requests about its own services and checks, and forwards everything else to the
 cluster with the caller's token. Identical reads are coalesced (`shared_reads.py`). Blocking queries
-wait in the agent, on a shared subscription. Session renewals have their own lane (`renewals.py`).
+wait in the agent, on a shared subscription (`blocking.py`). Session renewals have their own lane
+(`renewals.py`).
 
 Beyond `MAX_REQUESTS`, the local socket and Consul's API apply backpressure by rejecting requests,
 and their clients retry. etcd's clients don't, so their requests are queued (`Requests.queued`).
@@ -13,12 +14,9 @@ import contextlib
 import copy
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, TypeAlias, TypeVar
-
-from msgspec.structs import replace
+from typing import Any, NamedTuple, TypeAlias
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.backoff import time_to_work
 from coordd.client import request_types
 from coordd.errors import CoorddError, InvalidError, NoLeaderError, TimedOutError
 from coordd.messages.client import (
@@ -27,15 +25,11 @@ from coordd.messages.client import (
     ReadResult,
     RenewSession,
     ReplyBody,
-    Servers,
-    ServersRequest,
-    View,
     Write,
     Written,
 )
 from coordd.messages.command import Failure
 from coordd.messages.local import LocalBody, UpdateTtlCheck
-from coordd.messages.query import ListNodes, ResolveToken, ServiceHealth
 from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
@@ -47,6 +41,7 @@ from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscript
 from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.keys.replicas import Replicas
+from coordd_agent.requests.blocking import BlockingQueries, unwrap
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.requests.renewals import RenewalLane
 
@@ -60,16 +55,7 @@ _REQUEST_BYTES = 256 * 1024
 """A request takes one extra slot for each multiple of this size."""
 MAX_WAITING = 20_000
 _MIN_BUDGET_S = 0.001
-LAG_S = 0.05
-"""Delay before retrying a server that has not applied the change yet."""
-STREAM_LAG_S = 0.25
-"""How long a blocking query waits for its subscription to catch up, before it reads the whole result."""
 
-_INDEX_ATTEMPTS = 4
-"""How often to poll a server's index, which may lag, before concluding that a client's index is
-from another cluster."""
-
-T = TypeVar("T")
 AnyBody: TypeAlias = Body | LocalBody
 
 LOCAL_ONLY_MESSAGE = "this request is about the agent's own host: omit the datacenter"
@@ -81,12 +67,6 @@ def time_left(deadline: float) -> float:
     if left <= 0:
         raise TimedOutError("deadline exceeded")
     return left
-
-
-def _unwrap(reply: T | CoorddError) -> T:
-    if isinstance(reply, CoorddError):
-        raise reply.with_traceback(None)
-    return reply
 
 
 async def _report(request: Awaitable[ReplyBody], then: Callable[[Any], None]) -> None:
@@ -130,9 +110,7 @@ class Requests:
         self._authorizers = authorizers
         self._local = local
         self._start_task = start_task
-        self._index_poll: asyncio.Task[None] | None = None
-        self._server_index: Index | None = None
-        """A server's applied index at the last poll, or None if the poll failed."""
+        self._blocking = BlockingQueries(cluster, subscriptions, self._reads, self._waits, start_task)
 
     @property
     def waiting(self) -> int:
@@ -150,18 +128,18 @@ class Requests:
         """Handle a request within `budget_s`. `server`, if set, is the client address of the server
         that must handle it. Raises: RequestError, or TransportError once the agent stops."""
         if isinstance(body, Read) and body.waits:
-            return await self._wait(body, token, budget_s)
+            return await self._blocking.run(body, token, budget_s)
         if isinstance(body, UpdateTtlCheck) and self._local is not None:
             return await self._update_check(self._local, body, token, budget_s)
         if isinstance(body, RenewSession):
             renewed = (await self.renewals.renew(body, token, budget_s)).reply
             if renewed is not None:
-                return _unwrap(renewed)
+                return unwrap(renewed)
         held, budget_s = await self._admit(body, token, budget_s)
         if isinstance(body, Read):
             shared = self._reads.join(body, token, budget_s)
             shared.then(lambda reply: self._finish(held, token, reply))  # a read continues if its caller is cancelled
-            return _unwrap(await shared)
+            return unwrap(await shared)
         try:
             if isinstance(body, LocalBody):
                 if self._local is None:
@@ -216,7 +194,7 @@ class Requests:
             held, budget_s = await self._admit(body, token, budget_s)
         answer: Future[ReplyBody | CoorddError] = Future()
         self._post(held, body, token, budget_s, answer.set_result)
-        return _unwrap(await answer)
+        return unwrap(await answer)
 
     async def wait_at_server(self, body: Read, token: str, budget_s: float) -> ReplyBody:
         """Forward a blocking read to a server, which reports what changed. Raises: as `ask`."""
@@ -296,101 +274,3 @@ class Requests:
         if not token and isinstance(body, LocalBody) and self._local is not None:
             return await self._local.answer(body, ALLOW_ALL, budget_s)
         return await self.ask(body, token, budget_s)
-
-    async def _wait(self, body: Read, token: str, budget_s: float) -> ReadResult:
-        """Run a blocking query: wait for a change, then read again. The subscription's result may
-        predate a write that was acknowledged before the request."""
-        size = encoded_size(body)
-        await self._waits.authenticate(token, size)
-        held = self._waits.acquire(token, size)
-        read: Future[ReadResult | CoorddError] | None = None
-        try:
-            loop = asyncio.get_running_loop()
-            deadline = loop.time() + budget_s
-            until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
-            past, known, retries, read_at = body.index, body.index, 0, until
-            view: View | None = None
-            if self._subscriptions.was_reset_recently:  # the caller's index may be from the lost cluster
-                read = self._reads.join(body, token, budget_s, woken=True)
-                if (result := _unwrap(await read)).index != body.index:
-                    return result
-            while True:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(read_at):
-                        woken_by = await self._subscriptions.wait_past(body.query, token, past, known)
-                        view, retries, read_at = woken_by, retries if woken_by is view else 0, until
-                if (streamed := await self._read_from_stream(body, token, deadline - loop.time())) is None:
-                    read = self._reads.join(body, token, deadline - loop.time(), woken=True, direct=retries > 0)
-                    result = _unwrap(await read)
-                else:
-                    result = streamed
-                if result.index > body.index or (view is not None and view.reset):
-                    return result
-                if loop.time() >= until:  # another server may have given a filtered result a higher index
-                    keeps_index = result.filtered and body.consistency != "stale"
-                    return replace(result, index=body.index) if keeps_index else result
-                if view is not None and view.index < known:
-                    if result.index < body.index and await self._is_of_another_cluster(body.index, until):
-                        return result
-                    known = 0  # the view came from a lagging server
-                elif view is not None and not view.changed:
-                    past = view.index  # something else has changed: wait for the next view
-                elif view is not None and view.filtered and (body.consistency != "stale" or retries >= _INDEX_ATTEMPTS):
-                    past = view.changed  # servers differ in the index of a filtered result
-                    if body.consistency == "stale":  # or the server of the read still lags
-                        retries += 1
-                        read_at = min(until, loop.time() + LAG_S * 2**retries)
-                else:
-                    retries += 1
-                    await asyncio.sleep(LAG_S)
-        finally:
-            if read is None:
-                self._waits.release(held)
-            else:  # a read continues if its caller is cancelled
-                read.then(lambda _: self._waits.release(held))
-
-    async def _read_from_stream(self, body: Read, token: str, budget_s: float) -> ReadResult | None:
-        """Read only the index from a server, at the requested consistency, and take the value from a
-        subscription that has reached this index. Return None if the whole result must be read."""
-        query, before = body.query, self._subscriptions.streamed(body.query, token)
-        if before is None or not isinstance(query, ServiceHealth | ListNodes):
-            return None
-        only_index = replace(body, query=replace(query, only_index=True))
-        current = _unwrap(await self._reads.join(only_index, token, budget_s, woken=True))
-        if current.filtered or current.index < before.changed:  # a lagging server, or another cluster
-            return None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(STREAM_LAG_S):
-                await self._subscriptions.wait_past(query, token, current.index - 1)
-        view = self._subscriptions.streamed(query, token)
-        if view is None or view.changed < current.index:
-            return None
-        return replace(current, index=view.changed, value=view.value)
-
-    async def _is_of_another_cluster(self, index: Index, until: float) -> bool:
-        """Return whether the servers have not reached this index. It then comes from a lost
-        cluster, and the caller could wait a very long time for a change."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(until):
-                for _ in range(_INDEX_ATTEMPTS):
-                    if self._index_poll is None or self._index_poll.done():  # otherwise share the poll in progress
-                        self._index_poll = self._start_task(self._poll_index())
-                    await asyncio.wait((self._index_poll,))
-                    if self._server_index is None or self._server_index >= index:
-                        return False
-                    await asyncio.sleep(LAG_S)
-        return True
-
-    async def _poll_index(self) -> None:
-        try:
-            self._server_index = await self._applied_index()
-        except CoorddError:
-            self._server_index = None
-
-    async def _applied_index(self) -> Index | None:
-        """Return a server's applied index, or None if it does not report one. This needs no permission."""
-        if isinstance(self._cluster, Remote):  # remote views carry only the index of their own result
-            state = request_types.expect(await self._cluster.request(ServersRequest(state=True)), Servers).state
-            return state.applied if state is not None else None
-        async with contextlib.aclosing(self._cluster.subscribe(ResolveToken(), token="")) as views:
-            return (await anext(views)).index

@@ -21,6 +21,7 @@ from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.requests import dispatch as requests_module
+from coordd_agent.requests.blocking import LAG_S
 from coordd_agent.services.registrations import NO_REGISTRATIONS
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
@@ -111,7 +112,7 @@ async def test_older_server_is_not_polled(cluster: UnitCluster) -> None:
     cluster.world.done(KvPut("neighbour", b"1"))
     wait = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=index, wait_ms=60_000), "", 99))
     await eventually(lambda: reads(cluster) == 1)
-    await asyncio.sleep(3 * requests_module.LAG_S)
+    await asyncio.sleep(3 * LAG_S)
     assert reads(cluster) == 1
     await cluster.apply(KvPut("k", b"2"))
     assert (await asyncio.wait_for(wait, 30)).index == cluster.world.index
@@ -162,7 +163,7 @@ async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_vie
     await eventually(lambda: len(cluster.proxy.subscriptions) == 1)
     await cluster.apply(KvPut("other", b"1"))
     second = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), "", 99))
-    await asyncio.sleep(10 * requests_module.LAG_S)
+    await asyncio.sleep(10 * LAG_S)
     assert not first.done()
     assert not second.done()
     assert reads(cluster) == 1

@@ -19,7 +19,7 @@ from coordd_agent.cluster import subscriptions as subscriptions_module
 from coordd_agent.cluster.relay import _Relayed
 from coordd_agent.cluster.subscriptions import encoded_size, size_after
 from coordd_agent.dns.views import ConversionCache
-from coordd_agent.requests import dispatch
+from coordd_agent.requests import blocking
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.requests import new_requests
 from tests.unit.agent.support.tasks import eventually
@@ -60,7 +60,7 @@ async def test_blocking_query_is_answered_from_the_subscription(cluster: UnitClu
 async def test_blocking_query_sees_a_write_that_the_subscription_lacks(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatch, "STREAM_LAG_S", 0.01)
+    monkeypatch.setattr(blocking, "STREAM_LAG_S", 0.01)
     requests, subscriptions = new_requests(cluster)
     cluster.world.done(register(0))
     cluster.world.done(register(1))

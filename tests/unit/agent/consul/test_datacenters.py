@@ -17,7 +17,7 @@ from coordd.messages.local import LocalRequest, RegisterService, SetMaintenance,
 from coordd.messages.mirror import FollowKeys
 from coordd_agent.cluster.remote import JoinedServers, follow
 from coordd_agent.consul.routes import ENDPOINTS
-from coordd_agent.requests import dispatch
+from coordd_agent.requests import blocking
 from tests.unit.access import permission_matrix
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.support.cluster import UnitCluster
@@ -220,7 +220,7 @@ async def test_remote_datacenter_authorizes_nothing_on_this_host(
 async def test_remote_blocking_read_waits_with_the_newer_index_of_another_key(
     dc2: UnitCluster, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatch, "LAG_S", 0.0)
+    monkeypatch.setattr(blocking, "LAG_S", 0.0)
     await dc2.apply(KvPut("a", b"1"))
     await dc2.apply(KvPut("b", b"1"))
     index = (await served.get("/v1/kv/b?dc=dc2")).index

@@ -1,0 +1,181 @@
+"""Blocking queries: wait on a shared subscription for a change, then read from a server.
+
+The subscription only wakes the query, because its result may predate a write that was acknowledged
+before the request. The view and the read may come from different servers, so they can disagree.
+`decide` then says what to wait for next.
+"""
+
+import asyncio
+import contextlib
+import math
+from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from coordd.backoff import time_to_work
+from coordd.client import request_types
+from coordd.errors import CoorddError
+from coordd.messages.client import Read, ReadResult, Servers, ServersRequest, View
+from coordd.messages.query import ListNodes, ResolveToken, ServiceHealth
+from coordd.types import Index
+from coordd_agent.access.quotas import TokenQuota
+from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster.remote import Remote
+from coordd_agent.cluster.shared_reads import SharedReads
+from coordd_agent.cluster.subscriptions import StartTask, Subscriptions, encoded_size
+from coordd_agent.future import Future
+
+LAG_S = 0.05
+"""Delay before retrying a server that has not applied the change yet."""
+STREAM_LAG_S = 0.25
+"""How long a blocking query waits for its subscription to catch up, before it reads the whole result."""
+LAG_ATTEMPTS = 4
+"""How often a server is asked again before its lower index no longer counts as lag."""
+
+T = TypeVar("T")
+
+
+class Wait(NamedTuple):
+    """What a blocking query does before its next read."""
+
+    past: Index
+    known: Index
+    """Wait for a change after `past`, or for a view of a state before `known`."""
+    retries: int = 0
+    """How many reads have lacked the change of the last view."""
+    delay_s: float = 0.0
+    read_after_s: float = math.inf
+    """When to read even without a new view."""
+    verifies_index: bool = False
+    """Whether the caller's index may be from a lost cluster, so that the servers must be asked."""
+
+
+def decide(body: Read, last: Wait, view: View | None, result: ReadResult, *, is_over: bool) -> ReadResult | Wait:
+    """Return the response or the next wait, given the last view and the result that was read after it."""
+    is_stale = body.consistency == "stale"
+    if result.index > body.index or (view is not None and view.reset):
+        return result
+    if is_over:  # another server may have given a filtered result a higher index
+        return replace(result, index=body.index) if result.filtered and not is_stale else result
+    past, known, retries = last.past, last.known, last.retries
+    if view is not None:
+        if view.index < known:  # from a lagging server, or from another cluster
+            return Wait(past, 0, retries, verifies_index=result.index < body.index)
+        if not view.changed:  # an older server, where something else has changed
+            return Wait(view.index, known, retries)
+        if view.filtered and not is_stale:  # servers differ in the index of a filtered result
+            return Wait(view.changed, known, retries)
+        if view.filtered and retries >= LAG_ATTEMPTS:  # the same, or the server of the read still lags
+            return Wait(view.changed, known, retries + 1, read_after_s=LAG_S * 2 ** (retries + 1))
+    return Wait(past, known, retries + 1, delay_s=LAG_S)
+
+
+def unwrap(reply: T | CoorddError) -> T:
+    if isinstance(reply, CoorddError):
+        raise reply.with_traceback(None)
+    return reply
+
+
+class BlockingQueries:
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        subscriptions: Subscriptions,
+        reads: SharedReads,
+        quota: TokenQuota,
+        start_task: StartTask,
+    ) -> None:
+        self._cluster = cluster
+        self._subscriptions = subscriptions
+        self._reads = reads
+        self._quota = quota
+        self._start_task = start_task
+        self._index_poll: asyncio.Task[None] | None = None
+        self._server_index: Index | None = None
+        """A server's applied index at the last poll, or None if the poll failed."""
+
+    async def run(self, body: Read, token: str, budget_s: float) -> ReadResult:
+        """Return the result after a change, or at the end of the wait. Raises: CoorddError."""
+        size = encoded_size(body)
+        await self._quota.authenticate(token, size)
+        held = self._quota.acquire(token, size)
+        read: Future[ReadResult | CoorddError] | None = None
+        try:
+            loop = asyncio.get_running_loop()
+            deadline = loop.time() + budget_s
+            until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
+            if self._subscriptions.was_reset_recently:  # the caller's index may be from the lost cluster
+                read = self._reads.join(body, token, budget_s, woken=True)
+                if (result := unwrap(await read)).index != body.index:
+                    return result
+            wait = Wait(body.index, body.index)
+            view: View | None = None
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(min(until, loop.time() + wait.read_after_s)):
+                        woken_by = await self._subscriptions.wait_past(body.query, token, wait.past, wait.known)
+                        view, wait = woken_by, wait if woken_by is view else wait._replace(retries=0)
+                if (streamed := await self._read_from_stream(body, token, deadline - loop.time())) is None:
+                    read = self._reads.join(body, token, deadline - loop.time(), woken=True, direct=wait.retries > 0)
+                    result = unwrap(await read)
+                else:
+                    result = streamed
+                decision = decide(body, wait, view, result, is_over=loop.time() >= until)
+                if isinstance(decision, ReadResult):
+                    return decision
+                wait = decision
+                if wait.verifies_index and await self._is_of_another_cluster(body.index, until):
+                    return result
+                if wait.delay_s:
+                    await asyncio.sleep(wait.delay_s)
+        finally:
+            if read is None:
+                self._quota.release(held)
+            else:  # a read continues if its caller is cancelled
+                read.then(lambda _: self._quota.release(held))
+
+    async def _read_from_stream(self, body: Read, token: str, budget_s: float) -> ReadResult | None:
+        """Read only the index from a server, at the requested consistency, and take the value from a
+        subscription that has reached this index. Return None if the whole result must be read."""
+        query, before = body.query, self._subscriptions.streamed(body.query, token)
+        if before is None or not isinstance(query, ServiceHealth | ListNodes):
+            return None
+        only_index = replace(body, query=replace(query, only_index=True))
+        current = unwrap(await self._reads.join(only_index, token, budget_s, woken=True))
+        if current.filtered or current.index < before.changed:  # a lagging server, or another cluster
+            return None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STREAM_LAG_S):
+                await self._subscriptions.wait_past(query, token, current.index - 1)
+        view = self._subscriptions.streamed(query, token)
+        if view is None or view.changed < current.index:
+            return None
+        return replace(current, index=view.changed, value=view.value)
+
+    async def _is_of_another_cluster(self, index: Index, until: float) -> bool:
+        """Return whether the servers have not reached this index. It then comes from a lost
+        cluster, and the caller could wait a very long time for a change."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                for _ in range(LAG_ATTEMPTS):
+                    if self._index_poll is None or self._index_poll.done():  # otherwise share the poll in progress
+                        self._index_poll = self._start_task(self._poll_index())
+                    await asyncio.wait((self._index_poll,))
+                    if self._server_index is None or self._server_index >= index:
+                        return False
+                    await asyncio.sleep(LAG_S)
+        return True
+
+    async def _poll_index(self) -> None:
+        try:
+            self._server_index = await self._applied_index()
+        except CoorddError:
+            self._server_index = None
+
+    async def _applied_index(self) -> Index | None:
+        """Return a server's applied index, or None if it does not report one. This needs no permission."""
+        if isinstance(self._cluster, Remote):  # remote views carry only the index of their own result
+            state = request_types.expect(await self._cluster.request(ServersRequest(state=True)), Servers).state
+            return state.applied if state is not None else None
+        async with contextlib.aclosing(self._cluster.subscribe(ResolveToken(), token="")) as views:
+            return (await anext(views)).index

@@ -1,0 +1,50 @@
+"""What a blocking query does when its view and its read disagree."""
+
+import pytest
+from msgspec.structs import replace
+
+from coordd.messages.client import Read, ReadResult, View
+from coordd.messages.query import KvList, KvPairs
+from coordd_agent.requests.blocking import LAG_ATTEMPTS, LAG_S, Wait, decide
+
+BODY = Read(KvList("a"), index=10, wait_ms=1000)
+STALE = replace(BODY, consistency="stale")
+START = Wait(10, 10)
+
+
+def view(index: int, changed: int, *, filtered: bool = False, reset: bool = False) -> View:
+    return View(1, index, 0, KvPairs(()), filtered, changed, reset)
+
+
+def result(index: int, *, filtered: bool = False) -> ReadResult:
+    return ReadResult(index, KvPairs(()), 0, known_leader=True, filtered=filtered)
+
+
+@pytest.mark.parametrize(
+    ("body", "last", "seen", "index", "expected"),
+    [
+        pytest.param(BODY, START, view(12, 11), 11, result(11), id="change"),
+        pytest.param(BODY, START, view(3, 2, reset=True), 2, result(2), id="new cluster"),
+        pytest.param(BODY, START, view(12, 11), 10, Wait(10, 10, 1, LAG_S), id="lagging read"),
+        pytest.param(BODY, START, view(9, 8), 10, Wait(10, 0), id="lagging view"),
+        pytest.param(BODY, START, view(9, 8), 8, Wait(10, 0, verifies_index=True), id="unknown index"),
+        pytest.param(BODY, START, view(12, 0), 10, Wait(12, 10), id="older server"),
+        pytest.param(BODY, START, view(12, 11, filtered=True), 10, Wait(11, 10), id="filtered"),
+        pytest.param(STALE, START, view(12, 11, filtered=True), 10, Wait(10, 10, 1, LAG_S), id="filtered and stale"),
+        pytest.param(
+            STALE,
+            Wait(10, 10, LAG_ATTEMPTS),
+            view(12, 11, filtered=True),
+            10,
+            Wait(11, 10, LAG_ATTEMPTS + 1, read_after_s=LAG_S * 32),
+            id="filtered and still stale",
+        ),
+    ],
+)
+def test_decision_after_a_read(body: Read, last: Wait, seen: View, index: int, expected: ReadResult | Wait) -> None:
+    assert decide(body, last, seen, result(index), is_over=False) == expected
+
+
+@pytest.mark.parametrize(("body", "filtered", "index"), [(BODY, True, 10), (BODY, False, 7), (STALE, True, 7)])
+def test_index_at_the_end_of_the_wait(body: Read, filtered: bool, index: int) -> None:
+    assert decide(body, START, None, result(7, filtered=filtered), is_over=True) == result(index, filtered=filtered)
