@@ -1,7 +1,6 @@
 """An event loop for tests that need a simulated cluster and also real sockets or threads."""
 
 import asyncio
-import itertools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -25,7 +24,9 @@ class SocketLoop(VirtualLoop, _Selector):
         self._is_polling = True  # there is no schedule yet when the base class adds its wakeup socket
         super().__init__()
         self._is_polling = False
-        self._descriptors = itertools.count(_FIRST_VIRTUAL_DESCRIPTOR)
+
+    def new_descriptor(self) -> int:
+        return _FIRST_VIRTUAL_DESCRIPTOR + super().new_descriptor()
 
     def add_reader(self, fd: Any, callback: Any, *args: Any) -> None:
         (VirtualLoop if _is_virtual(fd) else _Selector).add_reader(self, fd, callback, *args)
