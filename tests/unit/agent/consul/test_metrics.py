@@ -7,12 +7,12 @@ from collections.abc import AsyncGenerator
 from typing import cast
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from coordd_agent.consul import metrics
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.metrics.exposition import exposition
+from tests.unit.agent.consul.prometheus import samples
 from tests.unit.agent.consul.served import Served
 
 SAMPLES = {
@@ -22,15 +22,6 @@ SAMPLES = {
     ("coordd_agent_dns_built_total", ()): 7.0,
     ("coordd_agent_info", (("dns_address", "127.0.0.1:8600"), ("node", "here"))): 1.0,
 }
-
-
-def samples(text: str) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
-    families = text_string_to_metric_families(text)
-    return {
-        (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in families
-        for sample in family.samples
-    }
 
 
 async def test_agent_metrics(served: Served) -> None:

@@ -10,8 +10,12 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
+from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message, message_class
+from coordd_agent.httpserver.cross_origin import CrossOriginGuard
+from coordd_agent.httpserver.reply import Reply, await_reply
+from coordd_agent.httpserver.request import Incoming
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
 from tests.unit.agent.support.cluster import UnitCluster
@@ -70,3 +74,16 @@ class Etcd:
     async def root_role(self) -> None:
         await self.call("RoleAdd", name="root")
         await self.call("UserGrantRole", user="root", role="root")
+
+
+async def ask(etcd: Etcd, path: str, body: bytes) -> Reply:
+    gateway = JsonGateway(
+        etcd.cluster, {path: one for one in METHODS for path in one.path.split()}, CrossOriginGuard(())
+    )
+    return await await_reply(gateway.answer(Incoming("POST", f"/v3/{path}".encode(), b"", body=body)))
+
+
+async def enable_auth(etcd: Etcd) -> str:
+    await etcd.root()
+    await etcd.call("AuthEnable")
+    return await etcd.login("root", "r")

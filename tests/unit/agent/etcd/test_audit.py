@@ -12,7 +12,7 @@ from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.errors import WRONG_PASSWORD, EtcdError
 from coordd_agent.etcd.method import Method
 from coordd_agent.httpserver.audit import Audit
-from tests.unit.agent.etcd.test_grpc import NoAuthorizers
+from tests.unit.agent.etcd.grpc_client import NoAuthorizers
 
 TRANSACTION = wire.TxnRequest(
     compare=[wire.Compare(key=b"lock", value=b"secret")],

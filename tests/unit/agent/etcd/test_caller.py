@@ -1,19 +1,21 @@
 """What a request waits for before it is answered."""
 
 import asyncio
+import itertools
+from collections.abc import Iterator
 from typing import Any, cast
 
 import pytest
 
 from coordd.errors import OutcomeUnknownError
-from coordd.messages.client import Body, ReadResult, ReplyBody, Servers, ServersRequest, Written
-from coordd.messages.command import Done
+from coordd.messages.client import Written
+from coordd.messages.command import CommandResult, Done
 from coordd.messages.keyspace import (
     Choice,
     Compare,
     Deleted,
     DeleteRange,
-    HistoryInfo,
+    KvChange,
     KvOutcome,
     Put,
     PutDone,
@@ -25,8 +27,9 @@ from coordd.quotas import OF_HOST, OF_TOKEN
 from coordd_agent.access.quotas import UNAUTHENTICATED
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.errors import EtcdError
+from tests.unit.agent.etcd.grpc_client import NoAuthorizers
 from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.test_grpc import NoAuthorizers
+from tests.unit.agent.support.proxy import command_of
 
 
 async def test_requests_wait_until_the_cluster_was_asked_for_a_history() -> None:
@@ -41,23 +44,17 @@ async def test_requests_wait_until_the_cluster_was_asked_for_a_history() -> None
     await asyncio.wait_for(request, 60)
 
 
-class _Idle:
-    """Nobody has asked for a key yet."""
-
-    async def ask(self, body: Body, *_: object) -> ReplyBody:
-        if isinstance(body, ServersRequest):
-            return Servers("c", "", ())
-        return ReadResult(1, HistoryInfo(enabled=True, revision=7))
+def answer_changes(etcd: Etcd, results: Iterator[CommandResult]) -> None:
+    """Answer writes with these results, as a server answers a retry with what it has kept."""
+    etcd.proxy.on_request = lambda request: (
+        Written(next(results)) if isinstance(command_of(request), KvChange) else None
+    )
 
 
-async def test_remaining_result_of_a_lost_reply_is_returned() -> None:
+async def test_remaining_result_of_a_lost_reply_is_returned(etcd: Etcd) -> None:
     """The write was sent again, and the servers tell only that it took effect."""
-
-    class Repeated:
-        async def write(self, *_: object) -> ReplyBody:
-            return Written(Done(7))
-
-    caller = Caller(Backend(cast(Any, Repeated()), cast(Any, NoAuthorizers())), "")
+    answer_changes(etcd, itertools.repeat(Done(7)))
+    caller = Caller(etcd.cluster, "")
     assert await caller.change(Put("a", b"1")) == KvOutcome(7, 7, PutDone())
     update = Choice((Compare("a", "modify", "=", 5),), (Put("a", b"1"),), (ReadRange("a"),))
     assert await caller.change(update) == KvOutcome(7, 7, TxnResult(True, (PutDone(),)))
@@ -74,26 +71,21 @@ async def test_remaining_result_of_a_lost_reply_is_returned() -> None:
             await caller.change(operation)
 
 
-async def test_a_transaction_that_has_changed_nothing_runs_again_if_its_reply_was_lost() -> None:
+async def test_a_transaction_that_has_changed_nothing_runs_again_if_its_reply_was_lost(etcd: Etcd) -> None:
     """Kubernetes' API server would otherwise answer 500 after the death of a leader."""
     found = KvOutcome(8, 6, TxnResult(False, (Range((), 0),)))
-    answers = iter([Done(7, ok=False), found, Done(9, ok=False)])
-
-    class Repeated:
-        async def write(self, *_: object) -> ReplyBody:
-            return Written(next(answers))
-
-    caller = Caller(Backend(cast(Any, Repeated()), cast(Any, NoAuthorizers())), "")
+    answer_changes(etcd, iter([Done(7, ok=False), found, Done(9, ok=False)]))
+    caller = Caller(etcd.cluster, "")
     compare = (Compare("a", "modify", "=", 5),)
     assert await caller.change(Choice(compare, (Put("a", b"1"),), (ReadRange("a"),))) == found
     with pytest.raises(OutcomeUnknownError, match="found that its comparisons fail"):
         await caller.change(Choice(compare, (), (Put("a", b"2"), ReadRange("a"))))
 
 
-async def test_first_response_of_an_agent_has_the_current_revision() -> None:
+async def test_first_response_of_an_agent_has_the_current_revision(etcd: Etcd) -> None:
     """Clients follow the changes behind the revision that a new lease came with."""
-    cluster = Backend(cast(Any, _Idle()), cast(Any, NoAuthorizers()))
-    assert (await Caller(cluster, "").header()).revision == 7
+    revision = etcd.world.run(KvChange(Put("a", b""))).index
+    assert (await Caller(etcd.cluster, "").header()).revision == revision
 
 
 async def test_invented_tokens_have_one_share_of_the_memory_together(etcd: Etcd) -> None:

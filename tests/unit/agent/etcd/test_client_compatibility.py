@@ -21,19 +21,12 @@ from coordd_agent.etcd.probes import Probes
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.reply import await_reply
 from coordd_agent.httpserver.request import Incoming
-from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.test_gateway import ask
+from tests.unit.agent.etcd.served import Etcd, ask, enable_auth
 
 
 @pytest.fixture(autouse=True)
 def uncached_health(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
-
-
-async def enable_auth(etcd: Etcd) -> str:
-    await etcd.root()
-    await etcd.call("AuthEnable")
-    return await etcd.login("root", "r")
 
 
 async def get(etcd: Etcd, target: str) -> tuple[int, bytes]:

@@ -18,8 +18,7 @@ from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.endpoints import MAX_ENDPOINTS
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, TlsSettings
-from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.test_client_compatibility import enable_auth
+from tests.unit.agent.etcd.served import Etcd, enable_auth
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
 

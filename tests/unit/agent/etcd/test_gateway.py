@@ -4,19 +4,7 @@ import json
 
 import pytest
 
-from coordd_agent.etcd.connection.gateway import JsonGateway
-from coordd_agent.etcd.connection.server import METHODS
-from coordd_agent.httpserver.cross_origin import CrossOriginGuard
-from coordd_agent.httpserver.reply import Reply, await_reply
-from coordd_agent.httpserver.request import Incoming
-from tests.unit.agent.etcd.served import Etcd
-
-
-async def ask(etcd: Etcd, path: str, body: bytes) -> Reply:
-    gateway = JsonGateway(
-        etcd.cluster, {path: one for one in METHODS for path in one.path.split()}, CrossOriginGuard(())
-    )
-    return await await_reply(gateway.answer(Incoming("POST", f"/v3/{path}".encode(), b"", body=body)))
+from tests.unit.agent.etcd.served import Etcd, ask
 
 
 async def test_rate_limited_client_is_refused_before_the_request_is_read(

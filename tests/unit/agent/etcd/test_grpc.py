@@ -2,17 +2,13 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from h2.config import H2Configuration
-from h2.connection import H2Connection
 from h2.events import (
     ConnectionTerminated,
-    DataReceived,
-    Event,
     ResponseReceived,
     StreamEnded,
     StreamReset,
@@ -20,170 +16,20 @@ from h2.events import (
 )
 from h2.settings import SettingCodes
 
-from coordd.errors import NotFoundError
-from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.connection import http2, wire
-from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, REQUEST_TIMEOUT_S, Calls
-from coordd_agent.etcd.connection.http2 import KEEPALIVE_S, MAX_HEAD_BYTES, WRITE_S, Http2
+from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, REQUEST_TIMEOUT_S
+from coordd_agent.etcd.connection.http2 import KEEPALIVE_S, MAX_HEAD_BYTES, WRITE_S
 from coordd_agent.etcd.connection.stream import HIGH_WATER_BYTES
-from coordd_agent.etcd.errors import EtcdError
-from coordd_agent.etcd.method import Method
 from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
-
-
-class NoAuthorizers:
-    enabled: bool | None = None
-
-    def is_management(self, token: str) -> bool:
-        return False
-
-    is_known_management = is_management
-
-    async def proves_management(self, token: str) -> bool:
-        return token == "root"
-
-
-async def echo(caller: Caller, request: Any) -> Any:
-    return wire.PutRequest(key=caller.token.encode(), value=request.value)
-
-
-async def fail(caller: Caller, request: Any) -> Any:
-    raise NotFoundError("not here: 100 %\n") if request.key else EtcdError(11, "étage")
-
-
-async def count(caller: Caller, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    async for request in requests:
-        for number in range(request.lease):
-            yield wire.PutRequest(lease=number, value=request.value)
-
-
-class Gateway:
-    """Answers what is no gRPC with what it was asked."""
-
-    def answer(self, incoming: Incoming) -> Reply:
-        about = {"Asked": f"{incoming.method} {incoming.path.decode()} {incoming.query.decode()}"}
-        return Reply(201, incoming.headers["host"].encode() + incoming.body, about)
-
-    def body_limit(self, incoming: Incoming) -> int:
-        return 100_000
-
-    def refuse_body(self, incoming: Incoming, size: int) -> Reply:
-        return Reply(413)
-
-
-class Client:
-    """Both ends in one process, without a socket."""
-
-    def __init__(self, user: str = "", more: Iterable[Method] = ()) -> None:
-        """`user` is the common name in the client's certificate, if it has one. `more` methods are those of a part of the API."""
-        self.user = user
-        self.client = H2Connection(H2Configuration(header_encoding="utf-8"))
-        self.client.initiate_connection()
-        methods = [
-            Method(f"t/{run.__name__}", "", "PutRequest", run, is_stream=run is count) for run in (echo, fail, count)
-        ]
-        methods += [one._replace(name=f"t/{one.name.partition('/')[2]}") for one in more]
-        cluster = self.cluster = Backend(
-            cast(Any, None),
-            cast(Any, NoAuthorizers()),
-            default_token=lambda: "nobody",
-            token_of=lambda user: {"ann": "that of ann"}.get(user, ""),
-        )
-        self.gateway = Gateway()
-        calls = Calls(cluster, {one.name: one for one in methods}, self.gateway)
-        self.server = Http2(calls.begin, idle_s=60)
-        self.events: list[Event] = []
-        self.sent = 0
-        """Bytes that the server has sent."""
-        self.reads = True
-        self.closed = False
-        self.server.connection_made(cast(Any, self))
-
-    # as a transport
-    def get_extra_info(self, name: str) -> Any:
-        if name == "ssl_object" and self.user:
-            subject = ((("organizationName", "x"),), (("commonName", self.user),))
-            return SimpleNamespace(getpeercert=lambda: {"subject": subject})
-        return ("192.0.2.1", 5) if name == "peername" else None
-
-    def write(self, data: bytes) -> None:
-        self.sent += len(data)
-        for event in self.client.receive_data(data):
-            self.events.append(event)
-            if isinstance(event, DataReceived) and self.reads:
-                self.client.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
-
-    def close(self) -> None:
-        self.closed = True
-
-    abort = close
-
-    def pause_reading(self) -> None: ...
-
-    def resume_reading(self) -> None: ...
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    # as a client
-    def flush(self) -> None:
-        if data := self.client.data_to_send():
-            self.server.data_received(data)
-
-    def begin(self, method: str, **headers: str) -> int:
-        number = self.client.get_next_available_stream_id()
-        given = {"content-type": "application/grpc"} | {name.replace("_", "-"): text for name, text in headers.items()}
-        usual = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": f"/t/{method}"}
-        self.client.send_headers(number, [*usual.items(), *given.items()])
-        return number
-
-    def send(self, number: int, data: bytes, *, end: bool = True) -> None:
-        self.flush()
-        if self.server._streams.get(number) is None:
-            return  # it was answered without a look at the request
-        while data:
-            self.flush()
-            size = min(len(data), self.client.local_flow_control_window(number), self.client.max_outbound_frame_size)
-            assert size, "the server allows no more"
-            self.client.send_data(number, data[:size])
-            data = data[size:]
-        if end:
-            self.client.end_stream(number)
-        self.flush()
-
-    def call(self, method: str, request: Any, **headers: str) -> int:
-        number = self.begin(method, **headers)
-        self.send(number, framed(request))
-        return number
-
-    async def wait(self, done: Callable[[], object]) -> None:
-        async with asyncio.timeout(60):
-            while not done():
-                await asyncio.sleep(0.001)
-                self.flush()
-
-    def data(self, number: int) -> bytes:
-        return b"".join(one.data for one in self.events if isinstance(one, DataReceived) and one.stream_id == number)
-
-    def status(self, number: int) -> dict[str, str]:
-        """Headers of the response, once it has ended."""
-        found: dict[str, str] = {}
-        for event in self.events:
-            if isinstance(event, ResponseReceived | TrailersReceived) and event.stream_id == number:
-                found |= {str(name): str(text) for name, text in event.headers}
-        return found if "grpc-status" in found or found.get(":status", "200") != "200" else {}
+from tests.unit.agent.etcd.grpc_client import Client, framed
+from tests.unit.agent.etcd.grpc_client import NoAuthorizers as NoAuthorizers
 
 
 @pytest.fixture
 async def client() -> Client:
     return Client()
-
-
-def framed(message: Any) -> bytes:
-    data = message.SerializeToString()
-    return b"\0" + len(data).to_bytes(4, "big") + cast(bytes, data)
 
 
 async def test_a_call_is_answered_with_the_token_that_it_shows(client: Client) -> None:

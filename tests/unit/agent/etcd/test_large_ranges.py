@@ -15,9 +15,8 @@ from coordd_agent.etcd import caller, chunks, kv
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EXHAUSTED, OUT_OF_RANGE, UNIMPLEMENTED
 from coordd_agent.etcd.keys import key_of
-from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.test_gateway import ask
-from tests.unit.agent.etcd.test_grpc import Client
+from tests.unit.agent.etcd.grpc_client import Client
+from tests.unit.agent.etcd.served import Etcd, ask
 
 KEYS = [b"big/\xfd%02d" % number for number in range(24)]
 VALUE = bytes(400_000)

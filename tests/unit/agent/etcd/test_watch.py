@@ -3,65 +3,48 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from h2.events import DataReceived
 from msgspec.structs import replace
 
-from coordd.backoff import MIN_RETRY_S
-from coordd.errors import BusyError, CoorddError, DeniedError, NoAnswerError, NoLeaderError
+from coordd.errors import BusyError, DeniedError, NoAnswerError, NoLeaderError, RequestError
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
-from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, Written
-from coordd.messages.keyspace import KvEvent, KvEvents, KvOutcome, KvPair, ListKvEvents, PutDone
+from coordd.messages.client import Read, ReadResult, ReplyBody, Request
+from coordd.messages.command import AclDeleteToken
+from coordd.messages.keyspace import AFTER_ALL_REVISIONS, Choice, DeleteRange, KvChange, KvEvents, ListKvEvents, Put
 from coordd.quotas import OverShareError
+from coordd.state.keys import mvcc_reads
 from coordd_agent.etcd import kv, pages
-from coordd_agent.etcd.caller import Backend, Caller
+from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.json_form import to_json
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError
 from coordd_agent.etcd.pages import Pages
 from coordd_agent.etcd.watch import METHODS
+from tests.unit.agent.etcd.grpc_client import Client, framed
 from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.test_grpc import Client, NoAuthorizers, framed
+from tests.unit.agent.etcd.watch_client import add_reader
+from tests.unit.agent.support.proxy import Forward
 from tests.unit.agent.support.tasks import eventually
 
 (METHOD,) = METHODS
 
 
-def event(key: str, revision: int, *, deleted: bool = False) -> KvEvent:
-    return KvEvent(revision, KvPair(key, b"", 0, revision, revision, 0, 1), deleted)
+@pytest.fixture
+async def last(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Write a history of two pages, and return its last revision, which is in both."""
+    monkeypatch.setattr(mvcc_reads, "_MAX_EVENTS", 2)
+    etcd.world.run(KvChange(Put("d", b"")))
+    etcd.world.run(KvChange(Put("a", b"")))
+    return int(etcd.world.run(KvChange(Choice((), (Put("b", b""), Put("c", b""), DeleteRange("d"))))).index)
 
 
-PAGES = {
-    (0, 0): KvEvents((event("a", 5), event("b", 6)), 6, 1, more=True),
-    (6, 1): KvEvents((event("c", 6), event("d", 6, deleted=True)), 6),
-}
-"""By the position behind which they lie. Revision 6, the last one, is in both."""
-
-
-class History:
-    """As `Requests`, of a cluster with these pages."""
-
-    def __init__(self) -> None:
-        self.asked: list[tuple[int, int]] = []
-        self.revoked = False
-
-    async def ask(self, body: Body, *rest: Any) -> Any:
-        if self.revoked:
-            raise DeniedError("token not found")
-        return ReadResult(6, KvEvents((), 6)) if isinstance(body, Read) else Servers("c", "", ())
-
-    async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
-        assert isinstance(body.query, ListKvEvents)
-        position = body.query.revision, body.query.place
-        self.asked.append(position)
-        if body.index >= 6:
-            await asyncio.sleep(
-                0 if body.index > 6 else 60
-            )  # nobody waits for an index that the cluster has not reached
-            return ReadResult(6, KvEvents((), 6))
-        return ReadResult(6, PAGES[position])
+def positions(etcd: Etcd) -> list[tuple[int, int]]:
+    """Return the position of each read of the history."""
+    queries = (query for query in etcd.proxy.queries if isinstance(query, ListKvEvents))
+    return [(query.revision, query.place) for query in queries if query.revision != AFTER_ALL_REVISIONS]
 
 
 def received(sent: Any) -> Any:
@@ -77,76 +60,57 @@ async def watch(**wanted: Any) -> AsyncIterator[Any]:
     await asyncio.sleep(60)
 
 
-async def told(cluster: Backend, count: int, start: int = 1, **more: Any) -> list[tuple[int, list[str]]]:
+async def told(etcd: Etcd, count: int, start: int, **more: Any) -> list[tuple[int, list[str]]]:
     """The revision and the keys of each response with events, until so many keys were told."""
     found: list[tuple[int, list[str]]] = []
-    responses = METHOD.run(Caller(cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=start, **more))
+    responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=start, **more))
     while sum(len(keys) for _, keys in found) < count:
-        response = received(await asyncio.wait_for(anext(responses), 30))
+        response = received(await asyncio.wait_for(anext(responses), 120))
         if response.events:
             found.append((response.header.revision, [one.kv.key.decode() for one in response.events]))
     await responses.aclose()
     return found
 
 
-async def test_page_is_sent_at_once_except_for_a_possibly_incomplete_revision() -> None:
+async def test_page_is_sent_at_once_except_for_a_possibly_incomplete_revision(etcd: Etcd, last: int) -> None:
     """A client that goes on behind the revision of a response must have seen all of it."""
     for fragment in (False, True):
-        cluster = Backend(cast(Any, History()), cast(Any, NoAuthorizers()))
-        assert await told(cluster, 4, fragment=fragment) == [(5, ["a"]), (6, ["b", "c", "d"])]
+        assert await told(etcd, 4, last - 1, fragment=fragment) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
-async def test_watches_at_one_position_share_what_they_ask() -> None:
+async def test_watches_at_one_position_share_what_they_ask(etcd: Etcd, last: int) -> None:
     """Also those that come a little later."""
-    history = History()
-    cluster = Backend(cast(Any, history), cast(Any, NoAuthorizers()))
-    await asyncio.gather(*(told(cluster, 4) for _ in range(5)))
-    await told(cluster, 4)
-    assert [history.asked.count(position) for position in PAGES] == [1, 1]
+    await asyncio.gather(*(told(etcd, 4, last - 1) for _ in range(5)))
+    await told(etcd, 4, last - 1)
+    assert [positions(etcd).count(position) for position in ((last - 2, 0), (last, 1))] == [1, 1]
 
 
-async def test_an_event_goes_out_before_the_reply_to_its_write() -> None:
+async def test_an_event_goes_out_before_the_reply_to_its_write(etcd: Etcd) -> None:
     """Both come from the servers at once, the event first. With the reply first Kubernetes' API server would go on with what it has
     cached, and have its next write refused."""
-    loop = asyncio.get_running_loop()
-    events, written = loop.create_future(), loop.create_future()
-
-    class Late(History):
-        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
-            return await (loop.create_future() if events.done() else events)
-
-        async def write(self, *rest: Any) -> ReplyBody:
-            self.asked.append((0, 0))
-            return cast(ReplyBody, await written)
-
-    client, history = Client(more=(METHOD, *kv.METHODS)), Late()
-    client.cluster.requests, client.cluster.pages = cast(Any, history), Pages(cast(Any, history))
+    client = Client(more=(METHOD, *kv.METHODS))
+    client.cluster.requests, client.cluster.pages = etcd.requests, etcd.cluster.pages
     watching = client.begin("Watch")
     wanted = wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a"))
     client.send(watching, framed(wanted), end=False)
     await client.wait(lambda: client.data(watching))
+    await eventually(lambda: positions(etcd))
     putting = client.call("Put", wire.PutRequest(key=b"a"))
-    await client.wait(lambda: history.asked)
-    events.set_result(ReadResult(7, KvEvents((event("a", 7),), 7)))
-    written.set_result(Written(KvOutcome(7, 7, PutDone())))
     await client.wait(lambda: client.status(putting))
     assert [one.stream_id for one in client.events if isinstance(one, DataReceived)] == [watching, watching, putting]
 
 
-async def test_filters_leave_out_a_type_of_events() -> None:
-    cluster = Backend(cast(Any, History()), cast(Any, NoAuthorizers()))
-    assert await told(cluster, 1, filters=[0]) == [(6, ["d"])]
-    assert await told(cluster, 3, filters=[1]) == [(5, ["a"]), (6, ["b", "c"])]
+async def test_filters_leave_out_a_type_of_events(etcd: Etcd, last: int) -> None:
+    assert await told(etcd, 1, last - 1, filters=[0]) == [(last, ["d"])]
+    assert await told(etcd, 3, last - 1, filters=[1]) == [(last - 1, ["a"]), (last, ["b", "c"])]
 
 
-async def test_watch_from_a_future_revision_gets_no_older_events() -> None:
+async def test_watch_from_a_future_revision_gets_no_older_events(etcd: Etcd) -> None:
     """And does not ask again and again."""
-    history = History()
-    cluster = Backend(cast(Any, history), cast(Any, NoAuthorizers()))
-    watching = asyncio.ensure_future(told(cluster, 1, start=100))
-    await eventually(lambda: len(history.asked) >= 2)
+    watching = asyncio.ensure_future(told(etcd, 1, 100))
+    await eventually(lambda: len(positions(etcd)) >= 2)
     await asyncio.sleep(0.05)
-    assert history.asked == [(99, 0), (99, 0)]
+    assert positions(etcd) == [(99, 0), (99, 0)]
     assert not watching.done()
     watching.cancel()
 
@@ -168,52 +132,48 @@ async def test_watch_polls_while_it_gets_no_blocking_read(
             assert [event.kv.mod_revision for event in response.events] == [revision]
 
 
-async def test_concurrent_polls_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = asyncio.Event()
+async def test_concurrent_polls_are_limited(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*arguments: Any) -> ReadResult:
+        raise BusyError("too many reads")
 
-    class Full(History):
-        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
-            raise BusyError("too many reads")
-
-        async def ask(self, body: Body, *rest: Any) -> Any:
-            await answer.wait()
-            return await super().ask(body)
-
+    monkeypatch.setattr(etcd.requests, "wait_at_server", refuse)
+    etcd.proxy.pause()
     monkeypatch.setattr(pages, "MIN_POLL_DELAY_S", 0)
     monkeypatch.setattr(pages, "MAX_POLLS", 2)
-    shared = Pages(cast(Any, Full()))
+    shared = Pages(etcd.requests)
     polls = [asyncio.ensure_future(shared.next(Read(ListKvEvents(key), index=1, wait_ms=1), "t", 1)) for key in "abc"]
-    # Their timers are 2 ms apart, so on a busy machine any of them may be the last.
     (refused,), admitted = await asyncio.wait(polls, timeout=30, return_when=asyncio.FIRST_COMPLETED)
     assert isinstance(refused.exception(), BusyError)
-    answer.set()
-    assert [page.changes.revision for page in await asyncio.gather(*admitted)] == [6, 6]
+    etcd.proxy.resume()
+    assert [page.changes.revision for page in await asyncio.gather(*admitted)] == [etcd.world.index] * 2
 
 
-async def test_lagging_server_does_not_drop_part_of_a_revision() -> None:
+async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last: int) -> None:
     """The position stays where it was, also inside of a revision."""
 
-    class Behind(History):
-        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
-            found = await super().wait_at_server(body)
-            return ReadResult(5, KvEvents((), 5)) if self.asked.count((6, 1)) == 1 else found
+    async def lag_once(read: Read, forward: Forward) -> ReplyBody:
+        is_first = positions(etcd)[-1:] == [(last, 1)] and positions(etcd).count((last, 1)) == 1
+        return (
+            ReadResult(last - 1, KvEvents((), last - 1, cluster=etcd.simulated.server.cluster_id))
+            if is_first
+            else await forward(read)
+        )
 
-    cluster = Backend(cast(Any, Behind()), cast(Any, NoAuthorizers()))
-    assert await told(cluster, 4) == [(5, ["a"]), (6, ["b", "c", "d"])]
+    etcd.proxy.intercept(Read, lag_once)
+    assert await told(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
+    assert positions(etcd).count((last, 1)) == 2
 
 
-async def test_a_watch_ends_when_another_cluster_answers() -> None:
-    """Its servers were founded anew, and its revisions may be higher."""
+async def test_watch_is_cancelled_when_another_cluster_answers(etcd: Etcd, last: int) -> None:
+    """It was bootstrapped again, and its revisions may be higher."""
 
-    class Anew(History):
-        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
-            found = await super().wait_at_server(body)
-            assert isinstance(found.value, KvEvents)
-            return ReadResult(6, replace(found.value, cluster=f"c{len(self.asked)}"))
+    def change_cluster(request: Request, reply: ReplyBody) -> ReplyBody:
+        if isinstance(reply, ReadResult) and isinstance(reply.value, KvEvents) and len(positions(etcd)) > 1:
+            return replace(reply, value=replace(reply.value, cluster="another"))
+        return reply
 
-    responses = METHOD.run(
-        Caller(Backend(cast(Any, Anew()), cast(Any, NoAuthorizers())), "t"), watch(key=b"a", start_revision=1)
-    )
+    etcd.proxy.on_reply = change_cluster
+    responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=last - 1))
     async with contextlib.aclosing(responses):
         told = [received(await asyncio.wait_for(anext(responses), 30)) for _ in range(3)]
     assert [one.canceled for one in told] == [False, False, True]
@@ -221,32 +181,19 @@ async def test_a_watch_ends_when_another_cluster_answers() -> None:
 
 
 @pytest.mark.parametrize("error", [BusyError, OverShareError, NoLeaderError, NoAnswerError])
-async def test_watch_without_capacity_or_leader_starts_later(
-    error: type[CoorddError], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_watch_without_capacity_or_leader_starts_later(etcd: Etcd, last: int, error: type[RequestError]) -> None:
     """Also when that takes longer than a request may. etcd refuses no watch then."""
-    monkeypatch.setattr("coordd_agent.etcd.caller.REQUEST_S", 1.5 * MIN_RETRY_S)
-
-    class Refusing(History):
-        refused = 0
-
-        async def ask(self, body: Body, *rest: Any) -> Any:
-            if isinstance(body, Read) and self.refused < 3:
-                self.refused += 1
-                raise error("refused")
-            return await super().ask(body, *rest)
-
-    cluster = Backend(cast(Any, Refusing()), cast(Any, NoAuthorizers()))
-    assert await told(cluster, 4) == [(5, ["a"]), (6, ["b", "c", "d"])]
+    etcd.proxy.on_request = lambda request: error("refused") if isinstance(request.body, Read) else None
+    asyncio.get_running_loop().call_later(2 * REQUEST_S, setattr, etcd.proxy, "on_request", None)
+    assert await told(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
-async def test_a_request_that_can_not_be_read_ends_the_stream_with_its_error() -> None:
+async def test_a_request_that_can_not_be_read_ends_the_stream_with_its_error(etcd: Etcd) -> None:
     async def requests() -> AsyncIterator[Any]:
         yield wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a"))
         raise EtcdError(UNKNOWN, "unreadable")
 
-    cluster = Backend(cast(Any, History()), cast(Any, NoAuthorizers()))
-    responses = METHOD.run(Caller(cluster, "t"), requests())
+    responses = METHOD.run(Caller(etcd.cluster, "t"), requests())
     assert (await anext(responses)).created
     with pytest.raises(EtcdError, match="unreadable"):
         await anext(responses)
@@ -290,26 +237,19 @@ async def test_after_a_restore_a_revision_of_the_former_cluster_is_compacted(etc
     assert [event.kv.mod_revision for event in (await second(revision)).events] == [revision]
 
 
-async def test_a_shared_page_is_not_for_a_token_that_was_revoked_since() -> None:
-    history = History()
-    shared = Pages(cast(Any, history))
+async def test_shared_page_is_denied_to_a_revoked_token(etcd: Etcd, last: int) -> None:
+    token, shared = await add_reader(etcd, ""), Pages(etcd.requests)
     body = Read(ListKvEvents("a", "z"), index=1, wait_ms=1000)
-    assert (await shared.next(body, "t", 1)).changes is (await shared.next(body, "t", 1)).changes
-    history.revoked = True
+    assert (await shared.next(body, token, 1)).changes is (await shared.next(body, token, 1)).changes
+    await etcd.apply(AclDeleteToken("reader"))
     with pytest.raises(DeniedError):
-        await shared.next(body, "t", 1)
+        await shared.next(body, token, 1)
 
 
-async def test_idle_watch_gets_progress_notifications_at_the_configured_interval() -> None:
+async def test_idle_watch_gets_progress_notifications_at_the_configured_interval(etcd: Etcd) -> None:
     """Kubernetes' API server compares its caches with what the history still has."""
-
-    class Idle(History):
-        async def wait_at_server(self, body: Read, *rest: Any) -> ReadResult:
-            await asyncio.sleep(body.wait_ms / 1000)
-            return ReadResult(6, KvEvents((), 6))
-
-    cluster = Backend(cast(Any, Idle()), cast(Any, NoAuthorizers()), progress_s=0.01)
-    responses = METHOD.run(Caller(cluster, "t"), watch(key=b"a", progress_notify=True))
+    etcd.cluster.progress_s = 0.01
+    responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", progress_notify=True))
     assert (await asyncio.wait_for(anext(responses), 30)).created
-    assert received(await asyncio.wait_for(anext(responses), 30)).header.revision == 6
+    assert received(await asyncio.wait_for(anext(responses), 30)).header.revision == etcd.world.index
     await responses.aclose()

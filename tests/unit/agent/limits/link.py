@@ -12,7 +12,7 @@ from coordd_agent.etcd.connection.http2 import PREFACE, Http2
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.etcd.method import Method
 from coordd_agent.internal_errors import INTERNAL_ERRORS
-from tests.unit.agent.etcd.test_grpc import Gateway, NoAuthorizers, count, echo, fail
+from tests.unit.agent.etcd.grpc_client import Gateway, NoAuthorizers, count, echo, fail
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 END_STREAM, END_HEADERS, PADDED, HAS_PRIORITY = 0x1, 0x4, 0x8, 0x20

@@ -13,7 +13,7 @@ from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.method import Method
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.limits import REFUSALS
-from tests.unit.agent.etcd.test_grpc import framed
+from tests.unit.agent.etcd.grpc_client import framed
 from tests.unit.agent.limits.link import (
     DATA,
     END_HEADERS,

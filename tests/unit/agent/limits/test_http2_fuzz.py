@@ -14,7 +14,7 @@ from coordd_agent.etcd.connection.headers import Headers
 from coordd_agent.etcd.connection.http2 import MAX_FRAME, MAX_HEAD_BYTES, PREFACE
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.httpserver.reply import Reply
-from tests.unit.agent.etcd.test_grpc import framed
+from tests.unit.agent.etcd.grpc_client import framed
 from tests.unit.agent.limits.link import (
     CONTINUATION,
     DATA,

@@ -19,7 +19,7 @@ from h2.settings import SettingCodes
 
 from coordd_agent.etcd.connection import http2, stream, wire
 from coordd_agent.etcd.connection.stream import frame
-from tests.unit.agent.etcd.test_grpc import framed
+from tests.unit.agent.etcd.grpc_client import framed
 from tests.unit.agent.limits.link import (
     CONTINUATION,
     END_HEADERS,

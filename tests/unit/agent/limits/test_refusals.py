@@ -4,7 +4,7 @@ import pytest
 
 from coordd_agent.limits import LOG_INTERVAL_S, Refusals
 from coordd_agent.metrics.exposition import exposition
-from tests.unit.agent.consul.test_metrics import samples
+from tests.unit.agent.consul.prometheus import samples
 
 
 def test_each_limit_is_logged_once_per_interval(caplog: pytest.LogCaptureFixture) -> None:

@@ -46,6 +46,7 @@ _TUNING = dataclasses.replace(
     loop_latency=1e-5,
 )
 """An idle server costs almost no CPU time, and a request takes a fraction of a millisecond."""
+_FIRST_TICK_S = 0.015
 _MAX_TICKS = 2000
 _BOOKKEEPING = ("meta", "clients")
 _NO_NODE_FAILURES = ClientSettings(heartbeat_timeout_ms=10**9, reap_after_s=10**9)
@@ -71,11 +72,13 @@ class UnitCluster(Cluster):
         level: int = levels.SUPPORTED,
         *,
         seed: int = 0,
+        tick_s: float = 0.5,
         address: str = "10.0.0.1",
         state_limits: Limits | None = None,
         **options: Any,
     ) -> None:
-        options = {"clients": _NO_NODE_FAILURES, "tick_s": 0.5, **options}
+        options = {"clients": _NO_NODE_FAILURES, "tick_s": _FIRST_TICK_S, **options}
+        self._tick_s = tick_s
         super().__init__(seed=seed, options=ServerOptions(level=level, **options), tuning=_TUNING)
         self.network.usual = Conditions(least_delay=1e-5, mean_delay=0.0)
         self._addresses = {SERVER: f"{address}:8311"}
@@ -89,12 +92,16 @@ class UnitCluster(Cluster):
     async def __aenter__(self) -> Self:
         with mock.patch.object(WatchedMachine, "open", self._create_state):
             await super().__aenter__()
-        await asyncio.sleep(2 * self._options.tick_s)  # for the new leader's own entries
-        self.schedule.after(_MAX_TICKS * self._options.tick_s, self._abort)
+        self.schedule.after(_MAX_TICKS * self._tick_s, self._abort)
         self.agent_client = self.client(connector=self.proxy)
         """The client for the components under test."""
         await self.agent_client.servers()
         return self
+
+    async def bootstrap(self) -> None:
+        await super().bootstrap()
+        await asyncio.sleep(2 * _FIRST_TICK_S)  # for the new leader's own entries
+        self.server.options = dataclasses.replace(self._options, tick_s=self._tick_s)
 
     def _abort(self) -> None:
         """Fail a test that hangs. Virtual time would pass forever."""
