@@ -10,8 +10,8 @@ the query's topics or the token. After two, the result may have changed and chan
 client may have got the other content from another server. The index then rises, even if both changes
 were hidden.
 
-An unfiltered result has the index of its topics, but at least that of the last change of the token's
-permissions. The token may have seen less before.
+An unfiltered result has the index of its topics. From feature level 13 it has at least the index of
+the last change of the token's permissions, because the token may have seen less before.
 """
 
 from collections import OrderedDict
@@ -36,6 +36,9 @@ MAX_BYTES = 24 << 20
 results. A client that blocks on an evicted result receives it again, unchanged."""
 _TOPIC_BYTES = 384
 _MAX_TOKENS = 32_768
+_FLOOR_LEVEL = 13
+"""Below this level some servers may know no floor. An agent polls while its subscription has a higher
+index than its reads, so all servers must agree."""
 
 
 class _Seen(NamedTuple):
@@ -110,7 +113,7 @@ class RestrictedIndexes:
 
     def floor(self, machine: Machine, accessor: str, query: Query) -> Index:
         """Return the lowest index for a token's unfiltered result. It is the same on all servers."""
-        if not is_restricted(query, DENY_ALL):
+        if machine.feature_level < _FLOOR_LEVEL or not is_restricted(query, DENY_ALL):
             return 0
         acl_index = machine.topic_index((("acl",),))
         if acl_index != self._floors_at or len(self._floors) >= _MAX_TOKENS:

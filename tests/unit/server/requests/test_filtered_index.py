@@ -192,3 +192,14 @@ def test_blocking_read_keeps_the_higher_index_of_another_server(web: Desk, budge
     blocked = web.ask(Read(WEB, index=index, wait_ms=1_000), token="reader")
     web.pass_time(1.2)
     assert [expect(ReadResult, body).index for body in web.told.to(blocked)] == [index]
+
+
+def test_unfiltered_index_agrees_with_older_servers_until_the_level_rises(desk: Desk) -> None:
+    """An agent polls for as long as its subscription has a higher index than the leader's reply."""
+    upgrade(desk, 12)
+    registered = register(desk, 1)
+    grant(desk, "reader", SOME)
+    gained = run(desk, c.AclPutPolicy("reader", ALL))
+    assert read(desk).index == registered
+    upgrade(desk, 13)
+    assert read(desk).index == gained
