@@ -22,7 +22,7 @@ import errno
 import os
 import socket as network
 import stat
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from functools import cache
 from itertools import repeat
@@ -47,6 +47,7 @@ from coordd.transport.sockets import (
     open_socket,
     readable,
     set_io_thread,
+    wire_size,
     writable,
 )
 
@@ -72,6 +73,8 @@ _REQUEST_QUEUE = 32
 client. A frame may be a batch, or have the size of the largest request."""
 _MAX_SHED = 1024
 """Messages of closed connections that one call drops, so that a loop iteration stays short."""
+_PROBES = 4
+"""Known connections that are probed for each new one, while most of them may be closed."""
 _SLOW_READER_MS = 30_000
 """The kernel closes a connection whose receive window stays full for this long. A shorter limit
 would lose the replies to clients that are busy for a few seconds."""
@@ -100,6 +103,8 @@ class ClientSocket:
         self._router = router
         self._incoming = Incoming(router, counted=counted)
         self._guarded: Listener | None = None
+        self._descriptors: OrderedDict[bytes, int] = OrderedDict()
+        """The descriptor of each connection's last message, to count its replies for the guard."""
         self.address = ""
         """Where clients connect to: `host:port`, or `ipc://path`."""
         self.dropped = 0
@@ -177,6 +182,8 @@ class ClientSocket:
                 break
             else:
                 connection, self._last = message
+                if self._descriptors.get(connection, -1) != self._incoming.fd and connection:
+                    self._record_descriptor(connection, self._incoming.fd)
                 data = self._last.bytes
                 if data[:1] == batches.MARK:
                     self._unpack(connection, data)
@@ -190,6 +197,20 @@ class ClientSocket:
             size += len(data)
             if size >= max_bytes:
                 break
+
+    def _record_descriptor(self, connection: bytes, fd: int) -> None:
+        """Remember a connection's descriptor, and forget some connections that are closed."""
+        descriptors = self._descriptors
+        for _ in range(_PROBES if len(descriptors) > 64 + 2 * len(self._incoming.delivered) else 0):
+            if self.is_connected(oldest := next(iter(descriptors))):
+                descriptors.move_to_end(oldest)
+            else:
+                del descriptors[oldest]
+        descriptors[connection] = fd
+
+    def _count_sent(self, connection: bytes, wire_bytes: int) -> None:
+        if (fd := self._descriptors.get(connection)) is not None:
+            self._incoming.sent[fd] += wire_bytes
 
     def _without_abandoned(self) -> Iterator[tuple[bytes, zmq.Frame] | None]:
         """Yield the results of `Incoming.receive`, but drop the messages of closed connections.
@@ -239,6 +260,7 @@ class ClientSocket:
             if error.errno in (errno.EAGAIN, errno.EHOSTUNREACH):
                 return False
             raise
+        self._count_sent(connection, wire_size(len(frame)))
         if unread is not None and tracked is not None:
             unread.sent(connection, tracked)
         return True
@@ -278,6 +300,7 @@ class ClientSocket:
             if error.errno in (errno.EAGAIN, errno.EHOSTUNREACH):
                 return error.errno == errno.EAGAIN  # its queue is full
             raise
+        self._count_sent(connection, 2 * wire_size(0))
         return True
 
     def decongested(self) -> list[bytes]:

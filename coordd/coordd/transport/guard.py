@@ -13,6 +13,7 @@ what libzmq *buffers*. A connection is shut down if
   libzmq stops reading at a full queue. Only multipart messages can;
 - all connections of its port together buffer more than `Limits.buffered_bytes`, and it is among
   those that have buffered the most for the longest time;
+- the same holds for `Limits.unsent_bytes` and the replies that libzmq has not yet passed to the kernel;
 - its address or its port has too many connections. At a full port, a new connection displaces one of
   the address that has the most.
 
@@ -35,7 +36,7 @@ from coordd.transport.poller import Poller
 from coordd.transport.sockets import Incoming, Socket, readable, wire_size
 
 Port: TypeAlias = Literal["client", "join", "raft"]
-Reason: TypeAlias = Literal["handshake", "message", "memory", "connections", "connections_per_address"]
+Reason: TypeAlias = Literal["handshake", "message", "memory", "replies", "connections", "connections_per_address"]
 OnDisconnect: TypeAlias = Callable[[Port, str, Reason], None]
 """Receives the port, the peer's address and the limit that was exceeded."""
 
@@ -66,13 +67,14 @@ class Limits(NamedTuple):
     connections: int = 32_768
     connections_per_address: int = 24_576
     buffered_bytes: int = 256 << 20
+    unsent_bytes: int = 512 << 20
 
     def of_port(self, port: Port, descriptors: int) -> "Limits":
         """Return the limits of one port. The client port may use three quarters of the process's
         descriptors, each other port a sixteenth, and one address three quarters of its port."""
         total = min(self.connections, descriptors * 3 // 4) if port == "client" else min(4096, descriptors // 16)
         per_address = min(self.connections_per_address, total * 3 // 4)
-        return Limits(max(1, total), max(1, per_address), self.buffered_bytes)
+        return self._replace(connections=max(1, total), connections_per_address=max(1, per_address))
 
 
 @dataclass(slots=True, eq=False)
@@ -84,6 +86,10 @@ class _Connection:
     """Bytes that were delivered from earlier connections with this descriptor."""
     progressed_at: float
     """When a scan last found a new delivery, or nothing buffered."""
+    sent_before: int
+    """Bytes that were sent to earlier connections with this descriptor."""
+    drained_at: float
+    """When a scan last found no unsent reply."""
     delivered: int = 0
 
 
@@ -134,7 +140,8 @@ class Listener:
         cookie, host = tcp.cookie(fd), tcp.peer_host(fd, port)
         if not host:
             return  # already closed
-        connection = _Connection(fd, cookie, host, self._incoming.delivered.get(fd, 0), now)
+        delivered, sent = self._incoming.delivered.get(fd, 0), self._incoming.sent.get(fd, 0)
+        connection = _Connection(fd, cookie, host, delivered, now, sent, now)
         if reason := self._make_room(host):
             self._disconnect(connection, reason)
             return
@@ -191,22 +198,41 @@ class Listener:
                 self._disconnect(connection, "message")
             elif size:
                 sizes[connection] = size
-        excess = sum(sizes.values()) - self._limits.buffered_bytes
+        self._enforce_total(sizes, self._limits.buffered_bytes, lambda each: now - each.progressed_at, "memory")
+        sizes = {each: size for each in self.connections.values() if (size := self._unsent_bytes(each, now))}
+        self._enforce_total(sizes, self._limits.unsent_bytes, lambda each: now - each.drained_at, "replies")
+
+    def _enforce_total(
+        self, sizes: dict[_Connection, int], limit: int, age: Callable[[_Connection], float], reason: Reason
+    ) -> None:
+        """Disconnect those that have held the most bytes for the longest time, down to the limit."""
+        excess = sum(sizes.values()) - limit
         if excess <= 0:
             return
-        for connection in sorted(sizes, key=lambda each: -sizes[each] * (now - each.progressed_at + _TICK_S)):
-            self._disconnect(connection, "memory")
+        for connection in sorted(sizes, key=lambda each: -sizes[each] * (age(each) + _TICK_S)):
+            self._disconnect(connection, reason)
             if (excess := excess - sizes[connection]) <= 0:
                 return
+
+    def _unsent_bytes(self, connection: _Connection, now: float) -> int:
+        """Return the replies that libzmq holds back. It does so only while the kernel holds some too."""
+        sent = self._incoming.sent.get(connection.fd, 0) - connection.sent_before
+        if in_kernel := tcp.unacknowledged_bytes(connection.fd):
+            acknowledged, _ = tcp.byte_counts(connection.fd)
+            if (size := sent - in_kernel - acknowledged) > 0 and tcp.cookie(connection.fd) == connection.cookie:
+                return size
+        connection.drained_at = now
+        return 0
 
     def _buffered_bytes(self, connection: _Connection, now: float) -> int:
         """Return what libzmq buffers, apart from the handshake. The counters are read in an order
         that can only make the result too low."""
+        earlier = self._incoming.delivered.get(connection.fd, 0) - connection.delivered_before
         _, received = tcp.byte_counts(connection.fd)
+        # Requests of a closed connection may still have been queued. This correction is permanent, so
+        # it must not include what the loop has delivered since the kernel was asked.
+        connection.delivered_before += max(0, earlier - received)
         delivered = self._incoming.delivered.get(connection.fd, 0) - connection.delivered_before
-        if delivered > received:  # requests of an earlier connection were still queued
-            connection.delivered_before += delivered - received
-            delivered = received
         size = received - delivered - MAX_HANDSHAKE_BYTES
         if size <= 0 or delivered != connection.delivered:
             connection.delivered, connection.progressed_at = delivered, now

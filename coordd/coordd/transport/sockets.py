@@ -170,6 +170,10 @@ class Incoming:
     def __init__(self, router: Socket, *, counted: bool = False) -> None:
         self.delivered: defaultdict[int, int] = defaultdict(int)
         """If `counted`, the wire size of all frames so far, by descriptor. The guard reads it."""
+        self.sent: defaultdict[int, int] = defaultdict(int)
+        """The same for the frames that were sent, which the socket's owner counts."""
+        self.fd = -1
+        """If `counted`, the descriptor of the last message."""
         self.was_empty = False
         """Set whenever the socket is found empty. The guard clears it."""
         self.shedding = False
@@ -198,7 +202,8 @@ class Incoming:
         self._unfinished = True  # in case the next call fails
         frame = self._router.recv(zmq.NOBLOCK, copy=False)
         if self._counted:
-            self.delivered[frame.get(_SRCFD)] += wire_size(len(frame))
+            self.fd = frame.get(_SRCFD)
+            self.delivered[self.fd] += wire_size(len(frame))
         if not frame.more:
             self._unfinished = False
             return routing, frame

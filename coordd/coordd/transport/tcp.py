@@ -50,8 +50,17 @@ def byte_counts(fd: int) -> tuple[int, int]:
 
 def unread_bytes(fd: int) -> int:
     """Return how many received bytes are still in the kernel's buffer."""
+    return _queue_length(fd, termios.FIONREAD)
+
+
+def unacknowledged_bytes(fd: int) -> int:
+    """Return how many bytes are in the kernel's send buffer."""
+    return _queue_length(fd, termios.TIOCOUTQ)
+
+
+def _queue_length(fd: int, request: int) -> int:
     with contextlib.suppress(OSError):
-        return int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
+        return int.from_bytes(fcntl.ioctl(fd, request, bytes(4)), sys.byteorder)
     return 0
 
 

@@ -2,8 +2,10 @@
 
 import contextlib
 import socket
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from typing import TypeVar
 
 import pytest
@@ -226,3 +228,60 @@ def test_requests_of_closed_connections_are_shed_while_memory_grows(monkeypatch:
         server.connect()  # the I/O thread has finished closing the other connection
         assert [data for _, data in collect(lambda: server.clients.receive(100, MIB), 2)] == [b"here"] * 2
         wait_until(lambda: not server.clients.receive(100, MIB) and not server.clients._incoming.shedding)
+
+
+def test_deliveries_during_a_scan_never_count_as_buffered(monkeypatch: pytest.MonkeyPatch) -> None:
+    with serving() as server:
+        client = server.connect()
+        (connection,) = server.listener.connections.values()
+        byte_counts, requests = tcp.byte_counts, [bytes(MIB)] * 2
+
+        def counts_before_a_delivery(fd: int) -> tuple[int, int]:
+            counts = byte_counts(fd)
+            if requests and threading.current_thread() is threading.main_thread():
+                assert client.send(requests.pop())
+                collect(lambda: server.clients.receive(100, MIB))
+            return counts
+
+        monkeypatch.setattr(tcp, "byte_counts", counts_before_a_delivery)
+        assert [server.listener._buffered_bytes(connection, 0.0) for _ in range(3)] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("size", [15_000, MIB])
+def test_total_limit_on_replies_disconnects_clients_that_do_not_read(size: int) -> None:
+    with serving(unsent_bytes=24 * MIB) as server:
+
+        def request(send: Callable[[bytes], object]) -> bytes:
+            send(b"request")
+            return collect(lambda: server.clients.receive(1, MIB))[0][0]
+
+        reader = server.connect()
+        readers_id = request(reader.send)
+        for _ in range(32):  # more than the limit, but all of it is read
+            assert server.clients.send(readers_id, bytes(MIB))
+            collect(lambda: reader.receive(1))
+        stalled = []
+        for _ in range(4):
+            dealer = server.dealer()
+            dealer.rcvhwm, dealer.rcvbuf = 1, 65_536
+            dealer.connect(f"tcp://{server.clients.address}")
+            wait_until(partial(writable, dealer))
+            stalled.append(request(dealer.send))
+        for connection in stalled:
+            for _ in range(14 * MIB // size):
+                server.clients.send(connection, bytes(size))
+        server.await_scan()
+        assert server.reports == [("client", "127.0.0.1", "replies")]
+        assert 2 <= len(server.listener.connections) < 5
+        assert is_served(server.clients, reader)
+
+
+def test_descriptors_of_closed_connections_are_forgotten() -> None:
+    with serving() as server:
+        staying = server.connect()
+        assert is_served(server.clients, staying)
+        descriptors = server.clients._descriptors
+        (known,) = descriptors.items()
+        for number in range(1000):
+            server.clients._record_descriptor(b"closed %d" % number, known[1])
+        assert (len(descriptors) < 100, known in descriptors.items()) == (True, True)
