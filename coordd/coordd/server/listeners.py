@@ -19,6 +19,7 @@ _REASONS: dict[Reason, str] = {
     "handshake": "its handshake is too large",
     "message": "its message is too large",
     "memory": "all connections together have too many unread bytes",
+    "replies": "all connections together have too many replies that their clients do not read",
     "connections": "too many connections; raise limits.connections and the limit on open files",
     "connections_per_address": "too many connections from this address; raise limits.connections_per_address,"
     " limits.connections and the limit on open files",
