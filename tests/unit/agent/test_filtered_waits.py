@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from coordd.messages import command as c
 from coordd.messages.client import Consistency, Read, ReadResult
-from coordd.messages.query import Health, ServiceHealth
+from coordd.messages.query import Health, KvList, ServiceHealth
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 
@@ -88,3 +89,21 @@ async def test_index_does_not_go_back_at_a_server_that_has_a_lower_one(
     first = await read(requests)
     of_another_server = (await cluster.apply(c.KvPut("unrelated", b""))).index
     assert await read(requests, of_another_server) == replace(first, index=of_another_server)
+
+
+async def test_query_gets_the_servers_index_if_a_replica_has_a_lower_one(
+    cluster: UnitCluster, requests: Requests
+) -> None:
+    """The servers raise a list's index when its token's policy changes, and a replica does not."""
+    rules, query, replicas = '{"key_prefix": {"app/": "read"}}', KvList("app/"), Replicas(cluster.agent_client)
+    requests._reads._replicas = replicas
+    await cluster.apply(c.AclPutPolicy("p", rules))
+    await cluster.apply(c.KvPut("app/a", b""))
+    for _ in range(200):
+        first = await requests.ask(Read(query), "reader", 100)
+    assert isinstance(first, ReadResult)
+    assert replicas.hits
+    edited = (await cluster.apply(c.AclPutPolicy("p", rules, "edited"))).index
+    async with asyncio.timeout(WAIT_MS / 2000):
+        result = await requests.ask(Read(query, index=first.index, wait_ms=WAIT_MS), "reader", 100)
+    assert result == replace(first, index=edited)
