@@ -212,7 +212,7 @@ def _kept(directory: Path, setting: str, otherwise: str) -> str:
 
 
 def _configure_server(place: _DevCluster, options: DevOptions) -> None:
-    own = {"bootstrap": True, "raft": SINGLE_SERVER_RAFT, "servers": [place.server.entry]}
+    own = {"bootstrap": True, "bootstrap_wait_ms": 0, "raft": SINGLE_SERVER_RAFT, "servers": [place.server.entry]}
     # Joined clusters know this one by the name of its datacenter.
     place.server.configure(_kept(place.folder, "cluster_name", options.datacenter), own)
 

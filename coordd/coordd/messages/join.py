@@ -18,12 +18,21 @@ NOT_A_CLIENT_PORT = "this is a join port: send requests to a client port"
 """The text of the error for any other request. Clients recognize it, so it must not change."""
 
 
+class Announcement(msgspec.Struct, frozen=True, array_like=True, tag="an"):
+    """A member's notice that its cluster exists, to a server that may have lost its disk. It has no
+    reply, and earlier versions ignore it."""
+
+    servers: Servers
+    join_address: str
+    """Where the sender's join port is."""
+
+
 class Greeting(msgspec.Struct, frozen=True, array_like=True, tag="gr"):
     """A message from one server to another."""
 
     proof: bytes
     """Shows that the sender knows the secret, and not only the public key derived from it."""
-    message: BootstrapMessage | JoinRequest
+    message: BootstrapMessage | JoinRequest | Announcement
 
 
 class GreetingAnswer(msgspec.Struct, frozen=True, array_like=True, tag="ga"):

@@ -205,6 +205,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     """The numeric address at which the sender has reached the receiver for a second, or ""."""
     holds_upgrade: bool = False
     """Whether the sender keeps the feature level from rising."""
+    bootstraps_alone: bool = False
+    """Whether the sender would bootstrap a cluster by itself if its data directory were empty."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="sc"):

@@ -37,6 +37,8 @@ class Listeners:
         self.logs_refused_keys = self.secret is None
         """Whether rejected keys are logged. Off while servers with a shared secret bootstrap: they
         learn the membership at different times, and briefly reject each other."""
+        self.has_refused_peer = False
+        """Whether a server with an unknown key has tried to connect to the Raft port."""
         self.context = open_context(threads=2)
         self._log = log
         self._opened: list[PeerSockets | ClientSocket | Gate | HealthPort] = []
@@ -68,6 +70,7 @@ class Listeners:
 
     def _log_refused_key(self, listener: str, key: str) -> None:
         """Log a refused key. The gate calls this on its own thread."""
+        self.has_refused_peer |= listener == "raft"
         if self.logs_refused_keys:
             self._log.warning("key refused", door=listener, key=key)
 

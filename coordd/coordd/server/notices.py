@@ -90,7 +90,8 @@ class Notices:
 
     def _log_next_step(self, waited: float) -> None:
         """Log the operator's next step whenever it changes."""
-        if not self._operator.knows_cluster and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
+        has_news = self._operator.knows_cluster or self._operator.bootstrap_refusal
+        if not has_news and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
             return
         if (text := self._operator.next_step()) != self._next_step:
             self._next_step = text

@@ -358,6 +358,14 @@ class ServerSettings(JoinPortSettings):
         "bootstrap the cluster of [[servers]] at the first start, instead of by `coordctl operator raft bootstrap`",
         default=False,
     )
+    bootstrap_wait_ms: int = setting(
+        "how long a server that bootstraps a cluster by itself first waits to hear from an existing one; 0 only if it is"
+        " certain to be alone",
+        default=3000,
+        unit="ms",
+        minimum=0,
+        maximum=600_000,
+    )
     admit: bool = setting(
         "admit servers that know the secret: new ones as standbys, and those that lost their disks as replacements; the"
         " first leader stores this in the cluster; change it later with `Admit` in "
@@ -401,6 +409,11 @@ class ServerSettings(JoinPortSettings):
             object.__setattr__(self, "has_hosts_name", True)
         if self.key_file == Path():
             object.__setattr__(self, "key_file", self.data_dir / "server.key")
+
+    @property
+    def bootstraps_alone(self) -> bool:
+        """Return whether an empty data directory makes this server bootstrap a cluster by itself."""
+        return self.expected_names == (self.name,) or (self.bootstrap and len(self.servers) == 1)
 
     @property
     def log_names(self) -> dict[str, str]:

@@ -107,7 +107,7 @@ class Site:
             [f"127.0.0.1:{first_port + 3 * n + 2}" for n in range(servers)],
         )
         join = [f"s{number}={seed}" for number, seed in enumerate(self.seeds, 1)]
-        found: dict[str, Any] = {"secret_file": "secret", "expect": servers, "join": join}
+        found: dict[str, Any] = {"secret_file": "secret", "expect": servers, "join": join, "bootstrap_wait_ms": 0}
         seek: dict[str, Any] = {"cluster_key": self.key, "join": self.seeds}
         if source:  # it may know no secrets
             self.key, self.seeds = pair.public, [client]

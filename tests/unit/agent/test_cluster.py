@@ -38,7 +38,8 @@ class Server:
         addresses = f'raft_address = "{HOST}:{raft_port}"\nclient_address = "{HOST}:{self.client_port}"\n'
         write_key_file(directory / "server.key", pair)
         (directory / "server.toml").write_text(
-            f'name = "s1"\ncluster_name = "test"\ndata_dir = "data"\nkey_file = "server.key"\nbootstrap = true\n{addresses}'
+            f'name = "s1"\ncluster_name = "test"\ndata_dir = "data"\nkey_file = "server.key"\nbootstrap = true\n'
+            f"bootstrap_wait_ms = 0\n{addresses}"
             f"[[servers]]\nname = \"s1\"\n{addresses}public_key = '''{pair.public}'''\n"
         )
 

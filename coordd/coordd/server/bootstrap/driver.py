@@ -3,8 +3,14 @@
 Servers that know each other's keys from `[[servers]]` use the Raft port, once an operator has run
 the bootstrap command on one of them. Servers that share a secret use the join port, and start
 automatically.
+
+A server that bootstraps by itself (`expect = 1`) has nobody to ask whether its cluster has grown
+since, and now lives on without the disk that this server has lost. So it first waits for
+`bootstrap_wait_ms`. It never bootstraps once a member has announced itself on the join port, or,
+without a secret, once an unknown server has tried to connect to the Raft port.
 """
 
+import math
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -18,6 +24,7 @@ from coordd.server.bootstrap.join import JoinPort
 from coordd.server.bootstrap.participant import BootstrapParticipant, Outgoing
 from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
+from coordd.server.members.bootstrap_advice import CONTACTED_BY_PEERS
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
 from coordd.settings.host_address import advertise_address
 from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
@@ -68,6 +75,7 @@ class BootstrapDriver:
         self._roster = deps.roster
         self._operator = operator
         self._listeners = listeners
+        self._settings = settings
         self._log = deps.log
         self._now = 0.0
         self._resend_at = 0.0
@@ -80,6 +88,11 @@ class BootstrapDriver:
             cluster_id=self._cluster_id,
         )
         self._participant.wanted = me.name in settings.expected_names
+        # A Raft group's parent knows whether the group exists.
+        is_root = deps.delegated_acl is None
+        self._wait_seconds = settings.bootstrap_wait_ms / 1000 if settings.bootstraps_alone and is_root else 0.0
+        self._wait_until = math.inf
+        self._participant.paused = self._wait_seconds > 0
         operator.awaited = lambda: self._participant.missing
         self._join_port: JoinPort | None = None
         if listeners.meeting is not None:
@@ -94,12 +107,15 @@ class BootstrapDriver:
                 ),
                 greeted=self._greeted,
                 told=discovery.handle_servers,
+                absent=self._absent if is_root else list,
             )
 
     def turn(self, now: float) -> None:
         """Send due messages, and bootstrap the node once the servers have agreed. Raises:
         StorageError, ConfigError."""
         self._now = now
+        if self._wait_seconds and self._node.configuration is None:
+            self._await_existing_cluster(now)
         alone = misses_leader(self._node.raft.replica, now)
         if self._join_port is not None:
             self._join_port.turn(now, alone=alone)
@@ -123,6 +139,27 @@ class BootstrapDriver:
     def close(self) -> None:
         if self._join_port is not None:
             self._join_port.hang_up()
+
+    def _await_existing_cluster(self, now: float) -> None:
+        """Pause the bootstrap during the initial wait, and for good if a cluster exists."""
+        self._wait_until = min(self._wait_until, now + self._wait_seconds)
+        if self._join_port is None and self._listeners.has_refused_peer:
+            self._operator.bootstrap_refusal = CONTACTED_BY_PEERS
+        has_cluster = self._operator.knows_cluster or bool(self._operator.bootstrap_refusal)
+        self._participant.paused = has_cluster or now < self._wait_until
+
+    def _absent(self) -> list[tuple[str, str]]:
+        """Return the name and host of each server that may be about to bootstrap a second cluster:
+        disconnected members, and a sole bootstrap server that has been removed. The host is "" if
+        only `join` has it."""
+        members = self._node.members
+        if all(member.id != self._me.id for member in members):
+            return []
+        connected = {self._me.id, *self._links.connected([member.id for member in members])}
+        hosts = dict.fromkeys(self._settings.expected_names if self._settings.expect == 1 else (), "")
+        hosts |= {member.name: self._roster.addresses(member)[0].rpartition(":")[0] for member in members}
+        present = set(map(server_name, connected))
+        return [(name, host) for name, host in hosts.items() if name not in present]
 
     def _as_reached(self) -> Member:
         """Return this member with the host at which its peers reach it. They connect to the address

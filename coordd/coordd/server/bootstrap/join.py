@@ -6,6 +6,9 @@ cluster's server list. Its sender knows the secret and is trusted, so this serve
 and accepts the listed servers under their own keys. Only the leader admits servers, so this server
 also connects to a leader that `join` lacks, assuming that all servers use the same join port.
 
+Each member also sends an `Announcement` to the servers that it has no connection with. A server that
+has lost its disk so finds its cluster, even if its `join` names no other server.
+
 A client that knows the public key derived from the secret may request the servers' names, addresses
 and public keys, as anyone may on a client port. Everything else requires proof of the secret
 itself. Any message may be lost: all are retransmitted, and promises are durable.
@@ -21,6 +24,7 @@ from coordd.messages.client import Reply, Request, Servers, ServersRequest
 from coordd.messages.codec import encode_reply
 from coordd.messages.join import (
     NOT_A_CLIENT_PORT,
+    Announcement,
     Greeting,
     GreetingAnswer,
     decode_greeting_answer,
@@ -32,7 +36,7 @@ from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
 from coordd.server.requests.operator import Operator
 from coordd.server.rpc.replies import error_body
-from coordd.settings.formats import split_seed
+from coordd.settings.formats import SERVER_ADDRESS, split_seed
 from coordd.transport.clients import Connection
 from coordd.transport.security import KeyPair
 from coordd.types import server_name
@@ -73,6 +77,7 @@ class JoinPort:
         here: Callable[[], JoinRequest],
         greeted: Callable[[JoinRequest], str],
         told: Callable[[Servers, float], None],
+        absent: Callable[[], Sequence[tuple[str, str]]] = list,
     ) -> None:
         """The listeners must include a join port and a secret.
 
@@ -80,6 +85,7 @@ class JoinPort:
         - `greeted` handles another server's join request, and returns why it is not admitted, or
           "".
         - `told` handles a server list received from another server.
+        - `absent` returns the name and host of each server to which the cluster is announced.
         """
         assert listeners.meeting is not None
         assert listeners.secret is not None
@@ -100,6 +106,12 @@ class JoinPort:
         self._here = here
         self._greeted = greeted
         self._on_servers = told
+        self._absent = absent
+        self._port = self._socket.address.rpartition(":")[2]
+        self._announcers: dict[str, str] = {}
+        """The join addresses of the members that have announced the cluster, by name."""
+        self._reported: Servers | None = None
+        """The newest server list from a member, while this server belongs to no cluster."""
         self._log = deps.log
         self._calls: dict[str, _Call] = {}
         """Open calls by numeric address."""
@@ -118,22 +130,18 @@ class JoinPort:
         Raises: StorageError, ConfigError."""
         self._answer(now)
         if not alone:
-            self.hang_up()
-            self._alone_since = None
-            return
-        if self._alone_since is None:
-            self._alone_since = now
+            self._alone_since = self._unlisted_leader = None
+            self._announcers = {}
+        elif self._alone_since is None:
+            self._alone_since = self._resend_at = now
         if now >= self._resend_at:
             self._resend_at = now + _RESEND_SECONDS
-            self._call(now)
-            for call in self._calls.values():
-                call.unsent = []
-            self._enqueue(self._participant.turn())
-            self._enqueue([("", self._here())])
+            self._resend(now, alone=alone)
         for address, call in list(self._calls.items()):
             self._advance(address, call, now)
-        self._warn_of_unreachable_leader(now)
-        self._explain(now)
+        if alone:
+            self._warn_of_unreachable_leader(now)
+            self._explain(now)
 
     def hang_up(self) -> None:
         for call in self._calls.values():
@@ -159,17 +167,24 @@ class JoinPort:
                 self._socket.send(connection, encode_reply(self._reply(message)))
                 continue
             if self._secret.is_proved(self._socket.sender_key(), message.proof):
-                for answer in self._hear(message.message):
+                for answer in self._hear(message.message, now):
                     self._socket.send(connection, encode_greeting(GreetingAnswer(answer)))
 
     def _reply(self, request: Request) -> Reply:
         """Respond to an agent or client, which uses this port until it knows the servers."""
         servers = self._operator.overview.servers()
+        if not servers.cluster_id and self._reported is not None:
+            servers = self._reported  # clients follow only a list with their cluster's id
         if isinstance(request.body, ServersRequest) and servers.servers:
             return Reply(request.id, servers)
         return Reply(request.id, error_body(NoLeaderError(NOT_A_CLIENT_PORT)))
 
-    def _hear(self, message: BootstrapMessage | JoinRequest) -> list[BootstrapReply | Servers | JoinRejected]:
+    def _hear(
+        self, message: BootstrapMessage | JoinRequest | Announcement, now: float
+    ) -> list[BootstrapReply | Servers | JoinRejected]:
+        if isinstance(message, Announcement):
+            self._handle_announcement(message, now)
+            return []
         if not isinstance(message, JoinRequest):
             answer = self._participant.heard(message)
             return [answer] if answer else []
@@ -178,13 +193,44 @@ class JoinPort:
         reason = self._greeted(message)
         return [self._operator.overview.servers(), *([JoinRejected(reason)] if reason else [])]
 
+    def _handle_announcement(self, announcement: Announcement, now: float) -> None:
+        """Learn the cluster's members, and where to request admission."""
+        servers, key = announcement.servers, self._socket.sender_key()
+        sender = next((server for server in servers.servers if key in (server.public_key, server.next_key)), None)
+        if sender is None or self._links.cluster_id or servers.cluster_name != self._settings.cluster_name:
+            return
+        name = server_name(sender.id)
+        has_room = name in self._announcers or len(self._announcers) < _MAX_CALLED
+        if has_room and SERVER_ADDRESS.find_error(announcement.join_address) is None:
+            self._announcers[name] = announcement.join_address
+        self._handle_servers(servers, now)
+
+    def _handle_servers(self, servers: Servers, now: float) -> None:
+        is_newest = self._reported is None or servers.index >= self._reported.index
+        if is_newest and servers.cluster_id and servers.cluster_name == self._settings.cluster_name:
+            self._reported = servers
+        self._on_servers(servers, now)
+
     # --- calling ------------------------------------------------------------------------------------------------------
 
-    def _call(self, now: float) -> None:
+    def _resend(self, now: float, *, alone: bool) -> None:
+        listed = dict(self._seeds)
+        absent = [(name, listed.get(name) or f"{host}:{self._port}") for name, host in self._absent()]
+        leader = [self._unlisted_leader] if self._unlisted_leader else []
+        # Of several entries with one address, the last one wins.
+        self._call([*absent, *leader, *self._announcers.items(), *self._seeds] if alone else absent, now)
+        for call in self._calls.values():
+            call.unsent = []
+        if alone:
+            self._enqueue(self._participant.turn())
+            self._enqueue([("", self._here())])
+        if absent:
+            host = self._here().member.raft_address.rpartition(":")[0]
+            self._enqueue([("", Announcement(self._operator.overview.servers(), f"{host}:{self._port}"))])
+
+    def _call(self, seeds: Sequence[tuple[str, str]], now: float) -> None:
         """Open missing connections, and replace those to names that have another address now."""
         wanted: dict[str, tuple[str, str]] = {}
-        leader = [self._unlisted_leader] if self._unlisted_leader else []
-        seeds = [*leader, *self._seeds]  # an entry of `join` wins if both have one address
         self._errors = {seed: self._errors[seed] for _, seed in seeds if seed in self._errors}
         for name, seed in seeds:
             addresses = [self._resolver.choose(seed)] if name else self._resolver.addresses(seed)
@@ -202,7 +248,7 @@ class JoinPort:
                     continue
                 self._calls[address] = _Call(name, seed, connection, now)
 
-    def _enqueue(self, messages: Sequence[tuple[str, BootstrapMessage | JoinRequest]]) -> None:
+    def _enqueue(self, messages: Sequence[tuple[str, BootstrapMessage | JoinRequest | Announcement]]) -> None:
         """Queue messages, each for the server with that name. "" stands for all servers."""
         for call in self._calls.values():
             addressed = [message for name, message in messages if name in ("", call.name)]
@@ -235,7 +281,7 @@ class JoinPort:
                 if any(server.leader for server in answer.servers):
                     self._leader_at = now
                     self._note_leader(answer, address)
-                self._on_servers(answer, now)
+                self._handle_servers(answer, now)
             elif isinstance(answer, JoinRejected):
                 self._operator.refused(answer.reason)
             else:
@@ -250,7 +296,7 @@ class JoinPort:
         name, host = server_name(leader.id), leader.raft_address.rpartition(":")[0]
         reporter_host, _, port = reported_by.rpartition(":")
         known = self._unlisted_leader
-        if name == self._settings.name or any(name == listed for listed, _ in self._seeds):
+        if name == self._settings.name or name in self._announcers or name in dict(self._seeds):
             self._unlisted_leader = None
         elif known is None or host == reporter_host or (known[0], known[1].rpartition(":")[0]) != (name, host):
             self._unlisted_leader = name, f"{host}:{port}"

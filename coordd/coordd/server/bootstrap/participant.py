@@ -66,6 +66,8 @@ class BootstrapParticipant:
         self._draw_id = draw_id
         self.wanted = False
         """Whether an operator or another server has requested a bootstrap."""
+        self.paused = False
+        """Whether this server must not begin a bootstrap now, even if one is wanted."""
         self._preparing = False
         """Whether this process is in the prepare phase of the ballot in its record."""
         self._heard: Ballot = NO_BALLOT
@@ -109,7 +111,7 @@ class BootstrapParticipant:
             return []
 
     def _turn(self) -> Outgoing:
-        if self._record.configuration is None and (self._cluster_id() or not self.wanted):
+        if self._record.configuration is None and (self._cluster_id() or self.paused or not self.wanted):
             self._preparing, self._commit_message = False, None
             return []
         if self.is_proposer and self._needs_ballot():

@@ -6,6 +6,20 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.host_address import advertise_address
 from coordd.types import Member, ServerId
 
+CONTACTED_BY_PEERS = (
+    "not bootstrapping, because other servers are connecting to this one and its cluster probably exists: replace"
+    " `bootstrap` and [[servers]] with a [join] that names a member, and restart; if there is no such cluster, set"
+    " bootstrap_wait_ms = 0"
+)
+
+
+def bootstraps_alone(name: str) -> str:
+    """Warn of a server whose settings have outlived the cluster's growth."""
+    return (
+        f"{name} would bootstrap a second cluster if it lost its disk while the other servers are unreachable: set"
+        " expect = 0 in its file and list all servers in `join`, or remove `bootstrap`; then restart it"
+    )
+
 
 def add_peer(member: Member, *, replaces: bool) -> str:
     """Return the command that adds this server. With `replaces`, it replaces the member of the same

@@ -43,6 +43,7 @@ def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
         raft_address="" if is_wildcard(settings.raft_advertised) else settings.raft_advertised,
         zone=settings.zone,
         client_address=settings.client_advertised,
+        bootstraps_alone=settings.bootstraps_alone,
     )
 
 

@@ -44,7 +44,7 @@ from coordd.server.leader.reports import FEATURE_LEVEL as REPORTS_LEVEL
 from coordd.server.leader.reports import Reports
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members import address_change
-from coordd.server.members.bootstrap_advice import next_step
+from coordd.server.members.bootstrap_advice import bootstraps_alone, next_step
 from coordd.server.members.feature_levels import Levels
 from coordd.server.peers import key_rotation
 from coordd.server.peers.roster import Contact
@@ -114,6 +114,8 @@ class Operator:
         self._adding: list[_Adding] = []
         self._until: list[_Until] = []
         self.bootstrap_asked = deps.settings.bootstrap
+        self.bootstrap_refusal = ""
+        """Why this server does not bootstrap although it knows no member of a cluster, or ""."""
         self.awaited: Callable[[], list[str]] = list
         """Returns the names of the servers whose handshakes bootstrap is waiting for."""
         self._founders: list[Waiter] = []
@@ -159,13 +161,21 @@ class Operator:
         healthy = self._health.healthy_voters(now)
         groups = tuple(health_of(status, healthy) for status in self.reports.groups(now))
         weak = [text for group in groups if (text := weakness(group, voters, root.failure_tolerance))]
+        warnings = (*weak, *self.overview.lost_names(), *self._bootstrap_warnings())
         return wire.ClusterHealth(
             root.healthy and not weak,
             min([root.failure_tolerance, *(group.failure_tolerance for group in groups)]),
             root.servers,
-            (*root.advice, *weak, *self.overview.lost_names(), *self.admissions.reasons, *self.placer.advice(now)),
+            (*root.advice, *warnings, *self.admissions.reasons, *self.placer.advice(now)),
             groups,
         )
+
+    def _bootstrap_warnings(self) -> list[str]:
+        members = self._node.members
+        if len(members) == 1 or self._deps.delegated_acl is not None:
+            return []
+        hellos = map(self._levels.hello_of, members)
+        return [bootstraps_alone(hello.name) for hello in hellos if hello and hello.bootstraps_alone]
 
     def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
         """In a Raft group, take the root cluster's membership and return the group's status."""
@@ -194,7 +204,7 @@ class Operator:
             raise ConflictError("this server belongs to a cluster already")
         if not self._roster.listed():
             raise ConflictError("this server can only join a cluster, not bootstrap one: its configuration has [join]")
-        if self.knows_cluster:
+        if self.knows_cluster or self.bootstrap_refusal:
             raise ConflictError(self.next_step())
         self.bootstrap_asked = True
         self._founders.append(waiter)
@@ -212,6 +222,8 @@ class Operator:
 
     def next_step(self) -> str:
         """Return instructions for the operator of this server, which has no configuration yet."""
+        if self.bootstrap_refusal:
+            return self.bootstrap_refusal
         cluster, key = self._links.cluster_id, self._roster.key_in_use()
         return next_step(self._deps.settings, self._deps.me, key, cluster, self._roster.vouched, self._refusal)
 

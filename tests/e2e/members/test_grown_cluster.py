@@ -1,0 +1,80 @@
+"""The first server of a cluster that has grown from one server loses its disk."""
+
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from coordd.client import Client
+from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest
+from coordd.transport.security import ClusterSecret
+from tests.e2e.agents import coordctl
+from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+from tests.support.ports import own_ports
+
+
+def configure(cluster: ServerCluster, **settings: object) -> str:
+    """Give all servers the file of a single server, and return that server's entry for clients."""
+    ports, secret = own_ports(len(cluster.servers)), ClusterSecret.generate()
+    shared = {"secret": secret, "expect": 1, "join": [f"s1=127.0.0.1:{ports[0]}"]} | settings | cluster.settings
+    for server, port in zip(cluster.servers, ports, strict=True):
+        server.configure("test", shared | {"meeting_address": f"127.0.0.1:{port}"})
+    return f"127.0.0.1:{ports[0]}@{ClusterSecret(secret).pair.public}"
+
+
+def add(cluster: ServerCluster, server: ServerProcess) -> None:
+    cluster.operate(AddServerRequest(server.name, server.raft_address, server.client_address, server.public_key))
+    wait_for(lambda: cluster.members()[server.name].voter, f"{server.name} to vote")
+
+
+def restart_empty(server: ServerProcess) -> int:
+    """Restart a server with an empty data directory, and return where its new log lines begin."""
+    server.kill()
+    shutil.rmtree(server.data)
+    position = len(server.log)
+    server.start()
+    return position
+
+
+def await_advice(server: ServerProcess, position: int, advice: str) -> str:
+    wait_for(lambda: re.search(f"event=founded|{advice}", server.log[position:]), "advice or a bootstrap")
+    assert "event=founded" not in server.log[position:]
+    return server.log[position:]
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_first_server_with_an_empty_disk_waits_to_be_added(tmp_path: Path, is_removed: bool) -> None:
+    with ServerCluster(tmp_path) as cluster:
+        seed, (first, *others) = configure(cluster), cluster.servers
+        first.start()
+        with Client([seed], timeout=PATIENCE) as early:
+            early.kv_put("a", "1")
+            for server in others:
+                server.start()
+                add(cluster, server)
+            with cluster.client() as client:
+                health = client.request(HealthRequest())
+                assert isinstance(health, ClusterHealth)
+            if is_removed:
+                cluster.operate(RemoveServersRequest(("s1",)))
+            log = await_advice(first, restart_empty(first), "add-peer")
+            early.kv_put("b", "2")
+        assert any("s1 would bootstrap a second cluster" in text for text in health.advice)
+        command = re.findall(r"`coordctl (operator raft add-peer [^`]*'[^']{40}')`", log)[-1]
+        done = coordctl(cluster, *shlex.split(command))
+        assert done.returncode == 0, done.stderr
+        wait_for(lambda: (info := cluster.info(first)) and info["role"] == "follower", "s1 to follow")
+        with cluster.client(only=first) as client:
+            assert [pair.value for pair in client.kv_list("")] == [b"1", b"2"]
+
+
+def test_first_server_without_a_secret_does_not_bootstrap_again(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, 1) as cluster:
+        (first,) = cluster.servers
+        first.config.write_text("bootstrap = true\n" + first.config.read_text())
+        first.start()
+        cluster.leader()
+        add(cluster, cluster.join("s2"))
+        await_advice(first, restart_empty(first), "not bootstrapping")
