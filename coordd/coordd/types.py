@@ -49,7 +49,8 @@ class Member(msgspec.Struct, frozen=True):
     promote: bool = False
     """The learner becomes a voter as soon as it has caught up. Never true for a voter."""
     replaces: ServerId | None = None
-    """The member that leaves when this learner becomes a voter."""
+    """The member that leaves when this learner becomes a voter. A departing learner has its own id
+    here, which all versions can store, and which makes earlier ones treat it as a plain learner."""
     standby: Literal[True] | msgspec.UnsetType = msgspec.UNSET
     """The learner may become a voter when one is needed (`server/leader/autopilot.py`), from level
     2 on. An unset value is not encoded: servers of all versions compare their states."""
@@ -64,6 +65,11 @@ class Member(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         return server_name(self.id)
+
+    @property
+    def is_departing(self) -> bool:
+        """Return whether this learner stays only until the Raft groups can do without it."""
+        return self.replaces == self.id
 
 
 class Configuration(msgspec.Struct, frozen=True):

@@ -11,6 +11,9 @@ To replace s3 with s4 among the voters s1, s2 and s3:
 Every change of voters uses joint consensus, even for a single server. A removed voter is a learner
 during step 2 (rule 69). Only one change runs at a time, and none starts before the leader has
 committed an entry in its term (rule 65).
+
+With the setting `demotes_before_removal`, s3 remains a *departing* learner after step 3, until a
+forced change removes it.
 """
 
 from collections.abc import Collection
@@ -92,9 +95,8 @@ def _with_keys(configuration: Configuration, change: ChangeKey) -> Configuration
 
 def _with_learner(configuration: Configuration, member: Member, replaces: ServerId | None) -> Configuration | Refusal:
     old = configuration.member(replaces) if replaces else None
-    replaced_voter = old and (
-        old.id if old.voter else old.replaces
-    )  # replacing a learner inherits the voter it was to replace
+    # Replacing a learner inherits the voter that it was to replace.
+    replaced_voter = None if old is None or old.is_departing else old.id if old.voter else old.replaces
     if replaced_voter == member.id:
         replaced_voter = None  # the voter rejoins in place of its own replacement
     departing = {old.id, replaced_voter} if old else set()
@@ -141,6 +143,21 @@ def _begin_joint(
     )
     gone = tuple(m.id for m in members if m.id in leaving)
     return msgspec.structs.replace(configuration, members=members, outgoing=configuration.voters, leaving=gone)
+
+
+def keep_departing(old: Configuration, new: Configuration) -> Configuration:
+    """Return `new` with the servers that it removes from `old` as departing learners. A server
+    whose name or key another member has taken can't stay."""
+    staying = [m for m in new.members if m.id not in new.leaving]
+    taken = {label for m in staying for label in (m.name, m.public_key)}
+    kept = {
+        m.id: msgspec.structs.replace(m, voter=False, promote=False, replaces=m.id, standby=msgspec.UNSET)
+        for m in old.members
+        if taken.isdisjoint((m.name, m.public_key))
+    }
+    members = [*(m for m in new.members if m.id not in kept), *kept.values()]
+    leaving = tuple(server for server in new.leaving if server not in kept)
+    return msgspec.structs.replace(_with_members(new, members), leaving=leaving)
 
 
 def end_joint(configuration: Configuration) -> Configuration:
@@ -193,6 +210,8 @@ def request(r: Replica, event: ChangeRequested, now: float) -> Accepted | Refusa
     affects_quorum = new.voters != configuration.voters or moved in new.voters
     if affects_quorum and not event.force and not _healthy_quorum(r, leading, new, now, moved):
         return Refusal.UNHEARD if _health_unknown(r, leading, new, now) else Refusal.WOULD_LOSE_QUORUM
+    if r.settings.demotes_before_removal and not event.force:
+        new = keep_departing(configuration, new)
     return _append(r, leading, new, now)
 
 
@@ -285,4 +304,4 @@ def consider_promotions(r: Replica, leading: Leadership, now: float) -> None:
         return
     new = begin_promotion(configuration, ready)
     if _healthy_quorum(r, leading, new, now):
-        _append(r, leading, new, now)
+        _append(r, leading, keep_departing(configuration, new) if r.settings.demotes_before_removal else new, now)

@@ -51,6 +51,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How much of the log stays in memory after it was applied and written."""
     departing_timeout: float = 5.0
     """How long the leader keeps notifying a removed server of its removal."""
+    demotes_before_removal: bool = False
+    """Whether servers that would be removed stay as departing learners (`membership.py`)."""
     max_reads: int = 100_000
     """Maximum pending linearizable reads. Further reads must be retried."""
 

@@ -49,7 +49,7 @@ class Parts:
         )
         self.heartbeats = HeartbeatRelay(node, deps, self.duties)
         self.log_reader = LogReader(node, deps, self.duties)
-        self.operator = Operator(node, deps, self.levels, self.log_reader, self._propose)
+        self.operator = Operator(node, deps, self.levels, self.duties, self.log_reader, self._propose)
         self.clients = ClientHandler(node, deps, self.operator, self.heartbeats, self.duties, self.levels)
         self.clients.gateway.colocated_servers = self.operator.colocated_servers
         self.care = StateMaintenance(node, deps, snapshots=lambda: self.snapshots.indexes)

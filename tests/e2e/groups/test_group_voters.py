@@ -101,6 +101,15 @@ def test_group_follows_growth_replacement_and_shrinking(tmp_path: Path) -> None:
         survive(cluster, 1)
 
 
+def test_group_follows_the_replacement_of_the_only_voter(tmp_path: Path) -> None:
+    with GroupCluster(tmp_path, 1) as cluster:
+        start_with_group(cluster)
+        add(cluster, "s2", replaces="s1")
+        wait_for(lambda: "s1" not in cluster.members(), "s1 to leave")
+        kill(cluster, "s1")
+        await_voters(cluster, 0)
+
+
 def test_only_voter_may_stop_as_soon_as_it_is_removed(tmp_path: Path) -> None:
     with GroupCluster(tmp_path, 1) as cluster:
         start_with_group(cluster)

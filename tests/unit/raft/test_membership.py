@@ -1040,3 +1040,29 @@ def test_rule_80_no_bootstrap_while_a_snapshot_is_installed() -> None:
     assert cluster.step("d", events.Bootstrapped(configuration("abcd"), False)).change is Refusal.HAS_LOG
     cluster.run(1)
     assert cluster["d"].replica.log.last == snapshot.index
+
+
+# --- departing learners -----------------------------------------------------------------------------------------------
+
+
+def test_departing_learner_stays_until_a_forced_removal() -> None:
+    cluster, leader = with_leader("abc")
+    leader.replica.settings = msgspec.structs.replace(leader.replica.settings, demotes_before_removal=True)
+    change(cluster, remove("c"))
+    cluster.run(1.0)
+    assert (voters(leader), members(leader), joint(leader)) == ("ab", "abc", False)
+    change(cluster, remove("c"), force=True)
+    cluster.run(1.0)
+    assert members(leader) == "ab"
+
+
+def test_departing_learner_is_kept_unless_its_name_is_taken() -> None:
+    def replaced_by(new: Member) -> Configuration:
+        added = changed(ABC, events.AddServer(new, sid("c")))
+        return membership.end_joint(membership.keep_departing(added, membership.begin_promotion(added, [new.id])))
+
+    with_departing = replaced_by(member("d", voter=False))
+    assert [(m.id, m.is_departing) for m in with_departing.members if not m.voter] == [("c", True)]
+    assert not any(m.replaces for m in changed(with_departing, add("e", replaces="c")).members)
+    reborn = msgspec.structs.replace(member("d", voter=False), id=ServerId("c#2"))
+    assert [m.id for m in replaced_by(reborn).members] == ["a", "b", "c#2"]

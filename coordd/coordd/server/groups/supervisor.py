@@ -63,7 +63,8 @@ class Plan(NamedTuple):
 
     group: GroupRow
     members: tuple[Member, ...]
-    """The voters of the root cluster."""
+    """The voters of the root cluster, which bootstrap the group. After that, all its members: the
+    group may still depend on one that no longer votes."""
     cluster_id: str
     """The ID of the root cluster."""
     founded: bool
@@ -359,9 +360,15 @@ class Groups:
         if self._followed == changed and not (self._missed or self._left):
             return
         self._followed = changed
-        voters = tuple(member for member in configuration.members if member.voter) if configuration is not None else ()
-        known = {row.name: row.cluster_id for row, _ in machine.datacenters()}
-        plans = [Plan(row, voters, self._links.cluster_id, bool(known.get(row.name))) for row in machine.groups()]
+        present = configuration.members if configuration is not None else ()
+        voters = tuple(member for member in present if member.voter)
+        # A member and its replacement may have the same name.
+        members = tuple({member.name: member for member in (*present, *voters)}.values())
+        founded = {row.name for row, _ in machine.datacenters() if row.cluster_id}
+        plans = [
+            Plan(row, members if row.name in founded else voters, self._links.cluster_id, row.name in founded)
+            for row in machine.groups()
+        ]
         for plan in plans if voters else ():
             self._missed.pop(plan.directory, None)
             self._left.discard(plan.directory)

@@ -10,7 +10,7 @@ applies the first of these rules, in place of those in `autopilot.py`:
   3. A non-voter that has left the root cluster is removed.
 
 The root cluster's leader reports each group's failure tolerance, and delays the removal of a server
-until the groups can do without it.
+until the groups can do without it (`membership_changes.py`).
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -90,17 +90,13 @@ def weakness(group: GroupHealth, root_voters: Collection[str], root_tolerance: i
     return f"group {group.name} can tolerate {group.failure_tolerance} voter failures: {cause}"
 
 
-def removal_obstacle(
-    status: ClusterStatus, listed: Sequence[ServerElsewhere], removed: Collection[str], remaining: Collection[str]
-) -> str:
-    """Return why a group still needs the `removed` servers, or "". `listed` are its servers in the
-    shard map, and `remaining` the reachable voters that stay in the root cluster."""
-    if removed and not status.voters:  # a removed server may have the group's only replica
+def removal_obstacle(status: ClusterStatus, listed: Sequence[ServerElsewhere], name: str) -> str:
+    """Return why a group still needs the server `name`, or "". `listed` are the group's servers in
+    the shard map."""
+    if not status.voters:  # that server may have the group's only replica
         return f"group {status.group} has not reported its voters"
-    if {*removed}.isdisjoint(status.voters):
-        return ""
-    if missing := ", ".join(sorted({*remaining} - {*status.voters})):
-        return f"group {status.group} is still waiting for {missing} to become a voter"
+    if name in status.voters:
+        return f"{name} still votes in group {status.group}"
     if not {*status.servers} <= {*listed}:
         return f"the shard map does not list all servers of group {status.group} yet"
     return ""

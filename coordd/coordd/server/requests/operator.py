@@ -32,13 +32,15 @@ from coordd.messages.archive import FollowLog
 from coordd.messages.command import Command
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.reports import ClusterStatus, RootView
-from coordd.raft.events import AddServer, ChangeRequested, MoveServer, RemoveServers
+from coordd.raft.events import AddServer, MoveServer, RemoveServers
 from coordd.raft.output import Accepted, LogEvent, Refusal
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.auto_join import Admissions
-from coordd.server.leader.group_voters import health_of, removal_obstacle, weakness
+from coordd.server.leader.duties import LeaderDuties
+from coordd.server.leader.group_voters import health_of, weakness
+from coordd.server.leader.membership_changes import MembershipChanges
 from coordd.server.leader.placer import Placer, StatusSampler
 from coordd.server.leader.reports import FEATURE_LEVEL as REPORTS_LEVEL
 from coordd.server.leader.reports import Reports
@@ -90,7 +92,13 @@ class Operator:
     """Handles operator requests, and carries out the leader's automatic membership changes."""
 
     def __init__(
-        self, node: Node, deps: Deps, levels: Levels, log: LogReader, propose: Callable[[Command, float], None]
+        self,
+        node: Node,
+        deps: Deps,
+        levels: Levels,
+        duties: LeaderDuties,
+        log: LogReader,
+        propose: Callable[[Command, float], None],
     ) -> None:
         """`propose` queues a command of the leader itself."""
         self._refusal: str | None = None
@@ -109,6 +117,7 @@ class Operator:
         self._health = HealthWatch(node, levels)
         self.admissions = Admissions(node, self._health, deps.links.address_of, self._admit)
         self.reports = Reports(node, deps)
+        self.changes = MembershipChanges(node, deps, duties, self.reports)
         self._sampler = StatusSampler(node, self._health)
         self.placer = Placer(node, deps, self.reports, StatusSampler(node, self._health), propose)
         self._adding: list[_Adding] = []
@@ -161,7 +170,7 @@ class Operator:
         healthy = self._health.healthy_voters(now)
         groups = tuple(health_of(status, healthy) for status in self.reports.groups(now))
         weak = [text for group in groups if (text := weakness(group, voters, root.failure_tolerance))]
-        warnings = (*weak, *self.overview.lost_names(), *self._bootstrap_warnings())
+        warnings = (*weak, *self.changes.advice(now), *self.overview.lost_names(), *self._bootstrap_warnings())
         return wire.ClusterHealth(
             root.healthy and not weak,
             min([root.failure_tolerance, *(group.failure_tolerance for group in groups)]),
@@ -262,6 +271,8 @@ class Operator:
         replaced = server_name(ServerId(request.replaces))
         if known is not None and replaced != known.name:
             raise ConflictError(f"server {request.name} is a member already; name it with --replaces to replace it")
+        if known is not None and not (automatic or request.force):
+            self._require_stopped(known)
         others = [m for m in self._node.members if m.name != replaced]
         key_rotation.require_free(others, request.public_key)
         if any(adding.contact.name == request.name for adding in self._adding):
@@ -269,6 +280,15 @@ class Operator:
         self._roster.expect(contact)
         self._links.follow_roster()
         self._adding.append(_Adding(waiter, contact, request, automatic))
+
+    def _require_stopped(self, member: Member) -> None:
+        """Raise BusyError if a running voter is to be replaced under its own name. Raft groups know
+        servers by name, so they could not move from the one to the other."""
+        if member.voter and self._node.machine.has_groups and not self._health.is_down(member.id):
+            raise BusyError(
+                f"server {member.name} is still responding, and may hold the data of Raft groups: give its replacement"
+                " another name"
+            )
 
     def _require_usable(self, *addresses: str) -> None:
         """Raise ConflictError if some server is too old for host names in these addresses."""
@@ -296,41 +316,22 @@ class Operator:
             self._answers.answer(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
             return
         servers = tuple(map(self._find, request.servers))
-        staying = [member for member in self._node.members if member.voter and member.id not in servers]
-        names = set(map(server_name, servers)) - {member.name for member in staying}
-        if not request.force:
-            self._require_groups_ready(names, staying, now)
-        self._begin(self._node.change(ChangeRequested(RemoveServers(servers), request.force), now))
+        self._begin(self.changes.request(RemoveServers(servers), now, force=request.force))
+        lost = self._lost()
 
-        def gone() -> bool:
+        def remaining() -> list[Member]:
             configuration = self._committed()
-            return configuration is not None and not any(map(configuration.member, servers))
+            return [member for member in configuration.members if member.id in servers] if configuration else []
 
-        def lagging_group() -> str:
-            """Describe a running group in which the servers still vote, since they must not stop yet."""
-            for group in self.reports.groups(self._deps.clock()) if gone() and not request.force else ():
-                if group.leader and (voters := ", ".join(sorted(names.intersection(group.voters)))):
-                    return f"keep {voters} running until group {group.group} has followed: see `coordctl group list`"
-            return ""
+        def is_unknown() -> bool:
+            """Return whether the removal may have failed. Any leader removes a departing server."""
+            return lost() and not all(member.is_departing for member in remaining())
 
-        lost, answer = self._lost(), wire.Ok(0, f"removed: {', '.join(servers)}")
-        self._until.append(
-            _Until(
-                waiter,
-                lambda: gone() and not lagging_group(),
-                lambda: answer,
-                lambda: lost() and not gone(),
-                lagging_group,
-            )
-        )
+        def progress() -> str:
+            return next(self.changes.advice(self._deps.clock()), "")
 
-    def _require_groups_ready(self, removed: set[str], staying: list[Member], now: float) -> None:
-        """Raise BusyError if a Raft group can't do without the removed servers yet."""
-        reachable = [member.name for member in staying if not self._health.is_down(member.id)]
-        listed = {row.name: servers for row, servers in self._node.machine.datacenters()}
-        for group in self.reports.groups(now):
-            if obstacle := removal_obstacle(group, listed[group.group], removed, reachable):
-                raise BusyError(f"{obstacle}: try again, or use --force")
+        answer = wire.Ok(0, f"removed: {', '.join(servers)}")
+        self._until.append(_Until(waiter, lambda: not remaining(), lambda: answer, is_unknown, progress))
 
     def _has_followed_removal(self, names: tuple[str, ...]) -> bool:
         """Return whether this is a Raft group, and these servers have left both it and the root cluster."""
@@ -354,7 +355,7 @@ class Operator:
         for member in members:
             if member.id != server and {raft, client} & {member.raft_address, member.client_address}:
                 raise ConflictError(f"server {member.name} has one of these addresses: nothing was changed")
-        self._begin(self._node.change(ChangeRequested(MoveServer(server, raft, client), request.force), now))
+        self._begin(self.changes.request(MoveServer(server, raft, client), now, force=request.force))
 
         def moved() -> bool:
             configuration = self._committed()
@@ -371,7 +372,7 @@ class Operator:
         self._levels.require_level(2, "another key")
         server = self._find(request.server)
         change = key_rotation.announced(self._node.members, server, request.public_key)
-        self._begin(self._node.change(ChangeRequested(change), now))
+        self._begin(self.changes.request(change, now))
         replica = self._node.raft.replica
         index = replica.configuration_index
 
@@ -453,6 +454,7 @@ class Operator:
         """Continue requests that wait, and make changes that are due."""
         self._health.turn(now)
         self.overview.turn(now)
+        self.changes.turn(now)
         self._change_automatically(now)
         # The root cluster also places the leaders of its groups, once its servers exchange reports.
         if self._deps.delegated_acl is None or self._node.machine.feature_level < REPORTS_LEVEL:
@@ -499,12 +501,12 @@ class Operator:
         iteration."""
         members = self._node.members if self._node.ready else ()
         if (change := key_rotation.completed(members, self._key_in_use)) is not None:
-            if isinstance(self._node.change(ChangeRequested(change), now), Accepted):
+            if isinstance(self.changes.request(change, now), Accepted):
                 self._node.on_fact(LogEvent("key changed", {"server": change.server, "key": change.public_key}))
             return
         if (move := self._move_due(members, now)) is not None:
             # Forced, since the server is already reached at the new address.
-            if isinstance(self._node.change(ChangeRequested(move, force=True), now), Accepted):
+            if isinstance(self.changes.request(move, now, force=True), Accepted):
                 fields: dict[str, object] = {
                     "server": move.server,
                     "raft": move.raft_address,
@@ -514,7 +516,7 @@ class Operator:
             return
         for advice in self._health.advice(now):
             if advice.change is not None:
-                if isinstance(self._node.change(ChangeRequested(advice.change), now), Accepted):
+                if isinstance(self.changes.request(advice.change, now), Accepted):
                     self._node.on_fact(LogEvent("autopilot", {"why": advice.text}))
                 return
 
@@ -573,7 +575,7 @@ class Operator:
             admitted=True if adding.automatic else msgspec.UNSET,
         )
         replaces = self._find(request.replaces) if request.replaces else None
-        answer = self._node.change(ChangeRequested(AddServer(member, replaces), request.force), now)
+        answer = self.changes.request(AddServer(member, replaces), now, force=request.force)
         if answer in (Refusal.CHANGE_PENDING, Refusal.NOT_READY, Refusal.TRANSFERRING, Refusal.UNHEARD):
             return False
         self._begin(answer)

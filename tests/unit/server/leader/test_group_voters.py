@@ -1,19 +1,33 @@
 """How a Raft group follows the root cluster's voters, and what the root cluster reports about it."""
 
+import pytest
 from msgspec.structs import replace
 
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages import levels
 from coordd.messages.bootstrap import JoinRequest
-from coordd.messages.client import ClusterHealth, Error, HealthRequest, Ok, RemoveServersRequest, Written
+from coordd.messages.client import (
+    AddServerRequest,
+    ClusterHealth,
+    Error,
+    HealthRequest,
+    Ok,
+    RemoveServersRequest,
+    Written,
+)
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup
 from coordd.messages.reports import ClusterStatus, RootView
+from coordd.messages.timeline import ListTimeline, NoteLeaderMove, Timeline
+from coordd.raft import membership
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
+from coordd.server.leader import server_health
 from coordd.server.leader.auto_join import Membership, decide_admission
-from coordd.server.leader.autopilot import Server
+from coordd.server.leader.autopilot import Advice, Server
 from coordd.server.leader.group_voters import follow_root, newest_status, removal_obstacle
-from tests.unit.server.builders import key, sid, write
+from tests.unit.server.builders import expect, hello, key, sid, write
 from tests.unit.server.requests.test_api import raise_level
-from tests.unit.server.support import Desk, member
+from tests.unit.server.support import Desk, member, until
 
 A, B, C = (Server(sid(name), voter=True, stable=60) for name in "abc")
 D = Server(sid("d"), voter=False, standby=True, stable=60)
@@ -93,29 +107,100 @@ def test_failure_tolerance_is_that_of_the_weakest_group(desk: Desk) -> None:
     assert health(desk) == (False, 0, ("group g has no leader",))
 
 
-def test_server_is_not_removed_while_a_group_needs_it(desk: Desk) -> None:
+def roles(desk: Desk) -> dict[str, str]:
+    members = desk.world.node.members
+    return {m.name: "voter" if m.voter else "learner" for m in members}
+
+
+def test_forced_removal_does_not_wait_for_the_groups(desk: Desk) -> None:
     names = with_group(desk)
     report(desk, names[2], names[2:])
-    refusal = desk.answer(RemoveServersRequest(names[2:]))
-    assert isinstance(refusal, Error)
-    assert (refusal.code, "group g is still waiting" in refusal.text) == ("busy", True)
     number = desk.ask(RemoveServersRequest(names[2:], force=True))
     desk.pass_time(0.5)
     assert [type(reply) for reply in desk.told.to(number)] == [Ok]
 
 
-def test_removal_is_acknowledged_once_the_groups_have_followed(desk: Desk) -> None:
+def test_removed_server_stays_a_member_until_the_groups_have_followed(desk: Desk) -> None:
     names = with_group(desk)
     report(desk, names[0], names, names)
     number = desk.ask(RemoveServersRequest(names[2:]))
     desk.pass_time(0.5)
-    assert (len(desk.world.node.members), desk.told.to(number)) == (2, [])
+    assert (roles(desk).get("s3"), desk.told.to(number)) == ("learner", [])
+    assert "keep s3 running until it has been removed: s3 still votes in group g" in health(desk)[2]
     report(desk, names[0], names[:2], names[:2])
-    desk.pass_time(0.2)
-    assert [type(reply) for reply in desk.told.to(number)] == [Ok]
+    desk.pass_time(0.3)
+    assert ("s3" in roles(desk), [type(reply) for reply in desk.told.to(number)]) == (False, [Ok])
 
 
-def test_removal_waits_while_the_voters_of_a_group_are_unknown() -> None:
-    unknown = newest_status("metrics", ())
-    assert removal_obstacle(unknown, (), {"s1"}, ["s2", "s3"]) == "group metrics has not reported its voters"
-    assert removal_obstacle(unknown, (), set(), ["s1", "s2", "s3"]) == ""
+def test_replaced_server_stays_a_member_until_the_groups_have_followed(desk: Desk) -> None:
+    names = with_group(desk)
+    report(desk, names[0], names, names)
+    add_server(desk, "s4", replaces="s3")
+    until(desk, lambda: roles(desk).get("s4") == "voter")
+    desk.pass_time(5)
+    assert roles(desk) == {"s1": "voter", "s2": "voter", "s3": "learner", "s4": "voter"}
+    report(desk, "s1", ("s1", "s2", "s4"))
+    desk.pass_time(0.3)
+    assert "s3" not in roles(desk)
+
+
+def test_autopilot_removal_waits_for_the_groups(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = with_group(desk)
+    report(desk, names[0], names, names)
+    removal = Advice("s3 is dead", RemoveServers((desk.world.peers[1],)))
+    monkeypatch.setattr(server_health, "advise", lambda servers, _: [removal] * all(s.voter for s in servers))
+    desk.pass_time(1)
+    assert roles(desk).get("s3") == "learner"
+
+
+def test_running_voter_is_not_replaced_under_its_own_name(desk: Desk) -> None:
+    with_group(desk)
+    refusal = desk.answer(AddServerRequest("s3", "10.0.0.4:8310", "10.0.0.4:8311", key("s4"), replaces="s3"))
+    assert "give its replacement another name" in expect(Error, refusal).text
+
+
+def test_removal_waits_for_a_report_and_for_the_shard_map() -> None:
+    assert removal_obstacle(newest_status("g", ()), (), "s1") == "group g has not reported its voters"
+    status = ClusterStatus("g", 1, "s2", 1, ("s2",), servers=SERVERS)
+    assert "shard map" in removal_obstacle(status, (), "s1")
+    assert removal_obstacle(status, SERVERS, "s1") == ""
+
+
+# --- the timeline -----------------------------------------------------------------------------------------------------
+
+
+def add_server(desk: Desk, name: str, replaces: str = "") -> None:
+    desk.ask(AddServerRequest(name, "10.0.0.4:8310", "10.0.0.4:8311", key(name), replaces=replaces))
+    desk.roster.greeted(sid(name), key(name))
+    desk.levels.heard(key(name), replace(hello(sid(name)), level=levels.SUPPORTED))
+    until(desk, lambda: name in roles(desk))
+
+
+def age_of_event(desk: Desk, name: str, what: str) -> float:
+    """Return how many seconds of replicated time ago the timeline dates an event."""
+    timeline = expect(Timeline, desk.world.node.machine.query(ListTimeline(), ALLOW_ALL).value)
+    desk.side.writes.propose(NoteLeaderMove("", "s2", "now"), desk.now)
+    desk.pass_time(0.1)
+    latest = expect(Timeline, desk.world.node.machine.query(ListTimeline(), ALLOW_ALL).value).rows[0]
+    return (latest.time - next(row.time for row in timeline.rows if (row.name, row.what) == (name, what))) / 1e9
+
+
+def test_timeline_of_a_quiet_cluster_dates_changes_when_they_happen(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    raise_level(desk)
+    desk.pass_time(4)
+    with monkeypatch.context() as slow_learner:
+        slow_learner.setattr(membership, "consider_promotions", lambda *_: None)
+        add_server(desk, "s4")
+        desk.pass_time(0.1)
+        assert age_of_event(desk, "s4", "joined") < 2
+        desk.pass_time(4)
+    until(desk, lambda: roles(desk)["s4"] == "voter")
+    desk.pass_time(0.1)
+    assert age_of_event(desk, "s4", "votes") < 2
+    desk.pass_time(4)
+    removal = Advice("s4 is dead", RemoveServers((sid("s4"),)))
+    monkeypatch.setattr(server_health, "advise", lambda servers, _: [removal] * (len(servers) == 4))
+    desk.pass_time(0.3)
+    assert age_of_event(desk, "s4", "left") < 2
