@@ -11,7 +11,7 @@ from coordd.client import Client
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest
 from coordd.transport.security import ClusterSecret
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
 from tests.support.ports import own_ports
 
 

@@ -101,12 +101,17 @@ def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade
     upgrade.restart(first, old=False)
     assert "held by s1." in upgrade.run("operator", "upgrade", "hold")
     assert "upgrade s2, s3" in coordctl(upgrade.cluster, "operator", "upgrade", "finalize").stderr
-    for server in (*others, first):  # the only holder restarts last, so another server leads
+    for server in (*others, first):  # the first holder restarts last, so another server leads
         upgrade.restart(server, old=False)
-    rows = json.loads(upgrade.run("--output", "json", "operator", "upgrade", "status"))
-    assert [(row["level"], row["holds"]) for row in rows] == [(OLD_LEVEL, True), (OLD_LEVEL, False), (OLD_LEVEL, False)]
+
+    def holds() -> list[tuple[int, bool]]:
+        rows = json.loads(upgrade.run("--output", "json", "operator", "upgrade", "status"))
+        return [(row["level"], row["holds"]) for row in rows]
+
+    wait_for(lambda: holds() == [(OLD_LEVEL, True)] * 3, "all servers to adopt the hold")
     upgrade.run("operator", "upgrade", "finalize")
-    assert upgrade.levels() == {levels.SUPPORTED}
+    assert holds() == [(levels.SUPPORTED, False)] * 3
+    assert "is final, and can't be rolled back" in upgrade.run("operator", "upgrade", "hold")
     wait_for(lambda: upgrade.group_level() == levels.SUPPORTED, "the group's level")
     upgrade.await_writes()
     upgrade.assert_nothing_lost()

@@ -51,6 +51,21 @@ def summary(statuses: Sequence[Status]) -> str:
     return f"The upgrade from feature level {level} to {newest} can be rolled back. {then}"
 
 
+def hold_summary(statuses: Sequence[Status], held_by: Sequence[str]) -> str:
+    """Describe the effect of `hold`, which may have come too late."""
+    if not _is_final(statuses):
+        return f"The feature level is held by {', '.join(held_by)}."
+    level = max(status.level or 0 for status in statuses)
+    return (
+        f"The upgrade to feature level {level} is final, and can't be rolled back."
+        f" The next upgrade will be held by {', '.join(held_by)}."
+    )
+
+
+def _is_final(statuses: Sequence[Status]) -> bool:
+    return max(status.supported or 0 for status in statuses) <= max(status.level or 0 for status in statuses)
+
+
 def _names(statuses: Sequence[Status]) -> str:
     return ", ".join(status.name for status in statuses)
 
@@ -78,7 +93,8 @@ def hold(call: Call) -> None:
         )
     call.link.send_to_each(able, UpgradeRequest(hold=True))
     held_by = [server_name(server.id) for server in able]
-    call.render.done(f"The feature level is held by {', '.join(held_by)}.", held_by=held_by)
+    statuses = _statuses(call, servers)  # the level may have risen meanwhile
+    call.render.done(hold_summary(statuses, held_by), held_by=held_by, is_final=_is_final(statuses))
 
 
 @app.command("finalize")

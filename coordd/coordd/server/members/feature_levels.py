@@ -15,8 +15,9 @@ above its root cluster, so a hold covers the groups too.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 
-from coordd.errors import BusyError, ConflictError
+from coordd.errors import BusyError, ConflictError, StorageError
 from coordd.messages import levels
 from coordd.messages.command import Command, RaiseFeatureLevel
 from coordd.messages.peer import Hello
@@ -60,6 +61,11 @@ class Levels:
 
     def heard(self, key: str, hello: Hello) -> None:
         self._hellos[key] = hello
+        configuration = self._node.configuration
+        is_member = configuration is not None and configuration.member(hello.sender) is not None
+        if hello.holds_upgrade and is_member and self.hold is not None and self.root_level is None:
+            with suppress(StorageError):  # the holder repeats its hello
+                self.hold.adopt(self._node.machine.feature_level)
         if ADDRESS.find_error(hello.reached_at) is None:
             self._reached_at[key] = self._node.raft.replica.term, hello.reached_at
 
@@ -79,6 +85,11 @@ class Levels:
     def holds_upgrade(self) -> bool:
         """Return whether this server keeps the level from rising."""
         return self.hold is not None and self.hold.applies(self._node.machine.feature_level)
+
+    @property
+    def holds_current_upgrade(self) -> bool:
+        """Return whether this server holds the cluster below the level that it supports."""
+        return self.holds_upgrade and self._node.machine.feature_level < levels.SUPPORTED
 
     def _is_holding(self, member: Member) -> bool:
         if member.id == self._node.raft.replica.me:

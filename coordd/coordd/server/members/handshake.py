@@ -11,7 +11,8 @@ them to:
   them the new one (rule 78),
 - members that hold an upgrade, to learn when the hold ends.
 
-A server whose own hold begins or ends sends a hello to all others.
+A server whose own hold begins or ends sends a hello to all others. While it holds an upgrade that
+has begun, it does so once a second, and the others adopt the hold.
 """
 
 import msgspec
@@ -28,6 +29,7 @@ from coordd.server.settings import ServerSettings
 from coordd.types import ServerId
 
 _EVERY_SECONDS = 0.25
+_HOLD_SECONDS = 1.0
 
 
 def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
@@ -64,7 +66,7 @@ class Handshake:
         self._levels = levels
         self._discovery = discovery
         self._log = deps.log
-        self._now = self._greet_at = 0.0
+        self._now = self._greet_at = self._repeat_hold_at = 0.0
         self._announced_hold = False
         self._logged_foreign: set[str] = set()
         """Keys of servers of another cluster, each logged once. Only accepted keys get this far."""
@@ -83,6 +85,9 @@ class Handshake:
         replica = self._node.raft.replica
         announced, self._announced_hold = self._announced_hold, self._levels.holds_upgrade
         if announced != self._announced_hold or not self._roster.configured or misses_leader(replica, now):
+            return known
+        if now >= self._repeat_hold_at and self._levels.holds_current_upgrade:
+            self._repeat_hold_at = now + _HOLD_SECONDS
             return known
         silent_keys = [key for server in silent(replica, now) for key in self._roster.keys_of(server)]
         wanted = {*self._levels.to_ask(), *silent_keys}

@@ -7,6 +7,9 @@ in its hellos. One holding member is enough.
 A server holds after `coordctl operator upgrade hold`, or if it has the setting `upgrade_hold`.
 `finalize` ends both for the level that the server supports now, so the setting holds the next
 upgrade again.
+
+A server also adopts a hold that it sees in a hello, so that the hold outlives any one disk. An
+adopted hold concerns only the level that the server supports, and is not adopted after `finalize`.
 """
 
 from pathlib import Path
@@ -29,17 +32,28 @@ class UpgradeHold:
     def applies(self, active_level: int) -> bool:
         """Return whether this server holds the cluster at this level. A new cluster is not held,
         because it starts at the first level whatever its version."""
-        if self._content == _HELD:
+        if self._content == _HELD or (self._content == _adopted() and active_level < levels.SUPPORTED):
             return True
         is_new_cluster = self._is_new and active_level == levels.FIRST
         return self._by_default and self._content != _finalized() and not is_new_cluster
 
     def set(self, *, held: bool) -> None:
         """Hold, or finalize. Raises: StorageError."""
-        content = _HELD if held else _finalized()
+        self._store(_HELD if held else _finalized())
+
+    def adopt(self, active_level: int) -> None:
+        """Hold because another server does. Raises: StorageError."""
+        if active_level < levels.SUPPORTED and self._content not in (_HELD, _finalized()):
+            self._store(_adopted())
+
+    def _store(self, content: str) -> None:
         if content != self._content:
             write_durably(self._path, f"{content}\n".encode())
             self._content = content
+
+
+def _adopted() -> str:
+    return f"adopted {levels.SUPPORTED}"
 
 
 def _finalized() -> str:
@@ -55,4 +69,4 @@ def _read(path: Path) -> str:
     except OSError:
         return _HELD
     word, _, level = content.partition(" ")
-    return content if word == "finalized" and level.isdigit() else _HELD
+    return content if word in ("adopted", "finalized") and level.isdigit() else _HELD

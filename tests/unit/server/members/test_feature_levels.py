@@ -7,7 +7,17 @@ from hypothesis import strategies as st
 
 from coordd.errors import ConflictError, InvariantError
 from coordd.messages import levels
-from coordd.messages.client import AddServerRequest, Error, Info, InfoRequest, LogRequest, LogTail, ReplyBody, Written
+from coordd.messages.client import (
+    AddServerRequest,
+    Error,
+    Info,
+    InfoRequest,
+    LogRequest,
+    LogTail,
+    ReplyBody,
+    UpgradeRequest,
+    Written,
+)
 from coordd.messages.codec import decode_peer, encode_peer
 from coordd.messages.command import KvDeleteTree, KvPut, RaiseFeatureLevel
 from coordd.server.members.feature_levels import next_level
@@ -135,8 +145,8 @@ def test_versions_read_each_others_hellos() -> None:
         hello(sid("s2")), level=NEW, raft_address="10.0.0.2:8310", zone="z", client_address="c"
     )
     envelope = msgspec.msgpack.decode(encode_peer("", said))
-    assert envelope[2][-6:] == [NEW, "10.0.0.2:8310", "z", "c", "", False]
-    older = [*envelope[:2], envelope[2][:-6]]
+    assert envelope[2][-7:] == [NEW, "10.0.0.2:8310", "z", "c", "", False, False]
+    older = [*envelope[:2], envelope[2][:-7]]
     assert decode_peer(msgspec.msgpack.encode(older)).message == msgspec.structs.replace(
         hello(sid("s2")), level=levels.FIRST
     )
@@ -219,7 +229,7 @@ def test_levels_are_among_the_metrics(desk: Desk) -> None:
     assert {peer.id.partition("#")[0]: peer.level for peer in info.peers} == {"s1": NEW, "s2": OLD, "s3": 0}
 
 
-def test_one_holding_member_keeps_the_level_until_its_hold_ends(desk: Desk) -> None:
+def test_hold_of_one_member_keeps_the_level_until_it_is_finalized(desk: Desk) -> None:
     say(desk, 2, NEW)
     holding = msgspec.structs.replace(hello(desk.world.peers[1]), level=NEW, boot=1, holds_upgrade=True)
     desk.levels.heard(key("s3"), holding)
@@ -228,6 +238,11 @@ def test_one_holding_member_keeps_the_level_until_its_hold_ends(desk: Desk) -> N
     assert desk.levels.to_ask() == [key("s3")]
     with pytest.raises(ConflictError, match="operator upgrade finalize"):
         desk.levels.require_level(NEW, "this")
+    say(desk, 3, NEW)  # it has lost its hold, as with a new disk
+    wait(desk)
+    assert level(desk) == OLD
+    desk.answer(UpgradeRequest(hold=False))
+    desk.levels.heard(key("s3"), holding)  # `finalize` has not reached this server yet
     say(desk, 3, NEW)
     wait(desk)
     assert level(desk) == NEW

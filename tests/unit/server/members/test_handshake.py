@@ -57,7 +57,7 @@ class Around:
 
 
 class _Levels:
-    holds_upgrade = False
+    holds_upgrade = holds_current_upgrade = False
 
     """Of members: who has not told."""
 
@@ -174,3 +174,12 @@ def test_unknown_server_is_logged_once(around: Around) -> None:
     around.handshake.heard(key("s3"), hello(THREE, cluster_name="other"))
     around.handshake.heard(key("s3"), hello(THREE, cluster="c1"))
     assert around.log.lines == [("warning", "server of another cluster")] * 2
+
+
+def test_hold_of_a_begun_upgrade_is_repeated_to_all_members(around: Around) -> None:
+    found(around, ONE, TWO, THREE)
+    around.levels.holds_upgrade = around.levels.holds_current_upgrade = True
+    for now in (10.0, 10.3, 11.4):
+        around.node.leader_contact = now
+        around.handshake.turn(now)
+        assert greeted(around) == [key("s2"), key("s3")]

@@ -36,3 +36,13 @@ def test_nothing_is_held_or_stored_by_default(tmp_path: Path) -> None:
 def test_damaged_file_holds(tmp_path: Path, content: bytes) -> None:
     (tmp_path / FILE).write_bytes(content)
     assert UpgradeHold(tmp_path, by_default=False, is_new=False).applies(OLD)
+
+
+def test_adopted_hold_is_durable_and_concerns_one_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def restart() -> UpgradeHold:
+        return UpgradeHold(tmp_path, by_default=False, is_new=False)
+
+    restart().adopt(OLD)
+    assert (restart().applies(OLD), restart().applies(OLD + 1)) == (True, False)
+    monkeypatch.setattr(levels, "SUPPORTED", levels.SUPPORTED + 1)
+    assert not restart().applies(OLD + 1)
