@@ -197,7 +197,8 @@ class JoinPort:
         """Learn the cluster's members, and where to request admission."""
         servers, key = announcement.servers, self._socket.sender_key()
         sender = next((server for server in servers.servers if key in (server.public_key, server.next_key)), None)
-        if sender is None or self._links.cluster_id or servers.cluster_name != self._settings.cluster_name:
+        is_foreign = self._links.cluster_id not in ("", servers.cluster_id)
+        if sender is None or is_foreign or servers.cluster_name != self._settings.cluster_name:
             return
         name = server_name(sender.id)
         has_room = name in self._announcers or len(self._announcers) < _MAX_CALLED
