@@ -221,6 +221,7 @@ def test_passwords_of_etcd_users_keep_working(disk: Disk) -> None:
     told = machine.query(ResolveToken(), ALLOW_ALL).value
     assert isinstance(told, TokenRules)
     assert told.salt == "old"
+    assert machine.feature_level == 7, "a higher level would end the hold of an upgrade"
     machine.close()
 
 
