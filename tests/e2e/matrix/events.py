@@ -21,6 +21,8 @@ class Event:
     """The size of a file system of its own for the first server. That needs root."""
     first: str = ""
     """What was so before the thing was made."""
+    is_drill_only: bool = False
+    """Whether it runs only after a past (`pasts.py`)."""
 
 
 GROUP = "coordctl group add busy --prefix seam/ \n"
@@ -114,3 +116,14 @@ EVENTS = {
         first=DENY,
     ),
 }
+_PROCEDURES = {
+    "disk-replaced": "kill s1 \n lose s1 \n meanwhile \n start s1 \n add s1",
+    "server-added-again": "remove s1 \n meanwhile \n start s1 \n add s1",
+    "quorum-recovered": """meanwhile \n wait 1 \n end agent \n kill s2 \n kill s3 \n end s1 \n lose s2 \n lose s3
+        recover s1 \n start s1 \n start agent \n grow""",
+    "log-resynced": f"end s1 \n meanwhile \n damage s1 raft.db \n resync s1 \n start s1 \n {LEAD.format('s1')}",
+    "state-damaged": f"end s1 \n meanwhile \n damage s1 state-*.db \n start s1 \n {LEAD.format('s1')}",
+    "upgrade-rolled-back": "meanwhile \n roll-back",
+    "upgrade-finalized": "meanwhile \n coordctl operator upgrade finalize",
+}
+EVENTS |= {name: Event(lines, servers=3, is_drill_only=True) for name, lines in _PROCEDURES.items()}

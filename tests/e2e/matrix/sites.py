@@ -50,10 +50,12 @@ class Process:
         self.ahead = 0
         """By how many seconds its clock is ahead, or behind."""
         self.log.touch()
+        self._log_start = 0
         self._running: fork_server.Program | None = None
 
     def start(self) -> None:
         known, options = self.log.stat().st_size, ["--config", str(self.config), "--log-format", "json"]
+        self._log_start = known
         environment = clean_environment(self.config.parent) | ({"PYTHONPATH": self.source} if self.source else {})
         first = from_source(self.program, options) if self.source else ""
         if self.ahead:
@@ -64,6 +66,13 @@ class Process:
         with self.log.open("ab") as log:
             self._running = fork_server.start(self.program, options, environment, stderr=log.fileno(), first=first)
         wait_for(lambda: b'"ready"' in self.log.read_bytes()[known:], f"{self.config.stem} to be ready")
+
+    @property
+    def is_running(self) -> bool:
+        return self._running is not None
+
+    def log_since_start(self) -> str:
+        return self.log.read_bytes()[self._log_start :].decode().rpartition("\n")[0]
 
     def close(self, number: int = signal.SIGTERM) -> None:
         if self._running is not None:
@@ -85,8 +94,9 @@ def _is_removed(directory: Path) -> bool:
 
 class Site:
     def __init__(
-        self, directory: Path, name: str = "dc1", servers: int = 1, source: str = "", disk_mib: int = 0
+        self, directory: Path, name: str = "dc1", servers: int = 1, source: str = "", disk_mib: int = 0, expect: int = 0
     ) -> None:
+        """`expect` servers bootstrap the cluster, or all. Only they are in `join`, as when it was that small."""
         (directory / "services.d").mkdir(parents=True)
         (directory / "backups").mkdir(mode=0o700)
         self._held = ExitStack()
@@ -107,9 +117,11 @@ class Site:
             [f"127.0.0.1:{first_port + 3 * n + 2}" for n in range(servers)],
         )
         join = [f"s{number}={seed}" for number, seed in enumerate(self.seeds, 1)]
-        found: dict[str, Any] = {"secret_file": "secret", "expect": servers, "join": join, "bootstrap_wait_ms": 0}
+        found: dict[str, Any] = {"secret_file": "secret", "expect": expect or servers, "join": join[: expect or None]}
+        if servers == 1:
+            found["bootstrap_wait_ms"] = 0
         seek: dict[str, Any] = {"cluster_key": self.key, "join": self.seeds}
-        if source:  # it may know no secrets
+        if source and servers == 1:  # it may know no secrets
             self.key, self.seeds = pair.public, [client]
             one = {"name": "s1", "raft_address": raft, "client_address": client, "public_key": self.key}
             found = {"key_file": "key", "bootstrap": True, "servers": [one]}
@@ -120,7 +132,7 @@ class Site:
     def _server(self, number: int, found: dict[str, Any], source: str) -> Process:
         raft, client, meeting = (f"127.0.0.1:{self.first_port + 3 * number - more}" for more in (3, 2, 1))
         own = {"name": f"s{number}", "data_dir": f"s{number}", "raft_address": raft, "client_address": client}
-        own |= {"cluster_name": self.name} | ({} if source else {"meeting_address": meeting})
+        own |= {"cluster_name": self.name} | ({"meeting_address": meeting} if "join" in found else {})
         more = {"storage": {"reserve_mib": 1}, "raft": {"compact_after_entries": 20, "trailing_entries": 5}}
         return Process("coordd", write_toml(self.directory / f"s{number}.toml", own | found | more), source)
 

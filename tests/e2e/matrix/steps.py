@@ -102,6 +102,10 @@ class Steps:
                 seen.append(f"refused: {error}")
         return " | ".join(filter(None, seen))
 
+    def type_literally(self, command: str) -> str:
+        """Run a command without substitutions, which could alter a key in it. Raises: RefusedError."""
+        return self._typed(command, self.site.token, straight=True)
+
     def _line(self, line: str) -> str:
         line = re.sub(r"\$([a-z]+)", lambda name: self.known.get(name[1], name[0]), line)
         line = re.sub(r"b64:([^\"]*)", lambda text: base64.b64encode(text[1].encode()).decode(), line)

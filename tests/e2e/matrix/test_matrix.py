@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.matrix.__main__ import chosen
+from tests.e2e.matrix.__main__ import chosen, drills
 from tests.e2e.matrix.accepted import ACCEPTED, Page, page
 from tests.e2e.matrix.events import EVENTS
 from tests.e2e.matrix.features import THINGS
@@ -25,7 +25,14 @@ def test_the_parts_together_have_each_pair_once() -> None:
     pairs = chosen(things, events, "1/1", "old")
     assert sorted(pairs) == sorted(pair for part in range(1, 8) for pair in chosen(things, events, f"{part}/7", "old"))
     assert {thing for thing, _ in pairs} == {*things}
-    assert {event for _, event in pairs} >= {name for name, event in EVENTS.items() if not event.disk_mib}
+    assert {event for _, event in pairs} >= {
+        name for name, event in EVENTS.items() if not (event.disk_mib or event.is_drill_only)
+    }
+
+
+def test_drills_use_each_procedure() -> None:
+    events = {event for _, event, _ in drills([], [], ["all"], "old")}
+    assert {name for name, event in EVENTS.items() if event.is_drill_only} <= events <= {*EVENTS}
 
 
 def test_accepted_outcomes_name_things_and_events_that_there_are() -> None:
