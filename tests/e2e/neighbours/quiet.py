@@ -3,6 +3,7 @@
 import http.client
 import json
 import threading
+import time
 from contextlib import ExitStack, closing
 from typing import Any
 
@@ -79,6 +80,7 @@ class _ConsulSession:
         self._headers = {"X-Consul-Token": token}
         self._id = self._request("PUT", "/v1/session/create", {"TTL": f"{TTL_S}s"})["ID"]
         assert self._request("PUT", f"/v1/kv/quiet/consul?acquire={self._id}") is True
+        self._renewals: list[str] = []
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._renew, daemon=True)
         self._thread.start()
@@ -91,7 +93,10 @@ class _ConsulSession:
 
     def _renew(self) -> None:
         while not self._stopping.wait(TTL_S / 3):
-            self._request("PUT", f"/v1/session/renew/{self._id}")
+            began, response = time.monotonic(), self._request("PUT", f"/v1/session/renew/{self._id}")
+            self._renewals.append(
+                f"{time.monotonic() - began:.1f} s: {'ok' if isinstance(response, list) else response}"
+            )
 
     def _stop_renewing(self) -> None:
         self._stopping.set()
@@ -101,7 +106,7 @@ class _ConsulSession:
         self._stop_renewing()
         response = self._request("GET", "/v1/kv/quiet/consul")
         assert isinstance(response, list), response
-        assert response[0].get("Session") == self._id, "the Consul session has lost its lock"
+        assert response[0].get("Session") == self._id, f"the Consul session has lost its lock: {self._renewals}"
 
     def close(self) -> None:
         self._stop_renewing()
