@@ -12,10 +12,12 @@ A backup therefore stays usable after keys have moved, and a new cluster without
 keys. A group that has no key in the backup is left unchanged.
 """
 
+import shutil
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace as replace_field
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -61,6 +63,8 @@ _SAVE_PAUSE_SECONDS = 20.0
 _RESTORE_PAUSE_SECONDS = _STEP_SECONDS + archives.CHUNK_SECONDS
 """Covers a renewal and the root cluster's switch, after which a lapse can't be detected."""
 _ATTEMPTS = 3
+_EMBEDDED_GROUPS_LEVEL = 12
+"""Every version with this feature level reads `FORMAT_WITH_GROUPS`."""
 _NO_SHARD_MAP = "the servers did not report their groups: try again"
 
 
@@ -230,19 +234,28 @@ class _Download:
         return True
 
 
-def save(ask: Ask, out: IO[bytes], directory: Path | None = None, *, stale: bool = False, whole: bool = False) -> Saved:
+def save(
+    ask: Ask,
+    out: IO[bytes],
+    directory: Path | None = None,
+    *,
+    stale: bool = False,
+    whole: bool = False,
+    for_rollback: bool = False,
+) -> Saved:
     """Write a backup, with temporary files in `directory`. For `stale` and `whole` see
-    `SaveRequest`. A group that can't be read is left out, and reported in the result.
+    `SaveRequest`. A group that can't be read is left out, and reported in the result. With
+    `for_rollback`, every version that can run the cluster can read the file, but Consul's tools may not.
 
     The save starts over if a leader changes, or if keys move, since they could be absent from every
     archive. Raises: BusyError if that keeps happening, CoorddError, OSError.
     """
-    request = SaveRequest(stale=stale, whole=whole)
+    attempt = partial(_save_once, ask, SaveRequest(stale=stale, whole=whole), out, for_rollback=for_rollback)
     for _ in range(_ATTEMPTS - 1):
         with suppress(NotFoundError, _InterruptedError), ExitStack() as stack:
-            return _save_once(ask, request, out, _file_opener(stack, directory), may_retry=True)
+            return attempt(_file_opener(stack, directory), may_retry=True)
     with ExitStack() as stack:
-        return _save_once(ask, request, out, _file_opener(stack, directory), may_retry=False)
+        return attempt(_file_opener(stack, directory), may_retry=False)
 
 
 def _file_opener(stack: ExitStack, directory: Path | None) -> Callable[[], IO[bytes]]:
@@ -254,7 +267,13 @@ class _InterruptedError(BusyError):
 
 
 def _save_once(
-    ask: Ask, request: SaveRequest, out: IO[bytes], new_file: Callable[[], IO[bytes]], *, may_retry: bool
+    ask: Ask,
+    request: SaveRequest,
+    out: IO[bytes],
+    new_file: Callable[[], IO[bytes]],
+    *,
+    may_retry: bool,
+    for_rollback: bool,
 ) -> Saved:
     reported = shard_map(ask, stale=request.stale)
     shards = reported or ShardMap()
@@ -278,7 +297,12 @@ def _save_once(
             meta = download.writer.finish(download.info, packed)
         described.append(replace(group, size=packed.tell() - start, meta=meta))
     root.writer.group_of, root.writer.groups = shards.root, tuple(described)
-    return Saved(root.writer.finish(root.info, out, packed), errors)
+    if not for_rollback or root.info.feature_level >= _EMBEDDED_GROUPS_LEVEL:
+        return Saved(root.writer.finish(root.info, out, packed), errors)
+    meta = root.writer.finish(root.info, out)
+    packed.seek(0)
+    shutil.copyfileobj(packed, out)
+    return Saved(meta, errors)
 
 
 def _open_snapshots(

@@ -115,6 +115,14 @@ def test_refused_pause_is_accepted_only_from_older_servers_or_for_a_stale_save()
         saved(refusing(InvalidError("invalid"), 12))
 
 
+@pytest.mark.parametrize(("level", "file_format"), [(11, "coordd-1"), (12, "coordd-2")])
+def test_backup_for_a_rollback_has_the_format_of_its_feature_level(level: int, file_format: str) -> None:
+    out = io.BytesIO()
+    assert with_groups.save(Clusters(level=level), out, for_rollback=True).meta.format == file_format
+    assert keys_in(out) == [*KEYS.values()]
+    assert meta_of(out, "b").cluster_id == "id-b"
+
+
 def test_group_that_is_down_is_reported_and_not_waited_for_during_the_pause() -> None:
     clusters, out = Clusters({"a ListGroups": [NoLeaderError("no leader")]}), io.BytesIO()
     assert with_groups.save(clusters, out).reasons == "a: no leader"
