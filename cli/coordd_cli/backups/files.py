@@ -10,7 +10,6 @@ a directory (`backups/clusters.py`): each counts, removes and restores only its 
 
 import os
 import re
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -18,15 +17,14 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from coordd.backups.archive_file import Archive, GroupArchive, Meta, read_meta
-from coordd.backups.log_file import log_of, read_entries
-from coordd.backups.point_in_time import Moment, RootCommits, newest_before, state_at
-from coordd.backups.with_groups import Backup, missing_groups, read_archive, read_backup, save
-from coordd.errors import CoorddError, InvalidError, NotFoundError
+from coordd.backups.archive_file import Meta, read_meta
+from coordd.backups.log_file import log_of, mark_of
+from coordd.backups.with_groups import Backup, missing_groups, read_backup, save
+from coordd.errors import CoorddError, InvalidError
 from coordd.processes.file_access import exists, is_directory, is_replaceable
-from coordd_cli.backups.clusters import Origin, cluster_of, group_in, of_one_cluster
+from coordd_cli.backups.clusters import Origin, cluster_of
 from coordd_cli.backups.groups import connected
-from coordd_cli.call import Call, UsageError
+from coordd_cli.call import UsageError
 from coordd_cli.connect import Link
 from coordd_cli.files import replace_with, temporary_for
 
@@ -99,77 +97,26 @@ def opened(file: Path) -> Iterator[Backup]:
     """Open a backup. Raises: CoorddError if it is not complete."""
     if is_directory(file):
         raise UsageError(f"{file} is a directory: name a file in it, or a point in time with --at")
-    with _wrap_os_errors(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
-        with _name_invalid(file):
+    with wrap_os_errors(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
+        with name_invalid(file):
             backup = read_backup(source, stack)
         yield backup
 
 
 @contextmanager
-def _name_invalid(file: Path) -> Iterator[None]:
+def name_invalid(file: Path) -> Iterator[None]:
     try:
         yield
     except InvalidError as error:
         raise InvalidError(f"{file} is not a valid backup: {error.text}") from error
 
 
-@contextmanager
-def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iterator[Backup]:
-    """Open the state at a point in time, rebuilt from a backup in the directory and its logs.
-    `cluster` is passed to `of_one_cluster` as `named`. Raises: CoorddError."""
-    with _wrap_os_errors(f"the backups in {directory} can't be read"), ExitStack() as stack:
-        every = kept_in(directory)
-        own = of_one_cluster(every, cluster, lambda: call.link)
-        try:
-            backup = newest_before(moment, own)
-        except NotFoundError as error:
-            others = "; there are others of other clusters: name one with --cluster" if len(own) < len(every) else ""
-            raise NotFoundError(error.text + others) from error
-        commits = RootCommits()
-        with opened(backup) as begun:
-            first = _state_at(stack, moment, backup, begun.first, commits)
-        at = Moment(time=moment.time or first.meta.time)
-        groups = {one.name: _group_at(stack, at, own, one, commits) for one in first.meta.groups}
-        yield Backup(first, groups)
-
-
-def _state_at(
-    stack: ExitStack, moment: Moment, backup: Path, archive: Archive, commits: RootCommits, group: str = ""
-) -> Archive:
-    spool = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-    with tempfile.TemporaryDirectory() as work:
-        return state_at(moment, backup, archive, Path(work), spool, commits, group)
-
-
-def _group_at(
-    stack: ExitStack, moment: Moment, backups: list[Path], group: GroupArchive, commits: RootCommits
-) -> Archive:
-    """Return the state of a group at a moment. If its log ends before that, nothing was written
-    since. Raises: CoorddError."""
-    candidates = ((backup, meta) for backup in reversed(backups) if (meta := group_in(backup, group.name)) is not None)
-    of_group = ((backup, meta) for backup, meta in candidates if meta.cluster_id == group.cluster_id)
-    backup, meta = next(((one, meta) for one, meta in of_group if moment.reached_by(meta)), (None, None))
-    if backup is None or meta is None:
-        raise NotFoundError(f"there is no backup of the group {group.name} from before that moment")
-    log = log_of(backup, group.name)
-    with backup.open("rb") as source, ExitStack() as files:
-        with _name_invalid(backup):
-            archive = read_archive(source, files, group.name)
-        try:
-            return _state_at(stack, moment, log.with_suffix(".snap"), archive, commits, group.name)
-        except NotFoundError:
-            last = max((one.index for one in read_entries(log)), default=0) if exists(log) else 0
-            return _state_at(
-                stack, Moment(index=max(last, meta.index)), log.with_suffix(".snap"), archive, commits, group.name
-            )
-
-
 def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> _Saved:
     """Save the state to a temporary file, check it, and give it the name that `name` returns.
     Raises: CoorddError."""
-    with _wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
+    with wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
         with temporary.open("w+b") as out, connected(link) as ask:
-            errors = save(ask, out, temporary.parent, stale=stale, whole=True).errors
+            errors = save(ask, out, temporary.parent, stale=stale, whole=True, for_rollback=True).errors
             out.flush()
             os.fsync(out.fileno())
         with opened(temporary) as backup:
@@ -190,6 +137,7 @@ def _remove_all_but(keep: int, directory: Path, cluster: Origin) -> None:
         old.unlink(missing_ok=True)
         for log in (log_of(old), *directory.glob(log_of(old, "*").name)):
             log.unlink(missing_ok=True)
+            mark_of(log).unlink(missing_ok=True)
     for temporary in directory.glob(".state*"):
         if temporary.stat().st_mtime < time.time() - _ABANDONED_SECONDS:
             temporary.unlink(missing_ok=True)
@@ -214,7 +162,7 @@ def _sync(directory: Path) -> None:
 
 
 @contextmanager
-def _wrap_os_errors(what: str) -> Iterator[None]:
+def wrap_os_errors(what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -55,7 +55,8 @@ class LogFollower:
     def turn(self) -> bool:
         """Write new log entries. Returns False if there are no more. Raises: DeniedError,
         InvalidError, OSError."""
-        log = self._log
+        log, asked_at = self._log, time.time_ns()
+        log.mark_complete(0)
         try:
             piece = self._link.request(FollowLog(log.index, log.term), LogPiece)
         except (NotFoundError, ConflictError) as error:
@@ -69,6 +70,8 @@ class LogFollower:
             return self._skip("it is another cluster now")
         if piece.entries:
             log.append(piece.entries, piece.lag)
+        else:  # either clock may be ahead
+            log.mark_complete(asked_at if piece.complete_at is None else min(asked_at, piece.complete_at))
         newest = next(self._own_backups(), None)
         if newest is None:
             return self._skip("the backups were removed")

@@ -110,8 +110,9 @@ def restore(
     With --prefix, only keys are written: locks are kept, and so are keys created after the backup.
     """
     from coordd.backups import with_groups
-    from coordd_cli.backups.files import opened, opened_at
+    from coordd_cli.backups.files import opened
     from coordd_cli.backups.groups import connected
+    from coordd_cli.backups.moments import opened_at
 
     if dry_run and prefix is None:
         raise UsageError("--dry-run requires --prefix; use '' for all keys")
@@ -183,7 +184,8 @@ def show(
 ) -> None:
     """Print a key's value from a backup, byte for byte. Exit code 3 if the key does not exist."""
     from coordd.backups.with_groups import owners
-    from coordd_cli.backups.files import opened, opened_at
+    from coordd_cli.backups.files import opened
+    from coordd_cli.backups.moments import opened_at
 
     *kinds, key = words
     if kinds not in ([], ["kv"]):

@@ -13,6 +13,9 @@ leader, and syncs each batch before it requests the next.
 - **Times** from users are wall-clock times, and replicated time may be hours behind
   (`server/leader/state_time.py`). Each batch records that *lag*. An entry of an earlier leader has
   the lag of the previous batch. While there is a lag, times are accurate to about 0.01 s.
+- **Completeness.** A log that ends says nothing about the time after its last entry: the cluster may
+  have been idle, or the follower stopped. So `NAME.complete` records when a leader last confirmed that
+  there is no later entry. It is a file of its own, which earlier versions ignore.
 - **A damaged file** is refused. Each record has a checksum chained to the previous record, and
   another one for its length. Only the last record may be incomplete, after a crash; it is fetched
   again.
@@ -38,6 +41,8 @@ _FORMAT = "coordd-log-1"
 _HEAD = struct.Struct(">II16s")
 """Length of a record, the checksum of these four bytes, and the checksum of this record and all
 before it."""
+_MARK = struct.Struct(">QQ")
+"""The content of `NAME.complete`, before its CRC-32: the last index, and the time."""
 _LENGTH_BYTES = 4
 _MAX_BYTES = 64 * 1024 * 1024
 
@@ -75,6 +80,27 @@ _decode_batch = msgspec.msgpack.Decoder(_Batch).decode
 def log_of(backup: Path, group: str = "") -> Path:
     """Return the path of the root cluster's log for a backup, or of a group's log."""
     return backup.with_name(f"{backup.stem}@{group}.log") if group else backup.with_suffix(".log")
+
+
+def mark_of(log: Path) -> Path:
+    """Return the path of the file that records until when a log is complete."""
+    return log.with_suffix(".complete")
+
+
+def complete_until(log: Path, last: Index) -> int:
+    """Return the time before which nothing was written after the log's last entry, or 0 if that is
+    unknown. Raises: OSError."""
+    try:
+        content = mark_of(log).read_bytes()
+    except FileNotFoundError:
+        return 0
+    index, time = _MARK.unpack(content[: _MARK.size].ljust(_MARK.size))
+    return int(time) if content == _encode_mark(index, time) and index <= last else 0
+
+
+def _encode_mark(index: Index, time: int) -> bytes:
+    mark = _MARK.pack(index, time)
+    return mark + zlib.crc32(mark).to_bytes(_LENGTH_BYTES)
 
 
 def cluster_in(path: Path) -> str:
@@ -123,6 +149,16 @@ class BackupLog:
         Raises: OSError."""
         self._write(_encode(_Batch(lag, tuple(entries))))
         self.index, self.term = self.index + len(entries), entries[-1][0]
+
+    def mark_complete(self, time: int) -> None:
+        """Record that no entry followed the last one before `time`. A time of 0 only creates the record.
+        It is not synced: after a crash an earlier record is still true. Raises: OSError."""
+        descriptor = os.open(mark_of(self.path), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            if time:
+                os.pwrite(descriptor, _encode_mark(self.index, time), 0)
+        finally:
+            os.close(descriptor)
 
     def hand_over(self, path: Path, start: Start) -> "BackupLog":
         """Begin the log of a newer backup with the entries that this log has after it, and close

@@ -5,6 +5,9 @@ restored like any other archive, through the cluster's log.
 
 Each Raft group is replayed to the same time by its own log. `RootCommits` corrects that cut, so that
 a group has exactly those transactions across groups that the root cluster had committed.
+
+A log must reach the moment: by a later entry, or by its record of completeness (`log_file.py`).
+Otherwise the restore is refused, because writes may be missing.
 """
 
 import struct
@@ -20,12 +23,12 @@ from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.backups.archive_file import Archive, ArchiveWriter, GroupArchive, Meta, groups_with_keys, read_meta
-from coordd.backups.log_file import LoggedEntry, log_of, read_entries
+from coordd.backups.log_file import LoggedEntry, complete_until, log_of, read_entries
 from coordd.errors import InvalidError, NotFoundError, UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import Command, DecideTransaction, command_decoder, encode
 from coordd.messages.entry import COMMAND, UNREADABLE, CommandHeader, decode_command, encode_command
-from coordd.messages.groups import Groups, ListGroups
+from coordd.messages.groups import Groups, ListGroups, MoveKeys
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from coordd.processes.file_access import exists
 from coordd.state.backups.export import Export
@@ -145,6 +148,16 @@ class Moment(NamedTuple):
         return entry.time > self.time
 
 
+class LogEndsError(NotFoundError):
+    """A log is not known to reach the moment."""
+
+    def __init__(self, backup: Path, index: Index, time: int) -> None:
+        super().__init__(f"the log of {backup} ends at index {index}: give that index to restore the latest state")
+        self.index = index
+        self.time = time
+        """The log is complete up to this time, in nanoseconds since 1970."""
+
+
 def newest_before(moment: Moment, backups: list[Path]) -> Path:
     """Return the newest backup from which the moment can be reached. `backups` are sorted oldest
     first. Raises: NotFoundError, InvalidError, OSError."""
@@ -188,9 +201,20 @@ class RootCommits:
     prepared: dict[str, Index] = field(default_factory=dict)
     """By group, the last entry with an intent that the root had decided on."""
     committed: set[str] = field(default_factory=set)
+    moves: dict[str, Index] = field(default_factory=dict)
+    """By prefix, the entry that began its last handover to a group."""
 
     def replay_root(self, machine: Machine, entries: Iterator[LoggedEntry]) -> None:
+        """Apply the root's entries. Raises: NotFoundError if they end during a handover of keys, in
+        which the group may have accepted writes before the root learned that it had taken over."""
         _apply(machine, map(self._noted, entries))
+        groups = machine.query(ListGroups(), ALLOW_ALL).value
+        for owner in groups.homes if isinstance(groups, Groups) else ():
+            if owner.prefix in self.moves and owner.cluster and not owner.stage:
+                raise NotFoundError(
+                    f"at that moment the keys below {owner.prefix} were being handed over to {owner.cluster}:"
+                    f" choose index {self.moves[owner.prefix] - 1}, or a moment after the move"
+                )
         self.index = machine.applied
         self.committed.update(*machine.two_phase.commit_ids().values())
 
@@ -200,6 +224,8 @@ class RootCommits:
                 self.prepared |= {group: max(index, self.prepared.get(group, 0)) for group, index in prepared}
             case ForgetCommits(ids=ids):
                 self.committed.update(ids)
+            case MoveKeys(prefix=prefix):
+                self.moves[prefix] = entry.index
         return entry
 
     def replay_group(self, group: str, machine: Machine, entries: Iterator[LoggedEntry], log: Path) -> None:
@@ -247,10 +273,12 @@ def state_at(
     spool: IO[bytes],
     commits: RootCommits | None = None,
     group: str = "",
+    complete_at: int = 0,
 ) -> Archive:
     """Return the state at a moment as an archive. `archive` is the content of the file `backup`.
     `directory` and `spool` must be empty. Pass the same `commits` for the root cluster and then for
-    each `group`. Raises: InvalidError, NotFoundError, UnsupportedError, StorageError, OSError."""
+    each `group`. `complete_at` is a time up to which other backups show the log to be complete.
+    Raises: LogEndsError, InvalidError, NotFoundError, UnsupportedError, StorageError, OSError."""
     meta = archive.meta
     if meta.feature_level > levels.SUPPORTED:
         raise UnsupportedError(
@@ -262,7 +290,7 @@ def state_at(
     with closing(load(path, archive.chunks(others=True))) as machine:
         log = log_of(backup)
         steps = _clock_steps(moment, meta, machine.state_time, log)
-        entries = _until(moment, meta, log, steps)
+        entries = _until(moment, meta, log, steps, complete_at)
         if commits is None:
             _apply(machine, entries)
         elif group:
@@ -325,18 +353,19 @@ def _clock_steps(moment: Moment, meta: Meta, state_time: int | None, log: Path) 
     return steps
 
 
-def _until(moment: Moment, meta: Meta, log: Path, steps: ClockSteps) -> Iterator[LoggedEntry]:
-    """Yield the entries up to the moment. Raises: NotFoundError if the log may end before it."""
-    last = meta.index
+def _until(moment: Moment, meta: Meta, log: Path, steps: ClockSteps, complete_at: int) -> Iterator[LoggedEntry]:
+    """Yield the entries up to the moment. Raises: LogEndsError if the log may end before it."""
+    last, last_time = meta.index, meta.time
     if last == moment.index:
         return
     for entry in read_entries(log) if exists(log) else ():
-        if moment.before(entry._replace(time=steps.corrected(entry.index, entry.time))):
+        time = steps.corrected(entry.index, entry.time)
+        if moment.before(entry._replace(time=time)):
             return
         yield entry
-        last = entry.index
+        last, last_time = entry.index, time or last_time
         if last == moment.index:
             return
-    raise NotFoundError(
-        f"the log of {log.with_suffix('.snap')} ends at index {last}: give that index to restore the latest state"
-    )
+    complete_at = max(complete_at, complete_until(log, last))
+    if moment.index or moment.time > complete_at:
+        raise LogEndsError(log.with_suffix(".snap"), last, max(complete_at, last_time - 1))

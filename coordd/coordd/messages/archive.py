@@ -76,6 +76,9 @@ class LogPiece(Wire, frozen=True, tag="lp"):
     entries: tuple[tuple[Term, bytes], ...]
     lag: int
     """How many nanoseconds the replicated time is behind the leader's clock."""
+    complete_at: int | None = None
+    """If `entries` is empty: the Unix nanoseconds, by the leader's clock, before which no later entry
+    was acknowledged. 0 if the leader can't confirm that, and None from an older server."""
 
 
 class BeginRestore(CommandOfLevel2, frozen=True, tag="rb"):

@@ -1,6 +1,7 @@
 """One backup has the keys of all groups, and brings each back to where it lives then."""
 
 import json
+import re
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -97,6 +98,51 @@ def test_the_log_of_a_group_is_kept_too(tmp_path: Path) -> None:
             run("backup", "save", "--keep", "1", str(directory))
             wait_for(lambda: len(list(directory.glob("*@metrics.log"))) == 1, "a log beside the new backup")
             follower.terminate()
+
+
+def test_point_in_time_restore_refuses_a_gap_in_the_log_of_a_group(tmp_path: Path) -> None:
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    with GroupCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+
+        def show(key: str, at: str) -> subprocess.CompletedProcess[str]:
+            return coordctl(cluster, "backup", "show", str(directory), key, "--at", at)
+
+        def put_both(value: str) -> str:
+            with cluster.client() as client:
+                client.kv_put("m/v", value)
+                client.kv_put("r", value)
+            return datetime.now(UTC).isoformat()
+
+        assert coordctl(cluster, "group", "add", "m", "--prefix", "m/").returncode == 0
+        command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]
+        with subprocess.Popen(command, env=cluster.environment) as follower:
+            try:
+                wait_for(lambda: list(directory.glob("*@m.log")), "a log of the group")
+                idle = put_both("2")
+                wait_for(lambda: show("m/v", idle).stdout == "2", "both logs to be complete without a later write")
+                kept = {file: file.read_bytes() for file in directory.glob("*@m.*")}
+                in_gap = put_both("3")
+                wait_for(lambda: show("m/v", in_gap).stdout == "3", "the later writes")
+            finally:
+                follower.kill()
+        for file, content in kept.items():  # as if only the group's log had been compacted meanwhile
+            file.write_bytes(content)
+        put_both("4")
+        assert coordctl(cluster, "backup", "save", "--keep", "5", str(directory)).returncode == 0
+        after = put_both("5")
+
+        refused = show("r", in_gap)
+        assert (refused.returncode, "the group m does not reach that moment" in refused.stderr) == (3, True)
+        before_gap, after_gap = re.findall(r"\d{4}-\S+\+00:00", refused.stderr)
+        assert idle <= before_gap < in_gap < after_gap < after
+        assert [show(key, before_gap).stdout for key in ("r", "m/v")] == ["2", "2"]
+        assert coordctl(cluster, "backup", "restore", str(directory), "--at", in_gap).returncode == 3
+
+        for mark in directory.glob("*.complete"):  # an earlier version wrote none
+            mark.unlink()
+        assert show("r", in_gap).returncode == 3
 
 
 def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:

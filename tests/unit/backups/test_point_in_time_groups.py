@@ -7,11 +7,13 @@ from tempfile import mkdtemp
 import pytest
 
 from coordd.backups.archive_file import read
-from coordd.backups.log_file import BackupLog, Start, log_of
+from coordd.backups.log_file import BackupLog, Start, complete_until, log_of, mark_of
 from coordd.backups.point_in_time import Moment, RootCommits, state_at
 from coordd.client.transactions import put
-from coordd.errors import InvalidError
+from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import DecideTransaction, PrepareTransaction
+from coordd.messages.groups import MoveKeys
+from coordd.messages.keyspace import SetHistory
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from tests.unit.backups.test_point_in_time import saved
 from tests.unit.state.keys.test_two_phase import clusters
@@ -73,3 +75,32 @@ def test_group_log_that_lacks_a_committed_intent_is_refused(backups: tuple[Backu
     root.names_at(root.world.index, commits)
     with pytest.raises(InvalidError, match="choose an earlier moment"):
         group.names_at(group.first + 2, commits, "metrics")
+
+
+def test_moment_during_a_handover_of_keys_is_refused(tmp_path: Path) -> None:
+    root, _ = clusters()
+    backup = Backup(root, tmp_path / "root.snap")
+    root.run(SetHistory(first_use=True))
+    moved = root.done(MoveKeys("more/", "metrics")).index
+    backup.write_log()
+    backup.names_at(moved - 1, RootCommits())
+    with pytest.raises(NotFoundError, match=f"being handed over to metrics: choose index {moved - 1}"):
+        backup.names_at(moved, RootCommits())
+
+
+def test_record_of_completeness_counts_only_if_it_is_intact_and_the_log_has_its_index(tmp_path: Path) -> None:
+    path = tmp_path / "a.log"
+    log = BackupLog(path, Start(7, 1, "c1"))
+    assert complete_until(path, 7) == 0
+    log.mark_complete(500)
+    log.mark_complete(0)
+    log.close()
+    assert [complete_until(path, last) for last in (6, 7, 8)] == [0, 500, 500]
+    content = mark_of(path).read_bytes()
+    for damaged in (b"", content[:-1], content + b"x", *(_flipped(content, at) for at in range(len(content)))):
+        mark_of(path).write_bytes(damaged)
+        assert complete_until(path, 7) == 0
+
+
+def _flipped(content: bytes, at: int) -> bytes:
+    return content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]

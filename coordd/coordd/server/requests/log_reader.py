@@ -70,7 +70,9 @@ class LogReader:
             raise ConflictError(f"this cluster's log has no entry {request.after} of term {request.after_term}")
         reply = LogPiece(cluster, (), self._duties.clock_lag(self._clock(), self._wall()))
         if request.after == applied:
-            self._answers.answer(waiter, reply)
+            at = int(self._wall() * 1e9)
+            is_current = applied >= log.commit and self._node.lease_still_valid()
+            self._answers.answer(waiter, replace(reply, complete_at=at if is_current else 0))
             return
         if request.after + 1 in log:  # still in memory, so no read from the disk is needed
             piece = log.slice(request.after + 1, _MAX_ENTRIES, _MAX_BYTES, applied)

@@ -48,7 +48,7 @@ def test_what_is_not_committed_is_not_given_out(desk: Desk) -> None:
     number = desk.put_in(FollowLog(applied, log.term(applied) or 0))
     desk.turn()
     [piece] = desk.told.to(number)
-    assert piece == LogPiece(piece.cluster, (), piece.lag)
+    assert piece == LogPiece(piece.cluster, (), piece.lag, piece.complete_at)
 
 
 def test_another_history_is_a_conflict(desk: Desk) -> None:
