@@ -104,8 +104,9 @@ async def _versions(request: Request, servers: Sequence[ServerInfo]) -> list[str
 async def _health(request: Request) -> ClusterHealth:
     """Return the servers' health, which a leader that was just elected does not know yet."""
     try:
-        return await request.cluster.ask(HealthRequest(), ClusterHealth)
-    except (BusyError, NoLeaderError):
+        async with asyncio.timeout(_LEADER_S / 2):  # the client retries while the leader is busy
+            return await request.cluster.ask(HealthRequest(), ClusterHealth)
+    except (BusyError, NoLeaderError, TimeoutError):
         return ClusterHealth(False, 0, ())
 
 
