@@ -495,6 +495,8 @@ class Agent:
     async def _permissions_changed(self) -> None:
         self._last_known.changed()
         await self._publish_servers()
+        if self._cache.denied and self._authorizers.known(self._dns_token) is not None:
+            self._cache.renew()  # its backoff may have grown long
 
     async def _publish_servers(self) -> None:
         """Publish the servers that the DNS token may see as instances of `consul` in DNS."""

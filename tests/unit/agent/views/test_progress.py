@@ -178,7 +178,7 @@ async def test_dns_view_ages_after_its_token_is_deleted(cluster: Cluster, max_st
 
     await register(cluster, NEW)
     await cluster.put_token("dns", rules)
-    await resolves_to(host, NEW, 20)
+    await resolves_to(host, NEW, 2)
     shown = await metrics(host)
     assert (shown["views_oldest_ms"], shown["problem"]) == (0, "")
 
