@@ -30,7 +30,7 @@ from coordd_agent.etcd.watch import METHODS
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.server import Answered, Asked
 from tests.correctness.sim.world import World
-from tests.unit.agent.etcd.test_grpc import NoAuthorizers
+from tests.unit.agent.etcd.grpc_client import NoAuthorizers
 
 NAME = "e0"
 TURN_S, PATIENCE_S = 0.02, 0.6
