@@ -19,6 +19,7 @@ from coordd.client import request_types
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     ConflictError,
+    MovedError,
     NoPathError,
     NotFoundError,
     RequestError,
@@ -116,7 +117,7 @@ class Side:
 
     def _patiently(self, ask: ClientRequest[T]) -> T:
         deadline = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
-        retry = RetryPolicy(NoPathError)
+        retry = RetryPolicy(NoPathError, MovedError)  # a write that meets an intent gets `moved`
         while True:
             try:
                 return self.ask(ask)

@@ -15,6 +15,7 @@ from coordd.messages.command import command_decoder
 from coordd.messages.datacenter import Elsewhere, RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, BelongTo, EndMove
 from coordd.messages.mirror import CopyKeys, FollowKeys, ListCopies, MirrorInfo, Mirrors
+from coordd.messages.two_phase import ResolveIntent
 from coordd.types import ServerId
 from coordd_cli.commands.groups import moves
 from coordd_cli.commands.groups.moves import Clusters, wait
@@ -108,6 +109,17 @@ class Place:
 @pytest.fixture(autouse=True)
 def without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "_PAUSE_SECONDS", 0.0)
+
+
+def test_move_waits_for_an_intent(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = Place()
+    place.clusters().move(P, "metrics")
+    group = place.worlds["metrics"]
+    group.run(c.PrepareTransaction("t", (c.Step(change=c.KvDelete(f"{P}0")),)))
+    assert group.machine.two_phase.has_intents
+    monkeypatch.setattr("time.sleep", lambda seconds: group.run(ResolveIntent("t")))
+    place.clusters().move(P, "main")
+    place.require("main")
 
 
 WAYS: dict[str, Callable[[Clusters], None]] = {
