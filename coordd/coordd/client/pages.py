@@ -1,69 +1,130 @@
-"""Reading a long list in several pages. No I/O: the caller asks for each page.
+"""Reads a long list in several pages. No I/O: the caller sends each query.
 
     pages = Pages(query)
     while not pages.complete:
         pages.add(ask(pages.query))
     return pages.result
 
-**Consistent keys.** Keys may depend on each other, so a list of keys should show them all at one
-moment. If a write comes between two pages, the pages have different indexes. Then the list is read
-again, and after a second failure in one piece. There are two exceptions, in which the result may
-mix two moments:
+**A list of keys is a snapshot.** Pages with the same index form one. If a page has another index, or
+the token sees only a part of the prefix, the list is requested in one piece instead.
 
-- lists of more than 8 pages: one that always changes would be read forever
-- lists of which the token sees only a part: the indexes don't tell about the hidden part
+If it is too large for that, it is read in pages again, up to twice. The indexes of filtered pages
+are not comparable, so the version of the visible keys is read before and after them
+(`KvList.only_index`). If the keys change during both passes, a `consistent` read fails, and any other
+read returns the last pass, which is no snapshot.
 
-Keys that live in several clusters can't be shown at one moment, either. Those of each cluster are.
-
-Checks and service instances don't depend on each other and are never read again.
+Lists that span Raft groups are routed as described in `routing.py`. Checks, instances and locks are
+never read again.
 """
 
-import msgspec
+from msgspec.structs import replace
 
 from coordd.client.routing import cluster_of
-from coordd.errors import RequestError
-from coordd.messages.client import ReadResult
+from coordd.errors import ConflictError, RequestError
+from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.pages import first_page, joined, next_page
-from coordd.messages.query import KvList, Query
+from coordd.messages.query import Keys, KvList, KvPairs, Query
 
-_TRIES = 2
-_FEW_PAGES = 8
+_MAX_PASSES = 2
+"""Passes over a list that is too large for one response."""
 
 
 class Pages:
-    def __init__(self, query: Query) -> None:
+    def __init__(self, query: Query, consistency: Consistency = "default") -> None:
         self.query = first_page(query)
         self.complete = False
         self._whole = query
-        self._tries = 0
+        self._list = query if isinstance(query, KvList) and query.after is None and not query.only_index else None
+        self._must_be_snapshot = consistency == "consistent"
+        self._passes = 0
+        """Passes begun since the list was refused in one piece."""
+        self._is_filtered = False
+        self._version: Keys | None = None
+        """The version of a filtered list before this pass."""
         self._pages: list[ReadResult] = []
-        self._torn: list[ReadResult] = []
 
-    def add(self, page: ReadResult) -> None:
-        self._pages.append(page)
-        following = next_page(self.query, page.value)
-        if following is not None:
-            self.query = following
-        elif self._is_torn():
-            self._tries += 1
-            self._torn, self._pages = self._pages, []
-            self.query = first_page(self._whole) if self._tries < _TRIES else self._whole
+    def add(self, reply: ReadResult) -> None:
+        """Handle the reply to `query`. Raises: ConflictError if a `consistent` list keeps changing."""
+        if self._list is not None and self._awaits_version:
+            self._add_version(self._list, reply)
+            return
+        self._pages.append(reply)
+        following = next_page(self.query, reply.value)
+        if self._list is None or (following is None and len(self._pages) == 1):
+            self._continue(following)
+        elif not self._passes and (reply.filtered or self._is_torn()):
+            self.query, self._is_filtered, self._pages = self._list, reply.filtered, []
+        elif following is None and self._version is not None:
+            self.query = replace(self._list, only_index=True)
+        elif (reply.filtered and self._version is None) or self._is_torn():
+            self._retry(self._list, following)
         else:
-            self.complete = True
+            self._continue(following)
 
     def refused(self, error: RequestError) -> None:
-        """Handle an error in answer to `query`. If that was the attempt to read everything in one
-        piece, which may be too large or in several clusters, the pages read before are used.
-        Raises: the error, in all other cases."""
-        if not self._torn or self.query != self._whole:
+        """Handle an error in reply to `query`. Raises: the error, unless the list can still be read
+        in pages."""
+        if self._list is None:
             raise error
-        self._pages, self.complete = self._torn, True
+        if self.query == self._list:
+            self._begin_pass(self._list)
+        elif self._awaits_version and not self._must_be_snapshot:  # a list across groups has no version
+            self._passes, self._version = _MAX_PASSES, None
+            self._continue(None if self._pages else first_page(self._list))
+        else:
+            raise error
+
+    @property
+    def _awaits_version(self) -> bool:
+        return isinstance(self.query, KvList) and self.query.only_index
+
+    def _continue(self, following: Query | None) -> None:
+        if following is None:
+            self.complete = True
+        else:
+            self.query = following
+
+    def _begin_pass(self, whole: KvList) -> None:
+        self._passes += 1
+        self._pages, self._version = [], None
+        self.query = replace(whole, only_index=True) if self._is_filtered else first_page(whole)
+
+    def _retry(self, whole: KvList, following: Query | None) -> None:
+        """Handle a pass that is no snapshot."""
+        if self._passes < _MAX_PASSES:
+            self._is_filtered = any(page.filtered for page in self._pages)
+            self._begin_pass(whole)
+        elif self._must_be_snapshot:
+            raise ConflictError(
+                f"the keys below {whole.prefix[:64]!a} keep changing, and are too many for one response:"
+                " use a longer prefix, or the default consistency"
+            )
+        else:
+            self._continue(following)
+
+    def _add_version(self, whole: KvList, reply: ReadResult) -> None:
+        version = reply.value if isinstance(reply.value, Keys) and reply.value.keys else None
+        if not self._pages:
+            self.query, self._version = first_page(whole), version
+        elif version is not None and version == self._version and not self._has_transient_keys(version):
+            self.complete = True
+        else:
+            self._retry(whole, None)
+
+    def _has_transient_keys(self, version: Keys) -> bool:
+        """Return whether the pages show a key that was created and deleted between two equal
+        versions. This can't be seen in names that a separator or a search has reduced."""
+        count, last_modified = map(int, version.keys[0].split())
+        match self.result.value:
+            case KvPairs(pairs=pairs):
+                return any(pair.modify_index > last_modified for pair in pairs)
+            case Keys(keys=keys):
+                return len(keys) > count
+        return False
 
     def _is_torn(self) -> bool:
-        if not isinstance(self._whole, KvList) or self._tries >= _TRIES or len(self._pages) > _FEW_PAGES:
-            return False
         indexes = {page.index for page in self._pages if not page.filtered}
-        return len(indexes) > max(1, len({cluster_of(index) for index in indexes}))
+        return len(indexes) > len({cluster_of(index) for index in indexes})
 
     @property
     def result(self) -> ReadResult:
@@ -71,7 +132,7 @@ class Pages:
         first = self._pages[0]
         if len(self._pages) == 1:
             return first
-        return msgspec.structs.replace(
+        return replace(
             first,
             index=min(page.index for page in self._pages),
             value=joined([page.value for page in self._pages]),

@@ -9,8 +9,9 @@
 miss a change. The index of a result therefore encodes its origin: results from group number 2 are
 offset by `2 * INDEXES`. A blocking query with another cluster's index returns immediately.
 
-**Lists** that span clusters are assembled from pages. With the prefix `metrics/` in a group, a list
-of all keys has three parts:
+**Lists** that span clusters go to the root's leader, which returns a snapshot in one piece. A stale
+list is assembled from pages instead. So is one that the leader refuses, because it is too large or
+the feature level too low. With the prefix `metrics/` in a group, a list of all keys has three parts:
 
     after=""              root cluster, before "metrics/"        next cursor "\\0metrics/"
     after="\\0metrics/"    group, from "metrics/" to "metrics0"   next cursor "\\0metrics0"
@@ -18,7 +19,7 @@ of all keys has three parts:
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -31,7 +32,7 @@ from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import GroupInfo, Groups
 from coordd.messages.keyspace import ListKvEvents, prefix_end
 from coordd.messages.query import Keys, KvList, KvPairs, Query
-from coordd.messages.shard_map import ShardMap, may_span
+from coordd.messages.shard_map import ShardMap, advice_for, may_span
 from coordd.types import Index
 
 R = TypeVar("R")
@@ -51,9 +52,13 @@ class Route(NamedTuple):
     """The request as that cluster understands it."""
     following: str = ""
     """For a page of a list: the next cursor if that cluster has no more keys."""
+    is_snapshot: bool = False
+    """Whether the request for a first page was replaced by one for the whole list."""
 
     def seen(self, result: R) -> R:
         """Return the result as the caller sees it."""
+        if self.is_snapshot and (fallback := _instead_of_snapshot(self.body, result)) is not None:
+            return cast(R, fallback)
         if self.following and isinstance(result, ReadResult) and isinstance(result.value, Keys | KvPairs):
             result = replace(result, value=replace(result.value, next=result.value.next or self.following))
         return result if self.group is None else seen_from_outside(result, self.group.number)
@@ -85,6 +90,9 @@ class KeyRouter:
             return self._by_name(body)
         following = ""
         if isinstance(body, Read) and isinstance(body.query, KvList) and not body.index:
+            if self._needs_snapshot(body, body.query):
+                whole = replace(body, query=replace(body.query, after=None))
+                return Route(None, whole, is_snapshot=body.query.after is not None)
             body, following = self._page(body, body.query)
         if not (cluster := self._owner(body)):
             return Route(None, _with_index_of(body, 0), following)
@@ -96,7 +104,7 @@ class KeyRouter:
         if (operation := _about(body)) is None:
             return ""
         try:
-            return self._homes.of(operation)
+            return self._homes.of(operation, advice=advice_for(operation))
         except (ConflictError, InvalidError):
             if self.groups and may_span(operation) and not (isinstance(body, Read) and body.index):
                 return ""  # the root's leader coordinates it, or refuses it below feature level 12
@@ -106,10 +114,19 @@ class KeyRouter:
         group, inner = self.groups.get(body.datacenter), unwrap_forwarded(body)
         return Route(None, body) if group is None or inner is None else Route(group, inner)
 
+    def _inside(self, query: KvList) -> list[str]:
+        """Return the prefixes of groups that make a list span clusters."""
+        return [prefix for prefix in self._prefixes if prefix.startswith(query.prefix) and prefix != query.prefix]
+
+    def _needs_snapshot(self, body: Read, query: KvList) -> bool:
+        if body.consistency == "stale" or query.after or query.part is not None or query.only_index:
+            return False
+        return bool(self._inside(query))
+
     def _page(self, body: Read, query: KvList) -> tuple[Read, str]:
         """Restrict a page to one cluster's keys if the list spans several, and also return the next
         cursor."""
-        inside = [prefix for prefix in self._prefixes if prefix.startswith(query.prefix) and prefix != query.prefix]
+        inside = self._inside(query)
         if not inside or query.after is None or query.part is not None or query.only_index:
             return body, ""
         behind = query.after[1:] if query.after.startswith(_FROM) else f"{query.after}\0" if query.after else ""
@@ -118,6 +135,18 @@ class KeyRouter:
         end = next((border for border in borders if border > first and border != last), "")
         part = replace(query, after="", part=(first, end))
         return replace(body, query=part), _FROM + end if end else ""
+
+
+def _instead_of_snapshot(body: Body, result: object) -> ReadResult | None:
+    """Return an empty page that leads to the parts of a list, if its snapshot was refused. A
+    `consistent` list that is too large has no such fallback."""
+    assert isinstance(body, Read)
+    query = body.query
+    assert isinstance(query, KvList)
+    if isinstance(result, ConflictError) or (isinstance(result, InvalidError) and body.consistency != "consistent"):
+        cursor = _FROM + query.prefix
+        return ReadResult(0, Keys((), cursor) if query.keys_only or query.separator else KvPairs((), cursor))
+    return None
 
 
 def next_part(body: Body, result: ReplyBody | RequestError) -> Body | None:

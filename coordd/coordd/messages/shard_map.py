@@ -33,6 +33,8 @@ _ONE_REVISION = (
     "etcd's API has one revision counter, but each Raft group has its own."
     " Send separate requests, or use coordctl txn or /v1/txn"
 )
+_LOGGED_ADVICE = "not all that is asked for does: ask for it apart"
+"""Part of the results of logged commands, so it can't change. Clients get `advice_for` instead."""
 
 
 class _Shard(NamedTuple):
@@ -52,7 +54,7 @@ class ShardMap:
     def __bool__(self) -> bool:
         return bool(self._homes)
 
-    def of(self, item: Command | Query, *, explain: bool = True) -> str:
+    def of(self, item: Command | Query, *, explain: bool = True, advice: str = _LOGGED_ADVICE) -> str:
         """Return the name of the cluster that owns a request's keys. Raises: ConflictError if they
         span clusters; InvalidError instead for a fenced write, where a conflict would mean that the
         lock is lost. Without `explain`, errors have the texts of feature levels 8 to 11."""
@@ -74,14 +76,14 @@ class ShardMap:
                     raise ConflictError(f"{live}, where there are no sessions, leases, locks or services")
                 if explain and isinstance(item, KvRead | KvChange):
                     raise ConflictError(f"{live}, and other requested keys don't: {_ONE_REVISION}")
-                raise ConflictError(f"{live}, and not all that is asked for does: ask for it apart")
+                raise ConflictError(f"{live}, and {advice}")
             owner = home
         return owner.cluster if owner is not None else ""
 
     def refusal(self, item: Command | Query) -> RequestError | None:
         """Return the error that `of` raises for a request that spans clusters, or None."""
         try:
-            self.of(item)
+            self.of(item, advice=advice_for(item))
         except (ConflictError, InvalidError) as error:
             return error.with_traceback(None)
         return None
@@ -96,6 +98,13 @@ class ShardMap:
 
 
 _HERE = _Shard(ByteRange(b"", b""), "", "")
+
+
+def advice_for(item: Command | Query) -> str:
+    """Return the end of the error message for a request that spans clusters."""
+    if isinstance(item, KvDeleteTree):
+        return "other keys with this prefix don't: delete each prefix separately, or use a transaction"
+    return "other requested keys don't: send a separate request for each group"
 
 
 def _lists_lease(item: Command | Query) -> bool:

@@ -18,12 +18,13 @@ from coordd.client.calls import Call
 from coordd.client.core import ClientCore
 from coordd.client.groups import CoreWithGroups
 from coordd.client.pages import Pages
-from coordd.client.routing import INDEXES
+from coordd.client.routing import INDEXES, KeyRouter
 from coordd.client.subscriptions import Subscription
 from coordd.errors import (
     ConflictError,
     CoorddError,
     DeniedError,
+    InvalidError,
     MovedError,
     NoLeaderError,
     OutcomeUnknownError,
@@ -32,6 +33,7 @@ from coordd.errors import (
 )
 from coordd.messages.client import (
     Body,
+    Consistency,
     Credit,
     Error,
     Keepalive,
@@ -453,6 +455,16 @@ def test_a_list_of_keys_in_several_clusters_is_put_together(seed: int) -> None:
         for separator in ("", "/"):
             query = KvList(prefix, keys_only=True, separator=separator)
             assert listed(world, query).value == folded_keys(there, query)
+
+
+@pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
+def test_list_across_clusters_is_one_request_unless_stale(consistency: Consistency) -> None:
+    router = KeyRouter()
+    router.learn(Groups((GroupInfo("metrics", 1, "c2", (), "", 7),), (PrefixOwner("m/", "metrics"),)), 1)
+    route = router.route(Read(KvList("", after=""), consistency))
+    assert (route.body == Read(KvList(""), consistency)) == (consistency != "stale")
+    too_large = InvalidError("too large")
+    assert (route.seen(too_large) is too_large) == (consistency != "default")
 
 
 def test_blocking_read_across_several_clusters_is_refused() -> None:

@@ -1,11 +1,12 @@
 """Long lists put together from their pages."""
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.client.pages import Pages
-from coordd.errors import InvalidError
-from coordd.messages.client import ReadResult
-from coordd.messages.query import Checks, Keys, KvList, ListChecks, ListNodes, Nodes, QueryResult
+from coordd.errors import ConflictError, InvalidError
+from coordd.messages.client import Consistency, ReadResult
+from coordd.messages.query import Checks, Keys, KvList, KvPair, KvPairs, ListChecks, ListNodes, Nodes, QueryResult
 
 
 def page(keys: str, following: str = "", index: int = 7, filtered: bool = False) -> ReadResult:
@@ -36,36 +37,83 @@ def test_one_answer_is_enough(value: QueryResult) -> None:
     assert pages.result == ReadResult(3, value)
 
 
-def test_what_changed_meanwhile_is_asked_for_again_and_then_at_once() -> None:
-    pages = Pages(KvList("", keys_only=True))
-    for index in (10, 20):
-        assert pages.query == KvList("", keys_only=True, after="")
-        pages.add(page("a", "a", index))
-        pages.add(page("b", index=index + 1))
-        assert not pages.complete
-    assert pages.query == KvList("", keys_only=True)
-    with pytest.raises(InvalidError, match="other"):
-        Pages(KvList("")).refused(InvalidError("other"))
-    pages.refused(InvalidError("more than 4 MiB of keys begin so"))
-    assert pages.complete
-    assert (keys(pages.result), pages.result.index) == ("ab", 20)
-
-
-def test_single_results_and_very_long_lists_are_requested_once() -> None:
+def test_checks_are_not_read_again() -> None:
     checks = Pages(ListChecks())
     checks.add(ReadResult(1, Checks((), "n1")))
     checks.add(ReadResult(2, Checks(())))
     assert checks.complete
-    keys = Pages(KvList("", keys_only=True))
-    for number in range(9):
-        assert not keys.complete
-        keys.add(page("a", "a" if number < 8 else "", number))
-    assert keys.complete
 
 
-def test_indexes_of_a_restricted_token_are_not_compared() -> None:
+def test_error_of_a_page_is_raised() -> None:
+    with pytest.raises(InvalidError, match="other"):
+        Pages(KvList("")).refused(InvalidError("other"))
+
+
+class Bank:
+    """A server with one account per page. Before each of its first `transfers` replies, one
+    transaction moves money from the first account to the last."""
+
+    def __init__(self, accounts: int, transfers: int, *, filtered: bool, fits: bool) -> None:
+        self.pairs = [KvPair(f"{number:02}", b"0", 0, 1, 1, 0, 1) for number in range(accounts)]
+        self.index, self.transfers, self.filtered, self.fits = 1, transfers, filtered, fits
+
+    def _reply(self, query: KvList) -> QueryResult:
+        if self.index <= self.transfers:
+            self.index += 1
+            for at, amount in (0, -self.index), (-1, self.index):
+                self.pairs[at] = replace(self.pairs[at], value=b"%d" % amount, modify_index=self.index)
+        if query.only_index:
+            return Keys((f"{len(self.pairs)} {self.index}",))
+        if query.after is not None:
+            first, *rest = (pair for pair in self.pairs if pair.key > query.after)
+            return KvPairs((first,), first.key if rest else "")
+        if not self.fits:
+            raise InvalidError("too large")
+        return KvPairs(tuple(self.pairs))
+
+    def balances(self, consistency: Consistency = "default") -> list[int]:
+        pages = Pages(KvList(""), consistency)
+        while not pages.complete:
+            assert isinstance(pages.query, KvList)
+            try:
+                value = self._reply(pages.query)
+            except InvalidError as error:
+                pages.refused(error)
+            else:
+                pages.add(ReadResult(self.index, value, filtered=self.filtered))
+        assert isinstance(pages.result.value, KvPairs)
+        return [int(pair.value) for pair in pages.result.value.pairs]
+
+
+@pytest.mark.parametrize("filtered", [False, True])
+@pytest.mark.parametrize("accounts", [2, 20])
+def test_list_that_keeps_changing_is_a_snapshot(accounts: int, filtered: bool) -> None:
+    balances = Bank(accounts, 1000, filtered=filtered, fits=True).balances()
+    assert (len(balances), sum(balances)) == (accounts, 0)
+
+
+@pytest.mark.parametrize("filtered", [False, True])
+@pytest.mark.parametrize("consistency", ["default", "consistent"])
+def test_oversized_list_is_a_snapshot_once_it_stops_changing(consistency: Consistency, filtered: bool) -> None:
+    balances = Bank(20, 5, filtered=filtered, fits=False).balances(consistency)
+    assert (len(balances), sum(balances)) == (20, 0)
+
+
+@pytest.mark.parametrize("filtered", [False, True])
+def test_oversized_list_that_keeps_changing_fails_only_if_consistent(filtered: bool) -> None:
+    bank = Bank(20, 1000, filtered=filtered, fits=False)
+    with pytest.raises(ConflictError, match="keep changing"):
+        bank.balances("consistent")
+    assert len(bank.balances()) == 20
+
+
+def test_key_that_existed_only_during_a_filtered_pass_is_detected() -> None:
     pages = Pages(KvList("", keys_only=True))
-    pages.add(page("a", "a", 10, filtered=True))
-    pages.add(page("b", "", 11, filtered=True))
-    assert pages.complete
-    assert pages.result.filtered
+    version = ReadResult(7, Keys(("2 7",)), filtered=True)
+    pages.add(page("a", "a", filtered=True))
+    pages.refused(InvalidError("too large"))
+    for first in "ab", "a":
+        assert not pages.complete
+        for reply in version, page(first, first[-1], filtered=True), page("c", filtered=True), version:
+            pages.add(reply)
+    assert (pages.complete, keys(pages.result)) == (True, "ac")

@@ -180,7 +180,7 @@ class AsyncRequests(ABC):
         """Run any query. With `index`, it is a blocking query: wait up to `wait` seconds for the
         result to change after that index. Long lists are paginated, and `timeout` applies to each
         page."""
-        pages = Pages(query)
+        pages = Pages(query, consistency)
         while not pages.complete:
             page = request_types.read(
                 pages.query, consistency=consistency, max_stale=max_stale, index=index, wait=wait, timeout=timeout

@@ -30,7 +30,7 @@ from coordd.messages.codec import decode_request, request_id, unwrap_forwarded
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
 from coordd.messages.footprint import ALL_KEYS, Footprint
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import ReadTransaction, ServiceHealth, TokenRules
+from coordd.messages.query import KvList, ReadTransaction, ServiceHealth, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd.server.consensus.node import Node
@@ -253,9 +253,10 @@ class Api:
         self._authority.require_state()  # the token is checked when the read is evaluated
         if self._authority.delegated_acl is not None:  # Authorize now, so that `_answer` can retry a denial.
             self._authority.require(request.token, body.query)
-        if type(body.query) is ReadTransaction and not body.index and self._writes.coordinator.spans(body.query):
+        query, coordinator = body.query, self._writes.coordinator
+        if isinstance(query, ReadTransaction | KvList) and not body.index and coordinator.spans(query):
             self._must_lead()
-            return self._writes.coordinator.read(body.query, waiter, self._authority.of(request.token)[1])
+            return coordinator.read(query, waiter, self._authority.require(request.token, query)[1])
         return self._reads.ask(waiter, request.token, body, now)
 
     def _subscribe(self, request: wire.Request, body: wire.Subscribe, waiter: Waiter, now: float) -> None:

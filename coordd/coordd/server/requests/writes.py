@@ -31,6 +31,7 @@ from coordd.messages.command import (
     Failure,
     ForceLockRelease,
     KvDelete,
+    KvDeleteTree,
     KvPut,
     PrepareTransaction,
     Register,
@@ -149,6 +150,7 @@ class Writes:
         if machine.feature_level < features.SUPPORTED:
             command = without_dispensable(command, machine.feature_level)
         _require_few_parts(command)
+        requested = command  # clients route by this, hidden reads included
         if isinstance(command, Transaction):
             command = narrowed(command.steps, self._authority.of(token)[1])
         command = machine.known_ids(command)
@@ -168,13 +170,15 @@ class Writes:
         if answer := self._needless(command, authorizer, body):
             if confirmed or self._reads.is_current():
                 return answer
-            self._reads.after_read_index(waiter, partial(self._take_confirmed, token, body, command, waiter))
+            self._reads.after_read_index(waiter, partial(self._take_confirmed, token, body, requested, waiter))
             return None
         if machine.has_shard_map and not self._is_over(body):
             if isinstance(command, PrepareTransaction) and self._reads.intents.would_starve(footprint(command), now):
                 return wire.Written(Failure(machine.applied, BusyError.code, "other requests wait for these keys"))
+            if isinstance(command, KvDeleteTree) and (refusal := machine.two_phase.shard_map.refusal(command)):
+                raise refusal
             if self._reads.intents.blocks(command):
-                retry = partial(self._take_confirmed, token, body, command, waiter)
+                retry = partial(self._take_confirmed, token, body, requested, waiter)
                 self._reads.intents.hold(footprint(command), waiter, retry)
                 return None
         self._require_space(command)
@@ -186,7 +190,8 @@ class Writes:
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)
-        propose = Writes._propose_across_groups if self.coordinator.spans(command) else special.propose
+        is_coordinated = self.coordinator.spans(requested) and self.coordinator.needs_group(command)
+        propose = Writes._propose_across_groups if is_coordinated else special.propose
         propose(self, _Checked(body, command, raw, waiter, now, before))
         return None
 

@@ -6,10 +6,10 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Command, Step, Transaction
 from coordd.messages.footprint import Footprint, footprint
 from coordd.messages.keyspace import ListKvEvents
-from coordd.messages.query import Query, StepError, Transacted
+from coordd.messages.query import KvPair, Query, StepError, Transacted
 from coordd.messages.shard_map import ShardMap
 from coordd.state.access import permissions
-from coordd.state.keys import commits, intents, transactions
+from coordd.state.keys import commits, intents, kv, transactions
 from coordd.state.keys.schema import CommitRow
 from coordd.state.rows import Rows
 from coordd.types import Index
@@ -74,6 +74,10 @@ class TwoPhaseQueries:
     def denied_reads(self, steps: tuple[Step, ...], authorizer: Authorizer) -> tuple[StepError, ...]:
         """Return an error for each step of a read-only transaction that the token may not run."""
         return permissions.refused_steps(steps, authorizer, lambda step: permissions.required_to_read(self._rows, step))
+
+    def is_persistent(self, pair: KvPair) -> bool:
+        """Return whether a key outlives the session that holds it, if any."""
+        return kv.is_persistent(self._rows, pair.key, pair.session)
 
     def read(self, part: Transaction, authorizer: Authorizer) -> Transacted:
         """Run the root's steps of a read-only transaction, whose prefixes may extend into groups."""

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from hashlib import sha256
 from typing import NamedTuple
 from unittest.mock import Mock
 
@@ -17,7 +18,7 @@ from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, BelongTo, MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopiedTo, CopyKeys, CopyPart, FollowKeys
-from coordd.messages.query import KvGet, KvList, KvPairs, ReadPart, ReadTransaction, Transacted
+from coordd.messages.query import Keys, KvGet, KvList, KvPairs, ReadPart, ReadTransaction, Transacted
 from coordd.messages.two_phase import ListIntents, PauseCommits, ResolveIntent, ResumeCommits
 from coordd.server.requests.two_phase import coordinator, participants
 from coordd.server.rpc.replies import Waiter, error_body
@@ -28,6 +29,7 @@ from tests.unit.server.rpc.test_delegated_acl import Host
 from tests.unit.server.support import Desk, upgrade
 
 SECRET = "s" * 64
+ROOT, USER = "the secret of the operator", "the secret of the user"
 SERVERS = (ServerElsewhere("10.0.0.1:8311", "k" * 40),)
 BOTH = c.Transaction((put("m/a", "new"), put("root", "new")))
 READ_BOTH = Read(ReadTransaction((get("m/a"), get("root"))))
@@ -83,6 +85,10 @@ class Clusters:
         sent = self.take(kind)
         reply = self.in_group(sent.body, SECRET)
         self.reply(sent, LOST if reply_is_lost else reply)
+
+    def deliver_all(self) -> None:
+        while pending := self.pending():
+            self.deliver(pending[0])
 
     def reply(self, sent: Sent, reply: ReplyBody) -> None:
         sent.then(reply)
@@ -305,12 +311,75 @@ def test_refusals_stay_below_level_12(
         (READ_BOTH, "conflict"),
     ):
         request = root.ask(body)
-        while pending := clusters.pending():
-            clusters.deliver(pending[0])
+        clusters.deliver_all()
         (reply,) = root.told.to(request)
         refusal = reply.result if isinstance(reply, Written) else reply
         assert isinstance(refusal, Error | c.Failure)
         assert (refusal.code, "live in metrics" in refusal.text) == (code, True)
+        assert "coordctl operator upgrade finalize" in refusal.text
+
+
+def test_recursive_delete_across_groups_is_refused_with_advice(clusters: Clusters) -> None:
+    reply = clusters.root.answer(write(c.KvDeleteTree("")))
+    assert isinstance(reply, Error)
+    assert (reply.code, "delete each prefix separately" in reply.text) == ("conflict", True)
+
+
+def test_proclamation_in_a_group_is_not_reported_as_a_lost_lock(clusters: Clusters) -> None:
+    request = clusters.root.write(c.KvPut("m/a", b"", acquire="s", fence=c.Fence("m/a", 1)))
+    assert clusters.codes(request) == ["invalid"]
+
+
+@pytest.mark.parametrize(("body", "code"), [(READ_BOTH, "timed-out"), (write(BOTH), "outcome-unknown")])
+def test_started_request_frees_its_slot_if_a_callback_is_lost(
+    make_desk: MakeDesk, add_group: AddsGroup, body: Read | Write, code: str
+) -> None:
+    root = make_desk(1)
+    upgrade(root)
+    clusters = add_group(root)
+    request = root.ask(body, budget_ms=200)
+    root.pass_time(0.4 + participants.TIMEOUT_SECONDS)
+    assert (clusters.codes(request), root.side.writes.coordinator.admitted) == ([code], {})
+    clusters.deliver_all()
+    assert (clusters.codes(request), clusters.values()) == ([code], [b"old", None])
+
+
+# --- hidden keys ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def restricted(make_desk: MakeDesk, add_group: AddsGroup) -> Clusters:
+    """Clusters in which USER may write `m/a` and `root`, and sees nothing else."""
+    root = make_desk(3)
+    upgrade(root)
+    clusters = add_group(root)
+    root.write(c.KvPut("root", b"old"))
+    apply(root, c.AclBootstrap("root", sha256(ROOT.encode()).digest()))
+    apply(root, c.AclPutPolicy("some", '{"key": {"m/a": "write", "root": "write"}}'))
+    apply(root, c.AclPutToken("user", sha256(USER.encode()).digest(), ("some",)))
+    return clusters
+
+
+@pytest.mark.parametrize("token", [USER, ""])
+def test_read_of_a_hidden_key_in_a_group_returns_the_visible_keys(restricted: Clusters, token: str) -> None:
+    request = restricted.root.ask(Read(ReadTransaction((get("root"), get("m/hidden")))), token=token)
+    result = restricted.result(request)
+    assert isinstance(result, Transacted)
+    assert [pair.key for _, pair in result.keys] == (["root"] if token else [])
+    assert not restricted.root.side.writes.coordinator.admitted
+
+
+@pytest.mark.parametrize(
+    ("key", "hidden", "values"), [("m/a", "hidden", [b"new", b"old"]), ("root", "m/hidden", [b"old", b"new"])]
+)
+def test_write_with_a_hidden_read_in_another_cluster_commits(
+    restricted: Clusters, key: str, hidden: str, values: list[bytes]
+) -> None:
+    request = restricted.root.ask(write(c.Transaction((put(key, "new"), get(hidden)))), token=USER)
+    restricted.deliver_all()
+    result = restricted.result(request)
+    assert isinstance(result, Transacted)
+    assert (result.errors, restricted.values()) == ((), values)
 
 
 # --- reads --------------------------------------------------------------------------------------------------------------
@@ -328,6 +397,48 @@ def test_read_across_groups_starts_over_if_a_key_changes(clusters: Clusters) -> 
     assert isinstance(result, Transacted)
     assert [pair.value for _, pair in result.keys] == [b"second", b"first"]
     assert clusters.group.world.node.machine.applied == before + 1, "reads are not logged"
+
+
+def listed_values(clusters: Clusters, request: int) -> list[bytes]:
+    result = clusters.result(request)
+    assert isinstance(result, KvPairs)
+    return [pair.value for pair in result.pairs]
+
+
+def test_list_across_groups_shows_all_of_a_transaction(clusters: Clusters) -> None:
+    request = clusters.root.ask(Read(KvList("")))
+    outdated = clusters.take(ReadPart)
+    reply = clusters.in_group(outdated.body, SECRET)
+    clusters.host.pass_time(0.4)
+    clusters.root.write(BOTH)
+    clusters.deliver_all()
+    clusters.reply(outdated, reply)
+    clusters.deliver_all()
+    assert listed_values(clusters, request) == [b"new", b"new"]
+
+
+def test_list_across_groups_applies_its_options(clusters: Clusters) -> None:
+    apply(clusters.root, c.CreateSession("s", "", ttl_ms=60_000, behavior="delete", node_checks=()))
+    clusters.root.write(c.KvPut("ephemeral", b"held", acquire="s"))
+    lasting, folded = (clusters.root.ask(Read(query)) for query in (KvList("", lasting=True), KvList("", True, "/")))
+    clusters.deliver_all()
+    assert (listed_values(clusters, lasting), clusters.result(folded)) == ([b"old"], Keys(("ephemeral", "m/")))
+
+
+@pytest.mark.parametrize("root_changes", [False, True])
+def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root_changes: bool) -> None:
+    request = clusters.root.ask(Read(KvList("")))
+    rounds = 0
+    while clusters.pending():
+        rounds += 1
+        clusters.in_group(write(c.KvPut("m/a", b"%d" % rounds)))
+        if root_changes:
+            clusters.root.write(c.KvPut("root", b"%d" % rounds))
+        clusters.deliver(ReadPart)
+    if root_changes:
+        assert clusters.codes(request) == ["busy"]
+    else:
+        assert listed_values(clusters, request) == [b"2"]
 
 
 def test_slow_read_does_not_block_transactions(clusters: Clusters) -> None:

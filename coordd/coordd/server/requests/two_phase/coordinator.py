@@ -5,15 +5,15 @@ part in the protocol, so they can't keep keys locked, and their failure leaves n
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
 
 from coordd.access.authorizer import Authorizer
-from coordd.errors import BusyError, InternalError, NotLeaderError, RequestError, TimedOutError
+from coordd.errors import BusyError, InternalError, NotLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import ReadResult, ReplyBody, Written
 from coordd.messages.command import Command, DecideTransaction, KvDelete, KvPut, Transaction
 from coordd.messages.footprint import of_steps
-from coordd.messages.query import Query, ReadTransaction, Transacted
+from coordd.messages.query import KvList, Query, ReadTransaction, Transacted
 from coordd.messages.shard_map import may_span
 from coordd.quotas import Caller
 from coordd.server.consensus.node import Node
@@ -22,9 +22,9 @@ from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.requests.reads import Reads
 from coordd.server.requests.two_phase.commit import Commit, Propose, Run
-from coordd.server.requests.two_phase.participants import Participants
+from coordd.server.requests.two_phase.participants import TIMEOUT_SECONDS, Participants
 from coordd.server.requests.two_phase.queue import ConflictQueue, Ticket
-from coordd.server.requests.two_phase.snapshot_read import SnapshotRead
+from coordd.server.requests.two_phase.snapshot_read import SnapshotRead, steps_of
 from coordd.server.requests.two_phase.split import as_transaction, split
 from coordd.server.requests.two_phase.sweep import Sweep
 from coordd.server.rpc.quotas import RequestQuota, caller_of
@@ -36,11 +36,15 @@ from coordd.state.queries import is_restricted
 MAX_ADMITTED = 512
 _READ_TURN_SECONDS = 0.25
 """How long a read keeps later transactions waiting. A slower read then continues alongside them."""
+_MAX_RUN_SECONDS = 30.0
+"""How long a started request may keep its slot, whatever its client's deadline."""
 
 
-class _Admitted(NamedTuple):
+@dataclass(slots=True)
+class _Admitted:
     waiter: Waiter
     caller: Caller
+    is_answered: bool = False
 
 
 class Coordinator:
@@ -70,8 +74,18 @@ class Coordinator:
         self._sweep = Sweep(node, self._participants, reads, propose, deps.clock, self._undecided)
 
     def spans(self, item: Command | Query) -> bool:
-        """Return whether a request needs this coordinator."""
-        return self._is_enabled and may_span(item) and self._node.machine.two_phase.shard_map.refusal(item) is not None
+        """Return whether a request is for this coordinator. Pass it as the client sent it, before
+        hidden reads are dropped: the client has routed it in that form."""
+        machine = self._node.machine
+        is_whole_list = isinstance(item, KvList) and item.after is None and not item.only_index
+        if not (machine.has_groups and (is_whole_list or may_span(item))):
+            return False
+        return machine.two_phase.shard_map.refusal(item) is not None
+
+    def needs_group(self, command: Command) -> bool:
+        """Return whether a command reads or writes a key of a group."""
+        shard_map = self._node.machine.two_phase.shard_map
+        return shard_map.refusal(command) is not None or bool(shard_map.of(command))
 
     @property
     def _is_enabled(self) -> bool:
@@ -83,6 +97,8 @@ class Coordinator:
     ) -> None:
         """Commit an authorized write that `spans` groups. If the write is a duplicate, `replay`
         answers it and returns True. Raises: RequestError."""
+        if not self._is_enabled and replay():
+            return
         transaction = command if isinstance(command, Transaction) else as_transaction(command)
 
         def start(run: Run) -> None:
@@ -93,12 +109,12 @@ class Coordinator:
 
         self._admit(command, transaction, waiter, start, locks=True)
 
-    def read(self, query: ReadTransaction, waiter: Waiter, authorizer: Authorizer) -> ReadResult | None:
-        """Run a read-only transaction that `spans` groups. Return None if the reply follows later.
-        Raises: RequestError."""
-        machine = self._node.machine
-        transactions.check_read_only(query.steps)
-        transaction = machine.known_ids(narrowed(query.steps, authorizer))
+    def read(self, query: ReadTransaction | KvList, waiter: Waiter, authorizer: Authorizer) -> ReadResult | None:
+        """Run a read-only transaction or a list that `spans` groups. Return None if the reply
+        follows later. Raises: RequestError."""
+        machine, steps = self._node.machine, steps_of(query)
+        transactions.check_read_only(steps)
+        transaction = machine.known_ids(narrowed(steps, authorizer))
         assert isinstance(transaction, Transaction)
         filtered = is_restricted(query, authorizer)
         if denied := machine.two_phase.denied_reads(transaction.steps, authorizer):
@@ -106,7 +122,7 @@ class Coordinator:
 
         def start(run: Run) -> None:
             owner, confirm = (waiter.token, waiter.connection), partial(self._after_read_index, waiter)
-            SnapshotRead(run, authorizer, owner, confirm, filtered=filtered).read_groups()
+            SnapshotRead(run, query, authorizer, owner, confirm, filtered=filtered).read_groups()
 
         self._admit(query, transaction, waiter, start, locks=False)
         return None
@@ -137,6 +153,9 @@ class Coordinator:
     ) -> None:
         state = self._node.machine.two_phase
         plan = split(transaction, state.shard_map)
+        unsupported = _unsupported(state.shard_map.refusal(request))
+        if plan.groups and not self._is_enabled:
+            raise unsupported
         for part in (plan.root, *plan.groups.values()):
             transactions.check_length(part.steps)
         standing = self._reads.authority.standing(waiter.token)
@@ -152,27 +171,31 @@ class Coordinator:
             plan,
             state.shard_map_index,
             waiter.deadline,
-            state.shard_map.refusal(request) or InternalError(),
-            partial(self._answer, waiter),
+            unsupported,
+            partial(self._answer, ticket),
             partial(self._finish, ticket),
         )
         self.admitted[ticket] = _Admitted(waiter, caller)
         self._queue.add(ticket)
         self._wake()
 
-    def _answer(self, waiter: Waiter, reply: ReplyBody) -> None:
+    def _answer(self, ticket: Ticket, reply: ReplyBody) -> None:
+        """Send the reply, unless the request already has one."""
+        if (admitted := self.admitted.get(ticket)) is None or admitted.is_answered:
+            return
+        admitted.is_answered, waiter = True, admitted.waiter
         if waiter.authorizer is not None and isinstance(reply, Written) and isinstance(reply.result, Transacted):
             reply = Written(transactions.visible(reply.result, waiter.authorizer))
         self._answers.answer(waiter, reply)
 
     def _finish(self, ticket: Ticket) -> None:
         self._queue.remove(ticket)
-        waiter, caller = self.admitted.pop(ticket)
-        self._quota.finish(caller, waiter.size)
+        if (admitted := self.admitted.pop(ticket, None)) is not None:
+            self._quota.finish(admitted.caller, admitted.waiter.size)
         self._wake()
 
     def _fail(self, ticket: Ticket, error: RequestError) -> None:
-        self._answers.answer(self.admitted[ticket].waiter, error_body(error))
+        self._answer(ticket, error_body(error))
         self._finish(ticket)
 
     def _guarded(self, step: Callable[[], None]) -> None:
@@ -203,13 +226,27 @@ class Coordinator:
                 self._fail(next_ticket, error)
 
     def tick(self, now: float) -> None:
-        """Time out waiting requests, and sweep the groups."""
-        for ticket in self._queue:
+        """Time out requests, and sweep the groups. A commit that loses its slot continues."""
+        for ticket, admitted in [*self.admitted.items()]:
+            deadline = admitted.waiter.deadline
             if ticket.started_at is None:
-                if self.admitted[ticket].waiter.deadline <= now:
+                if deadline <= now:
                     text = "the deadline passed while the transaction waited for a backup or for conflicting ones"
                     self._fail(ticket, TimedOutError(text))
+            elif min(deadline + TIMEOUT_SECONDS, ticket.started_at + _MAX_RUN_SECONDS) <= now:
+                error = OutcomeUnknownError if ticket.groups else TimedOutError
+                self._fail(ticket, error("the transaction across groups did not finish in time"))
             elif not ticket.groups and now - ticket.started_at >= _READ_TURN_SECONDS:
                 self._queue.remove(ticket)
         if self._node.ready and (self._is_enabled or self._node.machine.two_phase.has_commits):
             self._sweep.tick(now)
+
+
+def _unsupported(refusal: RequestError | None) -> RequestError:
+    """Return the error for a request that spans clusters while one of them is below feature level 12."""
+    if refusal is None:
+        return InternalError()
+    return type(refusal)(
+        f"{refusal.text}. Requests across groups need feature level {DecideTransaction.introduced}:"
+        " upgrade all servers, and run `coordctl operator upgrade finalize`"
+    )

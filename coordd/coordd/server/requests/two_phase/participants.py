@@ -46,6 +46,8 @@ class Participants:
             if len(replies) == len(requests):
                 self._run(partial(then, replies))
 
+        if not requests:
+            self._run(partial(then, replies))
         now = self._clock()
         for group, request in requests.items():
             try:

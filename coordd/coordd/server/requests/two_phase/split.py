@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from coordd.errors import ConflictError
+from coordd.errors import ConflictError, InvalidError
 from coordd.messages.command import Expect, KvDelete, KvDeleteTree, KvPut, Look, Step, Transaction
 from coordd.messages.key_bytes import bytes_of
 from coordd.messages.query import KvGet, StepError, Transacted
@@ -54,7 +54,8 @@ def as_transaction(write: KvPut | KvDelete) -> Transaction:
 
 
 def split(transaction: Transaction, shards: ShardMap) -> Plan:
-    """Raises: ConflictError if a step locks or unlocks a group's key with a session."""
+    """Raises: ConflictError if a step locks or unlocks a group's key with a session; InvalidError
+    instead if that step is fenced."""
     parts: defaultdict[str, list[tuple[Step, int]]] = defaultdict(list)
     for number, step in enumerate(transaction.steps):
         pieces: defaultdict[str, list[Step]] = defaultdict(list)
@@ -83,7 +84,8 @@ def _changes(step: Step, shards: ShardMap) -> Iterator[tuple[str, Step]]:
             yield cluster, Step(change=replace(change, prefix=prefix))
     elif isinstance(change, KvPut | KvDelete) and (group := shards.of(KvGet(change.key))):
         if isinstance(change, KvPut) and (change.acquire is not None or change.release is not None):
-            raise ConflictError(f"key {change.key[:64]!a} lives in {group}, where no session can hold a key")
+            error = ConflictError if change.fence is None else InvalidError  # a conflict would mean a lost lock
+            raise error(f"key {change.key[:64]!a} lives in {group}, where no session can hold a key")
         if change.fence is not None:
             yield ROOT, Step(change=KvDelete("", fence=change.fence))  # no key is empty, so this only checks the fence
         yield group, Step(change=replace(change, fence=None))
