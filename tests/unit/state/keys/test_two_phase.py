@@ -14,7 +14,7 @@ from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.footprint import Footprint, footprint
 from coordd.messages.groups import BelongTo, MoveKeys
-from coordd.messages.query import Keys, KvGet, KvList, KvPairs, ReadPart, ReadTransaction, Transacted
+from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ReadPart, ReadTransaction, Transacted
 from coordd.messages.two_phase import ForgetCommits, ListIntents, PauseCommits, ResolveIntent, ResumeCommits
 from coordd.server.requests.two_phase import split
 from coordd.state.keys import commits, intents
@@ -370,3 +370,10 @@ def test_footprints_conflict_exactly_if_their_keys_do() -> None:
         expected = bool(writes & (other_reads | other_writes) or reads & other_writes)
         assert footprint(c.Transaction(first)).conflicts(footprint(c.Transaction(second))) == expected
     assert footprint(c.Transaction((c.Step(expect=c.Expect("node", "n1")),))) == Footprint()
+
+
+def test_key_of_a_deleting_session_is_not_persistent(root: World) -> None:
+    root.done(c.CreateSession("deleting", "", ttl_ms=60_000, behavior="delete", node_checks=()))
+    pair = KvPair("app", b"", 0, 1, 1, 0, 1)
+    assert root.machine.two_phase.is_persistent(pair)
+    assert not root.machine.two_phase.is_persistent(replace(pair, session="deleting"))
