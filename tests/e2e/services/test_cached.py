@@ -53,6 +53,8 @@ ADMINISTRATION = [
     "/v1/query/{query}",
     "/v1/coordd/agents",
     "/v1/coordd/locks",
+    "/v1/coordd/keys?prefix=app/&containing=col&limit=5",
+    *(f"/v1/coordd/timeline?{of}&last=1h&after=&limit=5" for of in ("service=web", "node=n1", "lock=", "key=app/")),
     "/v1/coordd/why?accessor={accessor}&resource=service:web&access=read",
     "/v1/acl/auth-methods",
     "/v1/acl/auth-method/sso",
@@ -155,6 +157,7 @@ def populate(agent: AgentProcess, root: str) -> dict[str, str]:
         write(agent, root, "/v1/catalog/register", **node, NodeMeta={"rack": "1"}, Service=service, Check=check)
         coordinate = {"Vec": [number**2 / 100] + [0] * 7, "Error": 0.1, "Height": 0.001}
         write(agent, root, "/v1/coordinate/update", Node=f"n{number}", Coord=coordinate)
+    write(agent, root, "/v1/kv/app/color")
     template = {"Type": "name_prefix_match"}
     write(agent, root, "/v1/query", Name="any-", Template=template, Service={"Service": "${name.suffix}"})
     policy = write(agent, root, "/v1/acl/policy", Name="reader", Rules=RULES)["ID"]
@@ -208,6 +211,7 @@ def stack() -> Iterator[ExitStack]:
 def test_cached_reads_survive_the_loss_of_the_quorum_and_of_all_servers(
     cluster: ServerCluster, tmp_path: Path, stack: ExitStack
 ) -> None:
+    assert coordctl(cluster, "operator", "history", "on").returncode == 0
     root_file = tmp_path / "root.token"
     assert coordctl(cluster, "acl", "bootstrap", "--out", str(root_file)).returncode == 0
     agent = AgentProcess(cluster, "h1", address="10.9.9.9")

@@ -69,6 +69,5 @@ ENDPOINTS = (
             Parameter("after", "The `Next` cursor of the previous page"),
             Parameter("limit", f"Maximum number of rows; default {_ROWS}, up to {MAX_ROWS}", "integer"),
         ),
-        cache="none",
     ),
 )

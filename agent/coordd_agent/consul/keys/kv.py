@@ -287,7 +287,6 @@ ENDPOINTS = (
             Parameter("containing", "Only keys that contain this string after the prefix, ignoring case"),
             Parameter("limit", f"Maximum number of results; default {_KEYS}", "integer"),
         ),
-        cache="none",
     ),
     Endpoint(
         "GET",

@@ -90,3 +90,8 @@ async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(served: Ser
     after = await waiting
     assert (before.json, [check["Node"] for check in after.json]) == ([], ["n1"])
     assert (after.index > before.index, after.headers["x-cache"]) == (True, "HIT")
+
+
+@pytest.mark.parametrize("target", ["/v1/coordd/keys?cached", "/v1/coordd/timeline?cached"])
+async def test_key_names_and_the_timeline_are_cached(served: Served, target: str) -> None:
+    assert [(await served.get(target)).headers.get("x-cache") for _ in range(2)] == ["MISS", "HIT"]
