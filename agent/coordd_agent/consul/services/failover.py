@@ -1,11 +1,14 @@
 """Reads that span datacenters: the names of the joined ones, and the failover of prepared queries."""
 
 from functools import partial
+from hashlib import sha256
 from typing import NamedTuple
+
+import msgspec
 
 from coordd.errors import CoorddError
 from coordd.messages.prepared_query import PreparedQueryInfo
-from coordd.messages.query import Health, HealthEntry, Query
+from coordd.messages.query import Health, HealthEntry, Query, ResolveToken
 from coordd.services.query_selection import select_instances
 from coordd_agent.cluster.prepared_queries import failover_order, instances_query
 from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
@@ -20,6 +23,13 @@ class Failover(NamedTuple):
     datacenter: str = ""
     """The last datacenter queried, or ""."""
     attempts: int = 0
+
+
+class _AuthorizedQuery(RemoteQuery, frozen=True):
+    """A remote query that gets a new view when the token's rules change. The servers authorize a
+    remote view only when its blocking query begins."""
+
+    rules_hash: bytes
 
 
 async def joined_names(request: Request) -> tuple[str, ...]:
@@ -38,10 +48,12 @@ async def fail_over(request: Request, prepared: PreparedQueryInfo) -> Failover:
     here, failed = request.agent.datacenters.here, request.agent.datacenter
     names = [name for name in (here, *await joined_names(request)) if name != failed]
     query = instances_query(prepared, is_known=failed == here)
-    result = Failover()
+    rules = await _try_read(request, ResolveToken(), request.token) if request.cluster.cache is not None else None
+    result, rules_hash = Failover(), sha256(msgspec.msgpack.encode(rules)).digest()
     for name in failover_order(prepared.query, names):
         result = Failover((), name, result.attempts + 1)
-        health = await _try_read(request, query if name == here else RemoteQuery(name, query), request.token)
+        target = query if name == here else _AuthorizedQuery(name, query, rules_hash)
+        health = await _try_read(request, target, request.token)
         if isinstance(health, Health) and (instances := select_instances(prepared.query, health)):
             return result._replace(instances=instances)
     return result
