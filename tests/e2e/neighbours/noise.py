@@ -82,7 +82,7 @@ def put_longest_keys(neighbour: Neighbour) -> None:
     _delete_all(neighbour.etcd)
 
 
-def delete_most_keys(neighbour: Neighbour) -> None:
+def delete_max_keys(neighbour: Neighbour) -> None:
     neighbour.etcd.fill(KEYS, 100_000, 800)
     _delete_all(neighbour.etcd)
 
@@ -95,7 +95,7 @@ def revoke_largest_lease(neighbour: Neighbour) -> None:
     wait_for(lambda: etcd.count(KEYS) == 0, "the lease's keys to be deleted", DEADLINE_S)
 
 
-def delete_most_bytes(neighbour: Neighbour) -> None:
+def delete_max_bytes(neighbour: Neighbour) -> None:
     neighbour.etcd.fill(KEYS, 256, _LARGE)
     _delete_all(neighbour.etcd)
 
@@ -122,13 +122,13 @@ def nest_transactions(neighbour: Neighbour) -> None:
     assert neighbour.etcd.count(KEYS) == 1 + 16 * 63
 
 
-def read_most_keys_in_transaction(neighbour: Neighbour) -> None:
+def read_max_keys_in_transaction(neighbour: Neighbour) -> None:
     neighbour.etcd.fill(KEYS, 100_000, 10)
     response = neighbour.etcd.call("Txn", success=[_put(b"noisy0"), {"request_range": prefix(KEYS)}])
     assert len(response.responses[1].response_range.kvs) == 100_000
 
 
-def read_most_bytes_in_transaction(neighbour: Neighbour) -> None:
+def read_max_bytes_in_transaction(neighbour: Neighbour) -> None:
     """Compare 64 MiB of values, and pass 1 GiB in ranges over the same keys."""
     etcd = neighbour.etcd
     etcd.fill(KEYS, 64, _LARGE)
@@ -234,13 +234,13 @@ def _watch(neighbour: Neighbour, ranges: list[Fields]) -> Any:
     return stream
 
 
-def watch_most_keys(neighbour: Neighbour) -> None:
+def watch_max_keys(neighbour: Neighbour) -> None:
     stream = _watch(neighbour, [{"key": KEYS + b"%06d" % number} for number in range(100_000)])
     neighbour.etcd.fill(KEYS, 1000, 10)
     assert len({stream.receive().watch_id for _ in range(1000)}) == 1000
 
 
-def watch_most_ranges(neighbour: Neighbour) -> None:
+def watch_max_ranges(neighbour: Neighbour) -> None:
     """No range is under a prefix that the token may read, so the watches can't share a subscription."""
     count = 1024 + 12_288 + 500
     stream = _watch(neighbour, [{"key": KEYS + b"%06d" % number, "range_end": b"noisy0z"} for number in range(count)])
@@ -328,13 +328,13 @@ def _limit(numbers: tuple[int, ...], *operations: Operation) -> Limit:
 LIMITS = {
     "from-etcd.md": {
         "Key": _limit((2048, 4), put_longest_keys),
-        "Keys in one deletion, and on one lease": _limit((100_000,), delete_most_keys, revoke_largest_lease),
-        "Values that one request deletes or replaces": _limit((256,), delete_most_bytes),
+        "Keys in one deletion, and on one lease": _limit((100_000,), delete_max_keys, revoke_largest_lease),
+        "Values that one request deletes or replaces": _limit((256,), delete_max_bytes),
         "`prev_kv` of a deletion": _limit((32,), delete_with_previous_values),
         "`prev_kv` in a transaction": _limit((4,), replace_with_previous_values),
         "Nested transactions": _limit((49, 1024), nest_transactions),
         "Ranges in a transaction": _limit(
-            (100_000, 1, 64), read_most_keys_in_transaction, read_most_bytes_in_transaction
+            (100_000, 1, 64), read_max_keys_in_transaction, read_max_bytes_in_transaction
         ),
         "A range between two writes to it in one transaction": _limit((1,), read_between_writes),
         "Response to a transaction, or to a range that is not sorted by key": _limit((), sort_largest_range),
@@ -343,9 +343,9 @@ LIMITS = {
         "Memory of an agent for open calls and unsent responses": _limit(
             (256, 192, 5, 9, 256), fill_memory_with_calls, fill_memory_with_keepalives
         ),
-        "Watches on one stream": _limit((100_000,), watch_most_keys),
+        "Watches on one stream": _limit((100_000,), watch_max_keys),
         "Watches of different ranges or tokens at one agent": _limit(
-            (1, 1024, 256, 12_288, 500), watch_most_ranges, write_between_watches
+            (1, 1024, 256, 12_288, 500), watch_max_ranges, write_between_watches
         ),
         "Connections": _limit((20_000, 3, 4), open_all_connections),
         # Tests connect over loopback, which gets all connections and not only this share.
