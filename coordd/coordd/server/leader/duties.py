@@ -429,18 +429,24 @@ class LeaderDuties:
         self._heartbeats.registered(node, self._node_clock.read(now))
 
     def renew(self, session: str, now: float) -> int | None:
-        """Renew a session: see `SessionTimers`. Raises: BusyError after `holders_lose_early`."""
+        """Renew a session: see `SessionTimers`. Raises: BusyError, also after `holders_lose_early`."""
         if self._early_losses or self._node.machine.applied < self._renew_from:
             raise BusyError("a restore or forced lock release is in progress: session renewals are suspended")
-        if self._term and session in self._unread_sessions:
-            self._read_sessions((session,))
-        return self._sessions.renew(session, self._clock.read(now)) if self._term else None
+        self._require_timer(session)
+        return self._sessions.renew(session, self._clock.read(now))
 
     def left_ms(self, session: str, now: float) -> int | None:
-        """Return the time that a session has left: see `SessionTimers.left_ms`."""
-        if self._term and session in self._unread_sessions:
+        """Return the time that a session has left: see `SessionTimers.left_ms`. Raises: BusyError."""
+        self._require_timer(session)
+        return self._sessions.left_ms(session, self._clock.read(now))
+
+    def _require_timer(self, session: str) -> None:
+        """Start the session's timer if it is unread. Raises: BusyError before the term's first `turn`,
+        when a missing timer does not mean that the session is gone."""
+        if self._term != self._node.raft.replica.term:
+            raise BusyError("this leader is starting its session timers: try again")
+        if session in self._unread_sessions:
             self._read_sessions((session,))
-        return self._sessions.left_ms(session, self._clock.read(now)) if self._term else None
 
     def holders_lose_early(self) -> None:
         """Suspend session renewals until `early_loss_answered`, because a restore or a forced lock

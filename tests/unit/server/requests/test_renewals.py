@@ -116,6 +116,27 @@ def test_partitioned_leader_confirms_no_renewal(desk: Desk, body: RenewSession) 
     assert desk.told.codes()[-1] == (number, "no-leader")
 
 
+@pytest.mark.parametrize(
+    "body",
+    [RenewSession("s"), RenewSession("s", only_look=True), batch(Renewal("", ("s",)))],
+    ids=["single", "look", "batch"],
+)
+def test_new_leader_reports_no_session_as_gone_before_it_has_started_its_timers(
+    desk: Desk, body: RenewSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The daemon may apply the term's first entry and handle a request before it calls `publish`."""
+    create_session(desk, ttl_ms=60_000)
+    desk.world.answering = False
+    until(desk, lambda: not desk.world.node.leading)
+    desk.world.answering = True
+    with monkeypatch.context() as patch:
+        patch.setattr(desk.side, "publish", lambda clock: None)
+        desk.lead()
+        assert expect(Error, desk.answer(body)).code == "busy"
+    desk.turn()
+    expect(Renewed, desk.answer(body))
+
+
 def test_unconfirmed_renewal_fails_at_its_deadline(desk: Desk) -> None:
     create_session(desk)
     desk.world.answering = False
