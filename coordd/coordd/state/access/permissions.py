@@ -5,7 +5,8 @@ Some depend on what is registered under an id, so they must be computed from the
 before the command is proposed.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Set
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
@@ -26,6 +27,8 @@ from coordd.state.rows import Rows
 from coordd.state.services import prepared_queries
 from coordd.state.services.catalog import as_registered, changes_node, renamed_by, spelled
 from coordd.state.topics import KV_PREFIX, topic_of_range
+
+_KEYS_PER_PAGE = 32
 
 
 class Permission(NamedTuple):
@@ -62,6 +65,38 @@ class _Indirect(Permission):
     def require(self, authorizer: Authorizer) -> None:
         if not self.granted(authorizer):
             authorizer.require(self.resource, self.name, self.access, told=self.told)
+
+
+class _HeldKeys(Permission):
+    """Access to each key of the session `name`, except `exempt`. The keys are read during the check,
+    which skips prefixes that the token may access entirely: a lease may have 100,000 keys."""
+
+    rows: Rows
+    exempt: Set[str]
+
+    def granted(self, authorizer: Authorizer) -> bool:
+        return self._first_denied(authorizer) is None
+
+    def require(self, authorizer: Authorizer) -> None:
+        if (key := self._first_denied(authorizer)) is not None:
+            authorizer.require("key", key, self.access, told=("session", self.name))
+
+    def _first_denied(self, authorizer: Authorizer) -> str | None:
+        tail, start = "WHERE session <> '' AND session = ? AND key >= ? ORDER BY key LIMIT ?", ""
+        while True:
+            keys = [str(key) for key in self.rows.kv.column("key", tail, (self.name, start, _KEYS_PER_PAGE))]
+            for key in keys:
+                if key not in self.exempt and not authorizer.allows("key", key, self.access):
+                    return key
+            if len(keys) < _KEYS_PER_PAGE or not (start := self._next_to_check(authorizer, keys[-1])):
+                return None
+
+    def _next_to_check(self, authorizer: Authorizer, key: str) -> str:
+        """Return the end of the shortest accessible prefix of `key`, or the successor of `key` if
+        there is no such prefix. "" means that all later keys are accessible."""
+        lengths = range(len(key) + 1)
+        length = bisect_left(lengths, True, key=lambda n: authorizer.allows_prefix("key", key[:n], self.access))
+        return keyspace.prefix_end(key[:length]) if length in lengths else key + "\x01"  # no key has a NUL
 
 
 class Moving(Permission):
@@ -273,12 +308,11 @@ def _owned(rows: Rows, session: str) -> Permissions:
     row = rows.sessions.get(session) if session and rows.acl_enabled else None
     if row is None or row.node:
         return ()
-    keys = set(rows.kv.column("key", "WHERE session <> '' AND session = ?", (session,)))
     locks = {holder.name for holder in lock_holders.of_session(rows, session)}
     locks |= set(map(str, rows.lock_waiters.column("name", "WHERE session = ?", (session,))))
-    held = [("lock", name) for name in locks]
-    held += [("key", str(key)) for key in keys - {name + LOCK_KEY for name in locks}]
-    return tuple(_indirect(Permission(kind, name, "write"), "session", session) for kind, name in sorted(held))
+    keys = _HeldKeys("held keys", session, "write")
+    keys.rows, keys.exempt = rows, {name + LOCK_KEY for name in locks}
+    return (keys, *(_indirect(Permission("lock", name, "write"), "session", session) for name in sorted(locks)))
 
 
 def lock_in_session(rows: Rows, item: command.LockAcquire | command.LockCancel) -> Permissions:

@@ -343,7 +343,7 @@ def test_session_from_before_access_control_needs_write_permission_on_what_it_ho
         world.run(command)
     assert [one.resource for one in world.machine.required(DestroySession("s"))] == ["session"], "while it is off"
     world.done(acl.AclStart("root", bytes(32)))
-    held = {("key", "app/a"), ("lock", "job")}
+    held = {("held keys", "s"), ("lock", "job")}
     put = KvChange(Put("other", b"", "s"))
     for command, more in (
         (DestroySession("s"), ("session", "")),
