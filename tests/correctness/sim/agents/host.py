@@ -40,6 +40,7 @@ class Host:
         """Changes take effect at the next `start` or reload."""
         self.up = False
         self.starts = 0
+        self.started_at = 0.0
         self.agent: Agent
         self.loop: VirtualLoop
         self.listeners: dict[str, Listener] = {}
@@ -57,6 +58,7 @@ class Host:
         assert not self.up
         self.up, self.starts = True, self.starts + 1
         self.loop = VirtualLoop(self._switch.schedule)
+        self.started_at = self.loop.time()
         self.loop.set_exception_handler(
             lambda loop, context: self._on_error(context.get("exception") or RuntimeError(context["message"]))
         )

@@ -99,6 +99,12 @@ class Reader(ABC):
             self._cluster.say("read", f"{self}: {describe(value)}")
         self._excused_until, self._shown, self.last_error = self.current_at, value, ""
 
+    def _predates_agent(self, value: Hashable) -> bool:
+        """Return whether a value was outdated when the agent started. The agent may have got it from
+        a server without a leader, which does not know how far it lags. The age then counts from the
+        agent's request."""
+        return (self.view.current_until(value) or 0.0) < self.hosts[0].started_at
+
     def _value_of(self, response: Response) -> Hashable:
         """Raises: UnavailableError."""
         if response.status == 403:
@@ -146,7 +152,7 @@ class DnsReader(Reader):
         if reply.header.rcode not in (dnslib.RCODE.NOERROR, dnslib.RCODE.NXDOMAIN):
             raise UnavailableError(dnslib.RCODE[reply.header.rcode])
         instances = frozenset((str(record.rdata.target).partition(".")[0], record.rdata.port) for record in reply.rr)
-        self._show(instances, not_before)
+        self._show(instances, 0.0 if self._predates_agent(instances) else not_before)
 
 
 class CachedReader(Reader):
@@ -156,7 +162,8 @@ class CachedReader(Reader):
         began = time.monotonic()
         response = await self.hosts[0].http("GET", f"{self.view.subject.path}cached", token=self.view.token)
         value, age_s = self._value_of(response), int(response.headers.get("age", 0))
-        self._show(value, 0.0 if value is REFUSED else began - age_s - AGE_TOLERANCE_S)
+        is_excused = response.headers.get("x-consul-knownleader") == "false" and self._predates_agent(value)
+        self._show(value, 0.0 if value is REFUSED or is_excused else began - age_s - AGE_TOLERANCE_S)
 
 
 class BlockingReader(Reader):
