@@ -3,21 +3,25 @@
     python -m tests.e2e.groups.bank --rounds 12 --seed 1
 
 Three real servers run with ACLs enabled. Each round kills, pauses or partitions the root's leader or
-a random server. Meanwhile a prefix moves between groups, and a backup is saved. The run fails if
-the sum of the accounts ever differs, in a read or in a restored backup, or if a group accepts a
-write under a stale fencing token.
+a random server. Meanwhile a prefix moves between groups, and a backup is saved. The logs are
+archived, with a follower that is stopped in every other round, and one group's logs lose their ends.
+The run fails if the sum of the accounts ever differs, in a read, a listing, a restored backup or a
+restored point in time, or if a group accepts a write under a stale fencing token.
 """
 
 import argparse
 import itertools
 import json
 import random
+import subprocess
+import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -154,6 +158,8 @@ class Bank:
         require_total(client.read(ReadTransaction(EVERYTHING), consistency=consistency).value)
         if isinstance(locked := client.transact(tuple(map(txn.get, ACCOUNTS))), Transacted):
             require_total(locked)
+        listed = {pair.key: int(pair.value) for pair in client.kv_list("bank/") if pair.key in ACCOUNTS}
+        assert (len(listed), sum(listed.values())) == (len(ACCOUNTS), TOTAL), listed
         return "audited"
 
     def take_over(self, client: Client) -> str:
@@ -186,6 +192,18 @@ class Bank:
         self.operate("group", "move", "bank/moving/", "--to", owner)
         self.operate("backup", "save", backup)
 
+    @contextmanager
+    def archiving(self, directory: Path) -> Iterator[None]:
+        """Run `coordctl backup follow`. The block begins once it has a log of each group."""
+        environment = self.cluster.environment | {"COORD_TOKEN": self.admin}
+        command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]
+        with subprocess.Popen(command, env=environment) as follower:
+            try:
+                wait_for(lambda: all(any(directory.glob(f"*@{group}.complete")) for group in GROUPS), "the logs")
+                yield
+            finally:
+                follower.kill()
+
     def _leader(self) -> Server | None:
         with self.cluster.client(token=self.admin) as client:
             for server in self.cluster.servers:
@@ -202,18 +220,44 @@ class Bank:
         server.heal()
 
 
+def restorable(fresh: Cluster, bank: Bank, archive: Path, moment: str) -> bool:
+    """Restore a point in time and check its sum. Return False if the archive does not have it."""
+    environment = fresh.environment | {"COORD_TOKEN": bank.admin, "COORD_TIMEOUT_S": f"{PATIENCE:g}"}
+    arguments = ["backup", "restore", str(archive), "--at", moment]
+    done = fork_server.run("coordctl", arguments, environment, timeout=10 * PATIENCE)
+    if done.returncode:
+        assert any(advice in done.stderr for advice in ("choose", "there is no backup")), done.stderr
+        return False
+    with fresh.client(token=bank.teller, timeout=PATIENCE) as client:
+        require_total(client.read(ReadTransaction(EVERYTHING)).value)
+    return True
+
+
+def now() -> str:
+    return datetime.now(UTC).isoformat()
+
+
 def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
+    (archive := directory / "archive").mkdir()
     with Cluster(3) as cluster:
         bank = Bank(cluster, seed)
         backups = [directory / f"{number}.snap" for number in range(rounds)]
         with bank.running(bank.transfer, bank.transfer, bank.audit):
+            with bank.archiving(archive):
+                bank.await_progress("transferred")
+                moments = [now()]
+                show = ("backup", "show", archive, ACCOUNTS[0], "--at", moments[0])
+                wait_for(lambda: coordctl(cluster, bank.admin, *show), "all logs to reach the first moment")
+            short_logs = {file: file.read_bytes() for file in archive.glob(f"*@{GROUPS[-1]}.*")}
             with bank.running(bank.take_over, bank.race), ThreadPoolExecutor(1) as pool:
                 owners = itertools.cycle((GROUPS[0], GROUPS[1], "test"))
                 for number, (backup, owner) in enumerate(zip(backups, owners, strict=False)):
-                    commands = pool.submit(bank.move_and_save, owner, backup)
-                    bank.inject(FAULTS[(seed + number) % 3], at_leader=number % 4 < 3)
-                    commands.result()
-                    bank.await_progress("transferred", "audited", "fenced")
+                    with nullcontext() if number % 2 else bank.archiving(archive):
+                        commands = pool.submit(bank.move_and_save, owner, backup)
+                        bank.inject(FAULTS[(seed + number) % 3], at_leader=number % 4 < 3)
+                        moments.append(now())
+                        commands.result()
+                        bank.await_progress("transferred", "audited", "fenced")
             bank.operate("backup", "restore", backups[0])
             bank.await_progress("transferred", "audited")
     with Cluster(1) as fresh:
@@ -222,6 +266,12 @@ def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
             assert coordctl(fresh, token, "backup", "restore", backup) is not None
             with fresh.client(token=bank.teller, timeout=PATIENCE) as client:
                 require_total(client.read(ReadTransaction(EVERYTHING)).value)
+        bank.counts["moments restored"] = sum(restorable(fresh, bank, archive, moment) for moment in moments)
+        for file, content in short_logs.items():
+            file.write_bytes(content)
+        with_gap = [restorable(fresh, bank, archive, moment) for moment in moments]
+        assert with_gap[0], "the first moment precedes the gap"
+        bank.counts["moments refused with a gap"] = with_gap.count(False)
     return bank.counts
 
 
