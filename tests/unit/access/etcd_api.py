@@ -55,7 +55,7 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "RoleGrantPermission": {"name": "web", "perm": {"key": b"b"}},
     "RoleRevokePermission": {"role": "web", "key": b"a"},
 }
-"""What each method is asked, if it needs to be told something."""
+"""The fields of the requests that need any."""
 
 
 def fields_of(etcd: Etcd, method: str) -> dict[str, Any]:
@@ -99,17 +99,20 @@ async def rows(
     async with Reused(start, lambda etcd: etcd.simulated.digests()) as agents:
         for method in sorted(METHODS, key=lambda one: one.name):
             service, _, name = method.name.rpartition(".")[2].partition("/")
-            told = []
+            outcomes = []
             for token in tokens.values():
-                told.append(await _told(await agents.get(), method.name, token))
-            if told[0] != "not there":
-                assert told[0] != "no", f"{method.name} can't be tried"
+                outcomes.append(await _outcome(await agents.get(), method.name, token))
+            if outcomes[0] != "not there":
+                assert outcomes[0] != "no", f"{method.name} can't be tried"
                 looks = method.name in READ_ONLY_METHODS
-                words = [one if isinstance(one, str) else "some" if looks and one != told[0] else "yes" for one in told]
+                words = [
+                    one if isinstance(one, str) else "some" if looks and one != outcomes[0] else "yes"
+                    for one in outcomes
+                ]
                 yield f"`{service}.{name}`", words
 
 
-async def _told(etcd: Etcd, name: str, token: str) -> Message | str:
+async def _outcome(etcd: Etcd, name: str, token: str) -> Message | str:
     try:
         fields = fields_of(etcd, name)
         response = await etcd.call(name, token, **fields)

@@ -149,7 +149,7 @@ class Watched(Served):
         """Return how the waiter missed the change from `old` to `new`, or ""."""
         if new.index <= old.index:
             return "the index did not rise"
-        done, _ = await asyncio.wait([self.waiters[target]], timeout=60)
+        done, _ = await asyncio.wait([self.waiters[target]], timeout=1)
         if not done:
             return "the waiter did not wake"
         woken = done.pop().result()

@@ -74,7 +74,7 @@ async def test_blocking_query_sees_every_change(served: Served, read: str) -> No
         assert (await served.ask(method, f"/v1/{path.format(**ids)}", body)).status == 200, path
         now = await served.get(target)
         if _told(now) != _told(before):
-            assert _told(await asyncio.wait_for(waiting, 60)) == _told(now), path
+            assert _told(await asyncio.wait_for(waiting, 5)) == _told(now), path
             heard += 1
         waiting.cancel()
     assert heard

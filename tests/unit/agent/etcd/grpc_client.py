@@ -52,7 +52,7 @@ async def count(caller: Caller, requests: AsyncIterator[Any]) -> AsyncIterator[A
 
 
 class Gateway:
-    """Answers what is no gRPC with what it was asked."""
+    """Echoes the requests that are not gRPC."""
 
     def answer(self, incoming: Incoming) -> Reply:
         about = {"Asked": f"{incoming.method} {incoming.path.decode()} {incoming.query.decode()}"}

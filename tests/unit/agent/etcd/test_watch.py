@@ -60,8 +60,8 @@ async def watch(**wanted: Any) -> AsyncIterator[Any]:
     await asyncio.sleep(60)
 
 
-async def told(etcd: Etcd, count: int, start: int, **more: Any) -> list[tuple[int, list[str]]]:
-    """The revision and the keys of each response with events, until so many keys were told."""
+async def receive_keys(etcd: Etcd, count: int, start: int, **more: Any) -> list[tuple[int, list[str]]]:
+    """Return the revision and the keys of each response with events, until `count` keys have arrived."""
     found: list[tuple[int, list[str]]] = []
     responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=start, **more))
     while sum(len(keys) for _, keys in found) < count:
@@ -75,13 +75,13 @@ async def told(etcd: Etcd, count: int, start: int, **more: Any) -> list[tuple[in
 async def test_page_is_sent_at_once_except_for_a_possibly_incomplete_revision(etcd: Etcd, last: int) -> None:
     """A client that goes on behind the revision of a response must have seen all of it."""
     for fragment in (False, True):
-        assert await told(etcd, 4, last - 1, fragment=fragment) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
+        assert await receive_keys(etcd, 4, last - 1, fragment=fragment) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
 async def test_watches_at_one_position_share_what_they_ask(etcd: Etcd, last: int) -> None:
     """Also those that come a little later."""
-    await asyncio.gather(*(told(etcd, 4, last - 1) for _ in range(5)))
-    await told(etcd, 4, last - 1)
+    await asyncio.gather(*(receive_keys(etcd, 4, last - 1) for _ in range(5)))
+    await receive_keys(etcd, 4, last - 1)
     assert [positions(etcd).count(position) for position in ((last - 2, 0), (last, 1))] == [1, 1]
 
 
@@ -101,13 +101,13 @@ async def test_an_event_goes_out_before_the_reply_to_its_write(etcd: Etcd) -> No
 
 
 async def test_filters_leave_out_a_type_of_events(etcd: Etcd, last: int) -> None:
-    assert await told(etcd, 1, last - 1, filters=[0]) == [(last, ["d"])]
-    assert await told(etcd, 3, last - 1, filters=[1]) == [(last - 1, ["a"]), (last, ["b", "c"])]
+    assert await receive_keys(etcd, 1, last - 1, filters=[0]) == [(last, ["d"])]
+    assert await receive_keys(etcd, 3, last - 1, filters=[1]) == [(last - 1, ["a"]), (last, ["b", "c"])]
 
 
 async def test_watch_from_a_future_revision_gets_no_older_events(etcd: Etcd) -> None:
     """And does not ask again and again."""
-    watching = asyncio.ensure_future(told(etcd, 1, 100))
+    watching = asyncio.ensure_future(receive_keys(etcd, 1, 100))
     await eventually(lambda: len(positions(etcd)) >= 2)
     await asyncio.sleep(0.05)
     assert positions(etcd) == [(99, 0), (99, 0)]
@@ -160,7 +160,7 @@ async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last:
         )
 
     etcd.proxy.intercept(Read, lag_once)
-    assert await told(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
+    assert await receive_keys(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
     assert positions(etcd).count((last, 1)) == 2
 
 
@@ -175,9 +175,9 @@ async def test_watch_is_cancelled_when_another_cluster_answers(etcd: Etcd, last:
     etcd.proxy.on_reply = change_cluster
     responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=last - 1))
     async with contextlib.aclosing(responses):
-        told = [received(await asyncio.wait_for(anext(responses), 30)) for _ in range(3)]
-    assert [one.canceled for one in told] == [False, False, True]
-    assert told[-1].compact_revision
+        replies = [received(await asyncio.wait_for(anext(responses), 30)) for _ in range(3)]
+    assert [one.canceled for one in replies] == [False, False, True]
+    assert replies[-1].compact_revision
 
 
 @pytest.mark.parametrize("error", [BusyError, OverShareError, NoLeaderError, NoAnswerError])
@@ -185,7 +185,7 @@ async def test_watch_without_capacity_or_leader_starts_later(etcd: Etcd, last: i
     """Also when that takes longer than a request may. etcd refuses no watch then."""
     etcd.proxy.on_request = lambda request: error("refused") if isinstance(request.body, Read) else None
     asyncio.get_running_loop().call_later(2 * REQUEST_S, setattr, etcd.proxy, "on_request", None)
-    assert await told(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
+    assert await receive_keys(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
 async def test_a_request_that_can_not_be_read_ends_the_stream_with_its_error(etcd: Etcd) -> None:

@@ -47,7 +47,8 @@ _TUNING = dataclasses.replace(
 )
 """An idle server costs almost no CPU time, and a request takes a fraction of a millisecond."""
 _FIRST_TICK_S = 0.015
-_MAX_TICKS = 2000
+_MAX_TICKS = 600
+"""Five minutes by default, so a blocking query that misses its change fails instead of timing out."""
 _BOOKKEEPING = ("meta", "clients")
 _NO_NODE_FAILURES = ClientSettings(heartbeat_timeout_ms=10**9, reap_after_s=10**9)
 """Most tests register nodes that send no heartbeats."""

@@ -1,5 +1,5 @@
 """A proxy between a real client and the simulated servers. It records requests, and injects what a
-healthy server of this version does not produce on demand:
+healthy server of this version does not produce:
 
     proxy.error = NoLeaderError("no quorum")                  # fail every request
     proxy.on_request = lambda request: DeniedError("no")      # answer in place of the server
