@@ -10,8 +10,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from coordd.errors import NoLeaderError
+from coordd.errors import BusyError, NoLeaderError
 from coordd.messages.client import (
+    HealthRequest,
     Info,
     InfoRequest,
     ReplyBody,
@@ -52,6 +53,12 @@ async def test_servers_with_their_health_and_the_last_minutes(served: Served) ->
     assert found["Servers"][0]["Healthy"]
     assert found["Servers"][0]["Version"] == "1.2"
     assert found["History"] == [{"AgeMs": 5000, "LastIndex": 9, "Term": 7, "WriteP50Ms": 1.0, "WriteP99Ms": 3}]
+    busy = BusyError("the leader has just been elected")
+    served.cluster.proxy.on_request = lambda request: (
+        busy if isinstance(request.body, HealthRequest) else answer(request)
+    )
+    (server,) = (await served.get("/v1/coordd/servers")).json["Servers"]
+    assert "Healthy" not in server, "a new leader does not know yet"
 
 
 async def test_each_server_is_queried_directly_without_a_leader(

@@ -24,7 +24,6 @@ from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 from tests.unit.agent.etcd.grpc_client import Client, framed
-from tests.unit.agent.etcd.grpc_client import NoAuthorizers as NoAuthorizers
 
 
 @pytest.fixture
