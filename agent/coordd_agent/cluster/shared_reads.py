@@ -54,7 +54,7 @@ class _SharedRead:
         self.key, self.budget_s, self.woken = key, budget_s, woken
         self.begun = time.monotonic()
         self.answer: Future[ReadResult | CoorddError] = Future()
-        self.pages = Pages(key.query) if getattr(key.query, "after", None) is None else None
+        self.pages = Pages(key.query, key.consistency) if getattr(key.query, "after", None) is None else None
         """None if the caller asks for the pages one by one."""
 
 
