@@ -19,6 +19,7 @@ class Room:
         self.world = world
         self.bootstrap_asked = False
         self.knows_cluster = False
+        self.bootstrap_refusal = ""
         self.overview = self
         self.step = "found one"
         self.lost: list[str] = []
