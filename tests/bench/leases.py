@@ -1,7 +1,7 @@
 """Compare leases, watch creation and disk space under load with etcd 3.5.16, and print a Markdown table.
 
     python -m tests.bench.leases
-    python -m tests.bench.leases --scale 0.02 --seconds 2
+    python -m tests.bench.leases --scale 0.02 --seconds 4
 
 Each case runs on three new servers of each store, one store after the other. coordd's clients use one agent. etcd's use
 the leader, or a follower, which forwards renewals and writes as an agent does. Times are CPU times of the leader.
@@ -140,7 +140,7 @@ def disk_space(run: Run) -> Results:
     client.call("DeleteRange", **prefix(b"large/"))
     client.call("Compact", revision=client.call("Put", key=b"small").header.revision, physical=True)
     began = time.monotonic()
-    while time.monotonic() - began < 4 * run.seconds and client.call("Status").dbSizeInUse > values * 300_000 / 50:
+    while time.monotonic() - began < 7 * run.seconds and client.call("Status").dbSizeInUse > values * 300_000 / 50:
         client.call("Put", key=b"small")
         time.sleep(0.5)
     time.sleep(run.seconds / 4)
