@@ -43,6 +43,9 @@ number."""
 _FROM = "\0"
 """Prefix of a cursor that is an inclusive lower bound. Other cursors are keys, which contain no
 NUL."""
+NO_SNAPSHOT = _FROM
+"""The first cursor for a caller that browses a list page by page. It precedes every key. Unlike "",
+it does not make a list across clusters a snapshot, which could fail while keys change."""
 
 
 class Route(NamedTuple):

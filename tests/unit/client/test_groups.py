@@ -18,7 +18,7 @@ from coordd.client.calls import Call
 from coordd.client.core import ClientCore
 from coordd.client.groups import CoreWithGroups
 from coordd.client.pages import Pages
-from coordd.client.routing import INDEXES, KeyRouter
+from coordd.client.routing import INDEXES, NO_SNAPSHOT, KeyRouter
 from coordd.client.subscriptions import Subscription
 from coordd.errors import (
     ConflictError,
@@ -465,6 +465,17 @@ def test_list_across_clusters_is_one_request_unless_stale(consistency: Consisten
     assert (route.body == Read(KvList(""), consistency)) == (consistency != "stale")
     too_large = InvalidError("too large")
     assert (route.seen(too_large) is too_large) == (consistency != "default")
+
+
+def test_browsing_across_clusters_takes_no_snapshot() -> None:
+    world = World()
+    world.move()
+    world.ask(put(A))
+    page = world.ask(Read(KvList("", keys_only=True, after=NO_SNAPSHOT)))
+    assert isinstance(page, ReadResult)
+    assert isinstance(page.value, Keys)
+    assert page.value.keys == (A,)
+    assert not [request for request in world.main.seen if request.body == Read(KvList("", keys_only=True))]
 
 
 def test_blocking_read_across_several_clusters_is_refused() -> None:

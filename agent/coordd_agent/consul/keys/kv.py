@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from coordd.client.routing import NO_SNAPSHOT
 from coordd.errors import DeniedError, InvalidError
 from coordd.messages.command import Done, KvDelete, KvDeleteTree, KvPut, LockGrant
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
@@ -64,7 +65,7 @@ def _by_path(run: _Run) -> _Run:
     async def look(request: Request, moved: Answer) -> Outcome:
         key, below = _key(request), request.has("recurse") or request.has("keys")
         try:
-            result = (await request.cluster.read(KvList(key, True, after="") if below else KvGet(key))).value
+            result = (await request.cluster.read(KvList(key, True, after=NO_SNAPSHOT) if below else KvGet(key))).value
         except DeniedError:
             return moved
         if not (result.keys if isinstance(result, Keys) else isinstance(result, KvPairs) and result.pairs):
@@ -192,7 +193,7 @@ async def _names(request: Request) -> Answer:
     """
     limit = min(number(request.first("limit")), _MAX_KEYS) if request.has("limit") else _KEYS
     text = request.first("containing")
-    query = KvList(request.first("prefix"), True, _SEPARATOR, after="", containing=text)
+    query = KvList(request.first("prefix"), True, _SEPARATOR, after=NO_SNAPSHOT, containing=text)
     result = await request.cluster.read_as_asked(query)
     names: dict[str, None] = {}
     page, pages, unsearched = result.value, 1, False
@@ -217,7 +218,7 @@ async def _names(request: Request) -> Answer:
 async def _count(request: Request) -> Answer:
     """Count the keys with a prefix, up to a few hundred thousand. The reply's index distinguishes
     them from keys written later (`until` of DELETE /v1/kv)."""
-    query = KvList(request.first("prefix"), True, after="")
+    query = KvList(request.first("prefix"), True, after=NO_SNAPSHOT)
     result = await request.cluster.read(query)
     page, count, pages = result.value, 0, 1
     while isinstance(page, Keys):

@@ -369,6 +369,11 @@ def test_read_of_a_hidden_key_in_a_group_returns_the_visible_keys(restricted: Cl
     assert not restricted.root.side.writes.coordinator.admitted
 
 
+def test_list_does_not_depend_on_a_group_that_the_token_cannot_see(restricted: Clusters) -> None:
+    apply(restricted.root, c.AclPutPolicy("some", '{"key": {"root": "read"}}'))
+    assert listed_values(restricted, restricted.root.ask(Read(KvList("")), token=USER)) == [b"old"]
+
+
 @pytest.mark.parametrize(
     ("key", "hidden", "values"), [("m/a", "hidden", [b"new", b"old"]), ("root", "m/hidden", [b"old", b"new"])]
 )

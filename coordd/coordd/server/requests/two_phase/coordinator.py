@@ -25,7 +25,7 @@ from coordd.server.requests.two_phase.commit import Commit, Propose, Run
 from coordd.server.requests.two_phase.participants import TIMEOUT_SECONDS, Participants
 from coordd.server.requests.two_phase.queue import ConflictQueue, Ticket
 from coordd.server.requests.two_phase.snapshot_read import SnapshotRead, steps_of
-from coordd.server.requests.two_phase.split import as_transaction, split
+from coordd.server.requests.two_phase.split import as_transaction, split, without_hidden_groups
 from coordd.server.requests.two_phase.sweep import Sweep
 from coordd.server.rpc.quotas import RequestQuota, caller_of
 from coordd.server.rpc.replies import Waiter, error_body
@@ -153,6 +153,8 @@ class Coordinator:
     ) -> None:
         state = self._node.machine.two_phase
         plan = split(transaction, state.shard_map)
+        if not locks:
+            plan = without_hidden_groups(plan)
         unsupported = _unsupported(state.shard_map.refusal(request))
         if plan.groups and not self._is_enabled:
             raise unsupported

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.command import Expect, KvDelete, KvDeleteTree, KvPut, Look, Step, Transaction
-from coordd.messages.key_bytes import bytes_of
+from coordd.messages.key_bytes import byte_range, bytes_of
+from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import KvGet, StepError, Transacted
 from coordd.messages.shard_map import ShardMap
 from coordd.state.keys.transactions import first_errors
@@ -70,6 +71,22 @@ def split(transaction: Transaction, shards: ShardMap) -> Plan:
     root = by_cluster.pop(ROOT, Part())
     moved = tuple(prefix for cluster, prefix in shards.owners("") if cluster != ROOT)
     return Plan(root, by_cluster, transaction.readable, moved)
+
+
+def without_hidden_groups(plan: Plan) -> Plan:
+    """Return the plan of a read without the groups of which the token may see nothing, so that
+    their changes and failures don't affect it."""
+    groups = {
+        name: part for name, part in plan.groups.items() if not all(_is_hidden(step, plan) for step in part.steps)
+    }
+    return plan._replace(groups=groups)
+
+
+def _is_hidden(step: Step, plan: Plan) -> bool:
+    if plan.readable is None or step.expect is not None or step.look is None or not step.look.prefix:
+        return False
+    keys = byte_range(step.look.name, prefix_end(step.look.name))
+    return not any(keys.meets(byte_range(first, end)) for first, end in plan.readable)
 
 
 def _conditions(expect: Expect | None, shards: ShardMap) -> Iterator[tuple[str, Step]]:
