@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordd.client import Client
+from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest
 from coordd.transport.security import ClusterSecret
 from tests.e2e.agents import coordctl
@@ -18,7 +19,11 @@ from tests.support.ports import own_ports
 def configure(cluster: ServerCluster, **settings: object) -> str:
     """Give all servers the file of a single server, and return that server's entry for clients."""
     ports, secret = own_ports(len(cluster.servers)), ClusterSecret.generate()
-    shared = {"secret": secret, "expect": 1, "join": [f"s1=127.0.0.1:{ports[0]}"]} | settings | cluster.settings
+    shared = (
+        {"secret": secret, "expect": 1, "bootstrap_wait_ms": 0, "join": [f"s1=127.0.0.1:{ports[0]}"]}
+        | settings
+        | cluster.settings
+    )
     for server, port in zip(cluster.servers, ports, strict=True):
         server.configure("test", shared | {"meeting_address": f"127.0.0.1:{port}"})
     return f"127.0.0.1:{ports[0]}@{ClusterSecret(secret).pair.public}"
@@ -33,6 +38,7 @@ def restart_empty(server: ServerProcess) -> int:
     """Restart a server with an empty data directory, and return where its new log lines begin."""
     server.kill()
     shutil.rmtree(server.data)
+    server.environment["COORDD_BOOTSTRAP_WAIT_MS"] = "600000"  # the members may be slow on a busy machine
     position = len(server.log)
     server.start()
     return position
@@ -70,10 +76,26 @@ def test_first_server_with_an_empty_disk_waits_to_be_added(tmp_path: Path, is_re
             assert [pair.value for pair in client.kv_list("")] == [b"1", b"2"]
 
 
+def test_first_server_with_an_empty_disk_is_admitted(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path) as cluster:
+        configure(cluster, admit=True)
+        cluster.start()
+        with cluster.client() as client:
+            client.write(SetAutopilot(Autopilot(min_quorum=3, stabilization_ms=0), admit=True))
+
+        def voters() -> set[str]:
+            return {server.id for server in cluster.members().values() if server.voter}
+
+        wait_for(lambda: len(voters()) == 3, "three voters")
+        before, first = voters(), cluster.servers[0]
+        await_advice(first, restart_empty(first), "event=follow")
+        wait_for(lambda: len(voters() - before) == 1, "the new s1 to vote")
+
+
 def test_first_server_without_a_secret_does_not_bootstrap_again(tmp_path: Path) -> None:
     with ServerCluster(tmp_path, 1) as cluster:
         (first,) = cluster.servers
-        first.config.write_text("bootstrap = true\n" + first.config.read_text())
+        first.config.write_text("bootstrap = true\nbootstrap_wait_ms = 0\n" + first.config.read_text())
         first.start()
         cluster.leader()
         add(cluster, cluster.join("s2"))

@@ -4,8 +4,8 @@ Servers that know each other's keys from `[[servers]]` use the Raft port, once a
 the bootstrap command on one of them. Servers that share a secret use the join port, and start
 automatically.
 
-A server that bootstraps by itself (`expect = 1`) has nobody to ask whether its cluster has grown
-since, and now lives on without the disk that this server has lost. So it first waits for
+A sole bootstrap server (`expect = 1`) with an empty disk may have lost the data of a cluster that
+has since grown, and its settings may name no other member. So it first waits for
 `bootstrap_wait_ms`. It never bootstraps once a member has announced itself on the join port, or,
 without a secret, once an unknown server has tried to connect to the Raft port.
 """
@@ -141,7 +141,7 @@ class BootstrapDriver:
             self._join_port.hang_up()
 
     def _await_existing_cluster(self, now: float) -> None:
-        """Pause the bootstrap during the initial wait, and for good if a cluster exists."""
+        """Pause the bootstrap during the initial wait, and permanently if a cluster exists."""
         self._wait_until = min(self._wait_until, now + self._wait_seconds)
         if self._join_port is None and self._listeners.has_refused_peer:
             self._operator.bootstrap_refusal = CONTACTED_BY_PEERS

@@ -110,3 +110,21 @@ def test_a_member_introduces_itself_at_the_host_where_others_reach_it(
     monkeypatch.setattr(driver, "JoinPort", meeting)
     driver.BootstrapDriver(parts, ports, Mock(), Mock(public=key("s1")), recovered(), Mock())
     assert meeting.call_args.kwargs["here"]().member.raft_address == told
+
+
+@pytest.mark.parametrize("evidence", ["", "announcement", "refused peer"])
+def test_sole_server_bootstraps_after_its_wait_unless_a_cluster_exists(tmp_path: Path, evidence: str) -> None:
+    given = settings(tmp_path, join=("s1",), expect=1)
+    parts, deps = Mock(), Mock(me=ME, settings=given, delegated_acl=None)
+    parts.node.configuration = parts.node.raft.replica.vote = parts.node.raft.replica.leading = None
+    parts.node.raft.replica.leader_contact, parts.node.raft.replica.election_timeout = -100.0, 0.3
+    parts.operator.knows_cluster, parts.operator.bootstrap_refusal = evidence == "announcement", ""
+    deps.links.cluster_id = ""
+    listeners = Mock(meeting=None, has_refused_peer=evidence == "refused peer")
+    bootstrap = driver.BootstrapDriver(parts, deps, listeners, Mock(public=key("s1")), recovered(), Mock())
+    for now in (10.0, 11.0, 12.0):
+        bootstrap.turn(now)
+    assert not parts.node.bootstrap.called
+    for now in (13.0, 14.0, 100.0):
+        bootstrap.turn(now)
+    assert parts.node.bootstrap.called is (not evidence)
