@@ -11,7 +11,7 @@ the token sees only a part of the prefix, the list is requested in one piece ins
 If it is too large for that, it is read in pages again, up to twice. The indexes of filtered pages
 are not comparable, so the version of the visible keys is read before and after them
 (`KvList.only_index`). If the keys change during both passes, a `consistent` read fails, and any other
-read returns the last pass, which is no snapshot.
+read returns the last pass, which is not a snapshot.
 
 Lists that span Raft groups are routed as described in `routing.py`. Checks, instances and locks are
 never read again.
@@ -90,7 +90,7 @@ class Pages:
         self.query = replace(whole, only_index=True) if self._is_filtered else first_page(whole)
 
     def _retry(self, whole: KvList, following: Query | None) -> None:
-        """Handle a pass that is no snapshot."""
+        """Handle a pass that is not a snapshot."""
         if self._passes < _MAX_PASSES:
             self._is_filtered = any(page.filtered for page in self._pages)
             self._begin_pass(whole)

@@ -17,11 +17,12 @@ import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import msgspec
 
-from coordd.client import Client
+from coordd.client import Client, request_types
 from coordd.errors import RequestError
 from coordd.messages import command as c
 from coordd.messages.keyspace import prefix_end
@@ -183,6 +184,10 @@ def _library_request(rng: random.Random) -> Request:
             str(command), lambda side, token: side.library(token, lambda client: client.write(command)), difference
         )
 
+    def transact(steps: tuple[c.Step, ...]) -> Request:
+        request = replace(request_types.transact(steps), numbered=False)  # a duplicate would get no results
+        return Request(str(steps), lambda side, token: side.library(token, lambda client: client.ask(request)))
+
     return rng.choice(
         (
             read(KvGet(key)),
@@ -191,7 +196,7 @@ def _library_request(rng: random.Random) -> Request:
             read(ReadTransaction(tuple(step(writes=False) for _ in range(rng.randint(1, 3))))),
             write(c.KvPut(key, rng.randbytes(2), rng.randrange(3))),
             write(rng.choice((c.KvDelete(key), c.KvPut(key, b"", cas=0)))),
-            write(c.Transaction(tuple(step(writes=True) for _ in range(rng.randint(1, 4))))),
+            transact(tuple(step(writes=True) for _ in range(rng.randint(1, 4)))),
             write(c.KvDeleteTree(prefix), _if_spanning(DELETE, prefixes=[prefix])),
         )
     )
