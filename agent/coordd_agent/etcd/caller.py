@@ -15,6 +15,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.errors import (
+    BusyError,
     CoorddError,
     DeniedError,
     FutureRevisionError,
@@ -64,6 +65,7 @@ from coordd_agent.etcd.endpoints import Endpoints
 from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, status_of
 from coordd_agent.etcd.event_buffers import EventBuffers
 from coordd_agent.etcd.health import Health
+from coordd_agent.etcd.leader_probe import LeaderProbe
 from coordd_agent.etcd.pages import Page, Pages
 from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
@@ -76,7 +78,9 @@ REQUEST_S = 7.0
 LEADER_TIMEOUT_S = 2.0
 """Timeout for the leader on a read that can fall back to another server."""
 LEADERLESS_S = 1.0
-"""How long new watches don't wait for the leader after it has failed to answer."""
+"""How long watches don't wait for the leader after it has failed to answer."""
+FOLLOWER_WAIT_MS = 3000
+"""The longest wait for events at a follower, which may itself be cut off from the leader."""
 LEADER_CACHE_TTL_S = 5.0
 """How long the leader's identity is cached."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
@@ -152,6 +156,7 @@ class Backend:
         """Requests wait for this after the agent's start (`history.py`)."""
         self.prepared.set()
         self.pages = Pages(requests)
+        self.leader_probe = LeaderProbe(requests, own_token)
         self.replicas = replicas
         self.events = EventBuffers(replicas.feeds if replicas is not None else None)
         self.health = Health(requests)
@@ -188,7 +193,7 @@ class Backend:
 
     @property
     def is_leaderless(self) -> bool:
-        return time.monotonic() < self._leaderless_until
+        return self.leader_probe.has_failed or time.monotonic() < self._leaderless_until
 
     def suspect_leader(self) -> None:
         self._leaderless_until = time.monotonic() + LEADERLESS_S
@@ -335,15 +340,22 @@ class Caller:
                 await asyncio.sleep(policy.delay_after(error))
 
     async def next_page(self, body: Read) -> Page:
-        """Return the next changes as soon as there are any, or an empty page after the wait. Without
-        a leader, any server answers a read that does not wait."""
+        """Return the next changes as soon as there are any, or an empty page after the wait. If the
+        leader does not answer, any server does, and the wait may be shorter."""
         pages = self.cluster.pages
-        if body.waits:
-            return await pages.next(body, self.token, body.wait_ms / 1000 + REQUEST_S)
         if not self.cluster.is_leaderless:
-            with _suppress_transient():
-                return await pages.next(body, self.token, LEADER_TIMEOUT_S)
-        return await pages.next(replace(body, consistency="stale"), self.token, REQUEST_S)
+            try:
+                if not body.waits:
+                    return await pages.next(body, self.token, LEADER_TIMEOUT_S)
+                async with self.cluster.leader_probe.while_reachable():
+                    return await pages.next(body, self.token, body.wait_ms / 1000 + REQUEST_S)
+            except (TimeoutError, CoorddError) as error:
+                if isinstance(error, CoorddError) and not error.retryable:
+                    raise
+                if not isinstance(error, BusyError):
+                    self.cluster.suspect_leader()
+        stale = replace(body, consistency="stale", wait_ms=min(body.wait_ms, FOLLOWER_WAIT_MS))
+        return await pages.next(stale, self.token, stale.wait_ms / 1000 + REQUEST_S)
 
     async def read(self, query: Query, kind: type[R], consistency: Consistency = "default") -> R:
         return request_types.expect((await self.find(query, consistency)).value, kind)

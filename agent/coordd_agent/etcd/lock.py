@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from coordd.client.request_types import expect
 from coordd.errors import CompactedError, CoorddError, HistoryOffError
+from coordd.messages.client import Consistency
 from coordd.messages.command import KvDelete
 from coordd.messages.keyspace import (
     Choice,
@@ -89,10 +90,12 @@ async def withdraw(caller: Caller, own_claim: Claim) -> bool:
     return await update_claim(caller, own_claim, DeleteRange(own_claim.key))
 
 
-async def oldest_claim(caller: Caller, name: bytes) -> tuple[KvPair | None, Index]:
+async def oldest_claim(
+    caller: Caller, name: bytes, consistency: Consistency = "default"
+) -> tuple[KvPair | None, Index]:
     """Return the oldest claim, which has the lock, and the revision at which it was read."""
     read = ReadRange(*claims_range(key_of(name + b"/")), limit=1, by="create")
-    outcome = await caller.read_kv(read)
+    outcome = await caller.read_kv(read, consistency)
     return next(iter(expect(outcome.result, Range).pairs), None), outcome.revision
 
 
@@ -194,12 +197,22 @@ async def _observe(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIte
     """Stream each new leader of an election, and each value that a leader proclaims."""
     request = await anext(requests)
     sent_revision, prefix = 0, key_of(request.name + b"/")
+    leader, revision = await caller.retry(partial(oldest_claim, caller, request.name))
     while True:
-        leader, revision = await caller.retry(partial(oldest_claim, caller, request.name))
         if leader is not None and leader.modify_index != sent_revision:
             sent_revision = leader.modify_index
             yield wire.LeaderResponse(header=await caller.header(revision), kv=key_value(leader))
         await _wait_for_event(caller, ListKvEvents(*claims_range(prefix), revision), lambda event: True)
+        leader, revision = await caller.retry(partial(_observed_claim, caller, request.name))
+
+
+async def _observed_claim(caller: Caller, name: bytes) -> tuple[KvPair | None, Index]:
+    """Read the oldest claim after an event. Like the event, it may come from a follower."""
+    if not caller.cluster.is_leaderless:
+        with suppress(TimeoutError):
+            async with caller.cluster.leader_probe.while_reachable():
+                return await oldest_claim(caller, name)
+    return await oldest_claim(caller, name, "stale")
 
 
 def _leader_claim(request: Message) -> Claim:

@@ -12,6 +12,10 @@ arrived before it was sent, repairs a gap between pushes, and resumes after a re
                   sync (47, 61]    apply                   position 61
                   sync (90, 90]    the leader no longer has (61, 90]: the feed closes
 
+If the leader is unreachable, the subscription moves to a follower, and syncs fail. A feed with a gap
+then closes, and a new feed starts at the follower's last push. It is not healthy, so it serves watches
+but no reads.
+
 A closed feed never reopens. Its listeners fall back to the servers, and may then open a new one.
 
 A feed may cover more than its listeners need. It closes when the writes that it discards cost more
@@ -128,6 +132,8 @@ class Feed:
         self._index: KeyIndex[Listener] = KeyIndex()
         self._pushed: Index = 0
         """The index of the last push."""
+        self._early_push: KeyDelta | None = None
+        """The last push before the feed had a position, without its changes."""
         self._discarded_bytes, self._discarded_since = 0, time.monotonic()
         self._retry = RetryPolicy()
         self._sent_at = 0.0
@@ -139,7 +145,7 @@ class Feed:
         self._linger: asyncio.TimerHandle | None = None
         self._watchdog: asyncio.TimerHandle | None = None
         self.started = self.sync()
-        """The result of the first sync. The feed closes if it fails."""
+        """The result of the first sync. If it fails, the feed closes unless a server has pushed."""
 
     @property
     def is_idle(self) -> bool:
@@ -210,10 +216,15 @@ class Feed:
                 return
         elif not (isinstance(reply, CoorddError) and reply.retryable):
             self.close(REFUSED_S)  # denied, in several Raft groups, or the reply of an older server
-        elif self.state is None:
-            self.close(SYNC_S)
         else:
-            self._set_timer(self._retry.delay_after(reply))
+            if self.state is None and self._early_push is not None and not self._cluster.has_used_groups:
+                self.state = self._early_push  # a push does not name its Raft group
+            if self.state is None:
+                self.close(SYNC_S)
+            elif self.state.index < self._pushed:
+                self.close()
+            else:
+                self._set_timer(self._retry.delay_after(reply))
         self._finish(False)
 
     def _finish(self, succeeded: bool) -> None:
@@ -256,7 +267,9 @@ class Feed:
             self.close(REFUSED_S)
             return
         self._pushed = message.value.index
-        if self.state is not None and not self.is_closed and not self._apply(message.value):
+        if self.state is None:
+            self._early_push = replace(message.value, changes=())
+        elif not self.is_closed and not self._apply(message.value):
             self.sync()
 
     def _apply(self, delta: KeyDelta) -> bool:
