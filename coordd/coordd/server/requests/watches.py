@@ -188,7 +188,8 @@ class Watches:
         """Woken watches of the timeline. They are due at `_later_at`."""
         self._later_at = 0.0
         self._woken_through: float | None = None
-        """All changes that were committed before this time have woken their watches."""
+        """All changes that were committed before this time have woken their watches, except those of the timeline."""
+        self._seldom_woken_through: float | None = None
         self.due: FairQueue[Watch] = FairQueue()
         """Watches that must be evaluated."""
         self.throttled: FairQueue[Subscription] = FairQueue()
@@ -438,7 +439,8 @@ class Watches:
         self._backlog.pop(watch, None)
         if isinstance(watch, Subscription):
             if watch.is_settled:
-                watch.is_settled, watch.current_at = False, self._woken_through
+                watch.is_settled = False
+                watch.current_at = self._seldom_woken_through if watch.seldom else self._woken_through
             watch.dirty = True
             if watch.credit <= 0:
                 return
@@ -446,8 +448,10 @@ class Watches:
 
     def state_is_current(self, current_at: float | None) -> None:
         """Record that `changed` has had all changes that were committed before this time."""
-        if not (self._backlog or self._later):
+        if not self._backlog:
             self._woken_through = current_at
+            if not self._later:
+                self._seldom_woken_through = current_at
 
     def tick(self, now: float) -> None:
         """Wake blocking reads that have timed out, and expire the subscriptions of idle clients."""

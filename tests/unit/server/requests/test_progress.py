@@ -4,7 +4,9 @@ import pytest
 
 from coordd.messages.client import Keepalive, Ok, Progress, Subscribe
 from coordd.messages.command import KvPut
+from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import KvList
+from coordd.messages.timeline import ListTimeline
 from coordd.server.requests import watches
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.subscriber import ROOT, grant, run
@@ -40,6 +42,18 @@ def test_quiet_subscription_ages_from_its_next_change(upgraded: Desk, monkeypatc
     upgraded.pass_time(2)
     apply_without_sending(upgraded, monkeypatch, "app/b")
     assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300
+
+
+def test_busy_timeline_does_not_age_other_subscriptions(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    grant(upgraded, "reader", RULES)
+    upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
+    run(upgraded, SetHistory(first_use=True))
+    upgraded.ask(Subscribe(2, ListTimeline(key="busy"), 8), token=ROOT)
+    for number in range(100):
+        run(upgraded, KvPut("busy", b"%d" % number))
+        upgraded.pass_time(0.04)
+    apply_without_sending(upgraded, monkeypatch, "app/a")
+    assert dict(progress(upgraded).behind)[1] <= 300
 
 
 def test_subscription_in_the_backlog_ages_from_its_change(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
