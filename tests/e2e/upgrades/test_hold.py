@@ -1,11 +1,15 @@
 """An upgrade from the last release is held, rolled back and finalized while clients write."""
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from coordd.backups.log_file import log_of
 from coordd.messages import levels
 from coordd.messages.client import InfoRequest
 from tests.e2e.agents import coordctl
@@ -40,6 +44,36 @@ class Upgrade:
         done = coordctl(self.cluster, *arguments)
         assert done.returncode == 0, done.stderr
         return done.stdout
+
+    def old_coordctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-P", "-m", "coordd_cli.main", *arguments]
+        return subprocess.run(command, env=self.cluster.environment | self._old, capture_output=True, text=True)
+
+    def archive(self, directory: Path) -> str:
+        """Archive a backup and its logs with this version. Return a time at which `metrics/v` had the
+        value `logged`, while the backup has `saved`."""
+
+        def put(value: str) -> None:
+            with self.cluster.client() as client:
+                client.kv_put("v", value)
+                client.kv_put("metrics/v", value)
+
+        put("saved")
+        command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]
+        with subprocess.Popen(command, env=self.cluster.environment) as follower:
+            try:
+                wait_for(lambda: list(directory.glob("*@metrics.log")), "the group's log")
+                put("logged")
+                at = datetime.now(UTC).isoformat()
+                put("overwritten")
+                backup = max(directory.glob("*.snap"))
+                for log in (log_of(backup), log_of(backup, "metrics")):
+                    wait_for(lambda: b"overwritten" in log.read_bytes(), "the last write")  # noqa: B023
+            finally:
+                follower.kill()
+        with self.cluster.client() as client:
+            client.kv_delete("metrics/v")  # the writers expect only their own keys
+        return at
 
     def levels(self) -> set[object]:
         return {(self.cluster.info(server) or {}).get("feature_level") for server in self.cluster.servers}
@@ -82,15 +116,20 @@ def upgrade(tmp_path: Path) -> Iterator[Upgrade]:
                 writers.stop()
 
 
-def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade) -> None:
+def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
     for server in upgrade.cluster.servers:
         upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="true")
     upgrade.await_writes(200)
     assert (upgrade.levels(), upgrade.group_level()) == ({OLD_LEVEL}, OLD_LEVEL)
     assert "can be rolled back. It is held" in upgrade.run("operator", "upgrade", "status")
+    (backups := tmp_path / "backups").mkdir()
+    at = upgrade.archive(backups)
     for server in upgrade.cluster.servers:
         upgrade.restart(server, old=True)
     upgrade.assert_nothing_lost()
+    saved = upgrade.old_coordctl("backup", "show", str(max(backups.glob("*.snap"))), "metrics/v")
+    logged = upgrade.old_coordctl("backup", "show", str(backups), "metrics/v", "--at", at)
+    assert (saved.stdout, logged.stdout) == ("saved", "logged"), saved.stderr + logged.stderr
 
 
 def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade: Upgrade) -> None:
