@@ -171,11 +171,12 @@ class BackupLog:
             for first, batch in _batches(self._file, self.path):
                 if later := batch.entries[max(0, start.index + 1 - first) :]:
                     newer.append(later, batch.lag)
+            newer.path = path
+            newer.mark_complete(complete_until(self.path, self.index))
             os.replace(temporary, path)
         except BaseException:
             newer.close()
             raise
-        newer.path = path
         self.close()
         return newer
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.backups.log_file import BackupLog, Start, read_entries
+from coordd.backups.log_file import BackupLog, Start, complete_until, mark_of, read_entries
 from coordd.errors import InvalidError
 from coordd.messages.entry import NOOP_ENTRY, CommandHeader, encode_command
 
@@ -61,7 +61,7 @@ def test_log_of_a_newer_backup_starts_with_the_known_entries_after_it(path: Path
     newer.append([(4, b"four")], 0)
     newer.close()
     assert list(read_entries(newer.path)) == [*before[index - 10 :], (14, 4, b"four", 0)]
-    assert [one.name for one in path.parent.iterdir()] == ["b.log"]
+    assert sorted(one.name for one in path.parent.iterdir()) == ["b.complete", "b.log"]
 
 
 def test_times_follow_the_wall_clock_after_a_leaderless_period(tmp_path: Path) -> None:
@@ -76,3 +76,12 @@ def test_times_follow_the_wall_clock_after_a_leaderless_period(tmp_path: Path) -
     log.append([at(3, 300)], 990)
     log.close()
     assert [one.time for one in read_entries(log.path)] == [105, 205, 0, 1201, 1290]
+
+
+@pytest.mark.parametrize("time", [0, 500])
+def test_log_of_a_newer_backup_inherits_the_record_of_completeness(tmp_path: Path, time: int) -> None:
+    start, path = Start(7, 1, "c1"), tmp_path / "b.log"
+    log = BackupLog(tmp_path / "a.log", start)
+    log.mark_complete(time)
+    log.hand_over(path, start).close()
+    assert (mark_of(path).exists(), complete_until(path, 7)) == (True, time)
