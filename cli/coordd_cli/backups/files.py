@@ -28,7 +28,7 @@ from coordd_cli.call import UsageError
 from coordd_cli.connect import Link
 from coordd_cli.files import replace_with, temporary_for
 
-_KEPT = re.compile(r"state-\d{8}T\d{6}Z(-\d+)?\.(snap|partial)")
+_KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
 _PARTIAL = ".partial"
 _ABANDONED_SECONDS = 24 * 3600.0
 """A temporary file that is older than this was left by a save that was killed."""
@@ -89,7 +89,9 @@ def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) 
 
 def kept_in(directory: Path) -> list[Path]:
     """Return the backups that `save_in` wrote to a directory, oldest first."""
-    return sorted(one for one in directory.iterdir() if _KEPT.fullmatch(one.name))
+    matches = ((_KEPT.fullmatch(file.name), file) for file in directory.iterdir())
+    ordered = sorted((match["time"], int(match["index"] or 0), file) for match, file in matches if match)
+    return [file for _, _, file in ordered]
 
 
 @contextmanager

@@ -22,6 +22,10 @@ pytestmark = pytest.mark.skipif(not is_in_history(), reason="needs the last rele
 OLD_LEVEL = 10
 
 
+def newest_in(directory: Path) -> Path:
+    return max(directory.glob("*.snap"), key=lambda file: file.stat().st_mtime_ns)
+
+
 class Upgrade:
     """A cluster of the last release with a Raft group, and writers in both."""
 
@@ -66,7 +70,7 @@ class Upgrade:
                 put("logged")
                 at = datetime.now(UTC).isoformat()
                 put("overwritten")
-                backup = max(directory.glob("*.snap"))
+                backup = newest_in(directory)
                 for log in (log_of(backup), log_of(backup, "metrics")):
                     wait_for(lambda: b"overwritten" in log.read_bytes(), "the last write")  # noqa: B023
             finally:
@@ -127,7 +131,7 @@ def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrad
     for server in upgrade.cluster.servers:
         upgrade.restart(server, old=True)
     upgrade.assert_nothing_lost()
-    saved = upgrade.old_coordctl("backup", "show", str(max(backups.glob("*.snap"))), "metrics/v")
+    saved = upgrade.old_coordctl("backup", "show", str(newest_in(backups)), "metrics/v")
     logged = upgrade.old_coordctl("backup", "show", str(backups), "metrics/v", "--at", at)
     assert (saved.stdout, logged.stdout) == ("saved", "logged"), saved.stderr + logged.stderr
 
