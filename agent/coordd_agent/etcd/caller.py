@@ -65,13 +65,13 @@ from coordd_agent.etcd.endpoints import Endpoints
 from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, status_of
 from coordd_agent.etcd.event_buffers import EventBuffers
 from coordd_agent.etcd.health import Health
-from coordd_agent.etcd.leader_probe import LeaderProbe
 from coordd_agent.etcd.pages import Page, Pages
 from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import LoggedQuota
 from coordd_agent.requests.dispatch import Requests, time_left
+from coordd_agent.requests.leader_probe import LeaderProbe
 
 REQUEST_S = 7.0
 """Timeout of a non-blocking request, as in etcd."""

@@ -1,6 +1,6 @@
 """Detects an unreachable leader for the reads that block there.
 
-A blocking read can't tell a quiet range from a partition. So while any of them waits, the agent sends
+A blocking read sees no difference between a quiet range and a partition. So while any waits, the agent sends
 one small read to the leader every `INTERVAL_S`. If that fails, it interrupts them all.
 """
 
