@@ -1,8 +1,8 @@
 """Recent events of the watched key ranges, which the change stream delivers (`keys/feeds.py`).
 
-Watches with the same token and range share one buffer, in which each event is encoded once. A watch
-stores only its position. If it is behind its buffer, or has none, it reads the history (`pages.py`).
-So a slow client holds no memory here.
+Watches with the same token and range share one buffer, and buffers share each event's encoding. A
+watch stores only its position. If it is behind its buffer, or has none, it reads the history
+(`pages.py`). So a slow client holds no memory here.
 """
 
 import asyncio
@@ -15,8 +15,9 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from coordd.messages.client import Read
-from coordd.messages.keyspace import KeyChange, KvEvents, ListKvEvents
+from coordd.messages.keyspace import KeyChange, KeyDelta, KvEvents, ListKvEvents
 from coordd.types import Index
+from coordd_agent.etcd.pacer import Pacer
 from coordd_agent.etcd.pages import Event, Page, encode_event
 from coordd_agent.future import Future
 from coordd_agent.keys.feeds import Feed, Feeds, KeyRange
@@ -58,12 +59,7 @@ class EventBuffer:
         return not self.feed.is_closed and self.feed.state is not None and self.feed.state.revision > 0
 
     def changed(self, changes: Sequence[KeyChange]) -> None:
-        with_previous = self.name[2]
-        events = [
-            encode_event(change if with_previous or change.previous is None else replace(change, previous=None))
-            for change in changes
-            if not change.is_identical
-        ]
+        events = self._owner.encode(changes, self.name[2])
         if events or not self.is_live:
             self._wake()
         if events:
@@ -74,14 +70,15 @@ class EventBuffer:
         self._wake()
 
     def _wake(self) -> None:
-        for waiter in self.waiters:
-            _resolve(waiter)
+        if self.waiters:
+            self._owner.pacer.wake(self.waiters)
+            self.waiters.clear()
 
     async def wait(self, seconds: float | None) -> None:
         """Wait until there are new events, the feed closes, or the time is over."""
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
-        timer = None if seconds is None else loop.call_later(seconds, _resolve, waiter)
+        timer = None if seconds is None else loop.call_later(seconds, self._owner.pacer.wake, (waiter,))
         self.waiters.add(waiter)
         try:
             await waiter
@@ -106,15 +103,13 @@ class EventBuffer:
         return Page(KvEvents((), end, more=end < state.revision, cluster=state.cluster), tuple(events), self.feed.group)
 
 
-def _resolve(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_result(None)
-
-
 class EventBuffers:
     def __init__(self, feeds: Feeds | None) -> None:
         """Without `feeds`, all watches read the history."""
+        self.pacer = Pacer()
         self._feeds = feeds
+        self._encoded: dict[tuple[int, bool], tuple[KeyChange, Event]] = {}
+        """This loop iteration's events by the `id` of their change, which the entry keeps alive."""
         self._buffers: dict[_Name, EventBuffer] = {}
         self._order: deque[tuple[float, EventBuffer]] = deque()
         """The arrival time and the buffer of each event, oldest first."""
@@ -122,7 +117,10 @@ class EventBuffers:
         self._is_expiry_due = False
         self.delivered: Future[None] | None = None
         """While events are on their way to clients, a future for their arrival. Responses to writes
-        wait for it: as with etcd, a client sees the event of its write first."""
+        wait for it: as with etcd, a client sees the event of its write first. They don't wait for
+        the watches that the pacer defers."""
+        self._delivered_state: KeyDelta | None = None
+        """The delta of `delivered`, which all of its buffers share."""
 
     def acquire(self, token: str, query: ListKvEvents) -> EventBuffer | None:
         """Return the buffer for a watch, or None if there can be none now. Call `release` later."""
@@ -144,8 +142,22 @@ class EventBuffers:
         if self._buffers.get(buffer.name) is buffer:
             del self._buffers[buffer.name]
 
+    def encode(self, changes: Sequence[KeyChange], with_previous: bool) -> list[Event]:
+        """Return the events of the changes. Buffers with overlapping ranges share them."""
+        events = []
+        for change in changes:
+            if change.is_identical:
+                continue
+            if (entry := self._encoded.get(key := (id(change), with_previous))) is None:
+                if not self._encoded:
+                    asyncio.get_running_loop().call_soon(self._encoded.clear)
+                visible = change if with_previous or change.previous is None else replace(change, previous=None)
+                entry = self._encoded[key] = change, encode_event(visible)
+            events.append(entry[1])
+        return events
+
     def append(self, buffer: EventBuffer, events: Sequence[Event]) -> None:
-        loop, entry = asyncio.get_running_loop(), (time.monotonic(), buffer)
+        entry = time.monotonic(), buffer
         for event in events:
             buffer.events.append(event)
             self._order.append(entry)
@@ -154,9 +166,10 @@ class EventBuffers:
             self._evict()
         if not self._is_expiry_due:
             self._is_expiry_due = True
-            loop.call_later(KEEP_S, self._expire)
-        self.delivered = Future()
-        loop.call_soon(self._count_down, self.delivered, _DELIVERY_ITERATIONS)
+            asyncio.get_running_loop().call_later(KEEP_S, self._expire)
+        if self._delivered_state is not buffer.feed.state:
+            self.delivered, self._delivered_state = Future(), buffer.feed.state
+            asyncio.get_running_loop().call_soon(self._count_down, self.delivered, _DELIVERY_ITERATIONS)
 
     def _count_down(self, delivered: Future[None], iterations: int) -> None:
         if iterations > 1:
@@ -238,6 +251,7 @@ class EventReader:
                 self._reopen()
                 page = None
             if self.buffer is not None and self.buffer.feed.state is None:
+                await self._buffers.pacer.wait(self.buffer.feed.started)
                 await self.start()
             if (buffer := self.buffer) is None or not buffer.is_live:
                 return await self._history(read)
@@ -249,7 +263,7 @@ class EventReader:
                 await buffer.wait(left)
             elif time.monotonic() - buffer.feed.synced_at < min(_RECENT_S, read.wait_ms / 1000):
                 return page
-            elif not await buffer.feed.sync():
+            elif not await self._buffers.pacer.wait(buffer.feed.sync()):
                 await buffer.wait(_RECENT_S)
             elif (page := self.peek(query.revision)) is not None:
                 return page

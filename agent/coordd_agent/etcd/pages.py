@@ -8,6 +8,7 @@ instead. All polls share one rate limit; their events are delayed but never lost
 
 import asyncio
 import time
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, Lis
 from coordd.types import Index
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import bytes_of, key_value
+from coordd_agent.etcd.pacer import Pacer
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.requests.dispatch import Requests
 
@@ -49,13 +51,14 @@ class Page(NamedTuple):
 class _SharedPage:
     def __init__(self, page: "asyncio.Future[Page]") -> None:
         self.page = page
-        self.users = 0
+        self.waiters: set[asyncio.Future[None]] = set()
 
 
 class Pages:
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
         self._shared: dict[tuple[Read, str], _SharedPage] = {}
+        self._pacer = Pacer()
         self._cached_count = 0
         self._polls = 0
         self._last_poll_at = 0.0
@@ -73,13 +76,17 @@ class Pages:
             await self._authorize(body, token, budget_s)
         if (shared := self._shared.get(key)) is None:
             shared = self._shared[key] = _SharedPage(asyncio.ensure_future(self._fetch(body, token, budget_s)))
-            shared.page.add_done_callback(lambda page: self._on_fetched(key, page))
-        shared.users += 1
+            shared.page.add_done_callback(partial(self._on_fetched, key, shared.waiters))
+        if shared.page.done():
+            return shared.page.result()
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        shared.waiters.add(waiter)
         try:
-            return await asyncio.shield(shared.page)
+            await waiter
+            return shared.page.result()
         finally:
-            shared.users -= 1
-            if not shared.users and not shared.page.done():
+            shared.waiters.remove(waiter)
+            if not shared.waiters and not shared.page.done():
                 del self._shared[key]
                 shared.page.cancel()
 
@@ -111,9 +118,12 @@ class Pages:
         finally:
             self._polls -= 1
 
-    def _on_fetched(self, key: tuple[Read, str], page: "asyncio.Future[Page]") -> None:
-        """Cache a page with events briefly. An empty page is not cached: its client repeats the
-        same query, which must then block at a server."""
+    def _on_fetched(
+        self, key: tuple[Read, str], waiters: set[asyncio.Future[None]], page: asyncio.Future[Page]
+    ) -> None:
+        """Wake the waiters, and cache a page with events briefly. An empty page is not cached: its
+        client repeats the same query, which must then block at a server."""
+        self._pacer.wake(waiters)
         if page.cancelled():
             return
         if page.exception() is None and page.result().events and self._cached_count < MAX_CACHED_PAGES:

@@ -34,6 +34,7 @@ from coordd.errors import CompactedError, ConflictError, CoorddError, DeniedErro
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, GetHistory, HistoryInfo, KvEvents, ListKvEvents
 from coordd.types import Index
+from coordd_agent.etcd import pacer
 from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
@@ -42,6 +43,7 @@ from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event, Page
 from coordd_agent.etcd.watch_start import NewWatch, Start
+from coordd_agent.future import Future
 from coordd_agent.limits import record_refusal
 
 MAX_WATCHES = 100_000
@@ -52,6 +54,8 @@ MAX_PENDING_REQUESTS, _MAX_PENDING_REQUEST_BYTES = 128, 8 * 1024
 """A stream stops reading while this many requests wait for their response, or a larger one does."""
 _PARALLEL_READS = 16
 """Maximum number of concurrent reads for the progress requests of one stream."""
+_IDLE_SLICE = 1024
+"""Idle watches that a progress request advances in one loop iteration."""
 _NO_WATCH = -1
 _STATUS_NAMES = {
     3: "InvalidArgument",
@@ -101,7 +105,8 @@ class _Timeline:
         """The highest revision in any response."""
         self.barrier: Index | None = None
         """While this is set, no response may name a higher revision."""
-        self._lifted = asyncio.Event()
+        self.lifted: Future[bool] = Future()
+        """Completes when the current barrier is lifted. The next one may be set before a waiter runs."""
 
     def includes(self, result: ReadResult) -> bool:
         """Return whether a page of events comes from this cluster."""
@@ -112,17 +117,16 @@ class _Timeline:
 
     @contextlib.contextmanager
     def barrier_at(self, revision: Index) -> Iterator[None]:
-        self.barrier = revision
-        self._lifted.clear()
+        self.barrier, self.lifted = revision, Future()
         try:
             yield
         finally:
             self.barrier = None
-            self._lifted.set()
+            self.lifted.set_result(True)
 
     async def wait_for_no_barrier(self) -> None:
         while self.barrier is not None:
-            await self._lifted.wait()
+            await self.lifted
 
 
 class _Watch:
@@ -149,9 +153,18 @@ class _Watch:
         self._progress_s = stream.caller.cluster.progress_s if request.progress_notify else math.inf
         self._progress_at = time.monotonic() + self._progress_s
         self._advanced = asyncio.Event()
-        self.task = stream.start(self._run)
-        self.task.add_done_callback(lambda _: self._advanced.set())
-        self.task.add_done_callback(lambda _: reader.close())
+        self._task: asyncio.Task[None] | None = stream.start(self._run, is_watch=True)
+        self._task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def _on_done(self, _: asyncio.Task[None]) -> None:
+        self._task = None  # its traceback refers to this watch, and collecting many cycles blocks the loop
+        self._advanced.set()
+        self.reader.close()
+        self._stream.release(self)
 
     async def _run(self) -> None:
         pending: list[Event] = []
@@ -187,7 +200,7 @@ class _Watch:
             count = bisect_right(pending, header.revision, key=attrgetter("revision"))
             self._advance(header.revision)
             if not count and header.revision < revision:
-                await self.timeline.wait_for_no_barrier()
+                await self._stream.pacer.wait(self.timeline.lifted)
                 continue
             events, pending[:count] = pending[:count], ()
             self.timeline.sent = max(self.timeline.sent, header.revision)
@@ -283,11 +296,14 @@ class _EncodedResponse:
 class _Stream:
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
+        self.pacer = caller.cluster.events.pacer
         self._queue: asyncio.Queue[tuple[Iterable[Message], asyncio.Future[None]] | Exception] = asyncio.Queue()
         """Each task of the stream has at most one entry here. An exception ends the stream."""
         self._watches: dict[int, _Watch] = {}
         self._timelines: list[_Timeline] = []
         self._tasks: set[asyncio.Task[None]] = set()
+        self._watch_tasks: set[asyncio.Task[None]] = set()
+        self._is_closed = False
         self._pending: deque[Callable[[], Awaitable[None]]] = deque()
         """The responses to requests that wait for a new watch, in order. The first one is running."""
         self._drained = asyncio.Event()
@@ -298,21 +314,30 @@ class _Stream:
 
     async def responses(self, requests: AsyncIterator[Message]) -> AsyncGenerator[Message]:
         self.start(partial(self._read, requests))
+        burst = 0
         try:
             while not isinstance(entry := await self._queue.get(), Exception):
                 responses, dequeued = entry
                 if not dequeued.cancelled():
                     dequeued.set_result(None)
                 for response in responses:
+                    if burst == pacer.SLICE:
+                        burst = 0
+                        await asyncio.sleep(0)
+                    burst += 1
                     yield response
+                if self._queue.empty():
+                    burst = 0
             raise entry
         finally:
-            for task in self._tasks:
+            self._is_closed = True
+            for task in self._tasks:  # at once, because they create watches
                 task.cancel()
+            self.pacer.cancel(self._watch_tasks)
             for new in self._new_watches:
                 new.reader.close()
 
-    def start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+    def start(self, work: Callable[[], Awaitable[None]], *, is_watch: bool = False) -> asyncio.Task[None]:
         """Run `work` until the stream ends. An exception in it ends the stream."""
 
         async def run() -> None:
@@ -322,9 +347,15 @@ class _Stream:
                 self._queue.put_nowait(error)
 
         task = asyncio.get_running_loop().create_task(run())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        tasks = self._watch_tasks if is_watch else self._tasks
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
         return task
+
+    def release(self, watch: _Watch) -> None:
+        """Free a finished watch of a closed stream, so that its watches are not all freed at once."""
+        if self._is_closed and self.has(watch):
+            del self._watches[watch.watch_id]
 
     def enqueue(self, responses: Iterable[Message]) -> Awaitable[None]:
         """Queue responses at once. The caller must await the result, which provides backpressure.
@@ -379,7 +410,7 @@ class _Stream:
             return await self.caller.find(query, consistency)
         except CoorddError as error:
             if not error.retryable and not isinstance(error, CompactedError) and self.has(watch):
-                watch.task.cancel()
+                watch.cancel()
                 await self.fail(watch, error)
             return None
 
@@ -433,7 +464,7 @@ class _Stream:
 
     async def _cancel(self, watch_id: int) -> None:
         if (watch := self._watches.get(watch_id)) is not None:
-            watch.task.cancel()
+            watch.cancel()
             await self.close(watch)
 
     async def _begin_creation(self, request: Message) -> None:
@@ -611,8 +642,10 @@ async def _skip_idle_revisions(watches: Sequence[_Watch], revision: Index, *, ma
     feeds = {watch.reader.buffer.feed for watch in watches if watch.reader.buffer is not None}
     for synced in [feed.sync() for feed in feeds if may_sync and feed.state and feed.state.revision < revision]:
         await synced
-    for watch in watches:
+    for count, watch in enumerate(watches, 1):
         watch.skip_idle_revisions()
+        if not count % _IDLE_SLICE:
+            await asyncio.sleep(0)
 
 
 def _reason(error: EtcdError) -> str:

@@ -66,6 +66,9 @@ MAX_DISCARDED_BYTES, MAX_DISCARDED_BYTES_PER_LISTENER = 64 * 1024, 8 * 1024
 """Their sum limits the writes without a listener within `_DISCARD_WINDOW_S`."""
 WASTEFUL_S = 300.0
 """How long a range that has exceeded that limit does not serve narrower ranges."""
+MAX_COPIES = 50_000
+"""A feed closes if overlapping ranges need more copies of one delta's writes. They would block the
+event loop, and exceed the memory of the watches' buffers."""
 _DISCARD_WINDOW_S = 10.0
 _CHANGE_BYTES = 128
 """The cost of a write without its key and values."""
@@ -280,20 +283,23 @@ class Feed:
             return False
         if delta.index <= state.index:
             return True
-        self.state = replace(delta, changes=()) if delta.changes else delta
         batches: dict[Listener, list[KeyChange]] = {}
         if state.revision and not delta.revision:
             batches = {listener: [] for listener in self._listeners}
-        discarded = 0
+        discarded = copies = 0
         for change in delta.changes:
             if change.revision > state.index:
-                key, is_used = bytes_of(change.pair.key), False
+                key, receivers = bytes_of(change.pair.key), 0
                 for listener in self._index.find(change.pair.key):
                     if self._listeners[listener][1].has(key):
                         batches.setdefault(listener, []).append(change)
-                        is_used = True
-                if not is_used:
+                        receivers += 1
+                if not receivers:
                     discarded += _size(change)
+                elif (copies := copies + receivers - 1) > MAX_COPIES:
+                    self.close()  # at the old position, so the listeners read this delta from the servers
+                    return True
+        self.state = replace(delta, changes=()) if delta.changes else delta
         for listener, changes in batches.items():
             if listener in self._listeners:
                 listener.changed(changes)
