@@ -9,7 +9,8 @@ A server holds after `coordctl operator upgrade hold`, or if it has the setting 
 upgrade again.
 
 A server also adopts a hold that it sees in a hello, so that the hold outlives any one disk. An
-adopted hold concerns only the level that the server supports, and is not adopted after `finalize`.
+adopted hold lasts until the cluster reaches the level that the server supported then. A server adopts
+no hold after `finalize`.
 """
 
 from pathlib import Path
@@ -18,7 +19,7 @@ from coordd.messages import levels
 from coordd.storage.files import write_durably
 
 FILE = "upgrade_hold"
-_HELD = "held"
+_HELD, _ADOPTED = "held", "adopted"
 
 
 class UpgradeHold:
@@ -32,7 +33,8 @@ class UpgradeHold:
     def applies(self, active_level: int) -> bool:
         """Return whether this server holds the cluster at this level. A new cluster is not held,
         because it starts at the first level whatever its version."""
-        if self._content == _HELD or (self._content == _adopted() and active_level < levels.SUPPORTED):
+        word, _, level = self._content.partition(" ")
+        if word == _HELD or (word == _ADOPTED and active_level < int(level)):
             return True
         is_new_cluster = self._is_new and active_level == levels.FIRST
         return self._by_default and self._content != _finalized() and not is_new_cluster
@@ -44,16 +46,12 @@ class UpgradeHold:
     def adopt(self, active_level: int) -> None:
         """Hold because another server does. Raises: StorageError."""
         if active_level < levels.SUPPORTED and self._content not in (_HELD, _finalized()):
-            self._store(_adopted())
+            self._store(f"{_ADOPTED} {levels.SUPPORTED}")
 
     def _store(self, content: str) -> None:
         if content != self._content:
             write_durably(self._path, f"{content}\n".encode())
             self._content = content
-
-
-def _adopted() -> str:
-    return f"adopted {levels.SUPPORTED}"
 
 
 def _finalized() -> str:
@@ -69,4 +67,4 @@ def _read(path: Path) -> str:
     except OSError:
         return _HELD
     word, _, level = content.partition(" ")
-    return content if word in ("adopted", "finalized") and level.isdigit() else _HELD
+    return content if word in (_ADOPTED, "finalized") and level.isdigit() else _HELD

@@ -45,4 +45,4 @@ def test_adopted_hold_is_durable_and_concerns_one_upgrade(tmp_path: Path, monkey
     restart().adopt(OLD)
     assert (restart().applies(OLD), restart().applies(OLD + 1)) == (True, False)
     monkeypatch.setattr(levels, "SUPPORTED", levels.SUPPORTED + 1)
-    assert not restart().applies(OLD + 1)
+    assert (restart().applies(OLD), restart().applies(OLD + 1)) == (True, False)
