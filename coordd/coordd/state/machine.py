@@ -617,7 +617,7 @@ class Machine(LeaderQueries):
         rows.topic_floor, rows.acl_enabled, rows.feature_level = meta.topic_floor, meta.acl_enabled, meta.feature_level
         rows.now, rows.index = meta.state_time, meta.applied
         rows.next_due = locks.first_due(rows)
-        rows.rewritten_at = meta.applied
+        rows.rewritten_at = rows.last_commit_index = meta.applied
         if not self._is_loaded:  # a rollback reapplies what it has undone, so caches and change logs stay valid
             rows.token_changes = RecentChanges(meta.applied)
             self._is_loaded, rows.changelog = True, Changelog(meta.applied, meta.applied_term)

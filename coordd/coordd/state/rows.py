@@ -79,6 +79,8 @@ class Rows(Tables):
         self.touches: list[Touch] = []
         """The entries that the current batch has touched. `changelog` gets them if it succeeds."""
         self.changelog = Changelog()
+        self.last_commit_index: Index = 0
+        """An upper bound on the index of the last commit of a transaction across Raft groups."""
         self.rewritten_at: Index = 0
         """An upper bound on the index of the last identical put, which raises a key's version but
         no topic's index."""

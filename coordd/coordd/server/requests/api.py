@@ -256,7 +256,9 @@ class Api:
         query, coordinator = body.query, self._writes.coordinator
         if isinstance(query, ReadTransaction | KvList) and not body.index and coordinator.spans(query):
             self._must_lead()
-            return coordinator.read(query, waiter, self._authority.require(request.token, query)[1])
+            must_be_snapshot = body.consistency == "consistent" or not isinstance(query, KvList)
+            authorizer = self._authority.require(request.token, query)[1]
+            return coordinator.read(query, waiter, authorizer, must_be_snapshot=must_be_snapshot)
         return self._reads.ask(waiter, request.token, body, now)
 
     def _subscribe(self, request: wire.Request, body: wire.Subscribe, waiter: Waiter, now: float) -> None:

@@ -44,6 +44,7 @@ def decide(
     result = transactions.apply(rows, part, run, dry_run=bool(command.errors))
     if result.errors or command.errors:
         return _failed(rows, command, result.errors)
+    rows.last_commit_index = rows.index
     for group, prepared in command.prepared:
         rows.commits.put(CommitRow(group, command.id, prepared, rows.index))
     if rows.commit_pauses.count:  # all have lapsed, and their owners must find that out

@@ -57,6 +57,11 @@ class TwoPhaseQueries:
     def paused_until(self) -> int:
         return commits.paused_until(self._rows)
 
+    @property
+    def last_commit_index(self) -> Index:
+        """Return an index that changes whenever a transaction across groups commits."""
+        return self._rows.last_commit_index
+
     def commit_of(self, group: str, transaction: str) -> CommitRow | None:
         return self._rows.commits.get(group, transaction)
 

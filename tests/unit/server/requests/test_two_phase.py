@@ -432,7 +432,7 @@ def test_list_across_groups_applies_its_options(clusters: Clusters) -> None:
 
 @pytest.mark.parametrize("root_changes", [False, True])
 def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root_changes: bool) -> None:
-    request = clusters.root.ask(Read(KvList("")))
+    request = clusters.root.ask(Read(KvList(""), consistency="consistent"))
     rounds = 0
     while clusters.pending():
         rounds += 1
@@ -444,6 +444,28 @@ def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root
         assert clusters.codes(request) == ["busy"]
     else:
         assert listed_values(clusters, request) == [b"2"]
+
+
+@pytest.mark.parametrize("quiet_round", [1, 2, 3, None])
+def test_default_list_of_busy_clusters_shows_whole_transactions(clusters: Clusters, quiet_round: int | None) -> None:
+    clusters.root.write(BOTH)
+    clusters.deliver_all()
+    request = clusters.root.ask(Read(KvList("")))
+    clusters.host.pass_time(0.4)  # transactions no longer wait for the list
+    for number in "1234":
+        clusters.in_group(write(c.KvPut("m/busy", number.encode())))
+        clusters.root.write(c.KvPut("busy", number.encode()))
+        read = clusters.take(ReadPart)
+        reply = clusters.in_group(read.body, SECRET)
+        if int(number) != quiet_round:
+            clusters.root.write(c.Transaction((put("m/a", number), put("root", number))))
+            clusters.deliver_all()
+        clusters.reply(read, reply)
+    if quiet_round is None:
+        assert clusters.codes(request) == ["busy"]
+    else:
+        busy, pair = b"%d" % quiet_round, b"%d" % (quiet_round - 1) if quiet_round > 1 else b"new"
+        assert listed_values(clusters, request) == [busy, pair, busy, pair]
 
 
 def test_slow_read_does_not_block_transactions(clusters: Clusters) -> None:

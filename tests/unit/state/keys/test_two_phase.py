@@ -215,7 +215,7 @@ def test_commit_applies_the_root_steps_and_is_recorded(root: World) -> None:
     assert state.commit_of("metrics", "t") == ("metrics", "t", 7, index)
     assert state.commit_ids() == {"metrics": ["t"]}
     root.done(ForgetCommits("metrics", ("t", "unknown")))
-    assert not state.has_commits
+    assert (state.has_commits, state.last_commit_index) == (False, index)
 
 
 def test_error_in_any_cluster_aborts(root: World) -> None:

@@ -109,7 +109,9 @@ class Coordinator:
 
         self._admit(command, transaction, waiter, start, locks=True)
 
-    def read(self, query: ReadTransaction | KvList, waiter: Waiter, authorizer: Authorizer) -> ReadResult | None:
+    def read(
+        self, query: ReadTransaction | KvList, waiter: Waiter, authorizer: Authorizer, *, must_be_snapshot: bool
+    ) -> ReadResult | None:
         """Run a read-only transaction or a list that `spans` groups. Return None if the reply
         follows later. Raises: RequestError."""
         machine, steps = self._node.machine, steps_of(query)
@@ -122,7 +124,9 @@ class Coordinator:
 
         def start(run: Run) -> None:
             owner, confirm = (waiter.token, waiter.connection), partial(self._after_read_index, waiter)
-            SnapshotRead(run, query, authorizer, owner, confirm, filtered=filtered).read_groups()
+            SnapshotRead(
+                run, query, authorizer, owner, confirm, filtered=filtered, must_be_snapshot=must_be_snapshot
+            ).read_groups()
 
         self._admit(query, transaction, waiter, start, locks=False)
         return None

@@ -6,6 +6,10 @@ in the middle. Otherwise the second round counts as the first one of another att
 
 One group may change all the time. If the root and the other groups are unchanged from before that
 group's read until after it, all results held at the moment of that read.
+
+If several clusters keep changing, a list that need not be a snapshot gets one round and the following
+read of the root, provided that no transaction across groups committed meanwhile. That result is *read
+atomic*: it shows all of a transaction or none, because a group's read waits for write intents.
 """
 
 from collections.abc import Callable
@@ -66,6 +70,7 @@ class SnapshotRead:
         after_read_index: AfterReadIndex,
         *,
         filtered: bool,
+        must_be_snapshot: bool,
     ) -> None:
         self._run = run
         self._query = query
@@ -76,9 +81,15 @@ class SnapshotRead:
         self._rounds: list[_Round] = []
         self._roots: list[_RootRead] = []
         """The reads between the rounds."""
+        self._must_be_snapshot = must_be_snapshot
+        self._last_commit = 0
+        """The root's `last_commit_index` when the current round began."""
+        self._atomic: tuple[_Round, _RootRead] | None = None
+        """The latest results that are read atomic."""
 
     def read_groups(self) -> None:
         plan = self._run.plan
+        self._last_commit = self._run.node.machine.two_phase.last_commit_index
         reads = {group: Read(ReadPart(part.steps, plan.readable)) for group, part in plan.groups.items()}
         self._run.participants.ask(reads, self._compare)
 
@@ -91,9 +102,11 @@ class SnapshotRead:
                 seen[group] = reply.index, reply.value
             self._rounds.append(seen)
             if (stable := self._stable_round()) is not None:
-                self._answer(self._result(stable))
+                self._answer(self._result(stable, self._roots[-1]))
             elif len(self._rounds) < _ROUNDS:
                 self._after_read_index(self._read_root, self._answer)
+            elif self._atomic is not None and not self._must_be_snapshot:
+                self._answer(self._result(*self._atomic))
             else:
                 raise BusyError("the keys in groups keep changing while they are read: try again")
         except RequestError as error:
@@ -128,13 +141,15 @@ class SnapshotRead:
             self._answer(error_body(result))
         else:
             self._roots.append(result)
+            if self._last_commit == self._run.node.machine.two_phase.last_commit_index:
+                self._atomic = self._rounds[-1], result
             self.read_groups()
 
-    def _result(self, seen: _Round) -> ReadResult:
+    def _result(self, seen: _Round, root: _RootRead) -> ReadResult:
         """Raises: InvalidError if the result is too large."""
         results = {group: result for group, (_, result) in seen.items()}
         require_small(results)
-        merged = split.merge(self._run.plan, {split.ROOT: self._roots[-1].result, **results})
+        merged = split.merge(self._run.plan, {split.ROOT: root.result, **results})
         visible = transactions.visible(merged, self._authorizer)
         value = _as_list(self._query, visible) if isinstance(self._query, KvList) else visible
         return ReadResult(merged.index, value, filtered=self._filtered)
