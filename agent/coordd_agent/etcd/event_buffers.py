@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from coordd.messages.client import Read
 from coordd.messages.keyspace import KeyChange, KeyDelta, KvEvents, ListKvEvents
 from coordd.types import Index
-from coordd_agent.etcd.pacer import Pacer
 from coordd_agent.etcd.pages import Event, Page, encode_event
 from coordd_agent.future import Future
 from coordd_agent.keys.feeds import Feed, Feeds, KeyRange
+from coordd_agent.keys.pacer import Pacer
 
 MAX_BYTES = 8 << 20
 """Memory for the events of all buffers."""

@@ -21,8 +21,8 @@ from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, Lis
 from coordd.types import Index
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import bytes_of, key_value
-from coordd_agent.etcd.pacer import Pacer
 from coordd_agent.etcd.protocol import value_of
+from coordd_agent.keys.pacer import Pacer
 from coordd_agent.requests.dispatch import Requests
 
 CACHE_TTL_S, MAX_CACHED_PAGES = 0.5, 16

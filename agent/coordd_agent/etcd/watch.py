@@ -34,7 +34,6 @@ from coordd.errors import CompactedError, ConflictError, CoorddError, DeniedErro
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, GetHistory, HistoryInfo, KvEvents, ListKvEvents
 from coordd.types import Index
-from coordd_agent.etcd import pacer
 from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
@@ -44,6 +43,7 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event, Page
 from coordd_agent.etcd.watch_start import NewWatch, Start
 from coordd_agent.future import Future
+from coordd_agent.keys import pacer
 from coordd_agent.limits import record_refusal
 
 MAX_WATCHES = 100_000

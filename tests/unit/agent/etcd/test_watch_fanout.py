@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from coordd.messages.command import KvPut
-from coordd_agent.etcd import event_buffers, pacer, watch
+from coordd_agent.etcd import event_buffers, watch
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.event_buffers import EventReader
-from coordd_agent.keys import feeds
+from coordd_agent.keys import feeds, pacer
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import Stream
