@@ -43,20 +43,20 @@ class Pages:
         """The version of a filtered list before this pass."""
         self._pages: list[ReadResult] = []
 
-    def add(self, reply: ReadResult) -> None:
+    def add(self, page: ReadResult) -> None:
         """Handle the reply to `query`. Raises: ConflictError if a `consistent` list keeps changing."""
         if self._list is not None and self._awaits_version:
-            self._add_version(self._list, reply)
+            self._add_version(self._list, page)
             return
-        self._pages.append(reply)
-        following = next_page(self.query, reply.value)
+        self._pages.append(page)
+        following = next_page(self.query, page.value)
         if self._list is None or (following is None and len(self._pages) == 1):
             self._continue(following)
-        elif not self._passes and (reply.filtered or self._is_torn()):
-            self.query, self._is_filtered, self._pages = self._list, reply.filtered, []
+        elif not self._passes and (page.filtered or self._is_torn()):
+            self.query, self._is_filtered, self._pages = self._list, page.filtered, []
         elif following is None and self._version is not None:
             self.query = replace(self._list, only_index=True)
-        elif (reply.filtered and self._version is None) or self._is_torn():
+        elif (page.filtered and self._version is None) or self._is_torn():
             self._retry(self._list, following)
         else:
             self._continue(following)
