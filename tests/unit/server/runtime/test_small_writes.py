@@ -98,7 +98,7 @@ def test_the_loop_does_not_sleep_over_what_came_late_in_a_turn() -> None:
     """Such as the first entry of who leads alone, or the end of a session."""
     _, small = made()
     daemon = MagicMock(_small_writes=small, _often_at=float("inf"))
-    daemon._node.behind = daemon._clients.awake = daemon._snapshots.active = False
+    daemon._node.behind = daemon._clients.awake = daemon._clients.has_backlog = daemon._snapshots.active = False
     daemon._node.machine.applied = daemon._node.committed = 0
     daemon._node.next_deadline = daemon._care.scrubbing.next_at = float("inf")
     assert Daemon._sleep(daemon) > 0

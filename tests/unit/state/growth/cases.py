@@ -389,6 +389,7 @@ REQUESTS: dict[type, Lookup] = {
 
 _WITH_INTENT = (*_AS_GROUP, _PREPARE)
 _READS = (c.Step(c.Expect("key", "keys/7/plain", exists=True), look=c.Look("key", "keys/7/", prefix=True)),)
+_LEASED_PAIR = q.KvPair("own/a", b"", 0, 1, 1, 1, 0, "absent")
 TWO_PHASE: dict[str, Lookup] = {
     "has_intents": Lookup(lambda machine: machine.two_phase.has_intents, after=_WITH_INTENT),
     "intents": Lookup(lambda machine: machine.two_phase.intents(), after=_WITH_INTENT),
@@ -398,6 +399,8 @@ TWO_PHASE: dict[str, Lookup] = {
     "shard_map": Lookup(lambda machine: machine.two_phase.shard_map.owners(""), after=(_MOVE,)),
     "shard_map_index": Lookup(lambda machine: machine.two_phase.shard_map_index, after=(_MOVE,)),
     "paused_until": Lookup(lambda machine: machine.two_phase.paused_until, after=(_PAUSE,)),
+    "last_commit_index": Lookup(lambda machine: machine.two_phase.last_commit_index, after=(_decision,)),
+    "is_persistent": Lookup(lambda machine: machine.two_phase.is_persistent(_LEASED_PAIR)),
     "commit_of": Lookup(lambda machine: machine.two_phase.commit_of("group", "t"), after=(_decision,)),
     "commit_ids": Lookup(lambda machine: machine.two_phase.commit_ids(), after=(_decision,)),
     "has_commits": Lookup(lambda machine: machine.two_phase.has_commits, after=(_decision,)),
