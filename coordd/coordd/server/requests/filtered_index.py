@@ -27,14 +27,14 @@ from coordd.messages.timeline import Timeline
 from coordd.state.machine import Machine
 from coordd.state.queries import is_restricted
 from coordd.state.stream.topic_history import TopicHistory
-from coordd.state.topics import ACCESSOR, ALL_TOKENS, Topic
+from coordd.state.topics import ACCESSOR, ALL_TOKENS, KV, KV_PREFIX, Topic
 from coordd.types import Index
 
 _encode = msgspec.msgpack.Encoder().encode
 MAX_BYTES = 24 << 20
 """Limit for the entries of authenticated clients, and again for the others. That is about 16,000
 results. A client that blocks on an evicted result receives it again, unchanged."""
-_TOPIC_BYTES = 384
+_TOPIC_BYTES, _MAX_PREFIX_LENGTH = 384, 1024
 _MAX_TOKENS = 32_768
 _FLOOR_LEVEL = 13
 """Below this level some servers may know no floor. An agent polls while its subscription has a higher
@@ -107,7 +107,7 @@ class RestrictedIndexes:
         if machine.topic_history is not self._history:  # the state was replaced
             self._reset(machine.topic_history)
         content = value.rows if isinstance(value, Timeline) else value  # the scan position also reveals hidden rows
-        topics = (*machine.topics(query), (ACCESSOR, accessor or ANONYMOUS), ALL_TOKENS, ("groups",))
+        topics = (*map(_shortened, machine.topics(query)), (ACCESSOR, accessor or ANONYMOUS), ALL_TOKENS, ("groups",))
         results = self._seen if accessor else self._anonymous
         return max(1, results.index(_hash((accessor, query)), _hash(content), topics, applied, machine.applied))
 
@@ -121,6 +121,12 @@ class RestrictedIndexes:
         if (floor := self._floors.get(accessor)) is None:
             floor = self._floors[accessor] = machine.permissions_changed_at(accessor)
         return floor
+
+
+def _shortened(topic: Topic) -> Topic:
+    """Return a topic that is cheap to keep, and that changes whenever this one does."""
+    is_long = topic[0] in (KV, KV_PREFIX) and len(topic[1]) > _MAX_PREFIX_LENGTH
+    return (KV_PREFIX, topic[1][:_MAX_PREFIX_LENGTH]) if is_long else topic
 
 
 def _size(topics: tuple[Topic, ...]) -> int:
