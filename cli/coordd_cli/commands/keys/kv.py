@@ -8,7 +8,6 @@ from typing import Annotated
 import msgspec
 import typer
 
-from coordd.client.routing import NO_SNAPSHOT
 from coordd.errors import ConflictError, InvalidError, NotFoundError
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
@@ -136,6 +135,8 @@ def _content(call: Call, value: str) -> bytes:
 def _is_there(call: Call, key: str, recurse: bool) -> bool:
     """Return whether there is anything to delete. This is only for the message: it races with the
     delete."""
+    from coordd.client.routing import NO_SNAPSHOT
+
     if recurse:
         return bool(call.link.read(KvList(key, keys_only=True, after=NO_SNAPSHOT), Keys).keys)
     return bool(call.link.read(KvGet(key), KvPairs).pairs)
