@@ -34,13 +34,13 @@ class SocketLoop(VirtualLoop, _Selector):
     def remove_reader(self, fd: Any) -> bool:
         return (VirtualLoop if _is_virtual(fd) else _Selector).remove_reader(self, fd)
 
-    def _add_reader(self, *arguments: Any) -> Any:
+    def _add_reader(self, *arguments: Any, **options: Any) -> Any:
         self._poll_after(0.0)
-        return super()._add_reader(*arguments)
+        return super()._add_reader(*arguments, **options)
 
-    def _add_writer(self, *arguments: Any) -> Any:
+    def _add_writer(self, *arguments: Any, **options: Any) -> Any:
         self._poll_after(0.0)
-        return super()._add_writer(*arguments)
+        return super()._add_writer(*arguments, **options)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
         future = _Selector.run_in_executor(self, executor, func, *args)
