@@ -44,6 +44,7 @@ class Server:
 @pytest.fixture
 def servers() -> Iterator[list[Server]]:
     opened = [Server(), Server()]
+    opened[1].gate.accept([opened[0].pair.public])  # or it could refuse the first handshake
     opened[0].knows(TWO, opened[1])
     opened[1].knows(ONE, opened[0])
     wait_until(lambda: TWO in opened[0].peers.connected_peers() and ONE in opened[1].peers.connected_peers())
