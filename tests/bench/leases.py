@@ -136,8 +136,11 @@ def watch_creation(run: Run) -> Results:
 def disk_space(run: Run) -> Results:
     """Delete large values and compact. Small writes continue, because they let old history expire."""
     client, values = run.client, run.scaled(1000)
-    client.fill(b"large/", values, 300_000)
-    client.call("DeleteRange", **prefix(b"large/"))
+    halves = b"large/a/", b"large/b/"  # one deletion may have at most 256 MiB
+    for half in halves:
+        client.fill(half, values // 2, 300_000)
+    for half in halves:
+        client.call("DeleteRange", **prefix(half))
     client.call("Compact", revision=client.call("Put", key=b"small").header.revision, physical=True)
     began = time.monotonic()
     while time.monotonic() - began < 7 * run.seconds and client.call("Status").dbSizeInUse > values * 300_000 / 50:
