@@ -143,7 +143,7 @@ def disk_space(run: Run) -> Results:
         client.call("DeleteRange", **prefix(half))
     client.call("Compact", revision=client.call("Put", key=b"small").header.revision, physical=True)
     began = time.monotonic()
-    while time.monotonic() - began < 7 * run.seconds and client.call("Status").dbSizeInUse > values * 300_000 / 50:
+    while time.monotonic() - began < 7 * run.seconds and client.call("Status").dbSize > values * 300_000 / 50:
         client.call("Put", key=b"small")
         time.sleep(0.5)
     time.sleep(run.seconds / 4)
