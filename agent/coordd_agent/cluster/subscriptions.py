@@ -273,7 +273,8 @@ class Subscriptions:
         self._unused = _Unused()
         self._is_sweeping = False
         self._held = False
-        self._reset_at = -math.inf
+        self.reset_at = -math.inf
+        """When a view last belonged to another history than the one before."""
 
     @property
     def is_connected(self) -> bool:
@@ -281,7 +282,7 @@ class Subscriptions:
 
     @property
     def was_reset_recently(self) -> bool:
-        return time.monotonic() - self._reset_at < AFTER_RESET_S
+        return time.monotonic() - self.reset_at < AFTER_RESET_S
 
     @property
     def oldest_s(self) -> float:
@@ -503,7 +504,7 @@ class Subscriptions:
             self._authorizers.accept(key.token)
         if view.reset:
             shared.resets += 1
-            self._reset_at = time.monotonic()
+            self.reset_at = time.monotonic()
         before = shared.value_bytes if key.is_streamed else 0
         shared.view = msgspec.structs.replace(view, value=_NO_VALUE if key.index_only else view.value, reset=False)
         if key.is_streamed:

@@ -104,13 +104,15 @@ class BlockingQueries:
             loop = asyncio.get_running_loop()
             deadline = loop.time() + budget_s
             until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
-            if self._subscriptions.was_reset_recently:  # the caller's index may be from the lost cluster
-                read = self._reads.join(body, token, budget_s, woken=True)
-                if (result := unwrap(await read)).index != body.index:
-                    return result
-            wait = Wait(body.index, body.index)
+            wait, checked_reset = Wait(body.index, body.index), -math.inf
             view: View | None = None
             while True:
+                # The caller's index may be from a lost cluster. A reset can also arrive between two waits.
+                while self._subscriptions.was_reset_recently and self._subscriptions.reset_at > checked_reset:
+                    checked_reset = self._subscriptions.reset_at
+                    read = self._reads.join(body, token, deadline - loop.time(), woken=True)
+                    if (result := unwrap(await read)).index != body.index:
+                        return result
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(min(until, loop.time() + wait.read_after_s)):
                         woken_by = await self._subscriptions.wait_past(body.query, token, wait.past, wait.known)
