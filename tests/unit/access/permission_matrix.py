@@ -159,7 +159,8 @@ PARAMETERS = {
     ("DELETE", "/v1/operator/raft/peer"): "?id=gone",
     ("GET", "/v1/coordd/why"): "?accessor=anonymous&resource=operator&access=read",
 }
-_NOT_COMPARED = ("SecretID", "Token", "Hash", "CollectionTime", "Memory", "Disk", "procs", "uptime")
+_WALL_CLOCK = ("CollectionTime", "StableSince", "Timestamp")
+_NOT_COMPARED = ("SecretID", "Token", "Hash", "Memory", "Disk", "procs", "uptime", *_WALL_CLOCK)
 NOT_TRIED = {
     ("GET", "/v1/agent/metrics/stream"): "a stream without an end",
     ("GET", "/v1/agent/monitor"): "a stream without an end",

@@ -2,12 +2,15 @@
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import get_args
+from datetime import datetime, tzinfo
+from itertools import count
+from typing import Self, get_args
 
 import pytest
 
 from coordd.messages.client import InfoRequest
 from coordd.messages.local import LocalBody
+from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.etcd.audit import READ_ONLY_METHODS
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.errors import EtcdError
@@ -30,6 +33,23 @@ async def test_permissions_match_the_docs() -> None:
     now, then = await permission_matrix.page(), permission_matrix.PAGE.read_text(encoding="utf-8")
     assert permission_matrix.permissions(now) ^ permission_matrix.permissions(then) == set()
     assert now == then
+
+
+@pytest.mark.parametrize("path", ["/v1/agent/metrics", "/v1/operator/autopilot/health", "/v1/operator/autopilot/state"])
+async def test_verdict_ignores_wall_clock(made: Served, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    class Ticking(datetime):
+        seconds = count()
+
+        @classmethod
+        def now(cls, tz: tzinfo | None = None) -> Self:
+            return cls.fromtimestamp(next(cls.seconds), tz)
+
+    monkeypatch.setattr("coordd_agent.consul.metrics.datetime", Ticking)
+    monkeypatch.setattr("coordd_agent.consul.members.operator.datetime", Ticking)
+    endpoint = next(one for one in ENDPOINTS if (one.method, one.path) == ("GET", path))
+    first, second = [await permission_matrix.request(made, endpoint, "", "root") for _ in range(2)]
+    assert first.body != second.body
+    assert permission_matrix.verdict(endpoint, first, second) == "yes"
 
 
 def test_every_request_that_an_agent_answers_itself_is_asked() -> None:
