@@ -7,10 +7,10 @@ coordinates. It is a hit only if all of them are, and it is as old as the oldest
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.consul.parameters import CacheControl
+from coordd_agent.outcomes import suppress_transient
 from coordd_agent.requests.dispatch import Cached
 
 _REVALIDATION_SHARE = 0.5
@@ -47,14 +47,11 @@ class CachedReads:
         """Return None after a transient error, or at once if the cluster is known to be unavailable."""
         if self._revalidation_failed or not cached.result.known_leader:
             return None
-        try:
+        with suppress_transient():
             async with asyncio.timeout(timeout_s):
                 return await fetch()
-        except (TimeoutError, CoorddError) as error:
-            if isinstance(error, CoorddError) and not error.retryable:
-                raise
-            self._revalidation_failed = True
-            return None
+        self._revalidation_failed = True
+        return None
 
     def record(self, query: AnyQuery, cached: Cached) -> None:
         self._reads[query] = cached

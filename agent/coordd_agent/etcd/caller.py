@@ -4,8 +4,8 @@ headers."""
 import asyncio
 import hashlib
 import time
-from collections.abc import Awaitable, Callable, Container, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Container
+from contextlib import suppress
 from functools import lru_cache
 from typing import TypeVar
 
@@ -70,6 +70,7 @@ from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import LoggedQuota
+from coordd_agent.outcomes import suppress_transient
 from coordd_agent.requests.dispatch import Requests, time_left
 from coordd_agent.requests.leader_probe import LeaderProbe
 
@@ -98,18 +99,6 @@ R = TypeVar("R")
 def numeric_id(identity: str) -> int:
     """Map a coordd id to a number, because etcd's ids are numeric."""
     return int.from_bytes(hashlib.sha256(identity.encode()).digest()[:8], "big") >> 1 or 1
-
-
-@contextmanager
-def _suppress_transient() -> Iterator[None]:
-    """Suppress timeouts and retryable errors."""
-    try:
-        yield
-    except TimeoutError:
-        pass
-    except CoorddError as error:
-        if not error.retryable:
-            raise
 
 
 class Backend:
@@ -241,17 +230,14 @@ class Backend:
 
     async def _fetch_revision(self) -> Index:
         """Return the leader's revision, or any server's if the leader does not answer."""
+        with suppress_transient():
+            return (await self.read_history("default", LEADER_TIMEOUT_S)).revision
+        return (await self.read_history("stale", LEADER_TIMEOUT_S)).revision
 
-        async def read(consistency: Consistency) -> Index:
-            reply = await self.requests.ask(Read(GetHistory(), consistency), self.own_token(), LEADER_TIMEOUT_S)
-            return request_types.expect(request_types.expect(reply, ReadResult).value, HistoryInfo).revision
-
-        try:
-            return await read("default")
-        except CoorddError as error:
-            if not error.retryable:
-                raise
-        return await read("stale")
+    async def read_history(self, consistency: Consistency, timeout_s: float) -> HistoryInfo:
+        """Read the state of the key history with the agent's token. Raises: CoorddError."""
+        reply = await self.requests.ask(Read(GetHistory(), consistency), self.own_token(), timeout_s)
+        return request_types.expect(request_types.expect(reply, ReadResult).value, HistoryInfo)
 
 
 class Caller:
@@ -374,7 +360,7 @@ class Caller:
         if consistency != "stale":
             return self._observe(await self.read(query, KvOutcome, consistency))
         if not reported:
-            with _suppress_transient():
+            with suppress_transient():
                 async with asyncio.timeout(min(LEADER_TIMEOUT_S, time_left(self._deadline) / 2)):
                     return await self.read_kv(operation)
         try:

@@ -5,10 +5,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from coordd.backoff import Backoff
-from coordd.client.request_types import expect, write_body, written
+from coordd.client.request_types import write_body, written
 from coordd.errors import CoorddError, DeniedError
-from coordd.messages.client import Read, ReadResult
-from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
+from coordd.messages.keyspace import SetHistory
 from coordd_agent.etcd.caller import REQUEST_S, Backend
 
 _MIN_RETRY_S, _MAX_RETRY_S = 0.05, 2.0
@@ -46,10 +45,9 @@ async def _admit_requests(cluster: Backend, is_enrolling: Callable[[], bool]) ->
 
 async def _is_enabled(cluster: Backend) -> bool:
     try:
-        reply = await cluster.requests.ask(Read(GetHistory(), "stale"), cluster.own_token(), REQUEST_S)
+        return (await cluster.read_history("stale", REQUEST_S)).enabled
     except CoorddError:
         return False
-    return expect(expect(reply, ReadResult).value, HistoryInfo).enabled
 
 
 async def _try_to_enable(cluster: Backend) -> bool:

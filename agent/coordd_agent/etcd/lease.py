@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from coordd.client.request_types import expect
-from coordd.errors import BusyError, ConflictError, CoorddError, NotFoundError
+from coordd.errors import BusyError, ConflictError, NotFoundError
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.keyspace import MAX_LEASE_TTL_S, GetHistory, HistoryInfo, ReadRange
@@ -27,6 +27,7 @@ from coordd_agent.etcd.kv import DELETE_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
 from coordd_agent.future import Future
+from coordd_agent.outcomes import unwrap
 from coordd_agent.requests.renewals import Outcome, outcome_by
 
 MIN_TTL_S = 2
@@ -136,9 +137,7 @@ async def _ttl_s(caller: Caller, submitted: _Submitted) -> int:
         if reply is None:
             caller.reset_deadline()
             reply = await caller.ask(RenewSession(session_of(submitted.lease)))
-        if isinstance(reply, CoorddError):
-            raise reply.with_traceback(None)
-        return expect(reply, Renewed).ttl_ms // 1000
+        return expect(unwrap(reply), Renewed).ttl_ms // 1000
     return 0
 
 

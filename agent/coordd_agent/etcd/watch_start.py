@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from coordd.client.request_types import expect
 from coordd.client.routing import cluster_of
-from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
 from coordd.types import Index
@@ -30,6 +29,7 @@ from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import COMPACTED, EtcdError
 from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.etcd.keys import ALL, range_of
+from coordd_agent.outcomes import suppress_transient
 
 MAX_FEED_AGE_S = 2.0
 """How long after its last sync a feed can start a watch. From half of this on, a new watch causes
@@ -100,13 +100,10 @@ class NewWatch:
         return self._validate_stale(Start.of_result(result)) or Start.of_result(await caller.find(probe))
 
     async def _ask_leader(self, probe: ListKvEvents) -> Start | None:
-        try:
+        with suppress_transient():
             async with asyncio.timeout(LEADER_WAIT_S):
                 await self.reader.sync()
                 return self.start_from_feed() or Start.of_result(await self._caller.find(probe))
-        except (TimeoutError, CoorddError) as error:
-            if isinstance(error, CoorddError) and not error.retryable:
-                raise
         self._caller.cluster.suspect_leader()
         return None
 

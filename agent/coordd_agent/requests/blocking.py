@@ -8,7 +8,7 @@ before the request. The view and the read may come from different servers, so th
 import asyncio
 import contextlib
 import math
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -24,6 +24,7 @@ from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions, encoded_size
 from coordd_agent.future import Future
+from coordd_agent.outcomes import unwrap
 
 LAG_S = 0.05
 """Delay before retrying a server that has not applied the change yet."""
@@ -31,8 +32,6 @@ STREAM_LAG_S = 0.25
 """How long a blocking query waits for its subscription to catch up, before it reads the whole result."""
 LAG_ATTEMPTS = 4
 """How often a server is asked again before its lower index no longer counts as lag."""
-
-T = TypeVar("T")
 
 
 class Wait(NamedTuple):
@@ -68,12 +67,6 @@ def decide(body: Read, last: Wait, view: View | None, result: ReadResult, *, is_
         if view.filtered and retries >= LAG_ATTEMPTS:  # the same, or the server of the read still lags
             return Wait(view.changed, known, retries + 1, read_after_s=LAG_S * 2 ** (retries + 1))
     return Wait(past, known, retries + 1, delay_s=LAG_S)
-
-
-def unwrap(reply: T | CoorddError) -> T:
-    if isinstance(reply, CoorddError):
-        raise reply.with_traceback(None)
-    return reply
 
 
 class BlockingQueries:

@@ -41,7 +41,8 @@ from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscript
 from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.keys.replicas import Replicas
-from coordd_agent.requests.blocking import BlockingQueries, unwrap
+from coordd_agent.outcomes import unwrap
+from coordd_agent.requests.blocking import BlockingQueries
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.requests.renewals import RenewalLane
 

@@ -6,7 +6,7 @@ import uuid
 import msgspec
 
 from coordd.client.request_types import expect
-from coordd.errors import CoorddError, InvalidError, NotFoundError
+from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
@@ -16,6 +16,7 @@ from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Read, Request, Write
 from coordd_agent.consul.schemas import Identity, Session
 from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.outcomes import unwrap
 from coordd_agent.services.consul_json import Duration, JsonError, parse_duration
 
 SECOND, MILLISECOND = 10**9, 10**6
@@ -195,8 +196,8 @@ async def _renew(request: Request) -> Answer[list[Session]]:
     try:
         if reply is None:
             await cluster.request(body)
-        elif isinstance(reply, CoorddError):
-            raise reply.with_traceback(None)
+        else:
+            unwrap(reply)
     except NotFoundError as error:
         known = (await cluster.find(ListSessions(id=session), Sessions)).sessions if known is None else known
         if not known or known[0].ttl_ms:
