@@ -42,7 +42,6 @@ from coordd.messages.codec import encode_request, wrap_for_forwarding
 from coordd.messages.command import Failure
 from coordd.messages.join import NOT_A_CLIENT_PORT
 
-_NO_EFFECT = ("not-leader", "no-leader", "busy", "timed-out")
 _LOST = "the connection was lost before the response arrived"
 
 
@@ -280,7 +279,7 @@ class Exchange:
         code = error.code
         if code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
-        elif code in _NO_EFFECT:
+        elif error.retryable and not error.may_have_taken_effect:
             # A join port gets requests while a listed server is slow, and its error says nothing about that.
             if error.text != NOT_A_CLIENT_PORT or not self._servers.reaches_listed:
                 call.refusal = _more_informative(call.refusal, error)
