@@ -5,7 +5,6 @@ import contextlib
 import json
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from coordd.processes.children import (
+    PYTHON,
     Daemon,
     ProcessError,
     clean_environment,
@@ -183,7 +183,7 @@ class Stage:
 
     def start_http(self) -> Daemon:
         """Start a small HTTP server, which the check of the service asks."""
-        command = [sys.executable, "-P", "-m", "http.server", str(self.http_port), "--bind", "127.0.0.1"]
+        command = [*PYTHON, "-m", "http.server", str(self.http_port), "--bind", "127.0.0.1"]
         self.report.command(command)
         site = self.folder / "site"
         site.mkdir()

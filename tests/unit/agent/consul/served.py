@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, cast
 
 from coordd.client.aio import AsyncClient
@@ -35,30 +34,10 @@ from coordd_agent.services.registrar import Change, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings, SyncSettings
+from tests.correctness.sim.agents.http import Response as Got
 from tests.unit.agent.support.cluster import UnitCluster
 
 __all__ = ["About", "Got", "Guarded", "Served"]
-
-
-@dataclass(frozen=True)
-class Got:
-    """`headers`: names in lower case."""
-
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
-
-    @property
-    def text(self) -> str:
-        return self.body.decode()
-
-    @property
-    def json(self) -> Any:
-        return json.loads(self.body)
-
-    @property
-    def index(self) -> int:
-        return int(self.headers["x-consul-index"])
 
 
 class _Registrar:
