@@ -128,13 +128,13 @@ class Cache:
 
     @property
     def has_expired(self) -> bool:
-        """Whether DNS fails for an existing name of this datacenter, because of `max_stale_ms`."""
+        """Return whether the view of an existing local name is older than `max_stale_ms`."""
         local = (pin for pin in self._present.values() if not isinstance(pin.query, RemoteQuery))
         return self._max_age_s < math.inf and any(pin.freshness.age() > self._max_age_s for pin in local)
 
     @property
     def problem(self) -> str:
-        """Why DNS answers from results that no longer change, or ""."""
+        """Return a message if the servers deny a view that DNS still serves, or ""."""
         denial = next((pin.denial for pin in self._present.values() if pin.denial), "")
         return denial and f"DNS answers are frozen, because the servers deny its token: {denial}"
 

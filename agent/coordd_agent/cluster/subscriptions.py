@@ -158,7 +158,7 @@ class SharedView:
 
     @property
     def value_bytes(self) -> int:
-        """The approximate encoded size of the result."""
+        """Return the approximate encoded size of the result."""
         if self.view is not None and self.view.value is not self._sized:
             self._bytes, self._sized = size_after(self._bytes, self._sized, self.view.value), self.view.value
         return self._bytes
@@ -286,7 +286,7 @@ class Subscriptions:
 
     @property
     def oldest_s(self) -> float:
-        """The age of the oldest view."""
+        """Return the age of the oldest view."""
         return max((shared.freshness.age() for shared in self._shared.values() if shared.view is not None), default=0.0)
 
     def hold(self) -> None:

@@ -129,12 +129,12 @@ class AsyncClient(AsyncRequests):
 
     @property
     def has_used_groups(self) -> bool:
-        """Whether any request has gone to a Raft group. If not, all revisions are the root cluster's."""
+        """Return whether any request has gone to a Raft group. If not, all revisions are the root cluster's."""
         return self._core.has_used_groups
 
     @property
     def watchdog_restarts(self) -> int:
-        """How many subscriptions were restarted because they stayed behind a current server."""
+        """Count the subscriptions that were restarted because they lagged while a server was current."""
         return self._core.watchdog_restarts
 
     @property

@@ -104,7 +104,7 @@ class Placement:
 
     @property
     def next_deadline(self) -> float:
-        """When `tick` must be called, if a server is connected."""
+        """Return when `tick` must be called, if a server is connected."""
         deadline = self._end_at if self._ends_unsent else math.inf
         for subscription in self.subscriptions.unplaced.values():
             deadline = min(deadline, subscription.retry_at)

@@ -59,7 +59,7 @@ class LeaderQueries:
 
     @property
     def session_usage(self) -> tuple[int, int]:
-        """The number of sessions, and its limit at the newest feature level."""
+        """Return the number of sessions, and its limit at the newest feature level."""
         limits = self._rows.limits
         return self._rows.sessions.count, limits.sessions + limits.reserved_sessions
 
