@@ -17,7 +17,7 @@ from coordd.state.machine import Machine
 BATCHES_PER_CHECKPOINT = 200
 
 
-def apply_rate(path: str, batch: int, seconds: float, keys: int, chance: random.Random) -> tuple[float, float]:
+def apply_rate(path: str, batch: int, seconds: float, keys: int, rng: random.Random) -> tuple[float, float]:
     """Applied puts a second in batches of this size, and CPU seconds for one; making the entries is not counted."""
     machine = Machine.open(path)
     clients = [
@@ -27,7 +27,7 @@ def apply_rate(path: str, batch: int, seconds: float, keys: int, chance: random.
         )
     ]
     for start in range(0, keys, 500):
-        commands = [encode_put(key, chance) for key in range(start, min(start + 500, keys))]
+        commands = [encode_put(key, rng) for key in range(start, min(start + 500, keys))]
         machine.apply(machine.applied + 1, [(1, encode_command(CommandHeader(2, 0, 0, 0), one)) for one in commands])
     machine.checkpoint()
     spent = cpu = 0.0
@@ -41,7 +41,7 @@ def apply_rate(path: str, batch: int, seconds: float, keys: int, chance: random.
                     (
                         1,
                         encode_command(
-                            CommandHeader(number, client, number, number), encode_put(chance.randrange(keys), chance)
+                            CommandHeader(number, client, number, number), encode_put(rng.randrange(keys), rng)
                         ),
                     )
                     for client in clients
@@ -58,8 +58,8 @@ def apply_rate(path: str, batch: int, seconds: float, keys: int, chance: random.
     return number * batch / spent, cpu / (number * batch)
 
 
-def encode_put(key: int, chance: random.Random) -> bytes:
-    return encode(KvPut(f"bench/{key:07}", chance.randbytes(256)))
+def encode_put(key: int, rng: random.Random) -> bytes:
+    return encode(KvPut(f"bench/{key:07}", rng.randbytes(256)))
 
 
 def main() -> None:

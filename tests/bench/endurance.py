@@ -114,14 +114,14 @@ def _many_keys(options: argparse.Namespace) -> None:
 
 
 async def _fill(cluster: ServerCluster, token: str, keys: int) -> None:
-    chance = random.Random(1)
+    rng = random.Random(1)
     servers = [(server.client_address, server.keys.public) for server in cluster.servers]
     async with AsyncClient(servers, timeout=60.0, token=token) as client:
 
         async def put(chunk: int) -> None:
             numbers = range(chunk * KEYS_AT_ONCE, min(keys, (chunk + 1) * KEYS_AT_ONCE))
             await client.write(
-                Transaction(tuple(Step(change=KvPut(key_name(one), chance.randbytes(VALUE_BYTES))) for one in numbers))
+                Transaction(tuple(Step(change=KvPut(key_name(one), rng.randbytes(VALUE_BYTES))) for one in numbers))
             )
 
         await in_parallel(-(-keys // KEYS_AT_ONCE), put)

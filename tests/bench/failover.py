@@ -95,9 +95,9 @@ def _parse() -> argparse.Namespace:
 class Bench:
     """A cluster under load whose leader goes and comes back."""
 
-    def __init__(self, cluster: ServerCluster, chance: random.Random) -> None:
+    def __init__(self, cluster: ServerCluster, rng: random.Random) -> None:
         self._cluster = cluster
-        self._chance = chance
+        self._rng = rng
         self._writers = Writers(
             [(server.client_address, server.keys.public) for server in cluster.servers], pause=0.003
         )
@@ -108,7 +108,7 @@ class Bench:
         outages = []
         for number in range(1, count + 1):
             leader = self._cluster.whole()
-            time.sleep(self._chance.uniform(0.5, 1.0))  # the moment is random: nothing is waited for
+            time.sleep(self._rng.uniform(0.5, 1.0))  # the moment is random: nothing is waited for
             outages.append(once(leader))
             print(f"{number:4}: {1000 * outages[-1].everybody:5.0f} ms", flush=True)
             leader.start()

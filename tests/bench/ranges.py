@@ -19,9 +19,9 @@ READS = 2_000
 
 
 def seconds_per_range(key_at: Callable[[int], bytes], keys: int) -> float:
-    world, chance = with_history(), random.Random(1)
+    world, rng = with_history(), random.Random(1)
     put_all(world, [key_at(number) for number in range(keys)], bytes(64))
-    numbers = [chance.randrange(keys) for _ in range(READS)]
+    numbers = [rng.randrange(keys) for _ in range(READS)]
     ranges = [ReadRange(*range_of(key_at(number), key_at(number + 1))) for number in numbers]
     started = time.process_time()
     for one in ranges:

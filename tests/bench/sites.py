@@ -198,11 +198,11 @@ def outcome(child: "subprocess.Popen[str]") -> Any:
 
 
 def _fill(details: dict[str, Any]) -> int:
-    chance, numbers = random.Random(1), range(details["keys"])
+    rng, numbers = random.Random(1), range(details["keys"])
     with Client(details["servers"], timeout=60) as client:
         for first in range(0, len(numbers), KEYS_AT_ONCE):
             names = [f"{details['prefix']}{number}" for number in numbers[first : first + KEYS_AT_ONCE]]
-            puts = [KvPut(name, chance.randbytes(50).hex().encode()) for name in names]
+            puts = [KvPut(name, rng.randbytes(50).hex().encode()) for name in names]
             client.write(Transaction(tuple(Step(change=put) for put in puts)))
     return len(numbers)
 
@@ -216,7 +216,7 @@ def _work(details: dict[str, Any]) -> dict[str, Any]:
     """Until standard input ends: one write or deletion and one read, then a pause."""
     ended = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.read(), ended.set()), daemon=True).start()
-    chance = random.Random(details["prefix"])
+    rng = random.Random(details["prefix"])
     calls: list[tuple[float, str, float, str]] = []
     possible: dict[str, list[str | None]] = {}
     with Client(details["servers"], timeout=10) as client:
@@ -233,13 +233,13 @@ def _work(details: dict[str, Any]) -> dict[str, Any]:
         number = 0
         while not ended.wait(1 / details["rate"]):
             number += 1
-            key = f"{details['prefix']}{chance.randrange(details['keys'] + 1000)}"
-            value = None if chance.random() < 0.3 else f"{number}"
+            key = f"{details['prefix']}{rng.randrange(details['keys'] + 1000)}"
+            value = None if rng.random() < 0.3 else f"{number}"
             if timed("write", lambda: client.kv_delete(key) if value is None else client.kv_put(key, value)):  # noqa: B023
                 possible[key] = [value]
             else:  # it may have been done
                 possible.setdefault(key, []).append(value)
-            read = f"{details['read']}{chance.randrange(details['keys'])}"
+            read = f"{details['read']}{rng.randrange(details['keys'])}"
             timed("read", lambda: client.kv_get(read))  # noqa: B023
     return {"calls": calls, "possible": possible}
 

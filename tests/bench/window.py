@@ -67,7 +67,7 @@ class Model:
         self.now = 0.0
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
         self._order = 0
-        self._chance = random.Random(1)
+        self._rng = random.Random(1)
         self._waiting: deque[float] = deque()
         """When each write that is not yet sent was made."""
         self._sent: deque[tuple[int, list[float]]] = deque()
@@ -100,7 +100,7 @@ class Model:
         heapq.heappush(self._agenda, (when, self._order, action))
 
     def _pause(self) -> None:
-        when = self.now + self._chance.expovariate(1 / self.route.pause)
+        when = self.now + self._rng.expovariate(1 / self.route.pause)
         self._at(when, lambda: self._waiting.append(when))
 
     def _turn(self) -> None:

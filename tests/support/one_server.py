@@ -47,12 +47,12 @@ from coordd.state.access.scopes import narrowed
 from coordd.state.keys.transactions import visible
 from coordd.types import make_server_id
 from tests.unit.state.backups.exported import export_of
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 class OneServer:
     def __init__(self) -> None:
-        self.world = World()
+        self.world = StateHarness()
         server = make_server_id("a", "0" * 32)
         self.server = ServerInfo(server, "127.0.0.1:8300", "127.0.0.1:8301", "", True, True)
         self.cluster_id = self.cluster_name = ""

@@ -141,14 +141,14 @@ async def _fill(store: Store) -> int:
     return revision
 
 
-async def _write(store: Store, until: float, chance: random.Random) -> None:
+async def _write(store: Store, until: float, rng: random.Random) -> None:
     """Half of the time what the others write too."""
     known: dict[bytes, int] = {}
     while time.monotonic() < until:
-        key, done = chance.choice(OBJECTS[: chance.choice((20, len(OBJECTS)))]), False
+        key, done = rng.choice(OBJECTS[: rng.choice((20, len(OBJECTS)))]), False
         while not done:
             before = known.get(key, 0)
-            value = b"" if before and chance.random() < 0.2 else b"%d" % chance.getrandbits(64)
+            value = b"" if before and rng.random() < 0.2 else b"%d" % rng.getrandbits(64)
             done, known[key] = await store.change(key, before, value)
 
 

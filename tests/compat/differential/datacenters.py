@@ -58,13 +58,13 @@ class Joined(Side):
         return super().own_node_changed() or self._there.own_node_changed()
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    made = chance.choice(AREAS).steps(chance, count)
-    return [_remote(chance, step) if chance.random() < 0.8 else chance.choice(QUESTIONS) for step in made]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    made = rng.choice(AREAS).steps(rng, count)
+    return [_remote(rng, step) if rng.random() < 0.8 else rng.choice(QUESTIONS) for step in made]
 
 
-def _remote(chance: random.Random, step: Step) -> Step:
-    place = chance.choice(PLACES)
+def _remote(rng: random.Random, step: Step) -> Step:
+    place = rng.choice(PLACES)
     if isinstance(step.body, dict) and step.path.startswith("catalog/"):
         return step._replace(body=step.body | {"Datacenter": place})
     return step._replace(path=f"{step.path}{'&' if '?' in step.path else '?'}dc={place}")

@@ -58,66 +58,62 @@ class Step(NamedTuple):
 # --- requests by chance -------------------------------------------------------------------------------------------------
 
 
-def draw_steps(chance: random.Random, count: int) -> list[Step]:
-    keys = [b"".join(chance.choices(PARTS, k=chance.randint(1, 3))) for _ in range(12)]
+def draw_steps(rng: random.Random, count: int) -> list[Step]:
+    keys = [b"".join(rng.choices(PARTS, k=rng.randint(1, 3))) for _ in range(12)]
     kinds = ("range", "range", "range", "put", "put", "put", "deleterange", "txn", "watch", "compaction")
-    return [_draw(chance, keys, chance.choice(kinds)) for _ in range(count)]
+    return [_draw(rng, keys, rng.choice(kinds)) for _ in range(count)]
 
 
-def _draw(chance: random.Random, keys: list[bytes], kind: str) -> Step:
+def _draw(rng: random.Random, keys: list[bytes], kind: str) -> Step:
     if kind == "txn":
-        return Step("kv/txn", _txn(chance, keys, 0))
+        return Step("kv/txn", _txn(rng, keys, 0))
     if kind == "compaction":
-        return Step("kv/compaction", {"revision": Ago(chance.randint(0, 20))})
+        return Step("kv/compaction", {"revision": Ago(rng.randint(0, 20))})
     if kind == "watch":
         return Step(
             "watch",
-            {**_keys(chance, keys), "start_revision": Ago(chance.randint(0, 9)), "prev_kv": chance.random() < 0.5},
+            {**_keys(rng, keys), "start_revision": Ago(rng.randint(0, 9)), "prev_kv": rng.random() < 0.5},
         )
-    return Step(f"kv/{kind}", _operation(chance, keys, kind))
+    return Step(f"kv/{kind}", _operation(rng, keys, kind))
 
 
-def _operation(chance: random.Random, keys: list[bytes], kind: str) -> dict[str, Any]:
+def _operation(rng: random.Random, keys: list[bytes], kind: str) -> dict[str, Any]:
     def some(**fields: Any) -> dict[str, Any]:
-        return {name: value for name, value in fields.items() if chance.random() < 0.3}
+        return {name: value for name, value in fields.items() if rng.random() < 0.3}
 
     if kind == "put":
-        value = {} if chance.random() < 0.1 else {"value": chance.choice([b"", b"1", b"2"])}
-        return {"key": chance.choice(keys), **value, **some(prev_kv=True)} | (
-            {"ignore_value": True} if not value else {}
-        )
+        value = {} if rng.random() < 0.1 else {"value": rng.choice([b"", b"1", b"2"])}
+        return {"key": rng.choice(keys), **value, **some(prev_kv=True)} | ({"ignore_value": True} if not value else {})
     if kind in ("deleterange", "delete_range"):
-        return _keys(chance, keys) | some(prev_kv=True)
-    return _keys(chance, keys) | some(
-        limit=chance.randint(-1, 5),
-        sort_order=chance.randint(0, 2),
-        sort_target=chance.randint(0, 4),
-        keys_only=chance.random() < 0.3,
-        count_only=chance.random() < 0.3,
-        revision=Ago(chance.randint(-1, 12)),
-        min_mod_revision=Ago(chance.randint(0, 9)),
-        max_mod_revision=Ago(chance.randint(0, 9)),
-        min_create_revision=Ago(chance.randint(0, 9)),
-        max_create_revision=Ago(chance.randint(0, 9)),
+        return _keys(rng, keys) | some(prev_kv=True)
+    return _keys(rng, keys) | some(
+        limit=rng.randint(-1, 5),
+        sort_order=rng.randint(0, 2),
+        sort_target=rng.randint(0, 4),
+        keys_only=rng.random() < 0.3,
+        count_only=rng.random() < 0.3,
+        revision=Ago(rng.randint(-1, 12)),
+        min_mod_revision=Ago(rng.randint(0, 9)),
+        max_mod_revision=Ago(rng.randint(0, 9)),
+        min_create_revision=Ago(rng.randint(0, 9)),
+        max_create_revision=Ago(rng.randint(0, 9)),
     )
 
 
-def _keys(chance: random.Random, keys: list[bytes]) -> dict[str, Any]:
-    key = chance.choice([ALL, *keys])
+def _keys(rng: random.Random, keys: list[bytes]) -> dict[str, Any]:
+    key = rng.choice([ALL, *keys])
     kept = key.rstrip(b"\xff")
     prefix_end = kept[:-1] + bytes((kept[-1] + 1,)) if kept else ALL
-    end = chance.choice([b"", b"", ALL, prefix_end, key + b"\0", *chance.sample(keys, 3)])
+    end = rng.choice([b"", b"", ALL, prefix_end, key + b"\0", *rng.sample(keys, 3)])
     return {"key": key, "range_end": end} if end else {"key": key}
 
 
-def _txn(chance: random.Random, keys: list[bytes], depth: int) -> dict[str, Any]:
+def _txn(rng: random.Random, keys: list[bytes], depth: int) -> dict[str, Any]:
     """Without deletions that etcd does not compare with the keys that are put beside them: those without an end, and inner ones."""
-    found: dict[str, Any] = {"compare": [_comparison(chance, keys) for _ in range(chance.randint(0, 2))]}
+    found: dict[str, Any] = {"compare": [_comparison(rng, keys) for _ in range(rng.randint(0, 2))]}
     for branch in ("success", "failure"):
-        kinds = chance.choices(
-            ["range", "put", "delete_range", "txn"], [3, 3, depth < 1, depth < 2], k=chance.randint(0, 3)
-        )
-        parts = [_txn(chance, keys, depth + 1) if kind == "txn" else _operation(chance, keys, kind) for kind in kinds]
+        kinds = rng.choices(["range", "put", "delete_range", "txn"], [3, 3, depth < 1, depth < 2], k=rng.randint(0, 3))
+        parts = [_txn(rng, keys, depth + 1) if kind == "txn" else _operation(rng, keys, kind) for kind in kinds]
         found[branch] = [
             {f"request_{kind}": part}
             for kind, part in zip(kinds, parts, strict=True)
@@ -126,18 +122,18 @@ def _txn(chance: random.Random, keys: list[bytes], depth: int) -> dict[str, Any]
     return found
 
 
-def _comparison(chance: random.Random, keys: list[bytes]) -> dict[str, Any]:
-    target, against = chance.choice(
+def _comparison(rng: random.Random, keys: list[bytes]) -> dict[str, Any]:
+    target, against = rng.choice(
         [
-            ("VERSION", {"version": chance.randint(0, 2)}),
-            ("CREATE", {"create_revision": chance.choice([0, Ago(chance.randint(0, 9))])}),
-            ("MOD", {"mod_revision": chance.choice([0, Ago(chance.randint(0, 9))])}),
-            ("VALUE", {"value": chance.choice([b"", b"1", b"2"])}),
+            ("VERSION", {"version": rng.randint(0, 2)}),
+            ("CREATE", {"create_revision": rng.choice([0, Ago(rng.randint(0, 9))])}),
+            ("MOD", {"mod_revision": rng.choice([0, Ago(rng.randint(0, 9))])}),
+            ("VALUE", {"value": rng.choice([b"", b"1", b"2"])}),
             ("LEASE", {"lease": 0}),
         ]
     )
-    result = chance.choice(["EQUAL", "GREATER", "LESS", "NOT_EQUAL"])
-    return {"target": target, "result": result, **against, **_keys(chance, keys)}
+    result = rng.choice(["EQUAL", "GREATER", "LESS", "NOT_EQUAL"])
+    return {"target": target, "result": result, **against, **_keys(rng, keys)}
 
 
 # --- both sides ---------------------------------------------------------------------------------------------------------

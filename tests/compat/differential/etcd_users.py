@@ -26,12 +26,12 @@ KEYS = [b"", b"a", b"ab", b"b", b"b\xff", b"c", b"\xff"]
 Step = tuple[str, dict[str, Any]]
 
 
-def draw_change(chance: random.Random) -> Step:
+def draw_change(rng: random.Random) -> Step:
     """Ranges hold something: an empty one is refused here, and taken there. So is a change of what the role `root` may do."""
-    user, role = chance.choice(USERS), chance.choice(ROLES)
-    span = draw_range(chance)
-    perm = {"permType": chance.choice(["READ", "WRITE", "READWRITE"]), **span}
-    return chance.choice(
+    user, role = rng.choice(USERS), rng.choice(ROLES)
+    span = draw_range(rng)
+    perm = {"permType": rng.choice(["READ", "WRITE", "READWRITE"]), **span}
+    return rng.choice(
         [
             ("user/add", {"name": user, "password": "p"}),
             ("user/add", {"name": user, "password": "p"}),
@@ -54,20 +54,20 @@ def draw_change(chance: random.Random) -> Step:
     )
 
 
-def draw_range(chance: random.Random) -> dict[str, str]:
-    first, behind = sorted(chance.sample(KEYS, 2))
-    end = chance.choice([b"", b"\0", behind])
+def draw_range(rng: random.Random) -> dict[str, str]:
+    first, behind = sorted(rng.sample(KEYS, 2))
+    end = rng.choice([b"", b"\0", behind])
     found = {"key": first or b"\0"} | ({"range_end": end} if end else {})
     return {name: base64.b64encode(value).decode() for name, value in found.items()}
 
 
-def draw_request(chance: random.Random) -> Step:
-    span = draw_range(chance)
-    return chance.choice(
+def draw_request(rng: random.Random) -> Step:
+    span = draw_range(rng)
+    return rng.choice(
         [
             ("kv/range", span),
             ("kv/deleterange", span),
-            ("kv/put", {"key": span["key"], "prev_kv": chance.random() < 0.3}),
+            ("kv/put", {"key": span["key"], "prev_kv": rng.random() < 0.3}),
         ]
     )
 
@@ -83,7 +83,7 @@ def ask(address: str, path: str, body: Any, token: str = "") -> tuple[int, Any]:
             return error.code, json.load(error)
 
 
-def differences(sides: tuple[str, str], chance: random.Random, steps: int) -> list[str]:
+def differences(sides: tuple[str, str], rng: random.Random, steps: int) -> list[str]:
     found = []
 
     def compare(path: str, body: Any, tokens: tuple[str, str] = ("", ""), *, status: bool = False) -> tuple[Any, Any]:
@@ -95,7 +95,7 @@ def differences(sides: tuple[str, str], chance: random.Random, steps: int) -> li
         return ours[1], theirs[1]
 
     for _ in range(steps):
-        path, body = draw_change(chance)
+        path, body = draw_change(rng)
         compare(f"auth/{path}", body)
     for path, body in (
         *(("user/add", {"name": user, "password": "p"}) for user in (*USERS, "root")),
@@ -109,8 +109,8 @@ def differences(sides: tuple[str, str], chance: random.Random, steps: int) -> li
         ours, theirs = (ask(side, "auth/authenticate", {"name": user, "password": "p"})[1] for side in sides)
         tokens[user] = ours["token"], theirs["token"]
     for _ in range(steps):
-        path, body = draw_request(chance)
-        compare(path, body, tokens[chance.choice(USERS)], status=True)
+        path, body = draw_request(rng)
+        compare(path, body, tokens[rng.choice(USERS)], status=True)
     compare("auth/disable", {}, tokens["root"])
     for user in (*USERS, "root"):
         compare("auth/user/delete", {"name": user})

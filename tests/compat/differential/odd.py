@@ -10,17 +10,17 @@ __all__ = ["odd", "places"]
 VALUES = (None, "", "x", 0, -1, 1.5, 1 << 64, True, [], {}, [None], ["x"], {"x": "y"}, {"x": None})
 
 
-def odd(chance: random.Random, document: Any) -> Any:
+def odd(rng: random.Random, document: Any) -> Any:
     """A copy in which one thing is missing, has another name, or a value that may not fit."""
     made = [deepcopy(document)]
-    holder, place = chance.choice(list(places(made)))
-    match chance.randrange(4):
+    holder, place = rng.choice(list(places(made)))
+    match rng.randrange(4):
         case 0:
             del holder[place]
         case 1 if isinstance(place, str):
-            holder[chance.choice((place.lower(), place.upper(), f"{place}s"))] = holder.pop(place)
+            holder[rng.choice((place.lower(), place.upper(), f"{place}s"))] = holder.pop(place)
         case _:
-            holder[place] = chance.choice(VALUES)
+            holder[place] = rng.choice(VALUES)
     return made[0] if made else None
 
 

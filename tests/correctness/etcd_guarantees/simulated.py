@@ -108,7 +108,7 @@ def run(seed: int, *, faults: bool = True) -> dict[str, list[str]]:
 
 
 async def _run(seed: int, history: History, *, faults: bool) -> None:
-    chance = Chance(f"leases/{seed}")
+    rng = Chance(f"leases/{seed}")
     async with Cluster(3 if faults else 1, seed=seed) as cluster:
         await cluster.enable_acls()
         await cluster.put_token(_TOKEN, _RULES)
@@ -121,7 +121,7 @@ async def _run(seed: int, history: History, *, faults: bool) -> None:
             running = tasks.create_task(clients.run())
             await asyncio.sleep(HEALTHY_S)
             if faults:
-                injector, start = Faults(cluster, chance), client.now()
+                injector, start = Faults(cluster, rng), client.now()
                 await injector.run(FAULTS_S)
                 await injector.heal()
                 history.outages.append((start, client.now() + FAILOVER_S))

@@ -33,11 +33,11 @@ class KilledError(Exception):
 class Bootstrap:
     """What `server/bootstrap/driver.py` is to the daemon."""
 
-    def __init__(self, world: "World", members: tuple[Member, ...], chance: Chance) -> None:
+    def __init__(self, world: "World", members: tuple[Member, ...], rng: Chance) -> None:
         self._world = world
         self._around = world.around
         self._members = {member.name: member for member in members}
-        self._chance = chance
+        self._rng = rng
         self._records = {name: BootstrapRecord() for name in self._members}
         """On disk."""
         self._talks: dict[tuple[str, int], BootstrapParticipant] = {}
@@ -48,7 +48,7 @@ class Bootstrap:
 
     def begin(self) -> None:
         for name in self._members:
-            self._around.schedule.after(self._chance.choice([0.0, self._chance.uniform(0, LATEST)]), self._turn, name)
+            self._around.schedule.after(self._rng.choice([0.0, self._rng.uniform(0, LATEST)]), self._turn, name)
 
     def _turn(self, name: str) -> None:
         server = self._world.servers[name]
@@ -56,7 +56,7 @@ class Bootstrap:
             server.start()
         elif server.up and misses_leader(server.node.raft.replica, server.now()):
             self._guarded(server, lambda talk: talk.turn())
-        self._around.schedule.after(EVERY * self._chance.uniform(0.8, 1.2), self._turn, name)
+        self._around.schedule.after(EVERY * self._rng.uniform(0.8, 1.2), self._turn, name)
 
     def deliver(self, name: str, message: object) -> bool:
         """Take a message for this server. False: it is none of these."""
@@ -99,8 +99,8 @@ class Bootstrap:
 
     def _new_talk(self, server: Server) -> BootstrapParticipant:
         def write(record: BootstrapRecord) -> None:
-            is_killed = not self.calm and self._chance.happens(0.15)
-            if not is_killed or self._chance.happens(0.5):
+            is_killed = not self.calm and self._rng.happens(0.15)
+            if not is_killed or self._rng.happens(0.5):
                 self._records[server.name] = record
                 self._acted(record.configuration)
             if is_killed:
@@ -113,7 +113,7 @@ class Bootstrap:
             record=self._records[server.name],
             write=write,
             cluster_id=lambda: server.node.configuration.cluster_id if server.node.configuration else "",
-            draw_id=lambda: f"{self._chance.getrandbits(128):032x}",
+            draw_id=lambda: f"{self._rng.getrandbits(128):032x}",
         )
         talk.wanted = True
         return talk

@@ -27,10 +27,10 @@ SILENT_SECONDS = 1.0
 class Emptied:
     """Empties disks, and greets leaders for servers that have none, as `server/bootstrap/join.py` does."""
 
-    def __init__(self, world: "World", chance: Chance) -> None:
+    def __init__(self, world: "World", rng: Chance) -> None:
         self._world = world
         self._around = world.around
-        self._chance = chance
+        self._rng = rng
         self.over = False
         self._new: dict[str, ServerId] = {}
         """The newest identity of each host whose disk was emptied."""
@@ -52,13 +52,13 @@ class Emptied:
             return
         victims = [server for server in self._world.members() if server.up and self._is_dispensable(server)]
         if victims:
-            victim = self._chance.choice(victims)
+            victim = self._rng.choice(victims)
             victim.crash()
             self._new[victim.name] = victim.wipe()
             self._around.counts["disks emptied"] += 1
             self._around.say(victim.name, "emptied", victim.id)
             victim.start()
-        self._around.schedule.after(self._chance.expovariate(1.0) * 4.0 + 1.0, self._next)
+        self._around.schedule.after(self._rng.expovariate(1.0) * 4.0 + 1.0, self._next)
 
     def _is_dispensable(self, victim: Server) -> bool:
         rest = {server.id for server in self._world.servers.values() if server is not victim}

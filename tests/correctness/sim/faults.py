@@ -26,9 +26,9 @@ AMBUSH = 0.05
 class Faults:
     """The fault scheduler of one run."""
 
-    def __init__(self, world: "World", chance: Chance) -> None:
+    def __init__(self, world: "World", rng: Chance) -> None:
         self._world = world
-        self._chance = chance
+        self._rng = rng
         self._around = world.around
         self.over = False
         kinds: dict[str, Callable[[], bool]] = {
@@ -54,14 +54,14 @@ class Faults:
         self._around.counts.update(
             {f"fault {kind}": 0 for kind in [*kinds, "relapse"]}
         )  # one that is never used is to be noticed
-        self._kinds = {kind: act for kind, act in kinds.items() if chance.happens(0.7)} or kinds
-        self._weights = {kind: chance.expovariate(1.0) + 0.1 for kind in self._kinds}
+        self._kinds = {kind: act for kind, act in kinds.items() if rng.happens(0.7)} or kinds
+        self._weights = {kind: rng.expovariate(1.0) + 0.1 for kind in self._kinds}
         if "flip" in self._weights:
             self._weights["flip"] += 1.0
         self._weights["crash many"] = self._weights.get("crash many", 0.0) * 0.3
-        self._interval = chance.uniform(0.5, 1.0)
-        self._duration = chance.choice([0.1, 0.3, 0.6, 1.0])
-        self.reckless = chance.happens(0.3)
+        self._interval = rng.uniform(0.5, 1.0)
+        self._duration = rng.choice([0.1, 0.3, 0.6, 1.0])
+        self.reckless = rng.happens(0.3)
         """More than a minority may be away at once."""
         self.mix = {kind: round(weight, 2) for kind, weight in self._weights.items() if kind in self._kinds}
 
@@ -69,23 +69,23 @@ class Faults:
         for server in self._world.servers.values():
             if server.disk.condition.faulty:
                 server.disk.condition.on_replacement = partial(self._relapse, server)
-        self._around.schedule.after(self._chance.expovariate(1.0) * self._interval + 0.5, self._next)
+        self._around.schedule.after(self._rng.expovariate(1.0) * self._interval + 0.5, self._next)
 
     def _next(self) -> None:
         if self.over:
             return
         kinds = list(self._kinds)
-        (kind,) = self._chance.choices(kinds, [self._weights[kind] for kind in kinds])
+        (kind,) = self._rng.choices(kinds, [self._weights[kind] for kind in kinds])
         leader = self._world.leader()
         if self._kinds[kind]():
-            if leader is not None and self._chance.happens(0.5):
+            if leader is not None and self._rng.happens(0.5):
                 self._world.attached.stay(leader.name, self._around.tuning.raft.election_timeout * 3)
             self._around.counts["faults"] += 1
             self._around.counts[f"fault {kind}"] += 1
-        self._around.schedule.after(self._chance.expovariate(1.0) * self._interval, self._next)
+        self._around.schedule.after(self._rng.expovariate(1.0) * self._interval, self._next)
 
     def _lasting(self) -> float:
-        return 0.02 + self._chance.expovariate(1.0) * self._duration
+        return 0.02 + self._rng.expovariate(1.0) * self._duration
 
     def _stall_disk(self, condition: Condition, seconds: float) -> None:
         """Not beyond the first phase: what waits for a stalled disk has been told when it will be done."""
@@ -106,20 +106,20 @@ class Faults:
         running = [server for server in self._world.members() if server.up and not server.paused]
         if not running or (not self.reckless and len(running) * 2 <= len(self._world.members()) + 1):
             return None
-        return self._chance.choice(running)
+        return self._rng.choice(running)
 
     def _crash(self, server: Server | None = None) -> bool:
         """At once; or, which breaks more, in the middle of what its disk does next."""
         victim = server or self._someone()
         if victim is None:
             return False
-        if self._chance.happens(0.3):
+        if self._rng.happens(0.3):
             self._end(victim, victim.life)
             return True
         schedule, life = self._around.schedule, victim.life
 
         def ambush(begun: float, done: float) -> None:
-            schedule.at(begun + self._chance.random() * (done - begun), self._end, victim, life)
+            schedule.at(begun + self._rng.random() * (done - begun), self._end, victim, life)
 
         victim.disk.condition.ambush = ambush
         schedule.after(AMBUSH, self._end, victim, life)
@@ -142,8 +142,8 @@ class Faults:
         return leader is not None and self._someone() is not None and self._crash(leader)
 
     def _crash_many(self) -> bool:
-        victims = [server for server in self._world.members() if server.up and self._chance.happens(0.7)]
-        at_once = self._chance.happens(0.5)
+        victims = [server for server in self._world.members() if server.up and self._rng.happens(0.7)]
+        at_once = self._rng.happens(0.5)
         for server in victims:
             if at_once:
                 self._end(server, server.life)
@@ -161,7 +161,7 @@ class Faults:
         return True
 
     def _pause(self) -> bool:
-        server = self._world.leader() if self._chance.happens(0.5) else self._someone()
+        server = self._world.leader() if self._rng.happens(0.5) else self._someone()
         if server is None or server.paused:
             return False
         server.pause()
@@ -176,10 +176,10 @@ class Faults:
 
     def _suspend(self) -> bool:
         """The whole machine stands still, its disk too; only its clock that counts suspend goes on."""
-        server = self._world.leader() if self._chance.happens(0.5) else self._someone()
+        server = self._world.leader() if self._rng.happens(0.5) else self._someone()
         if server is None or server.paused:
             return False
-        asleep = self._lasting() * self._chance.choice([1.0, 5.0])
+        asleep = self._lasting() * self._rng.choice([1.0, 5.0])
         life, condition = server.life, server.disk.condition
         self._stall_disk(condition, asleep)
         server.pause()
@@ -193,8 +193,8 @@ class Faults:
 
     def _wall_clock(self) -> bool:
         """Somebody sets a wall clock, forward or back: nothing may rest on it."""
-        change = self._chance.choice([1.0, -1.0]) * self._chance.choice([0.5, 30.0, 3600.0, 3e8])
-        self._chance.choice(self._world.members()).clock.set_wall(change)
+        change = self._rng.choice([1.0, -1.0]) * self._rng.choice([0.5, 30.0, 3600.0, 3e8])
+        self._rng.choice(self._world.members()).clock.set_wall(change)
         return True
 
     def _zombie(self) -> bool:
@@ -202,7 +202,7 @@ class Faults:
         leader = self._world.leader()
         if leader is None or leader.paused:
             return False
-        network, life, chance = self._around.network, leader.life, self._chance
+        network, life, rng = self._around.network, leader.life, self._rng
         links = between([leader.name], list(self._world.servers))
         election = self._around.tuning.raft.election_timeout
 
@@ -212,9 +212,9 @@ class Faults:
 
         network.cut(links)
         leader.pause()
-        asleep = election * chance.uniform(1.0, 4.0)
+        asleep = election * rng.uniform(1.0, 4.0)
         self._later(wake, asleep)
-        self._later(lambda: network.reconnect(links), asleep + chance.uniform(0.0, election))
+        self._later(lambda: network.reconnect(links), asleep + rng.uniform(0.0, election))
         return True
 
     # --- network -----------------------------------------------------------------------------------------------------
@@ -224,8 +224,8 @@ class Faults:
         if len(names) < 2:
             return False
         leader = self._world.leader()
-        shape = self._chance.choice(sorted(SHAPES))
-        links = SHAPES[shape](names, leader.name if leader else names[0], self._chance)
+        shape = self._rng.choice(sorted(SHAPES))
+        links = SHAPES[shape](names, leader.name if leader else names[0], self._rng)
         network = self._around.network
         network.cut(links)
         self._around.say("net", f"cut {shape}", links)
@@ -245,23 +245,23 @@ class Faults:
         self._around.counts["faults"] += 1
         self._around.counts["fault isolation"] += 1
         self._later(
-            lambda: network.reconnect(links), self._around.tuning.raft.election_timeout * self._chance.uniform(1, 5)
+            lambda: network.reconnect(links), self._around.tuning.raft.election_timeout * self._rng.uniform(1, 5)
         )
 
     def _bad_links(self) -> bool:
         """Everything around one server becomes slow and unreliable."""
         names = [server.name for server in self._world.members()]
-        links = between([self._chance.choice(names)], names)
-        chance = self._chance
+        links = between([self._rng.choice(names)], names)
+        rng = self._rng
         network = self._around.network
         network.change(
             links,
             Conditions(
                 0.0005,
-                chance.choice([0.001, 0.02, 0.2]),
-                chance.uniform(0, 0.5),
-                chance.uniform(0, 0.3),
-                chance.uniform(0, 0.5),
+                rng.choice([0.001, 0.02, 0.2]),
+                rng.uniform(0, 0.5),
+                rng.uniform(0, 0.3),
+                rng.uniform(0, 0.5),
             ),
         )
         self._later(lambda: network.restore(links))
@@ -273,30 +273,30 @@ class Faults:
         leader = self._world.leader()
         if leader is None or leader.paused:
             return False
-        network, chance = self._around.network, self._chance
+        network, rng = self._around.network, self._rng
         others = [server.name for server in self._world.servers.values() if server is not leader]
         election = self._around.tuning.raft.election_timeout
-        delay = election * chance.uniform(0.1, 1.2)
+        delay = election * rng.uniform(0.1, 1.2)
         to_leader = [(other, leader.name) for other in others]
         network.change(to_leader, Conditions(delay, 0.0))
-        lasting = 2 * delay + election * chance.uniform(0.1, 2.5)
+        lasting = 2 * delay + election * rng.uniform(0.1, 2.5)
         self._later(lambda: network.restore(to_leader), lasting)
-        more = chance.choice(["nothing", "transfer", "mute", "mute to one"])
-        if chance.happens(0.4):
+        more = rng.choice(["nothing", "transfer", "mute", "mute to one"])
+        if rng.happens(0.4):
             self._around.quiet_until = self._around.schedule.now + lasting
         if more == "transfer":
-            self._later(self._world.operator.transfer, delay * chance.uniform(0.5, 2))
+            self._later(self._world.operator.transfer, delay * rng.uniform(0.5, 2))
         elif more != "nothing":
-            unheard = others if more == "mute" else [chance.choice(others)]
+            unheard = others if more == "mute" else [rng.choice(others)]
             from_leader = [(leader.name, other) for other in unheard]
-            self._later(lambda: network.cut(from_leader), delay * chance.uniform(0, 1.5))
-            self._later(lambda: network.reconnect(from_leader), lasting + election * chance.uniform(1, 3))
+            self._later(lambda: network.cut(from_leader), delay * rng.uniform(0, 1.5))
+            self._later(lambda: network.reconnect(from_leader), lasting + election * rng.uniform(1, 3))
         return True
 
     # --- disks -------------------------------------------------------------------------------------------------------
 
     def _stall(self) -> bool:
-        server = self._world.leader() if self._chance.happens(0.5) else self._someone()
+        server = self._world.leader() if self._rng.happens(0.5) else self._someone()
         if server is None:
             return False
         self._stall_disk(server.disk.condition, self._lasting())
@@ -307,7 +307,7 @@ class Faults:
         if server is None:
             return False
         disk = server.disk.condition
-        disk.slowness = self._chance.uniform(2, 30)
+        disk.slowness = self._rng.uniform(2, 30)
 
         def recover() -> None:
             disk.slowness = 1.0
@@ -321,7 +321,7 @@ class Faults:
             return None
         members = self._world.members()
         servers = [server for server in members if server.disk.condition.faulty and not server.refused]
-        return self._chance.choice(servers) if servers else None
+        return self._rng.choice(servers) if servers else None
 
     def _flip(self) -> bool:
         """A bit turns round. Sooner or later the server starts anew and sees it, if it did not before; a server that goes
@@ -332,8 +332,8 @@ class Faults:
             return False
         self._around.counts[f"flip {kind}"] += 1
         self._around.say(server.name, "flip", kind)
-        if server.up and not (kind.startswith("state") and self._chance.happens(0.5)):
-            soon = self._chance.happens(0.7)
+        if server.up and not (kind.startswith("state") and self._rng.happens(0.5)):
+            soon = self._rng.happens(0.7)
             self._around.schedule.after(0.0 if soon else 0.5 + self._lasting(), self._end, server, server.life)
         return True
 
@@ -349,7 +349,7 @@ class Faults:
                 self._around.say(server.name, "relapse")
                 self._end(server, life)
 
-        self._around.schedule.after(self._chance.uniform(0.001, self._chance.choice([0.02, 0.2])), strike)
+        self._around.schedule.after(self._rng.uniform(0.001, self._rng.choice([0.02, 0.2])), strike)
 
     def _bad_memory(self) -> bool:
         """A state is not any more what others have, and only the comparison with them, or a scrub, can tell."""
@@ -373,7 +373,7 @@ class Faults:
         server = self._broken()
         if server is None or not server.up:
             return False
-        server.disk.condition.writable = self._chance.choice([0, 512, 4096, self._chance.randint(0, 200_000)])
+        server.disk.condition.writable = self._rng.choice([0, 512, 4096, self._rng.randint(0, 200_000)])
         return True
 
     def died(self, server: Server) -> None:
@@ -386,9 +386,9 @@ class Faults:
         """Sometimes the old leader is cut off just when the new one campaigns."""
         leader = self._world.leader()
         done = self._world.operator.transfer()
-        if done and leader is not None and self._chance.happens(0.5):
+        if done and leader is not None and self._rng.happens(0.5):
             network = self._around.network
             links = between([leader.name], list(self._world.servers))
-            self._later(lambda: network.cut(links), self._chance.uniform(0.0005, 0.008))
+            self._later(lambda: network.cut(links), self._rng.uniform(0.0005, 0.008))
             self._later(lambda: network.reconnect(links), 0.01 + self._lasting())
         return done

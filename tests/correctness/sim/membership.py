@@ -32,17 +32,17 @@ def member(server: ServerId, name: str, *, voter: bool, promote: bool = False) -
 
 
 class Operator:
-    def __init__(self, world: "World", chance: Chance) -> None:
+    def __init__(self, world: "World", rng: Chance) -> None:
         self._world = world
         self._around = world.around
-        self._chance = chance
-        self._twice = chance.branch("twice")
+        self._rng = rng
+        self._twice = rng.branch("twice")
         """Whether two servers come or go together."""
-        self._interval = chance.choice([0.0, 1.5, 3.0, 8.0])
+        self._interval = rng.choice([0.0, 1.5, 3.0, 8.0])
         """Mean seconds between membership changes; 0: this run has none, but for what replaces broken servers."""
         if world.around.options.standbys:
             self._interval = 0.7
-        self._eager = chance.happens(0.4)
+        self._eager = rng.happens(0.4)
         """Asks whoever has just been elected at once, before it can have committed anything."""
         self._last_term = 0
         self.over = False
@@ -57,13 +57,13 @@ class Operator:
 
     def begin(self) -> None:
         if self._interval:
-            self._around.schedule.after(self._chance.expovariate(1.0) * self._interval + 1.0, self._next)
+            self._around.schedule.after(self._rng.expovariate(1.0) * self._interval + 1.0, self._next)
         self._around.schedule.after(0.5, self._look_around)
 
     def elected(self, leader: Server) -> None:
         """A new leader. Not the first one: it has nothing to be confused about."""
         if self._last_term and self._interval and self._eager:
-            self._around.schedule.after(self._chance.random() * SWIFT, self._greet, leader, leader.term)
+            self._around.schedule.after(self._rng.random() * SWIFT, self._greet, leader, leader.term)
         self._last_term = leader.term
 
     def _greet(self, leader: Server, term: Term) -> None:
@@ -76,7 +76,7 @@ class Operator:
         leader = self._world.leader()
         if leader is not None and not leader.paused:
             self._change(leader)
-        self._around.schedule.after(self._chance.expovariate(1.0) * self._interval, self._next)
+        self._around.schedule.after(self._rng.expovariate(1.0) * self._interval, self._next)
 
     def _add_another(self) -> None:
         """Right behind the one before: both may be ready at the same time, and then become voters together."""
@@ -99,30 +99,30 @@ class Operator:
         kinds = [kind for kind in kinds if kind in wanted]
         if not kinds:
             return
-        kind = self._chance.choice(kinds)
+        kind = self._rng.choice(kinds)
         change: Change
         if kind == "swap":
-            standby = self._chance.choice([one.id for one in learners if one.standby])
-            change = ReplaceVoter(self._chance.choice(configuration.voters), standby)
+            standby = self._rng.choice([one.id for one in learners if one.standby])
+            change = ReplaceVoter(self._rng.choice(configuration.voters), standby)
         elif kind in ("add", "replace"):
-            replaced = self._chance.choice(configuration.voters) if kind == "replace" else None
+            replaced = self._rng.choice(configuration.voters) if kind == "replace" else None
             change = self._addition(
-                self._chance.choice(spares),
+                self._rng.choice(spares),
                 replaced,
-                promote=self._chance.happens(0.2 if self._around.options.standbys else 0.8),
+                promote=self._rng.happens(0.2 if self._around.options.standbys else 0.8),
             )
         elif kind == "remove":
-            leaving = [self._chance.choice(configuration.voters)]
+            leaving = [self._rng.choice(configuration.voters)]
             if voters - 1 > LEAST and self._twice.happens(0.5):
                 leaving.append(self._twice.choice([voter for voter in configuration.voters if voter not in leaving]))
             change = RemoveServers(tuple(leaving))
         else:
-            learner = self._chance.choice(learners).id
+            learner = self._rng.choice(learners).id
             change = PromoteServer(learner) if kind == "promote" else RemoveServers((learner,))
-        force = self._chance.happens(0.1) and not self._around.options.admit  # disks that are gone never vote again
+        force = self._rng.happens(0.1) and not self._around.options.admit  # disks that are gone never vote again
         if not self._ask(leader, kind, ChangeRequested(change, force=force)):
             return
-        if self._chance.happens(0.25):
+        if self._rng.happens(0.25):
             self._world.errors.isolate(leader)
         if kind in ("add", "replace") and self._twice.happens(0.5):
             self._around.schedule.after(SOON, self._add_another)
@@ -169,7 +169,7 @@ class Operator:
             server for server in self._world.servers.values() if server.id not in mentioned and not server.refused
         ]
         for server, spare in zip(broken, spares, strict=False):
-            if server.id not in self._replaced and self._chance.happens(0.5) and server.disk.resync():
+            if server.id not in self._replaced and self._rng.happens(0.5) and server.disk.resync():
                 self._around.counts["refills by order"] += 1
                 self._around.say("op", "refill", server.name)
                 server.start()
@@ -197,6 +197,6 @@ class Operator:
         if leader is None or leader.paused:
             return False
         others = [server.id for server in self._world.members() if server is not leader]
-        target = self._chance.choice([None, *others])
+        target = self._rng.choice([None, *others])
         self._around.say("op", "transfer", leader.node.transfer(target, leader.now()))
         return True

@@ -43,10 +43,10 @@ from tests.correctness.sim.randomness import Chance
 from tests.correctness.sim.run import Outcome, run
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.server import Answered, Asked
-from tests.correctness.sim.world import World
+from tests.correctness.sim.world import StateHarness
 from tests.unit.server.builders import write
 from tests.unit.state.backups.exported import export_of
-from tests.unit.state.world import World as State
+from tests.unit.state.harness import StateHarness as State
 
 ROOT = "root"
 TOKENS = (ROOT, "first", "second")
@@ -64,21 +64,21 @@ def _hashed(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
 
 
-def _registration(chance: Chance) -> c.Register:
+def _registration(rng: Chance) -> c.Register:
     """Return a node with some instances, each under a name and for a mesh that may be new."""
-    ids = chance.sample(["a", "b", "c", "d"], chance.choice([1, 1, 1, 4]))
-    services = tuple(c.ServiceDefinition(each, chance.choice(["web", "web", "Web", "db"])) for each in ids)
-    details = tuple(c.ServiceDetails(each, "connect-proxy", chance.choice(["web", "db"])) for each in ids[:1])
-    status: c.CheckStatus = chance.choice(["passing", "warning", "critical"])
-    checks = (c.CheckDefinition(f"check{chance.randrange(2)}", "check", status, chance.choice(["", ids[0]])),)
-    node, address = f"n{chance.randrange(6)}", f"10.0.0.{chance.choice([1, 1, 1, 2])}"
-    return c.Register(node, address, services=services, checks=checks, service_details=details[: chance.randrange(2)])
+    ids = rng.sample(["a", "b", "c", "d"], rng.choice([1, 1, 1, 4]))
+    services = tuple(c.ServiceDefinition(each, rng.choice(["web", "web", "Web", "db"])) for each in ids)
+    details = tuple(c.ServiceDetails(each, "connect-proxy", rng.choice(["web", "db"])) for each in ids[:1])
+    status: c.CheckStatus = rng.choice(["passing", "warning", "critical"])
+    checks = (c.CheckDefinition(f"check{rng.randrange(2)}", "check", status, rng.choice(["", ids[0]])),)
+    node, address = f"n{rng.randrange(6)}", f"10.0.0.{rng.choice([1, 1, 1, 2])}"
+    return c.Register(node, address, services=services, checks=checks, service_details=details[: rng.randrange(2)])
 
 
-def _archive(chance: Chance) -> list[bytes]:
+def _archive(rng: Chance) -> list[bytes]:
     state = State()
     for _ in range(5):
-        state.done(_registration(chance))
+        state.done(_registration(rng))
     export = export_of(state.machine)
     chunks = list(iter(export.next, b""))
     export.close()
@@ -89,7 +89,7 @@ def _archive(chance: Chance) -> list[bytes]:
 class _Client:
     def __init__(self, world: "StreamWorld", name: str) -> None:
         self.world, self.around, self.name = world, world.around, name
-        self.chance = world.around.chance.branch(name)
+        self.rng = world.around.rng.branch(name)
         self._requests = count(1)
 
     def send(self, server: str, token: str, body: Body) -> int:
@@ -103,7 +103,7 @@ class Writer(_Client):
 
     def __init__(self, world: "StreamWorld") -> None:
         super().__init__(world, "writer")
-        self._archive = _archive(self.chance)
+        self._archive = _archive(self.rng)
         self._queue: list[c.Command] = [c.AclBootstrap("id-root", _hashed(ROOT))]
         self._request = 0
         for token in TOKENS[1:]:
@@ -113,18 +113,18 @@ class Writer(_Client):
         return c.AclPutToken(f"id-{secret}", _hashed(secret), (secret,))
 
     def _next(self) -> list[c.Command]:
-        chance, token = self.chance, self.chance.choice(TOKENS[1:])
-        if chance.happens(0.01):
+        rng, token = self.rng, self.rng.choice(TOKENS[1:])
+        if rng.happens(0.01):
             chunks = [RestoreRows("r", number, chunk) for number, chunk in enumerate(self._archive)]
             begin = BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False))
             return [*[ClearRestore()] * 6, begin, *chunks, FinishRestore("r", len(chunks))]
-        if chance.happens(0.01):
-            return [c.AclDeleteToken(f"id-{token}"), _registration(chance), self._token(token)]
-        if chance.happens(0.05):
-            return [c.AclPutPolicy(token, chance.choice(RULES))]
-        if chance.happens(0.2):
-            return [c.Deregister(f"n{chance.randrange(6)}", chance.choice(["", "a", "b", "c"]))]
-        return [_registration(chance)]
+        if rng.happens(0.01):
+            return [c.AclDeleteToken(f"id-{token}"), _registration(rng), self._token(token)]
+        if rng.happens(0.05):
+            return [c.AclPutPolicy(token, rng.choice(RULES))]
+        if rng.happens(0.2):
+            return [c.Deregister(f"n{rng.randrange(6)}", rng.choice(["", "a", "b", "c"]))]
+        return [_registration(rng)]
 
     def begin(self, unless_answered: int = 0) -> None:
         if self.world.errors.over or (unless_answered and unless_answered != self._request):
@@ -142,16 +142,16 @@ class Writer(_Client):
             command, self._request = self._queue.pop(0), 0
             is_done = isinstance(reply.body, Written) and isinstance(reply.body.result, c.Done)
             self.around.counts[f"stream {type(command).__name__}"] += is_done
-            self.around.schedule.after(self.chance.random() * 0.02, self.begin)
+            self.around.schedule.after(self.rng.random() * 0.02, self.begin)
 
 
 class Subscriber(_Client):
     def __init__(self, world: "StreamWorld", name: str) -> None:
         super().__init__(world, name)
-        self.subscription = Subscription(self.chance.choice(QUERIES), self.chance.choice(TOKENS))
+        self.subscription = Subscription(self.rng.choice(QUERIES), self.rng.choice(TOKENS))
         self._all = Subscriptions(count(1).__next__)
         self._all.add(self.subscription)
-        self._delay = self.chance.choice([0.0, 0.05, 1.0])
+        self._delay = self.rng.choice([0.0, 0.05, 1.0])
         self.server = ""
         self.servers: Callable[[], list[str]] = world._targets
         self._request = self._incarnation = 0
@@ -159,7 +159,7 @@ class Subscriber(_Client):
 
     def begin(self) -> None:
         is_lost = self.server not in self.servers() or self._incarnation != self.world.servers[self.server].life
-        if is_lost or not self._heard or (self.chance.happens(0.1) and not self.world.errors.over):
+        if is_lost or not self._heard or (self.rng.happens(0.1) and not self.world.errors.over):
             self._subscribe()
         self._heard = False
         self.send(self.server, "", Keepalive())
@@ -168,7 +168,7 @@ class Subscriber(_Client):
     def _subscribe(self) -> None:
         if self.server:
             self.send(self.server, "", Unsubscribe(self.subscription.number))
-        self.server = self.chance.choice(self.servers())
+        self.server = self.rng.choice(self.servers())
         self._incarnation = self.world.servers[self.server].life
         self._all.place(self.subscription, self.server)
         self._request = self.send(self.server, self.subscription.token, self.subscription.subscribe())
@@ -178,7 +178,7 @@ class Subscriber(_Client):
         if reply.request != self._request or not isinstance(delta := reply.body, Delta):
             return
         counts, subscription = self.around.counts, self.subscription
-        if delta.more and self.chance.happens(0.02):  # lost, which the next delta reveals
+        if delta.more and self.rng.happens(0.02):  # lost, which the next delta reveals
             return
         if not self._all.follows(subscription, delta):
             counts["stream gaps"] += 1
@@ -190,7 +190,7 @@ class Subscriber(_Client):
         if not delta.more:
             counts["stream filtered views" if delta.filtered else "stream views"] += 1
             self.world.views[delta.index].append((subscription.query, subscription.token, subscription.assembler.value))
-        self.around.schedule.after(self.chance.random() * self._delay, self._processed)
+        self.around.schedule.after(self.rng.random() * self._delay, self._processed)
 
     def _processed(self) -> None:
         if credit := self._all.credit_due(self.subscription):
@@ -202,7 +202,7 @@ def _result(machine: Machine, query: Query, token: str) -> QueryResult | None:
     return None if identity is None else machine.query(query, identity[1]).value
 
 
-class StreamWorld(World):
+class StreamWorld(StateHarness):
     def __init__(self, options: Options, directory: Path, trace_file: TextIO | None = None) -> None:
         super().__init__(options, directory, trace_file)
         self.clients, self.watchers = {}, {}
@@ -269,10 +269,10 @@ class StreamWorld(World):
 
 
 def run_stream(seed: int, seconds: float) -> Outcome:
-    chance = Chance(f"stream/{seed}")
+    rng = Chance(f"stream/{seed}")
     with (
-        mock.patch.object(catalog, "MAX_ENTRIES", chance.choice([1, 3, 128])),
-        mock.patch.multiple(changelog, MAX_ENTRIES=chance.choice([8, 30, 1000]), MAX_FLOORS=chance.choice([1, 100])),
+        mock.patch.object(catalog, "MAX_ENTRIES", rng.choice([1, 3, 128])),
+        mock.patch.multiple(changelog, MAX_ENTRIES=rng.choice([8, 30, 1000]), MAX_FLOORS=rng.choice([1, 100])),
     ):
         return run(Options(seed, seconds, servers=3), make_world=StreamWorld)
 

@@ -68,16 +68,16 @@ class World:
     """Everything of one run. `run` raises Violation, or the servers' own InvariantError."""
 
     def __init__(self, options: Options, directory: Path, trace_file: TextIO | None = None) -> None:
-        chance = Chance(f"coordd/{options.seed}")
+        rng = Chance(f"coordd/{options.seed}")
         schedule = Schedule()
-        network = Network(schedule, chance.branch("network"), self._deliver, _conditions(chance.branch("links")))
+        network = Network(schedule, rng.branch("network"), self._deliver, _conditions(rng.branch("links")))
         self.servers: dict[str, Server] = {}
         self._witness = Witness(schedule, self.servers) if options.paranoid else None
         judge = self._witness or Invariants()
         self.around = Surroundings(
             options,
-            _tuning(chance.branch("tuning")),
-            chance,
+            _tuning(rng.branch("tuning")),
+            rng,
             schedule,
             network,
             judge,
@@ -86,18 +86,18 @@ class World:
             directory,
         )
         names = [f"s{number}" for number in range(1, options.servers + 3)]
-        self.servers.update({name: Server(self.around, name, chance.branch(name)) for name in names})
+        self.servers.update({name: Server(self.around, name, rng.branch(name)) for name in names})
         self._founders = names[: options.servers]
         self.history = History()
-        mix = Mix.drawn(chance.branch("mix"), locks=options.locks)
-        count = chance.branch("clients").randint(5, 10)
+        mix = Mix.drawn(rng.branch("mix"), locks=options.locks)
+        count = rng.branch("clients").randint(5, 10)
         self.clients = {
             f"c{n}": Client(
                 self.around, f"c{n}", self._targets, mix, self.history, self.around.oracle, options.locks or n % 2 == 0
             )
             for n in range(count)
         }
-        watchers = chance.branch("watchers").choice([0, 1])
+        watchers = rng.branch("watchers").choice([0, 1])
         self.watchers = {
             f"w{n}": Watcher(self.around, f"w{n}", self._targets, lambda name: self.servers[name].life, self.history)
             for n in range(watchers)
@@ -105,16 +105,16 @@ class World:
         self.attached = Attached(self.around)
         if self._witness is not None:
             network.overhear = self._witness.hearsay.overhear
-        self.operator = Operator(self, chance.branch("operator"))
-        self.errors = Faults(self, chance.branch("faults"))
-        self.emptied = Emptied(self, chance.branch("emptied"))
-        self._choose_minority(chance.branch("minority"))
+        self.operator = Operator(self, rng.branch("operator"))
+        self.errors = Faults(self, rng.branch("faults"))
+        self.emptied = Emptied(self, rng.branch("emptied"))
+        self._choose_minority(rng.branch("minority"))
         self.patience = PATIENCE + LONGEST_TIMER * self.around.tuning.raft.max_election_timeout
         self._bootstrapped: Bootstrap | None = None
         self._run_if_leader = self._sampled = 0
         self._core: set[str] = set()
 
-    def _choose_minority(self, chance: Chance) -> None:
+    def _choose_minority(self, rng: Chance) -> None:
         """Whose disks may fail and forget: so few that every configuration has a majority without them."""
         if self.around.options.founding:
             return  # that needs all
@@ -125,7 +125,7 @@ class World:
             maximum, hosts = min(1, maximum), list(self.servers)
         if self.around.options.admit:
             maximum = 0  # emptied disks are enough
-        for name in chance.sample(hosts, min(maximum, chance.choice([0, 1, 2, 2]))):
+        for name in rng.sample(hosts, min(maximum, rng.choice([0, 1, 2, 2]))):
             self.servers[name].disk.condition.faulty = True
         for server in self.servers.values():
             server.on_death, server.on_office = self.errors.died, self._elected
@@ -218,7 +218,7 @@ class World:
         members.sort(key=lambda m: m.id)
         self._bootstrap = Configuration("c" * 32, "sim", tuple(members))
         if self.around.options.founding:
-            self._bootstrapped = Bootstrap(self, self._bootstrap.members, self.around.chance.branch("founding"))
+            self._bootstrapped = Bootstrap(self, self._bootstrap.members, self.around.rng.branch("founding"))
             self._bootstrapped.begin()
             return
         for name in self._founders:
@@ -248,8 +248,8 @@ class World:
     def _heal(self) -> None:
         """Mend a set of servers that can decide; the others stay cut off from everybody, or down."""
         self.errors.over = self.operator.over = self.attached.over = self.emptied.over = True
-        chance = self.around.chance.branch("heal")
-        self._core = self._choose_core(chance)
+        rng = self.around.rng.branch("heal")
+        self._core = self._choose_core(rng)
         names = list(self.servers)
         outside = [name for name in names if name not in self._core]
         network = self.around.network
@@ -270,7 +270,7 @@ class World:
         for watcher in self.watchers.values():
             watcher.finish(sorted(self._core))
 
-    def _choose_core(self, chance: Chance) -> set[str]:
+    def _choose_core(self, rng: Chance) -> set[str]:
         """Who may be in force keeps a majority of sound disks: leave out one after the other while that holds."""
         if self._bootstrapped is not None:
             self._bootstrapped.calm = True
@@ -281,11 +281,9 @@ class World:
         core &= {server.id for server in self.servers.values()}
         faulty = {server.id for server in self.servers.values() if server.disk.condition.faulty}
         core -= {server.id for server in self.servers.values() if server.refused}
-        for server in chance.sample(sorted(core), len(core)):
+        for server in rng.sample(sorted(core), len(core)):
             rest = core - {server}
-            if chance.happens(0.7) and all(
-                majorities(configuration, rest - faulty) for configuration in configurations
-            ):
+            if rng.happens(0.7) and all(majorities(configuration, rest - faulty) for configuration in configurations):
                 core = rest
         return {server.name for server in self.servers.values() if server.id in core}
 
@@ -348,60 +346,60 @@ def _promoted(configuration: Configuration) -> list[Configuration]:
     return found
 
 
-def _conditions(chance: Chance) -> Conditions:
+def _conditions(rng: Chance) -> Conditions:
     """The usual network of this run."""
-    if chance.happens(0.3):
+    if rng.happens(0.3):
         return Conditions()
     return Conditions(
-        chance.choice([0.0002, 0.001]),
-        chance.choice([0.0002, 0.001, 0.005]),
-        chance.choice([0.0, 0.0, 0.01, 0.05]),
-        chance.choice([0.0, 0.01, 0.05]),
-        chance.choice([0.0, 0.01, 0.1]),
+        rng.choice([0.0002, 0.001]),
+        rng.choice([0.0002, 0.001, 0.005]),
+        rng.choice([0.0, 0.0, 0.01, 0.05]),
+        rng.choice([0.0, 0.01, 0.05]),
+        rng.choice([0.0, 0.01, 0.1]),
     )
 
 
-def _tuning(chance: Chance) -> Tuning:
-    election = chance.choice([0.3, 0.5, 1.0])
+def _tuning(rng: Chance) -> Tuning:
+    election = rng.choice([0.3, 0.5, 1.0])
     raft = RaftSettings(
-        heartbeat_interval=election / chance.choice([3, 5]),
+        heartbeat_interval=election / rng.choice([3, 5]),
         election_timeout=election,
-        max_election_timeout=election * chance.choice([1, 2, 10]),
+        max_election_timeout=election * rng.choice([1, 2, 10]),
         lease_duration=election * 0.8,
-        max_append_entries=chance.choice([1, 4, 1024]),
-        max_append_bytes=chance.choice([256, 4096, 1 << 20]),
-        min_inflight_messages=chance.choice([1, 2, 64]),
-        max_inflight_messages=chance.choice([1, 4, 64]),
-        max_inflight_bytes=chance.choice([1024, 1 << 24]),
-        max_uncommitted_bytes=chance.choice([4096, 1 << 26]),
-        memory_tail_bytes=chance.choice([512, 4096, 1 << 25]),
-        departing_timeout=chance.choice([1.0, 5.0]),
+        max_append_entries=rng.choice([1, 4, 1024]),
+        max_append_bytes=rng.choice([256, 4096, 1 << 20]),
+        min_inflight_messages=rng.choice([1, 2, 64]),
+        max_inflight_messages=rng.choice([1, 4, 64]),
+        max_inflight_bytes=rng.choice([1024, 1 << 24]),
+        max_uncommitted_bytes=rng.choice([4096, 1 << 26]),
+        memory_tail_bytes=rng.choice([512, 4096, 1 << 25]),
+        departing_timeout=rng.choice([1.0, 5.0]),
     )
-    differ = chance.branch("differ")
+    differ = rng.branch("differ")
     return Tuning(
         msgspec.structs.replace(
             raft,
             priority_hold=differ.choice([0.5, 3.0]),
-            notice_delay=chance.branch("notice").choice([0.0, 0.003, 0.03]),
+            notice_delay=rng.branch("notice").choice([0.0, 0.003, 0.03]),
         ),
         floors=differ.choice([(1.0,), (1.0, 1.5)]),
         priorities=differ.choice([(0,), (0, 1), (0, 1, 2, 3)]),
-        broken=chance.branch("broken").choice([0.0, 0.0, 0.1, 1.0]),
-        write_latency=chance.choice([0.0005, 0.002, 0.008]),
-        apply_latency=chance.choice([0.0, 0.001, 0.01]),
-        loop_latency=chance.choice([0.0, 0.001, 0.004]),
-        apply_entries=chance.choice([1, 16, 1000]),
-        checkpoint_ms=chance.choice([1000, 3000, 10_000]),
-        checkpoint_entries=chance.choice([20, 60, 200]),
-        scrub_seconds=chance.choice([5, 20, NEVER]),
-        compare_entries=chance.choice([16, 64]),
-        compact_after_entries=chance.choice([25, 75]),
-        trailing_entries=chance.choice([0, 5, 30]),
-        chunk_bytes=chance.choice([16384, 65536, 1 << 20]),
-        credits=chance.choice([1, 2, 8]),
-        receivers=chance.choice([1, 2]),
-        idle_seconds=chance.choice([1.0, 30.0]),
-        keep_seconds=chance.choice([0.5, 60.0]),
-        wal_limit=chance.choice([1 << 17, 1 << 19, 1 << 21]),
-        tail_bytes=chance.choice([1024, 1 << 20]),
+        broken=rng.branch("broken").choice([0.0, 0.0, 0.1, 1.0]),
+        write_latency=rng.choice([0.0005, 0.002, 0.008]),
+        apply_latency=rng.choice([0.0, 0.001, 0.01]),
+        loop_latency=rng.choice([0.0, 0.001, 0.004]),
+        apply_entries=rng.choice([1, 16, 1000]),
+        checkpoint_ms=rng.choice([1000, 3000, 10_000]),
+        checkpoint_entries=rng.choice([20, 60, 200]),
+        scrub_seconds=rng.choice([5, 20, NEVER]),
+        compare_entries=rng.choice([16, 64]),
+        compact_after_entries=rng.choice([25, 75]),
+        trailing_entries=rng.choice([0, 5, 30]),
+        chunk_bytes=rng.choice([16384, 65536, 1 << 20]),
+        credits=rng.choice([1, 2, 8]),
+        receivers=rng.choice([1, 2]),
+        idle_seconds=rng.choice([1.0, 30.0]),
+        keep_seconds=rng.choice([0.5, 60.0]),
+        wal_limit=rng.choice([1 << 17, 1 << 19, 1 << 21]),
+        tail_bytes=rng.choice([1024, 1 << 20]),
     )

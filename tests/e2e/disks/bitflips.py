@@ -72,9 +72,9 @@ class NothingToHurtError(Exception):
 class Campaign:
     """Flips by chance, and what came of them."""
 
-    def __init__(self, patient: Patient, chance: random.Random, told: Callable[[str], None] = print) -> None:
+    def __init__(self, patient: Patient, rng: random.Random, told: Callable[[str], None] = print) -> None:
         self._patient = patient
-        self._chance = chance
+        self._rng = rng
         self._told = told
         self.counts: dict[str, Counter[str]] = {}
 
@@ -110,7 +110,7 @@ class Campaign:
         ranges = allocated(looked_at)
         if not any(start < end for start, end in ranges):
             raise NothingToHurtError
-        offset, bit = choose(ranges, self._chance)
+        offset, bit = choose(ranges, self._rng)
         flip(path, offset, bit)
         return f"{path.name} byte {offset} bit {bit}"
 
@@ -156,7 +156,7 @@ class Campaign:
 
 
 @contextmanager
-def snapshot_patient(directory: Path, chance: random.Random) -> Iterator[Patient]:
+def snapshot_patient(directory: Path, rng: random.Random) -> Iterator[Patient]:
     """Its victim was away for long, and was killed while a snapshot arrived."""
     with Patient.bootstrapped(directory, _SNAPSHOTS, renewing=False) as patient:
         behind = patient.metric("last_index")
@@ -168,7 +168,7 @@ def snapshot_patient(directory: Path, chance: random.Random) -> Iterator[Patient
             return all(each is not None and int(each["base_index"]) > behind for each in metrics)
 
         wait_for(cut, "logs cut behind what the victim has")
-        patient.victim.start(preload=[_CUT_OFF.format(chunks=chance.randrange(5, 40))])
+        patient.victim.start(preload=[_CUT_OFF.format(chunks=rng.randrange(5, 40))])
         wait_for(lambda: not patient.victim.running, "an end in the middle of a snapshot")
         patient.keep()
         yield patient
@@ -184,36 +184,34 @@ def main() -> None:
     options = parser.parse_args()
     seed = options.seed if options.seed is not None else random.SystemRandom().getrandbits(32)
     print(f"seed {seed}", flush=True)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     with tempfile.TemporaryDirectory(dir=options.folder) as directory:
         sys.exit(
-            _control(Path(directory), chance, options.flips)
-            if options.control
-            else _main(Path(directory), chance, options)
+            _control(Path(directory), rng, options.flips) if options.control else _main(Path(directory), rng, options)
         )
 
 
-def _control(directory: Path, chance: random.Random, flips: int) -> int:
+def _control(directory: Path, rng: random.Random, flips: int) -> int:
     with Patient.bootstrapped(directory / "files", SETTINGS, [UNCHECKED]) as patient:
         patient.keep()
-        campaign = Campaign(patient, chance, _told)
+        campaign = Campaign(patient, rng, _told)
         campaign.flip("state", flips)
         _closed(campaign, patient)
     return int(not campaign.wrong)
 
 
-def _main(directory: Path, chance: random.Random, options: argparse.Namespace) -> int:
+def _main(directory: Path, rng: random.Random, options: argparse.Namespace) -> int:
     faults = 0
     if kinds := [kind for kind in options.only if kind != "snapshot"]:
         with Patient.bootstrapped(directory / "files", SETTINGS) as patient:
             patient.keep()
-            campaign = Campaign(patient, chance, _told)
+            campaign = Campaign(patient, rng, _told)
             for kind in kinds:
                 campaign.flip(kind, options.flips)
             faults += _closed(campaign, patient)
     if "snapshot" in options.only:
-        with snapshot_patient(directory / "snapshots", chance) as patient:
-            campaign = Campaign(patient, chance, _told)
+        with snapshot_patient(directory / "snapshots", rng) as patient:
+            campaign = Campaign(patient, rng, _told)
             campaign.flip_snapshots(options.flips)
             faults += _closed(campaign, patient)
     return int(faults > 0)

@@ -30,12 +30,12 @@ _HEADER = [(0, 72), (92, 100)]
 _LEAVES = (0x0A, 0x0D)
 
 
-def choose(ranges: Ranges, chance: random.Random) -> tuple[int, int]:
+def choose(ranges: Ranges, rng: random.Random) -> tuple[int, int]:
     """Offset and bit number of one bit, each as likely as any other."""
-    at = chance.randrange(sum(end - start for start, end in ranges))
+    at = rng.randrange(sum(end - start for start, end in ranges))
     for start, end in ranges:
         if at < end - start:
-            return start + at, chance.randrange(8)
+            return start + at, rng.randrange(8)
         at -= end - start
     raise AssertionError("no such byte")
 

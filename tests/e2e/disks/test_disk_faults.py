@@ -179,11 +179,11 @@ def test_a_write_torn_by_a_kill_loses_nothing(faulty: Faulty, pattern: str, most
     """Half of some write is there, and the process is gone; three times, at moments of chance."""
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     with faulty.load() as writers:
         for _ in range(3):
-            victim = faulty.server(chance.choice(["leader", "follower"]))
-            faulty.shim(victim).rule("write", pattern, "die", chance.randrange(most))
+            victim = faulty.server(rng.choice(["leader", "follower"]))
+            faulty.shim(victim).rule("write", pattern, "die", rng.randrange(most))
             assert victim.process.wait(2 * PATIENCE) == -signal.SIGKILL
             faulty.shim(victim).clear()
             victim.start()

@@ -44,7 +44,7 @@ pytestmark = [pytest.mark.xdist_group("injuries")]
 
 
 @pytest.fixture(scope="module")
-def chance() -> random.Random:
+def rng() -> random.Random:
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
     return random.Random(seed)
@@ -58,8 +58,8 @@ def patient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Patient]:
 
 
 @pytest.mark.timeout(600)
-def test_bit_flips_never_cause_a_wrong_answer(patient: Patient, chance: random.Random) -> None:
-    campaign = Campaign(patient, chance)
+def test_bit_flips_never_cause_a_wrong_answer(patient: Patient, rng: random.Random) -> None:
+    campaign = Campaign(patient, rng)
     for kind, count in FLIPS.items():
         campaign.flip(kind, count)
     assert not patient.contagion()
@@ -68,9 +68,9 @@ def test_bit_flips_never_cause_a_wrong_answer(patient: Patient, chance: random.R
 
 
 @pytest.mark.timeout(600)
-def test_bit_flips_in_a_snapshot_never_cause_a_wrong_answer(chance: random.Random, tmp_path: Path) -> None:
-    with snapshot_patient(tmp_path / "snapshots", chance) as patient:
-        campaign = Campaign(patient, chance)
+def test_bit_flips_in_a_snapshot_never_cause_a_wrong_answer(rng: random.Random, tmp_path: Path) -> None:
+    with snapshot_patient(tmp_path / "snapshots", rng) as patient:
+        campaign = Campaign(patient, rng)
         campaign.flip_snapshots(IN_SNAPSHOTS)
         assert not patient.contagion()
     print(campaign.table())
@@ -116,7 +116,7 @@ def test_only_values_that_a_key_has_had_are_older_ones() -> None:
 
 
 def test_a_trial_in_which_nothing_was_flipped_is_none(
-    patient: Patient, chance: random.Random, monkeypatch: pytest.MonkeyPatch
+    patient: Patient, rng: random.Random, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attempts = iter([False, True])
 
@@ -127,14 +127,14 @@ def test_a_trial_in_which_nothing_was_flipped_is_none(
 
     monkeypatch.setattr(patient, "hurt_stopped", hurt)
     monkeypatch.setattr(patient, "outdated", patient.outdated)
-    campaign = Campaign(patient, chance)
+    campaign = Campaign(patient, rng)
     campaign.flip_snapshots(1)
     assert campaign.counts == {"snapshot": {"harmless": 1}}
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_truncated_file(patient: Patient, chance: random.Random, kind: str) -> None:
-    campaign = Campaign(patient, chance)
+def test_truncated_file(patient: Patient, rng: random.Random, kind: str) -> None:
+    campaign = Campaign(patient, rng)
     for length in (0, -1, *[None] * CUTOFFS):
 
         def cut(directory: Path, length: int | None = length) -> str:
@@ -142,7 +142,7 @@ def test_truncated_file(patient: Patient, chance: random.Random, kind: str) -> N
             size = path.stat().st_size
             if not size:
                 return f"{path.name} is empty"
-            left = chance.randrange(1, size) if length is None else length % size
+            left = rng.randrange(1, size) if length is None else length % size
             os.truncate(path, left)
             return f"{path.name} cut to {left} of {size} bytes"
 

@@ -27,7 +27,7 @@ pytestmark = [
 def test_a_disk_that_lies_loses_nothing_and_is_found_out(tmp_path: Path) -> None:
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     with LoopDisk(tmp_path) as disk, cluster_on(disk, tmp_path, [SMALL_JOURNAL]) as cluster:
         liar = cluster.servers[1]
         liar.kill()
@@ -35,11 +35,11 @@ def test_a_disk_that_lies_loses_nothing_and_is_found_out(tmp_path: Path) -> None
         lie.rule("sync", "raft.db*", "lie")
         liar.environment = lie.environment
         liar.start(preload=[SMALL_JOURNAL])
-        storm = Storm(cluster, chance, [SMALL_JOURNAL])
+        storm = Storm(cluster, rng, [SMALL_JOURNAL])
         storm.begin()
         found: list[str] = []
         for _ in range(20):
-            time.sleep(chance.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
+            time.sleep(rng.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
             cluster.whole()
             cut(disk, cluster)
             found = forgetful(cluster, tmp_path)

@@ -74,12 +74,12 @@ def forgetful(cluster: ServerCluster, directory: Path) -> list[str]:
 def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     with LoopDisk(tmp_path) as disk, cluster_on(disk, tmp_path) as cluster:
-        storm = Storm(cluster, chance)
+        storm = Storm(cluster, rng)
         storm.begin()
         for _ in range(CUTS):
-            time.sleep(chance.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
+            time.sleep(rng.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
             cut(disk, cluster)
             assert forgetful(cluster, tmp_path) == []
             cluster.start()
@@ -96,13 +96,13 @@ def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
 
 def test_the_check_sees_a_log_that_is_not_synced(tmp_path: Path) -> None:
     """synchronous=NORMAL is planted: commits stay in the kernel's cache, and a majority forgets what was acknowledged."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     with LoopDisk(tmp_path) as disk, cluster_on(disk, tmp_path, [NOT_SYNCED]) as cluster:
-        storm = Storm(cluster, chance, [NOT_SYNCED])
+        storm = Storm(cluster, rng, [NOT_SYNCED])
         storm.begin()
         found: list[str] = []
         for _ in range(5):
-            time.sleep(chance.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
+            time.sleep(rng.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
             cut(disk, cluster)
             found = forgetful(cluster, tmp_path)
             if len(found) >= 2:

@@ -50,10 +50,10 @@ class QueuingClient(AsyncClient):
 class Turn:
     """One lock, or several together, from the first request until they were held once."""
 
-    def __init__(self, client: QueuingClient, diary: Diary, name: str, chance: random.Random) -> None:
-        self._client, self._diary, self._name, self._chance = client, diary, name, chance
-        self._kind = chance.choice(KINDS)
-        first, second = chance.sample(NAMES, 2)
+    def __init__(self, client: QueuingClient, diary: Diary, name: str, rng: random.Random) -> None:
+        self._client, self._diary, self._name, self._rng = client, diary, name, rng
+        self._kind = rng.choice(KINDS)
+        first, second = rng.sample(NAMES, 2)
         self._wanted: tuple[WantedLock, ...] = {
             "counted": (WantedLock("counted", places=PLACES),),
             "elected": (WantedLock("elected"),),
@@ -137,8 +137,8 @@ class Turn:
 
     async def _work(self, lock: AsyncLock) -> None:
         """Now and then for longer than the TTL. It does not look whether it has the lock still: that is for the fence."""
-        if self._chance.random() < 0.01:
-            for _ in range(self._chance.randrange(20)):
+        if self._rng.random() < 0.01:
+            for _ in range(self._rng.randrange(20)):
                 await asyncio.sleep(TTL / 10)
                 self._resume(lock)
         await self._write()
@@ -152,11 +152,11 @@ class Turn:
 
 
 async def _run(path: Path, name: str) -> None:
-    diary, chance = Diary(path), random.Random(name)
+    diary, rng = Diary(path), random.Random(name)
 
     async def go_on(client: QueuingClient, hand: int) -> None:
         for number in itertools.count():
-            await Turn(client, diary, f"{name}.{hand}.{number}", chance).take()
+            await Turn(client, diary, f"{name}.{hand}.{number}", rng).take()
 
     async with QueuingClient.from_environment(timeout=5) as client:
         await asyncio.gather(*(go_on(client, hand) for hand in range(HANDS)))

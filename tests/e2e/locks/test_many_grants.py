@@ -66,19 +66,19 @@ class Program:
 class Storm:
     """Hurts one server and some programs at a time, and undoes it after a while."""
 
-    def __init__(self, cluster: Cluster, programs: list[Program], clocks: mmap.mmap, chance: random.Random) -> None:
-        self._cluster, self._programs, self._clocks, self._chance = cluster, programs, clocks, chance
+    def __init__(self, cluster: Cluster, programs: list[Program], clocks: mmap.mmap, rng: random.Random) -> None:
+        self._cluster, self._programs, self._clocks, self._rng = cluster, programs, clocks, rng
         self._client = cluster.client(timeout=2)
         self._ends: dict[object, tuple[float, Callable[[], None]]] = {}
         self.counts: Counter[str] = Counter()
 
     def blow(self) -> None:
         self._end(time.monotonic())
-        act = self._chance.choice(
+        act = self._rng.choice(
             [self._hurt_server, self._hurt_program, self._hurt_program, self._set_clock, self._force]
         )
         act()
-        time.sleep(self._chance.uniform(0, 2))
+        time.sleep(self._rng.uniform(0, 2))
 
     def calm(self) -> None:
         self._end(float("inf"))
@@ -93,22 +93,22 @@ class Storm:
 
     def _hurt(self, whom: object, what: str, undo: Callable[[], None], seconds: float) -> None:
         self.counts[what] += 1
-        self._ends[whom] = time.monotonic() + self._chance.uniform(0, seconds), undo
+        self._ends[whom] = time.monotonic() + self._rng.uniform(0, seconds), undo
 
     def _hurt_server(self) -> None:
         """The leader as often as all others together."""
         if "server" in self._ends:
             return
-        server = self._cluster.leader() if self._chance.random() < 0.5 else self._chance.choice(self._cluster.servers)
-        what = self._chance.choice(["kill", "pause", "pause", "cut", "cut"])
+        server = self._cluster.leader() if self._rng.random() < 0.5 else self._rng.choice(self._cluster.servers)
+        what = self._rng.choice(["kill", "pause", "pause", "cut", "cut"])
         getattr(server, what)()
         self._hurt("server", f"servers: {what}", server.heal, TTL)
 
     def _hurt_program(self) -> None:
-        program = self._chance.choice(self._programs)
+        program = self._rng.choice(self._programs)
         if program in self._ends:
             return
-        what = self._chance.choice(["kill", "pause", "cut"])
+        what = self._rng.choice(["kill", "pause", "cut"])
         if what == "kill":
             program.kill()
             self._hurt(program, "programs: kill", program.start, 1.0)
@@ -121,13 +121,13 @@ class Storm:
             self._hurt(program, "programs: pause", lambda: program.process.send_signal(signal.SIGCONT), 2 * TTL)
 
     def _set_clock(self) -> None:
-        shift = self._chance.choice([-3e8, -3600.0, -5.0, 0.0, 5.0, 3600.0, 3e8])
-        struct.pack_into("d", self._clocks, 8 * self._chance.randrange(CLOCKS), shift)
+        shift = self._rng.choice([-3e8, -3600.0, -5.0, 0.0, 5.0, 3600.0, 3e8])
+        struct.pack_into("d", self._clocks, 8 * self._rng.randrange(CLOCKS), shift)
         self.counts["clocks: jump"] += 1
 
     def _force(self) -> None:
         with suppress(CoorddError):
-            self._client.write(ForceLockRelease(self._chance.choice([*NAMES, "counted", "elected"]), "drill"))
+            self._client.write(ForceLockRelease(self._rng.choice([*NAMES, "counted", "elected"]), "drill"))
             self.counts["locks: released by force"] += 1
 
 

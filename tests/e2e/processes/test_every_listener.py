@@ -50,15 +50,15 @@ LOCAL = st.one_of(
 ADDRESSED = ("register", "/agent/join", "/agent/leave", "/agent/force-leave", "/raft/", "/agent/check", "/snapshot")
 
 
-def over_http(agent: AgentProcess, chance: random.Random, strings: list[str], token: str) -> None:
-    endpoint = chance.choice([one for one in ENDPOINTS if not any(part in one.path for part in (*ADDRESSED, *ENDLESS))])
+def over_http(agent: AgentProcess, rng: random.Random, strings: list[str], token: str) -> None:
+    endpoint = rng.choice([one for one in ENDPOINTS if not any(part in one.path for part in (*ADDRESSED, *ENDLESS))])
     parts = endpoint.path.replace("}", "{").split("{")
-    path = "".join(quote(chance.choice(strings), safe="") if number % 2 else part for number, part in enumerate(parts))
+    path = "".join(quote(rng.choice(strings), safe="") if number % 2 else part for number, part in enumerate(parts))
     ask(
         agent,
         endpoint.method,
-        f"{path}?{urlencode({'filter': chance.choice(strings)})}",
-        body_for(endpoint, chance),
+        f"{path}?{urlencode({'filter': rng.choice(strings)})}",
+        body_for(endpoint, rng),
         token,
     )
 
@@ -100,17 +100,17 @@ def test_all_programs_live_and_answer(cluster: ServerCluster, agent: AgentProces
         own=LOCAL,
         packet=st.binary(max_size=80),
         texts=st.lists(STRINGS, min_size=3, max_size=3),
-        chance=st.randoms(use_true_random=False),
+        rng=st.randoms(use_true_random=False),
         token=st.sampled_from([ROOT, "", "unknown"]),
     )
     def through_every_door(
-        body: Any, own: Any, packet: bytes, texts: list[str], chance: random.Random, token: str
+        body: Any, own: Any, packet: bytes, texts: list[str], rng: random.Random, token: str
     ) -> None:
-        ask_once(chance.choice(cluster.servers), body, token, timeout=0.2)
+        ask_once(rng.choice(cluster.servers), body, token, timeout=0.2)
         for one in (body, own):
             with contextlib.suppress(CoorddError):
                 agent.ask(one, timeout=1.0)  # some have no answer
-        over_http(agent, chance, texts, token)
+        over_http(agent, rng, texts, token)
         ask(agent, "GET", f"/ui/{quote(texts[0], safe='')}", token=token)
         over_dns(agent, packet)
         assert all(one.running for one in processes)

@@ -24,11 +24,11 @@ class Storm:
     """Writers at work on a cluster whose servers are killed by chance."""
 
     def __init__(
-        self, cluster: ServerCluster, chance: random.Random, preload: list[str] | None = None, prefix: str = ""
+        self, cluster: ServerCluster, rng: random.Random, preload: list[str] | None = None, prefix: str = ""
     ) -> None:
         """`prefix`: of the keys that are written."""
         self._cluster = cluster
-        self._chance = chance
+        self._rng = rng
         self._preload = preload
         servers = [(server.client_address, server.keys.public) for server in cluster.servers]
         self._writers = Writers(servers, prefix=prefix)
@@ -50,7 +50,7 @@ class Storm:
     def victim(self) -> ServerProcess:
         """The leader as often as all others together."""
         leader = self._cluster.leader()
-        return self._chance.choice([leader, self._chance.choice(self._cluster.followers())])
+        return self._rng.choice([leader, self._rng.choice(self._cluster.followers())])
 
     def end(self) -> dict[str, Book]:
         return self._writers.finish()
@@ -66,7 +66,7 @@ class Storm:
 
     def _pause(self, seconds: float) -> None:
         """The moment is random: nothing is waited for."""
-        time.sleep(self._chance.uniform(0, seconds))
+        time.sleep(self._rng.uniform(0, seconds))
 
 
 def read_all(cluster: ServerCluster, prefix: str = "") -> tuple[KvPair, ...]:
@@ -79,11 +79,11 @@ def read_all(cluster: ServerCluster, prefix: str = "") -> tuple[KvPair, ...]:
 def test_no_kill_loses_or_doubles_a_write(cluster: ServerCluster) -> None:
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
-    chance = random.Random(seed)
-    storm = Storm(cluster, chance)
+    rng = random.Random(seed)
+    storm = Storm(cluster, rng)
     storm.begin()
     kills = ["one"] * ONE + ["all"] * ALL
-    chance.shuffle(kills)
+    rng.shuffle(kills)
     for kill in kills:
         storm.kill(list(cluster.servers) if kill == "all" else [storm.victim()])
     books = storm.end()
@@ -104,11 +104,11 @@ def test_the_check_sees_a_cluster_that_does_not_remember_numbers(tmp_path: Path)
     """Exactly-once is planted off: a write that is sent again after a lost answer takes effect again."""
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
-    chance, found = random.Random(seed), list[str]()
+    rng, found = random.Random(seed), list[str]()
     with ServerCluster(tmp_path) as cluster:
         cluster.bootstrap(preload=[EXACTLY_ONCE_OFF])
         for number in range(10):  # a few kills may come when no answer is on its way
-            storm = Storm(cluster, chance, [EXACTLY_ONCE_OFF], f"{number}/")
+            storm = Storm(cluster, rng, [EXACTLY_ONCE_OFF], f"{number}/")
             storm.begin()
             for _ in range(8):
                 storm.kill([cluster.leader()])

@@ -74,8 +74,8 @@ from tests.unit.agent.support.gateway import Gateway
 from tests.unit.agent.support.proxy import accept_membership_changes
 from tests.unit.agent.support.socket_loop import SocketLoop
 from tests.unit.server.requests import test_api as native
-from tests.unit.server.support import Desk
-from tests.unit.state.world import World
+from tests.unit.server.support import RequestHarness
+from tests.unit.state.harness import StateHarness
 
 PAGE = Path(__file__).with_suffix(".md")
 ROLE, POLICY, TOKEN, QUERY, SESSION, RULE = (f"{n}0000000-0000-0000-0000-00000000000{n}" for n in range(1, 7))
@@ -338,7 +338,7 @@ def _plain(value: Any) -> Any:
 
 def _native() -> Iterator[tuple[str, list[str]]]:
     """Commands and queries as the servers judge them: each is looked up by its kind, so none can be left out."""
-    world = World()
+    world = StateHarness()
     for command in (c.RaiseFeatureLevel(world.term, levels.SUPPORTED), *_content(), *_tokens()):
         world.run(command)
     authorizers = [_found(world, name) for name in TOKENS]
@@ -354,12 +354,12 @@ def _native() -> Iterator[tuple[str, list[str]]]:
     world.close()
 
 
-def _lacks(world: World, query: Any, authorizer: Authorizer) -> bool:
+def _lacks(world: StateHarness, query: Any, authorizer: Authorizer) -> bool:
     """Whether it may see less than management does."""
     return is_restricted(query, authorizer) or world.value(query, authorizer) != world.value(query)
 
 
-def _found(world: World, name: str) -> Authorizer:
+def _found(world: StateHarness, name: str) -> Authorizer:
     found = world.machine.authorizer(name if TOKENS[name] is not None else "")
     assert found is not None
     return found[1]
@@ -368,7 +368,7 @@ def _found(world: World, name: str) -> Authorizer:
 def _others() -> Iterator[tuple[str, list[str]]]:
     """Requests that are neither a command nor a query, asked of a leader. What it then makes of them is another matter."""
     with tempfile.TemporaryDirectory() as directory:
-        desk = Desk(Path(directory) / "desk", 3)
+        desk = RequestHarness(Path(directory) / "desk", 3)
         try:
             desk.lead()
             native.secured(lambda: desk)
@@ -382,7 +382,7 @@ def _others() -> Iterator[tuple[str, list[str]]]:
             desk.close()
 
 
-def _allowed(desk: Desk, body: Body, name: str) -> str:
+def _allowed(desk: RequestHarness, body: Body, name: str) -> str:
     told = desk.told.to(desk.ask(body, token=name if TOKENS[name] is not None else ""))
     return "no" if any(native.code(one) == "denied" for one in told) else "yes"
 
@@ -479,7 +479,7 @@ def _possessions() -> Iterator[c.Command]:
 def _claims() -> Iterator[tuple[str, list[str]]]:
     """Each of a server of its own, and with the weakest token first, so that nothing has changed hands before."""
     for label, body in CLAIMS:
-        with tempfile.TemporaryDirectory() as directory, closing(Desk(Path(directory) / "desk", 3)) as desk:
+        with tempfile.TemporaryDirectory() as directory, closing(RequestHarness(Path(directory) / "desk", 3)) as desk:
             _prepare(desk)
             joins = "join token" in label
             told = {
@@ -489,7 +489,7 @@ def _claims() -> Iterator[tuple[str, list[str]]]:
             yield label, [_got(told[name], told["management"]) for name in TOKENS]
 
 
-def _prepare(desk: Desk) -> None:
+def _prepare(desk: RequestHarness) -> None:
     desk.lead()
     native.secured(lambda: desk)
     lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent", tags=()), secret_hash=_hash(native.ROOT))

@@ -132,7 +132,7 @@ async def test_duplicate_host_address_is_reported(cluster: UnitCluster, caplog: 
 
 def test_distances_come_to_be_round_trips() -> None:
     """Three servers and agents in two towns, 20 ms apart; each agent measures the way to the servers alone."""
-    chance = random.Random(13)
+    rng = random.Random(13)
     servers = {ServerId(name): town for name, town in (("s1", 0), ("s2", 0), ("s3", 1))}
     places = {server: ServerPosition(server) for server in servers}
     agents = [ORIGIN] * 6
@@ -143,9 +143,9 @@ def test_distances_come_to_be_round_trips() -> None:
 
     for _ in range(800):
         for number, town in enumerate(towns):
-            server = chance.choice(list(servers))
-            seconds = real(town, servers[server]) * chance.uniform(0.9, 1.1)
-            agents[number] = moved(agents[number], places[server].coordinate, seconds, chance.uniform)
+            server = rng.choice(list(servers))
+            seconds = real(town, servers[server]) * rng.uniform(0.9, 1.1)
+            agents[number] = moved(agents[number], places[server].coordinate, seconds, rng.uniform)
             places[server].heard(AgentBeat("n", "", "", agents[number], server, int(seconds * 1e6)))
     near = [round_trip(agents[0], agents[n]) for n in (1, 2)]
     far = [round_trip(agents[0], agents[n]) for n in (3, 4, 5)]

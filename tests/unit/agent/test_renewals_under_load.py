@@ -20,7 +20,7 @@ from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import Forward
 from tests.unit.server.builders import write
-from tests.unit.server.support import Desk, upgrade
+from tests.unit.server.support import RequestHarness, upgrade
 
 KEEP_ALIVE = next(method for method in METHODS if method.name.endswith("KeepAlive"))
 LEASES = range(1, 201)
@@ -31,7 +31,7 @@ class BusyLeader:
     """The leader of three servers, on which reads and writes take virtual time."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.desk = desk = Desk(directory, 3)
+        self.desk = desk = RequestHarness(directory, 3)
         desk.lead()
         upgrade(desk)
         self.cost_s: dict[type, float] = {}

@@ -16,14 +16,14 @@ from coordd.messages.groups import MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from tests.unit.backups.test_point_in_time import saved
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.keys.test_two_phase import clusters
-from tests.unit.state.world import World
 
 
 class Backup:
     """A cluster's backup, and its log from then on."""
 
-    def __init__(self, world: World, file: Path) -> None:
+    def __init__(self, world: StateHarness, file: Path) -> None:
         self.world, self.file, self.first, self._logged = world, file, world.index, len(world.log)
         saved(world.machine, file)
 

@@ -8,14 +8,14 @@ import pytest
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.query import Checks, NodeInfo, Query
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, SCRIPTS_OFF
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 @pytest.mark.filterwarnings("ignore:.*is deprecated and will be removed in Click 9:DeprecationWarning")  # typer uses it
 def test_only_agent_checks_are_read() -> None:
     from coordd_cli.commands.members.cluster import _agents
 
-    world = World()
+    world = StateHarness()
     told = {NODE_CHECK: "alive", CONFLICT_CHECK: "two agents", "script": SCRIPTS_OFF}
     own = tuple(CheckDefinition(id, "", "passing", output=output) for id, output in told.items())
     many = tuple(CheckDefinition(f"c{number}", "", "passing", "web", "fine") for number in range(50))

@@ -67,7 +67,7 @@ from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from tests.unit.client.fake_server import command_of, fake_server
 from tests.unit.client.support import until
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 from tests.unit.transport.support import wait_until
 
 TTL = 10.0
@@ -477,7 +477,7 @@ def test_several_locks_are_held_when_all_are_granted() -> None:
 
 def test_a_lock_that_became_free_with_the_request_for_it_is_not_waited_for() -> None:
     """Of many sessions that end together some end with the next command."""
-    world, clock = World(limits=Limits(portion=1)), Clock()
+    world, clock = StateHarness(limits=Limits(portion=1)), Clock()
     world.done(RaiseFeatureLevel(world.term, 5))
     for name in ("a", "b", "mine"):
         world.session(name, lock_delay_ms=0)

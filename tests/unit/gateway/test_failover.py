@@ -24,7 +24,7 @@ from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.conftest import make_desk as make_desk
 from tests.unit.server.requests.test_api import ROOT, hashed, secured
 from tests.unit.server.test_gateway import Stage, staged
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 RULES = '{"service": {"db": "read", "db-proxy": "read"}, "node_prefix": {"": "read", "secret": "deny"}}'
 EVERYTHING = [("public", "db"), ("secret", "db")]
@@ -33,7 +33,7 @@ EVERYTHING = [("public", "db"), ("secret", "db")]
 class Remote(There):
     """Another datacenter that shows everything to this cluster's token."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: StateHarness) -> None:
         super().__init__()
         self.world = world
 
@@ -49,7 +49,7 @@ class Remote(There):
 
 @pytest.fixture
 def remote() -> Iterator[Remote]:
-    world = World()
+    world = StateHarness()
     services = tuple(c.ServiceDefinition(name, name) for name in ("db", "db-proxy", "payroll-proxy"))
     details = tuple(c.ServiceDetails(one.id, "connect-proxy", "db", "{}") for one in services[1:])
     for node in ("public", "secret"):

@@ -17,7 +17,7 @@ from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import KvGet, KvPair, KvPairs, Query, ServiceHealth
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 READ = Read(KvGet("a"), "stale")
 
@@ -95,7 +95,7 @@ async def test_many_callers_share_one_subscription_and_none_sees_that_of_another
 
 
 async def test_only_what_a_prepared_query_chooses_is_passed_on() -> None:
-    world, answers, there = World(), StaleCache(None), There()
+    world, answers, there = StateHarness(), StaleCache(None), There()
     services = tuple(ServiceDefinition(tag, "web", (tag,)) for tag in ("blue", "green"))
     world.done(Register("n1", "10.2.0.1", services=services))
     query = ServiceHealth("web")

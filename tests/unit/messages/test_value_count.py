@@ -40,15 +40,15 @@ def test_numbers_of_every_width() -> None:
 
 
 def test_any_nesting() -> None:
-    chance = random.Random(7)
+    rng = random.Random(7)
 
     def drawn(depth: int) -> Any:
-        kind = chance.randrange(5) if depth else 0
+        kind = rng.randrange(5) if depth else 0
         if kind > 2:
-            return [drawn(depth - 1) for _ in range(chance.randrange(20))]
+            return [drawn(depth - 1) for _ in range(rng.randrange(20))]
         if kind == 2:
-            return {str(number): drawn(depth - 1) for number in range(chance.randrange(20))}
-        return chance.choice(["", "text" * 20, b"1", 1.5, -7, 1 << 40, None])
+            return {str(number): drawn(depth - 1) for number in range(rng.randrange(20))}
+        return rng.choice(["", "text" * 20, b"1", 1.5, -7, 1 << 40, None])
 
     for _ in range(200):
         assert_counted(drawn(4))

@@ -43,7 +43,7 @@ class Lab(Cluster):
     """`count` servers from `a` on. Time passes in `run` alone. `compact_every`: a server drops its log so often."""
 
     def __init__(self, count: int, seed: int, wire: Wire = RELIABLE, *, compact_every: int = 0) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.wire = wire
         self.compact_every = compact_every
         self.travelling: list[tuple[float, int, bool, RaftMessage]] = []
@@ -64,10 +64,10 @@ class Lab(Cluster):
         self.sent_by_kind[type(message).__name__] += 1
         if isinstance(message, AppendEntries):
             self.entry_bytes_sent += sum(map(len, message.slice.entries))
-        copies = 1 + (self.chance.random() < self.wire.doubled)
+        copies = 1 + (self.rng.random() < self.wire.doubled)
         for _ in range(copies):
-            lost = self.chance.random() < self.wire.lost
-            arrives = self.now + self.chance.uniform(self.wire.quickest, self.wire.slowest)
+            lost = self.rng.random() < self.wire.lost
+            arrives = self.now + self.rng.uniform(self.wire.quickest, self.wire.slowest)
             if isinstance(message, RequestVote | VoteResponse):
                 arrives += self.slow_voters.get(str(message.sender), 0.0)
             heapq.heappush(self.travelling, (arrives, next(self.order), lost, message))

@@ -79,7 +79,7 @@ def test_leadership_transfers(seed: int) -> None:
     work = Work(lab)
     for _ in range(15):
         leader = lab.leader()
-        target = lab.chance.choice([name for name in lab.names if name != leader])
+        target = lab.rng.choice([name for name in lab.names if name != leader])
         output = lab.step(leader, events.TransferRequested(sid(target)))
         assert output.transfer == target
         lab.run(0.1)
@@ -111,7 +111,7 @@ def test_followers_are_removed_and_added_again(seed: int) -> None:
         work.some()
         leader = lab.leader()
         members = voters(lab)
-        leaving = lab.chance.choice(sorted(members - {leader}))
+        leaving = lab.rng.choice(sorted(members - {leader}))
         change(lab, events.RemoveServers((sid(leaving),)))
         until_voters(lab, members - {leaving})
         lab.run(0.2)
@@ -166,13 +166,13 @@ def test_leader_is_partitioned_with_some_of_the_others(seed: int) -> None:
     work = Work(lab)
     for _ in range(10):
         leader = lab.leader()
-        away = {leader, *lab.chance.sample([name for name in lab.names if name != leader], lab.chance.randrange(2))}
+        away = {leader, *lab.rng.sample([name for name in lab.names if name != leader], lab.rng.randrange(2))}
         lab.isolate(*away)
         lab.unplug(*away)  # clients don't reach them either
         work.some()
         lab.cut.clear()
         lab.plug(*away)
-        lab.run(lab.chance.uniform(0, 0.5))
+        lab.run(lab.rng.uniform(0, 0.5))
     work.close()
 
 

@@ -64,7 +64,7 @@ def test_many_elections(seed: int) -> None:
     lab = Lab(7, seed)
     lab.leader()
     for _ in range(10):
-        away = lab.chance.sample(lab.names, 3)
+        away = lab.rng.sample(lab.names, 3)
         lab.unplug(*away)
         lab.leader()
         lab.plug(*away)
@@ -337,12 +337,12 @@ def test_figure_8(seed: int) -> None:
     for number in range(200):
         for name in lab.leaders():
             lab.propose_at(name, str(number))
-        lab.run(lab.chance.uniform(0, 0.5) if lab.chance.random() < 0.1 else lab.chance.uniform(0, 0.013))
+        lab.run(lab.rng.uniform(0, 0.5) if lab.rng.random() < 0.1 else lab.rng.uniform(0, 0.013))
         for name in lab.leaders():
             lab.crash(name)
         down = [name for name in lab.names if not lab[name].up]
         if len(down) > 2:
-            lab.start(lab.chance.choice(down))
+            lab.start(lab.rng.choice(down))
     lab.heal()
     lab.agree("last", 5)
     lab.all_equal()
@@ -372,12 +372,12 @@ def test_figure_8_unreliable(seed: int) -> None:
             lab.wire = REORDERING
         for name in lab.leaders():
             lab.propose_at(name, str(number))
-        lab.run(lab.chance.uniform(0, 0.4) if lab.chance.random() < 0.2 else lab.chance.uniform(0, 0.013))
+        lab.run(lab.rng.uniform(0, 0.4) if lab.rng.random() < 0.2 else lab.rng.uniform(0, 0.013))
         for name in lab.leaders():
-            if lab.chance.random() < 0.5:
+            if lab.rng.random() < 0.5:
                 lab.unplug(name)
         if len(lab.unplugged) > 2:
-            lab.plug(lab.chance.choice(sorted(lab.unplugged)))
+            lab.plug(lab.rng.choice(sorted(lab.unplugged)))
     lab.heal()
     lab.agree("last", 5)
     lab.all_equal()
@@ -391,18 +391,18 @@ def test_churn(wire: Wire, seed: int) -> None:
     lab = Lab(5, seed, wire)
     told: list[str] = []
     for number in range(60):
-        chosen = lab.chance.choice(lab.names)
-        if lab.chance.random() < 0.2 and len(lab.reachable) > 3:
+        chosen = lab.rng.choice(lab.names)
+        if lab.rng.random() < 0.2 and len(lab.reachable) > 3:
             lab.unplug(chosen)
-        elif lab.chance.random() < 0.5:
+        elif lab.rng.random() < 0.5:
             lab.plug(chosen)
         if not lab[chosen].up:
             lab.start(chosen)
-        elif lab.chance.random() < 0.2 and len(lab.reachable) > 3:
+        elif lab.rng.random() < 0.2 and len(lab.reachable) > 3:
             lab.crash(chosen)
         lab.agree(f"{number}.", 1, within=20)
         told.append(f"{number}.")
-        lab.run(lab.chance.uniform(0, 0.3))
+        lab.run(lab.rng.uniform(0, 0.3))
     lab.heal()
     lab.agree("last", 5)
     lab.all_equal()
@@ -418,8 +418,8 @@ def test_liveness_after_heal(count: int, seed: int) -> None:
     and a new command is committed."""
     lab = Lab(count, seed, REORDERING, compact_every=15)
     for number in range(100):
-        name = lab.chance.choice(lab.names)
-        match lab.chance.randrange(6):
+        name = lab.rng.choice(lab.names)
+        match lab.rng.randrange(6):
             case 0 if lab[name].up:
                 lab.crash(name)
             case 1 | 2 if not lab[name].up:
@@ -430,7 +430,7 @@ def test_liveness_after_heal(count: int, seed: int) -> None:
                 lab.plug(name)
             case _:
                 lab.propose_at(name, str(number))
-        lab.run(lab.chance.uniform(0, 0.1))
+        lab.run(lab.rng.uniform(0, 0.1))
     lab.heal()
     healed = lab.now
     lab.all_equal()
@@ -454,7 +454,7 @@ def snapshots(lab: Lab, *, cut: bool, crash: bool) -> None:
             lab.crash(victim)
             lab.agree(f"{number} down", len(lab.names) - 1)
         if lab[sender].role is Role.LEADER:
-            lab.agree_on([f"{number}.{more}" for more in range(lab.chance.randrange(4, 15))], 1)
+            lab.agree_on([f"{number}.{more}" for more in range(lab.rng.randrange(4, 15))], 1)
         lab.agree(f"{number} before", len(lab.names) - 1)
         if cut:
             lab.plug(victim)
@@ -491,7 +491,7 @@ def test_snapshot_all_crash(seed: int) -> None:
     """TestSnapshotAllCrash: everybody is started again from a snapshot and what stands behind it."""
     lab = Lab(3, seed, compact_every=10)
     for number in range(5):
-        lab.agree_on([f"{number}.{more}" for more in range(lab.chance.randrange(10, 20))], 3)
+        lab.agree_on([f"{number}.{more}" for more in range(lab.rng.randrange(10, 20))], 3)
         last = lab.agree(f"{number} last", 3)
         for name in lab.names:
             lab.crash(name)

@@ -6,20 +6,20 @@ from pathlib import Path
 import pytest
 
 from coordd.server.settings import LimitSettings
-from tests.unit.server.support import Desk, World, upgrade
+from tests.unit.server.support import RequestHarness, World, upgrade
 
-MakeDesk = Callable[..., Desk]
+MakeDesk = Callable[..., RequestHarness]
 MakeWorld = Callable[..., World]
 
 
 @pytest.fixture
 def make_desk(tmp_path: Path) -> Iterator[MakeDesk]:
     """`make_desk(servers=3, lead=True, bootstrapped=True, **limits)`."""
-    desks: list[Desk] = []
+    desks: list[RequestHarness] = []
 
-    def make(servers: int = 3, *, lead: bool = True, bootstrapped: bool = True, **limits: int) -> Desk:
+    def make(servers: int = 3, *, lead: bool = True, bootstrapped: bool = True, **limits: int) -> RequestHarness:
         directory = tmp_path / f"desk{len(desks)}"
-        desks.append(Desk(directory, servers, bootstrapped=bootstrapped, limits=LimitSettings(**limits)))
+        desks.append(RequestHarness(directory, servers, bootstrapped=bootstrapped, limits=LimitSettings(**limits)))
         if lead and bootstrapped:
             desks[-1].lead()
         return desks[-1]
@@ -30,15 +30,15 @@ def make_desk(tmp_path: Path) -> Iterator[MakeDesk]:
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> Desk:
+def desk(make_desk: MakeDesk) -> RequestHarness:
     """The leader of three servers."""
     return make_desk()
 
 
 @pytest.fixture
-def upgraded(make_desk: MakeDesk) -> Desk:
+def upgraded(make_desk: MakeDesk) -> RequestHarness:
     """A single server, which has raised the feature level."""
-    desk: Desk = make_desk(1)
+    desk: RequestHarness = make_desk(1)
     upgrade(desk)
     return desk
 

@@ -1,6 +1,6 @@
 """One server without sockets and threads: real core, log store and state; time, disk and peers move when a test says so.
 
-`World` is the node; `Desk` adds the side that faces clients, so that requests go in as frames and replies are collected.
+`World` is the node; `RequestHarness` adds the side that faces clients, so that requests go in as frames and replies are collected.
 The other servers are a script: they grant every vote and acknowledge everything, while `answering` is true.
 """
 
@@ -462,7 +462,7 @@ class Mailbox:
         return connection not in self.lost
 
 
-class Desk:
+class RequestHarness:
     """A world whose clients ask: requests go in as frames, and replies are collected."""
 
     def __init__(
@@ -568,7 +568,7 @@ class Desk:
         self.world.close()
 
 
-def until(desk: Desk, condition: Callable[[], bool], seconds: float = 10.0) -> None:
+def until(desk: RequestHarness, condition: Callable[[], bool], seconds: float = 10.0) -> None:
     """Let time pass until it is so."""
     for _ in range(int(seconds * 10)):
         if condition():
@@ -577,7 +577,7 @@ def until(desk: Desk, condition: Callable[[], bool], seconds: float = 10.0) -> N
     raise AssertionError("it does not happen")
 
 
-def finished(desk: Desk, body: Body) -> ReplyBody:
+def finished(desk: RequestHarness, body: Body) -> ReplyBody:
     """Ask, and return the answer, for which time must pass."""
     number = desk.ask(body)
     until(desk, lambda: bool(desk.told.to(number)))
@@ -585,7 +585,7 @@ def finished(desk: Desk, body: Body) -> ReplyBody:
     return answer
 
 
-def upgrade(desk: Desk, level: int = levels.SUPPORTED) -> None:
+def upgrade(desk: RequestHarness, level: int = levels.SUPPORTED) -> None:
     """Let the other servers say that they support this feature level, and the leader raise it."""
     for server in desk.world.peers:
         desk.levels.heard(

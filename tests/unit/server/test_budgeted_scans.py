@@ -5,11 +5,13 @@ import pytest
 from coordd.messages import command as c
 from coordd.state import leader_queries
 from tests.unit.server.requests.test_stream import Subscriber, register, run
-from tests.unit.server.support import Desk, until
+from tests.unit.server.support import RequestHarness, until
 from tests.unit.server.work import WorkPerTurn
 
 
-def test_instance_with_very_many_checks_is_streamed_in_slices(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_instance_with_very_many_checks_is_streamed_in_slices(
+    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     desk = upgraded
     register(desk, 1)
     run(desk, c.Register("n1", "10.0.0.1", checks=tuple(c.CheckDefinition(f"c{n}", "c") for n in range(400))))
@@ -25,7 +27,7 @@ def test_instance_with_very_many_checks_is_streamed_in_slices(upgraded: Desk, mo
     assert work.maximum < 1_500 < 5_000 < work.total
 
 
-def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: Desk) -> None:
+def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: RequestHarness) -> None:
     desk = upgraded
     desk.world.budget.query = 0
     details = (c.CheckDetails("c", '{"DeregisterCriticalServiceAfter":"65s"}'),)
@@ -35,7 +37,9 @@ def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: 
     assert desk.world.observed.long_queries > 6
 
 
-def test_recursive_deletion_does_not_count_a_large_prefix(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recursive_deletion_does_not_count_a_large_prefix(
+    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     desk, machine = upgraded, upgraded.world.node.machine
     monkeypatch.setattr(leader_queries, "_MAX_COUNTED", 16)
     for first in range(0, 640, 64):

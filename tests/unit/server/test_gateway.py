@@ -30,7 +30,7 @@ from coordd.transport.pipe import Pipe
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import NOBODY, ROOT, Read, hashed, raise_level, secured
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
 ASKED = wrap_for_forwarding("dc2", Read(KvGet("a")))
@@ -61,7 +61,7 @@ class Child:
 class Stage:
     """A server that leads, and its children."""
 
-    def __init__(self, desk: Desk) -> None:
+    def __init__(self, desk: RequestHarness) -> None:
         self.desk = desk
         self.children: list[Child] = []
         self.watched, self.logged = desk.world.watched, desk.world.log.events
@@ -95,7 +95,7 @@ def line(*, up: bool = True, key: str = "k" * 40) -> g.LinkStatus:
     return g.LinkStatus("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
 
 
-def staged(desk: Desk) -> Iterator[Stage]:
+def staged(desk: RequestHarness) -> Iterator[Stage]:
     stage = Stage(desk)
     yield stage
     stage.gateway.close()

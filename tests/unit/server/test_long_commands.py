@@ -27,7 +27,7 @@ from coordd.state.machine import Machine
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import ROOT, hashed, raise_level
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 from tests.unit.server.work import WorkPerTurn
 
 KEYS = 500
@@ -37,7 +37,7 @@ LIST = KvList("k")
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> Desk:
+def desk(make_desk: MakeDesk) -> RequestHarness:
     desk = make_desk()
     raise_level(desk)
     desk.write(SetHistory())
@@ -49,7 +49,7 @@ def desk(make_desk: MakeDesk) -> Desk:
     return desk
 
 
-def begin(desk: Desk, command: Command) -> int:
+def begin(desk: RequestHarness, command: Command) -> int:
     """Propose a command, and run turns until it is being applied as a long entry."""
     number = desk.put_in(write(command))
     for _ in range(10):
@@ -77,7 +77,7 @@ def keys_in(body: object) -> int:
     ids=["range", "tree", "lease", "transaction"],
 )
 def test_no_turn_exceeds_the_budget_while_many_keys_are_deleted(
-    desk: Desk, command: Command, monkeypatch: pytest.MonkeyPatch
+    desk: RequestHarness, command: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desk.world.node.commit_state(desk.now)
     work = WorkPerTurn(desk, monkeypatch)
@@ -87,7 +87,9 @@ def test_no_turn_exceeds_the_budget_while_many_keys_are_deleted(
     assert desk.world.node.machine.verify()
 
 
-def test_no_turn_exceeds_the_budget_while_a_large_node_is_removed(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_turn_exceeds_the_budget_while_a_large_node_is_removed(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     services = tuple(ServiceDefinition(f"s{n}", f"s{n}") for n in range(100))
     checks = tuple(CheckDefinition(f"c{n}", "check", service_id=f"s{n}") for n in range(100))
     desk.write(Register("large", "10.0.0.1", services=services, checks=checks))
@@ -97,7 +99,7 @@ def test_no_turn_exceeds_the_budget_while_a_large_node_is_removed(desk: Desk, mo
     assert work.maximum < 3_000 < 5_000 < work.total
 
 
-def test_heartbeats_and_stale_reads_continue_and_linearizable_reads_wait(desk: Desk) -> None:
+def test_heartbeats_and_stale_reads_continue_and_linearizable_reads_wait(desk: RequestHarness) -> None:
     subscription = desk.ask(Subscribe(1, LIST, 8))
     deletion = begin(desk, DELETE)
     linearizable = desk.put_in(Read(LIST))
@@ -115,7 +117,7 @@ def test_heartbeats_and_stale_reads_continue_and_linearizable_reads_wait(desk: D
     assert [keys_in(body) for body in desk.told.to(subscription)] == [KEYS, 0]
 
 
-def test_sessions_are_renewed_during_a_long_entry(desk: Desk) -> None:
+def test_sessions_are_renewed_during_a_long_entry(desk: RequestHarness) -> None:
     begin(desk, DELETE)
     renewal = desk.put_in(RenewSession(LEASE))
     desk.turn()
@@ -123,7 +125,7 @@ def test_sessions_are_renewed_during_a_long_entry(desk: Desk) -> None:
     assert desk.told.to(renewal) == [Renewed(60_000)]
 
 
-def test_entry_is_applied_again_after_a_restart_in_the_middle(desk: Desk) -> None:
+def test_entry_is_applied_again_after_a_restart_in_the_middle(desk: RequestHarness) -> None:
     world = desk.world
     begin(desk, DELETE)
     desk.turn()
@@ -133,7 +135,7 @@ def test_entry_is_applied_again_after_a_restart_in_the_middle(desk: Desk) -> Non
     assert (world.node.machine.row_counts["kv"], world.node.machine.verify()) == (0, True)
 
 
-def test_lost_state_cancels_the_entry(desk: Desk) -> None:
+def test_lost_state_cancels_the_entry(desk: RequestHarness) -> None:
     begin(desk, DELETE)
     desk.turn()
     desk.world.node.lose_state("damaged", desk.now)
@@ -141,7 +143,7 @@ def test_lost_state_cancels_the_entry(desk: Desk) -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "task"]
 
 
-def test_entry_is_retried_after_the_disk_was_full(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entry_is_retried_after_the_disk_was_full(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(machine: Machine) -> None:
         raise DiskFullError("no space")
 
@@ -154,7 +156,9 @@ def test_entry_is_retried_after_the_disk_was_full(desk: Desk, monkeypatch: pytes
     assert [type(body) for body in desk.told.to(deletion)] == [Written]
 
 
-def test_entry_is_applied_in_one_turn_if_no_snapshot_can_be_opened(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entry_is_applied_in_one_turn_if_no_snapshot_can_be_opened(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(machine: Machine, path: str) -> None:
         raise StorageError("too many open files")
 
@@ -163,14 +167,14 @@ def test_entry_is_applied_in_one_turn_if_no_snapshot_can_be_opened(desk: Desk, m
     assert (desk.world.node.machine.row_counts["kv"], desk.world.observed.long_entries) == (0, 0)
 
 
-def test_entries_after_a_long_one_are_applied_as_usual(desk: Desk) -> None:
+def test_entries_after_a_long_one_are_applied_as_usual(desk: RequestHarness) -> None:
     numbers = [desk.put_in(write(command)) for command in (KvPut("k-before", b""), DELETE, KvPut("k-after", b""))]
     desk.run()
     assert [type(body) for number in numbers for body in desk.told.to(number)] == [Written] * 3
     assert (keys_in(desk.answer(Read(LIST))), desk.world.observed.long_entries) == (1, 1)
 
 
-def test_authorizers_outlive_a_long_entry(desk: Desk) -> None:
+def test_authorizers_outlive_a_long_entry(desk: RequestHarness) -> None:
     desk.write(AclBootstrap("root", hashed(ROOT)))
     node, seen = desk.world.node, []
     desk.put_in(write(DELETE), token=ROOT)
@@ -183,7 +187,9 @@ def test_authorizers_outlive_a_long_entry(desk: Desk) -> None:
     assert len({id(identity[1]) for identity in seen if identity}) == 1
 
 
-def test_repeated_long_command_is_not_attempted_on_the_loop_again(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_long_command_is_not_attempted_on_the_loop_again(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     aborted, roll_back = [], Machine._roll_back
 
     def counted(machine: Machine, before: int) -> None:

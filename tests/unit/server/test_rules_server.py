@@ -13,7 +13,7 @@ from coordd.server import daemon
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings, core_settings
 from coordd.settings.config import load
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 from tests.unit.settings.test_server_settings import EXAMPLE
 
 
@@ -30,7 +30,7 @@ def test_rule_60_the_clock_counts_suspend(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
-def test_rule_64_reads_leave_the_log_alone(desk: Desk, consistency: str) -> None:
+def test_rule_64_reads_leave_the_log_alone(desk: RequestHarness, consistency: str) -> None:
     desk.write(KvPut("a", b"1"))
     log = desk.world.node.raft.replica.log
     before = log.last

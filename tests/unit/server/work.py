@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 
 from coordd.state.file.meter import Meter
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
 class WorkPerTurn:
-    def __init__(self, desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
         self.maximum = self.total = 0
         meters, turn, create = [desk.world.node.machine.meter], desk.turn, Meter.__init__
 

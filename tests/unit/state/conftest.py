@@ -4,19 +4,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 @pytest.fixture(autouse=True)
 def _close_worlds() -> Iterator[None]:
     """Whatever world a test leaves open is closed after it."""
     yield
-    for world in list(World.opened):
+    for world in list(StateHarness.opened):
         world.close()
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    world = World()
+def world() -> Iterator[StateHarness]:
+    world = StateHarness()
     yield world
     assert world.machine.verify(), "the digest kept while applying is not that of the rows"

@@ -16,7 +16,7 @@ from coordd.messages.event import FireEvent
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.types import Term
 from tests.unit.state import recording
-from tests.unit.state.world import SECOND, entry
+from tests.unit.state.harness import SECOND, entry
 
 Batch: TypeAlias = list[tuple[Term, bytes]]
 

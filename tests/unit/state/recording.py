@@ -53,8 +53,8 @@ from coordd.messages.timeline import Before
 from coordd.state.commands import Result
 from coordd.state.machine import Machine
 from coordd.types import Configuration, Member, ServerId, Term
+from tests.unit.state.harness import SECOND, entry
 from tests.unit.state.test_properties import random_command, random_steps
-from tests.unit.state.world import SECOND, entry
 
 DIRECTORY = Path(__file__).with_name("recorded")
 RULES = '{"key": {"web/": "write", "web/secret": "deny"}, "service": {"": "read"}, "operator": "read"}'

@@ -10,7 +10,7 @@ from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.prepared_query import DeletePreparedQuery
 from coordd.state.commands import frees_space
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_which_commands_free_space(command: c.Command, frees: bool) -> None:
     ],
 )
 def test_token_without_write_permission_cannot_fill_the_log_with_empty_commands(
-    world: World, command: c.Command
+    world: StateHarness, command: c.Command
 ) -> None:
     assert not all(needed.granted(DENY_ALL) for needed in world.machine.required(command))
 

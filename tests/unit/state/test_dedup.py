@@ -19,10 +19,10 @@ from coordd.messages.command import (
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state import dedup
 from coordd.state.limits import Limits
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def version(world: World) -> int:
+def version(world: StateHarness) -> int:
     value = world.get(KvPairs, KvGet("k"))
     return value.pairs[0].version if value.pairs else 0
 
@@ -33,11 +33,11 @@ def code(result: object) -> str:
 
 
 @pytest.fixture
-def client(world: World) -> int:
+def client(world: StateHarness) -> int:
     return world.done(RegisterClient("tester")).index
 
 
-def test_a_repeated_number_has_the_first_result(world: World, client: int) -> None:
+def test_a_repeated_number_has_the_first_result(world: StateHarness, client: int) -> None:
     first = world.run(KvPut("k", b"1"), client, 1)
     assert first == Done(2, version=1)
     assert world.run(KvPut("k", b"1"), client, 1) == first
@@ -46,7 +46,7 @@ def test_a_repeated_number_has_the_first_result(world: World, client: int) -> No
     assert world.run(KvPut("k", b"1"), client, 2) == Done(5, version=2)
 
 
-def test_client_may_generate_its_own_id(world: World) -> None:
+def test_client_may_generate_its_own_id(world: StateHarness) -> None:
     drawn = 0x1234_5678_9ABC
     assert world.done(RegisterClient("drawn", drawn)).index == drawn
     assert world.run(KvPut("k", b"1"), drawn, 1) == Done(2, version=1)
@@ -55,7 +55,7 @@ def test_client_may_generate_its_own_id(world: World) -> None:
     assert code(world.run(RegisterClient("large", 1 << 63))) == "invalid"
 
 
-def test_acknowledged_numbers_are_forgotten_and_refused(world: World, client: int) -> None:
+def test_acknowledged_numbers_are_forgotten_and_refused(world: StateHarness, client: int) -> None:
     world.run(KvPut("k", b""), client, 1, lowest=1)
     world.run(KvPut("k", b""), client, 2, lowest=2)
     assert world.content()["clients"][0][-2] == '{"2":["ok",3,true,2]}'
@@ -66,7 +66,7 @@ def test_acknowledged_numbers_are_forgotten_and_refused(world: World, client: in
     assert version(world) == 2
 
 
-def test_lowest_may_leap(world: World, client: int) -> None:
+def test_lowest_may_leap(world: StateHarness, client: int) -> None:
     for number in (1, 2, 3):
         world.run(KvPut("k", b""), client, number, lowest=1)
     world.run(KvPut("k", b""), client, 1 << 62, lowest=3)
@@ -76,19 +76,19 @@ def test_lowest_may_leap(world: World, client: int) -> None:
 
 
 @pytest.mark.parametrize(("number", "lowest"), [(0, 0), (1, 2), (1 << 63, 1), ((1 << 64) - 1, (1 << 64) - 1)])
-def test_impossible_numbers(world: World, client: int, number: int, lowest: int) -> None:
+def test_impossible_numbers(world: StateHarness, client: int, number: int, lowest: int) -> None:
     assert code(world.run(KvPut("k", b""), client, number, lowest)) == "invalid"
     assert version(world) == 0
 
 
 @pytest.mark.parametrize("unknown", [7, 1 << 63, (1 << 64) - 1])
-def test_unknown_clients_are_never_registered_silently(world: World, client: int, unknown: int) -> None:
+def test_unknown_clients_are_never_registered_silently(world: StateHarness, client: int, unknown: int) -> None:
     assert code(world.run(KvPut("k", b""), unknown, 1)) == "unknown-client"
     assert version(world) == 0
     assert world.machine.clients_alive() == [client]
 
 
-def test_expiry_under_the_right_term(world: World, client: int) -> None:
+def test_expiry_under_the_right_term(world: StateHarness, client: int) -> None:
     world.run(KvPut("k", b""), client, 1)
     world.refused(ExpireClients(2, (client,)))
     world.done(ExpireClients(1, (client, 99, -1, 1 << 64 - 1)))
@@ -100,7 +100,7 @@ def test_expiry_under_the_right_term(world: World, client: int) -> None:
 
 
 def test_clients_in_one_command_are_bounded() -> None:
-    world = World(limits=Limits(rows_for_one_command=2))
+    world = StateHarness(limits=Limits(rows_for_one_command=2))
     client = world.done(RegisterClient()).index
     world.failed(ExpireClients(1, (client, 98, 99)))
     assert world.machine.clients_alive() == [client]
@@ -108,7 +108,7 @@ def test_clients_in_one_command_are_bounded() -> None:
     assert world.machine.clients_alive() == []
 
 
-def test_what_is_kept_decoded_is_bounded_and_read_again(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_is_kept_decoded_is_bounded_and_read_again(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dedup, "_OPEN_CLIENTS", 2)
     registered = [world.done(RegisterClient(str(number))).index for number in range(3)]
     first = [world.run(KvPut("k", b""), client, 1) for client in registered]
@@ -117,19 +117,19 @@ def test_what_is_kept_decoded_is_bounded_and_read_again(world: World, monkeypatc
     assert version(world) == 3
 
 
-def test_a_client_may_expire_itself(world: World, client: int) -> None:
+def test_a_client_may_expire_itself(world: StateHarness, client: int) -> None:
     assert world.run(ExpireClients(1, (client,)), client, 1) == Done(2)
     assert world.machine.clients_alive() == []
 
 
-def test_last_seen_is_replicated_time(world: World, client: int) -> None:
+def test_last_seen_is_replicated_time(world: StateHarness, client: int) -> None:
     world.time += 5
     world.run(KvPut("k", b""), client, 1)
     assert world.content()["clients"][0][2] == world.time
 
 
 def test_what_is_kept_is_bounded() -> None:
-    world = World(limits=Limits(replies_for_one_client=3, clients=2))
+    world = StateHarness(limits=Limits(replies_for_one_client=3, clients=2))
     client = world.done(RegisterClient()).index
     for number in (1, 2, 3):
         world.run(KvPut("k", b""), client, number, lowest=1)
@@ -154,20 +154,20 @@ def test_what_is_kept_is_bounded() -> None:
     ],
     ids=repr,
 )
-def test_a_failure_reads_the_same_under_every_python(world: World, command: Command) -> None:
+def test_a_failure_reads_the_same_under_every_python(world: StateHarness, command: Command) -> None:
     """It is part of the state, and which characters `repr` shows as they are depends on Python's version."""
     result = world.run(command)
     assert isinstance(result, Failure)
     assert result.text.isascii()
 
 
-def test_a_failure_is_short(world: World) -> None:
+def test_a_failure_is_short(world: StateHarness) -> None:
     assert len(world.failed(LockAcquire("x" * 100_000, "s"))) < 400
     assert len(world.failed(KvPut("k", b"", acquire="s" * 100_000))) < 400
 
 
 def test_leader_sees_the_registered_clients_and_their_limit() -> None:
-    world = World(limits=Limits(clients=2))
+    world = StateHarness(limits=Limits(clients=2))
     client = world.done(RegisterClient()).index
     assert client in world.machine.clients
     assert client + 1 not in world.machine.clients

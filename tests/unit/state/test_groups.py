@@ -40,7 +40,7 @@ from coordd.state.groups import MAX_SHARDS
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
 from tests.unit.state.datacenters.test_mirror import info, pairs, part, pull
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 P, SECRET = "metrics/", "a secret of the group"
 ADD = AddGroup("metrics", "main", SECRET, "s2")
@@ -52,15 +52,15 @@ def member(number: int, *, voter: bool = True) -> Member:
     return Member(ServerId(f"s{number}#{'0' * 32}"), f"{host}:8310", f"{host}:8311", f"{number}" * 40, voter)
 
 
-def cluster(name: str, *members: Member, limits: Limits | None = None) -> World:
-    world = World(limits=limits)
+def cluster(name: str, *members: Member, limits: Limits | None = None) -> StateHarness:
+    world = StateHarness(limits=limits)
     world.machine.apply(1, [(1, encode_configuration(Configuration(f"id-of-{name}", name, members)))])
     world.done(c.RaiseFeatureLevel(1, 8))
     return world
 
 
 @pytest.fixture
-def main() -> World:
+def main() -> StateHarness:
     world = cluster("main", member(1), member(2), member(3, voter=False), limits=Limits(portion=4))
     world.done(ADD)
     world.done(RenewDatacenter("metrics", "id-of-metrics", (GROUPS_SERVER,)))
@@ -69,31 +69,31 @@ def main() -> World:
 
 
 @pytest.fixture
-def group() -> World:
+def group() -> StateHarness:
     world = cluster("metrics", member(1), member(2), limits=Limits(portion=4))
     world.done(BelongTo("main", "id-of-main", (ServerElsewhere("10.0.0.1:8311", "1" * 40),), "metrics", SECRET))
     world.done(k.SetHistory())
     return world
 
 
-def known(world: World) -> Groups:
+def known(world: StateHarness) -> Groups:
     return world.get(Groups, ListGroups())
 
 
-def code(world: World, command: c.Command) -> str:
+def code(world: StateHarness, command: c.Command) -> str:
     result = world.run(command)
     assert isinstance(result, c.Failure), result
     return result.code
 
 
-def told(here: World, there: World) -> c.CommandResult:
+def told(here: StateHarness, there: StateHarness) -> c.CommandResult:
     """One cluster tells the other that it is in charge."""
     claim = info(here, P).tells
     assert claim is not None
     return there.run(claim)
 
 
-def move(old: World, new: World, source: str, to: str) -> None:
+def move(old: StateHarness, new: StateHarness, source: str, to: str) -> None:
     """Everything that happens if nothing is in the way."""
     new.done(FollowKeys(P, source, deletions=True))
     pull(new, old, P)
@@ -124,7 +124,7 @@ def test_a_group_is_beside_the_voters_of_its_cluster() -> None:
     assert [one.number for one in known(main).groups] == [2, 1]
 
 
-def test_a_server_knows_what_runs_beside_it(main: World, group: World) -> None:
+def test_a_server_knows_what_runs_beside_it(main: StateHarness, group: StateHarness) -> None:
     main.done(JoinDatacenter("dc2", "id-of-dc2", (GROUPS_SERVER,), "main"))
     assert (main.machine.has_groups, group.machine.has_groups) == (True, False)
     assert [one.name for one in main.machine.groups()] == ["metrics"]
@@ -132,13 +132,13 @@ def test_a_server_knows_what_runs_beside_it(main: World, group: World) -> None:
     assert group.machine.is_colocated_with("main")
 
 
-def test_group_list_watcher_learns_the_server_addresses(main: World) -> None:
+def test_group_list_watcher_learns_the_server_addresses(main: StateHarness) -> None:
     before = main.ask(ListGroups()).index
     main.done(RenewDatacenter("metrics", "id-of-metrics", (ServerElsewhere("10.0.0.9:8321", "9" * 40),)))
     assert main.ask(ListGroups()).index > before
 
 
-def test_group_id_is_learned_and_changes_after_a_rebootstrap(main: World, group: World) -> None:
+def test_group_id_is_learned_and_changes_after_a_rebootstrap(main: StateHarness, group: StateHarness) -> None:
     assert [(one.cluster_id, one.servers) for one in known(main).groups] == [("id-of-metrics", (GROUPS_SERVER,))]
     main.done(RenewDatacenter("metrics", "another id", (GROUPS_SERVER,)))
     assert [one.cluster_id for one in known(main).groups] == ["another id"]
@@ -160,12 +160,12 @@ def test_group_id_is_learned_and_changes_after_a_rebootstrap(main: World, group:
         (BelongTo("other", "id", (GROUPS_SERVER,), "main", SECRET), "conflict"),
     ],
 )
-def test_what_makes_no_sense_is_refused(main: World, command: c.Command, expected: str) -> None:
+def test_what_makes_no_sense_is_refused(main: StateHarness, command: c.Command, expected: str) -> None:
     main.done(JoinDatacenter("dc2", "id-of-dc2", (GROUPS_SERVER,), "main"))
     assert code(main, command) == expected
 
 
-def test_no_datacenter_joins_under_the_name_of_a_group(main: World) -> None:
+def test_no_datacenter_joins_under_the_name_of_a_group(main: StateHarness) -> None:
     main.done(c.RaiseFeatureLevel(main.term, 9))
     said = JoinDatacenter("metrics", "id-of-metrics", (GROUPS_SERVER,), "main")
     assert "runs on the servers" in main.failed(said, "conflict")
@@ -192,7 +192,7 @@ def test_servers_on_one_host_and_their_groups_have_ports_of_their_own() -> None:
     assert code(main, AddGroup("three", "main", SECRET)) == "conflict"
 
 
-def test_there_are_few_groups_and_their_numbers_are_used_again(main: World) -> None:
+def test_there_are_few_groups_and_their_numbers_are_used_again(main: StateHarness) -> None:
     for number in range(7):
         main.done(AddGroup(f"g{number}", "main", SECRET))
     assert code(main, AddGroup("one-more", "main", SECRET)) == "busy"
@@ -202,7 +202,7 @@ def test_there_are_few_groups_and_their_numbers_are_used_again(main: World) -> N
     assert {one.number for one in known(main).groups} == set(range(1, 9))
 
 
-def test_a_group_belongs_to_one_cluster(group: World) -> None:
+def test_a_group_belongs_to_one_cluster(group: StateHarness) -> None:
     first = (ServerElsewhere("10.0.0.1:8311", "1" * 40),)
     group.refused(BelongTo("main", "id-of-main", first, "metrics", SECRET))
     group.done(BelongTo("main", "id-of-main", (GROUPS_SERVER,), "metrics", SECRET))
@@ -212,7 +212,7 @@ def test_a_group_belongs_to_one_cluster(group: World) -> None:
     assert code(group, c.KvPut("app/a", b"")) == "moved"
 
 
-def test_the_secret_of_a_group_moves_keys_and_does_nothing_else(main: World) -> None:
+def test_the_secret_of_a_group_moves_keys_and_does_nothing_else(main: StateHarness) -> None:
     main.done(AclStart("boss", b"\1" * 32))
     found = main.machine.authorizer(SECRET)
     assert found is not None
@@ -236,7 +236,7 @@ def test_the_secret_of_a_group_moves_keys_and_does_nothing_else(main: World) -> 
     assert main.machine.authorizer(SECRET) is None
 
 
-def test_clients_get_the_shard_map(main: World) -> None:
+def test_clients_get_the_shard_map(main: StateHarness) -> None:
     main.done(MoveKeys(P, "metrics"))
     for authorizer, leader in ((ALLOW_ALL, "s2"), (Authorizer(), "")):
         found = main.ask(ListGroups(), authorizer).value
@@ -247,7 +247,7 @@ def test_clients_get_the_shard_map(main: World) -> None:
 # --- moving -------------------------------------------------------------------------------------------------------------
 
 
-def test_keys_move_and_come_back(main: World, group: World) -> None:
+def test_keys_move_and_come_back(main: StateHarness, group: StateHarness) -> None:
     for number in range(9):
         main.done(c.KvPut(f"{P}{number}", b"%d" % number, flags=number))
     main.done(c.KvPut("app/a", b"stays"))
@@ -268,7 +268,7 @@ def test_keys_move_and_come_back(main: World, group: World) -> None:
     main.done(RemoveGroup("metrics"))
 
 
-def test_a_group_stays_until_it_knows_that_its_keys_have_left(main: World, group: World) -> None:
+def test_a_group_stays_until_it_knows_that_its_keys_have_left(main: StateHarness, group: StateHarness) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     move(main, group, "main", "metrics")
     main.done(FollowKeys(P, "metrics", deletions=True))
@@ -279,7 +279,7 @@ def test_a_group_stays_until_it_knows_that_its_keys_have_left(main: World, group
     assert "on their way" in main.failed(RemoveGroup("metrics"), "conflict")
 
 
-def test_keys_are_unavailable_while_the_last_ones_are_copied(main: World, group: World) -> None:
+def test_keys_are_unavailable_while_the_last_ones_are_copied(main: StateHarness, group: StateHarness) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     group.done(FollowKeys(P, "main", deletions=True))
     pull(group, main, P)
@@ -297,7 +297,7 @@ def test_keys_are_unavailable_while_the_last_ones_are_copied(main: World, group:
     group.done(c.KvPut(f"{P}a", b"3"))
 
 
-def test_mirror_of_the_keys_learns_that_they_moved(main: World, group: World) -> None:
+def test_mirror_of_the_keys_learns_that_they_moved(main: StateHarness, group: StateHarness) -> None:
     """So the deletion of the old keys is no change that a third cluster would copy."""
     main.done(c.KvPut(f"{P}a", b"1"))
     main.done(JoinDatacenter("dc2", "id-of-dc2", (GROUPS_SERVER,), "main"))
@@ -308,7 +308,7 @@ def test_mirror_of_the_keys_learns_that_they_moved(main: World, group: World) ->
         group.ask(ReadCopy("app/", CopiedTo()))
 
 
-def test_only_the_new_owner_can_have_the_keys_deleted_here(main: World, group: World) -> None:
+def test_only_the_new_owner_can_have_the_keys_deleted_here(main: StateHarness, group: StateHarness) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     main.refused(YieldKeys(P, "metrics", 1, "id-of-metrics", "x:0"))  # nothing was handed over
     main.done(MoveKeys(P, "metrics"))
@@ -318,7 +318,7 @@ def test_only_the_new_owner_can_have_the_keys_deleted_here(main: World, group: W
     assert pairs(group, P) == {f"{P}a": (b"1", 0)}
 
 
-def test_what_must_stay_together_does_not_move(main: World) -> None:
+def test_what_must_stay_together_does_not_move(main: StateHarness) -> None:
     main.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     main.done(c.KvPut(f"{P}held", b"", acquire="s"))
     assert code(main, MoveKeys(P, "metrics")) == "conflict"
@@ -328,7 +328,7 @@ def test_what_must_stay_together_does_not_move(main: World) -> None:
         assert code(main, MoveKeys(prefix, "metrics")) == "conflict"
 
 
-def test_a_write_under_a_fence_is_refused_without_doubt_about_the_lock(main: World) -> None:
+def test_a_write_under_a_fence_is_refused_without_doubt_about_the_lock(main: StateHarness) -> None:
     """`conflict` would mean to the client that it has lost the lock."""
     main.done(MoveKeys(P, "metrics"))
     fence = c.Fence("nightly", 7)
@@ -336,20 +336,20 @@ def test_a_write_under_a_fence_is_refused_without_doubt_about_the_lock(main: Wor
         assert code(main, command) == "invalid"
 
 
-def test_blocking_read_is_repeated_while_keys_may_move(main: World) -> None:
+def test_blocking_read_is_repeated_while_keys_may_move(main: StateHarness) -> None:
     assert main.machine.index_of(KvGet("app/a"), ALLOW_ALL) is not None
     main.done(MoveKeys(P, "metrics"))
     assert main.machine.index_of(KvGet("app/a"), ALLOW_ALL) is None
 
 
-def test_keys_without_a_history_stay(main: World) -> None:
+def test_keys_without_a_history_stay(main: StateHarness) -> None:
     """The group could not copy what is left, and nobody could use the keys."""
     main.done(k.SetHistory(enabled=False))
     assert code(main, MoveKeys(P, "metrics")) == "no-history"
     assert known(main).homes == ()
 
 
-def test_a_group_gives_back_only_what_it_has(group: World, main: World) -> None:
+def test_a_group_gives_back_only_what_it_has(group: StateHarness, main: StateHarness) -> None:
     assert code(group, MoveKeys(P, "main")) == "conflict"
     assert code(cluster_unreached(), MoveKeys(P, "metrics")) == "conflict"
     main.done(AddGroup("logs", "main", SECRET))
@@ -362,7 +362,7 @@ def test_a_group_gives_back_only_what_it_has(group: World, main: World) -> None:
     assert code(main, MoveKeys("app/", "metrics")) == "conflict"
 
 
-def test_mirror_does_not_become_the_owner_on_an_unproved_claim(main: World, group: World) -> None:
+def test_mirror_does_not_become_the_owner_on_an_unproved_claim(main: StateHarness, group: StateHarness) -> None:
     """What it lacked would be deleted where the keys were handed over."""
     main.done(c.KvPut(f"{P}a", b"1"))
     group.done(FollowKeys(P, "main", deletions=True))
@@ -374,19 +374,19 @@ def test_mirror_does_not_become_the_owner_on_an_unproved_claim(main: World, grou
     assert sorted(pairs(group, P)) == [f"{P}a", f"{P}b"]
 
 
-def test_root_cluster_cannot_claim_all_keys_of_a_group(main: World, group: World) -> None:
+def test_root_cluster_cannot_claim_all_keys_of_a_group(main: StateHarness, group: StateHarness) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     move(main, group, "main", "metrics")
     group.refused(YieldKeys("", "main", 0, "id-of-main", "x:0"))
     assert sorted(pairs(group, P)) == [f"{P}a"]
 
 
-def test_keys_that_live_in_two_clusters_are_not_followed_as_one(main: World) -> None:
+def test_keys_that_live_in_two_clusters_are_not_followed_as_one(main: StateHarness) -> None:
     main.done(MoveKeys(P, "metrics"))
     assert code(main, FollowKeys("m", "metrics")) == "conflict"
 
 
-def test_a_datacenter_and_a_group_are_not_both_in_charge(main: World) -> None:
+def test_a_datacenter_and_a_group_are_not_both_in_charge(main: StateHarness) -> None:
     main.done(JoinDatacenter("dc2", "id-of-dc2", (GROUPS_SERVER,), "main"))
     main.done(FollowKeys(f"{P}app/", "dc2"))
     assert code(main, MoveKeys(P, "metrics")) == "conflict"  # the group could not copy these keys
@@ -396,7 +396,7 @@ def test_a_datacenter_and_a_group_are_not_both_in_charge(main: World) -> None:
     assert code(main, YieldKeys(P, "dc2", 1, "id-of-dc2", "x:0")) == "moved"
 
 
-def test_move_finishes_after_the_new_owner_was_rebootstrapped(main: World, group: World) -> None:
+def test_move_finishes_after_the_new_owner_was_rebootstrapped(main: StateHarness, group: StateHarness) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     group.done(FollowKeys(P, "main", deletions=True))
     main.done(MoveKeys(P, "metrics"))
@@ -412,7 +412,7 @@ def test_move_finishes_after_the_new_owner_was_rebootstrapped(main: World, group
     assert told(main, group) == c.Done(group.index, version=2)
 
 
-def test_permanently_lost_group_keeps_no_keys_locked(main: World) -> None:
+def test_permanently_lost_group_keeps_no_keys_locked(main: StateHarness) -> None:
     main.done(AclStart("boss", b"\1" * 32))
     main.done(c.KvPut(f"{P}a", b"1"))
     main.done(MoveKeys(P, "metrics"))
@@ -424,19 +424,19 @@ def test_permanently_lost_group_keeps_no_keys_locked(main: World) -> None:
     assert sorted(pairs(main, P)) == [f"{P}a", f"{P}b"]
 
 
-def test_few_prefixes_can_move(main: World) -> None:
+def test_few_prefixes_can_move(main: StateHarness) -> None:
     for number in range(MAX_SHARDS):
         main.done(MoveKeys(f"{number}/", "metrics"))
     assert code(main, MoveKeys(P, "metrics")) == "busy"
 
 
-def cluster_unreached() -> World:
+def cluster_unreached() -> StateHarness:
     world = cluster("main", member(1))
     world.done(ADD)
     return world
 
 
-def test_a_request_across_the_border_is_refused(main: World) -> None:
+def test_a_request_across_the_border_is_refused(main: StateHarness) -> None:
     main.done(MoveKeys(P, "metrics"))
     both = (c.Step(change=c.KvPut(f"{P}a", b"")), c.Step(change=c.KvPut("app/a", b"")))
     assert code(main, c.Transaction(both)) == "conflict"
@@ -449,7 +449,7 @@ def test_a_request_across_the_border_is_refused(main: World) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_nothing_is_lost_while_programs_write(main: World, group: World, seed: int) -> None:
+def test_nothing_is_lost_while_programs_write(main: StateHarness, group: StateHarness, seed: int) -> None:
     """Writes, parts of the copy and moves in any order: each write takes effect in one cluster, or in none."""
     rng, expected = random.Random(seed), dict[str, bytes]()
     worlds = {"main": main, "metrics": group}
@@ -484,14 +484,14 @@ def test_nothing_is_lost_while_programs_write(main: World, group: World, seed: i
     assert {key: value for key, (value, _) in only.items()} == expected
 
 
-def pairs_or_none(world: World) -> dict[str, tuple[bytes, int]] | None:
+def pairs_or_none(world: StateHarness) -> dict[str, tuple[bytes, int]] | None:
     try:
         return pairs(world, P)
     except MovedError:
         return None
 
 
-def _copy_one(here: World, there: World, source: str) -> None:
+def _copy_one(here: StateHarness, there: StateHarness, source: str) -> None:
     try:
         if not info(here, P).in_charge:
             here.run(CopyKeys(P, source, part(here, there, P)))
@@ -499,7 +499,7 @@ def _copy_one(here: World, there: World, source: str) -> None:
         pass
 
 
-def _tell_one(here: World, there: World) -> None:
+def _tell_one(here: StateHarness, there: StateHarness) -> None:
     try:
         if info(here, P).in_charge:
             done = told(here, there)

@@ -8,8 +8,8 @@ import msgspec
 from coordd.messages.archive import BeginRestore
 from coordd.messages.command import KvPut, RaiseFeatureLevel, command_decoder, encode
 from coordd.messages.entry import UNREADABLE
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.recording import STORY
-from tests.unit.state.world import World
 
 ALONE = (RaiseFeatureLevel, BeginRestore)
 """Commands after which others are not taken any more."""
@@ -32,7 +32,7 @@ def varied(value: Any, number: int) -> Iterator[Any]:
 
 
 def test_no_number_ends_the_servers() -> None:
-    world = World()
+    world = StateHarness()
     tried = 0
     for command in STORY:
         for number in LARGE if not isinstance(command, ALONE) else ():

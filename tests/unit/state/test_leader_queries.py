@@ -14,10 +14,10 @@ from coordd.messages.keyspace import SetHistory
 from coordd.state.access.acl import keep_password_salt
 from coordd.state.file.checkpoint import log_bytes
 from coordd.state.limits import Limits
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def test_sessions_their_owners_and_clients(world: World) -> None:
+def test_sessions_their_owners_and_clients(world: StateHarness) -> None:
     machine = world.machine
     assert (machine.session_ids(), machine.clients_alive(), machine.session_owners()) == ([], [], {})
     world.done(RaiseFeatureLevel(world.term, 2))
@@ -33,7 +33,7 @@ def test_sessions_their_owners_and_clients(world: World) -> None:
     assert machine.max_events == Limits().events
 
 
-def test_the_end_of_a_session_without_a_node_is_its_owners(world: World) -> None:
+def test_the_end_of_a_session_without_a_node_is_its_owners(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(world.term, 2))
     world.node()
     world.session("s1", owner="a1")
@@ -43,14 +43,14 @@ def test_the_end_of_a_session_without_a_node_is_its_owners(world: World) -> None
     assert [(one.resource, one.name) for one in on_node] == [("session", "n1")]
 
 
-def test_permission_to_enable_the_history(world: World) -> None:
+def test_permission_to_enable_the_history(world: StateHarness) -> None:
     first, later = (world.machine.required(SetHistory(first_use=one)) for one in (True, False))
     assert [one.resource for one in later] == ["operator"]
     assert first != later
 
 
 def test_a_node_gets_no_more_than_one_command_can_remove() -> None:
-    world = World(limits=Limits(rows_for_one_command=3))
+    world = StateHarness(limits=Limits(rows_for_one_command=3))
     services = tuple(ServiceDefinition(f"s{number}", "web") for number in range(2))
     checks = (CheckDefinition("c", "", "passing"),)
     register = Register("n1", "10.0.0.1", services=services, checks=checks)
@@ -63,16 +63,16 @@ def test_a_node_gets_no_more_than_one_command_can_remove() -> None:
     own = Register("n1", "10.0.0.1", services=(ServiceDefinition("s9", "web"),), run=AgentRun("r"))
     assert not world.machine.outgrows_removal(own)
     world.close()
-    world = World()
+    world = StateHarness()
     assert not world.machine.outgrows_removal(session), "a cluster with few rows has no such node"
 
 
-def test_original_cluster_of_a_password_is_kept(world: World) -> None:
+def test_original_cluster_of_a_password_is_kept(world: StateHarness) -> None:
     salts = world.machine._rows.password_salts
     for cluster in ("c1", "c2"):
         keep_password_salt(salts, cluster)
     assert [row[-1] for row in salts.select()] == ["c1"]
 
 
-def test_a_state_in_memory_has_no_log(world: World) -> None:
+def test_a_state_in_memory_has_no_log(world: StateHarness) -> None:
     assert log_bytes(world.machine) == 0

@@ -9,7 +9,7 @@ from coordd.errors import UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import Command, Done, KvPut, RaiseFeatureLevel
 from coordd.state.machine import Machine, examine
-from tests.unit.state.world import World, entry, rows
+from tests.unit.state.harness import StateHarness, entry, rows
 
 NEXT = levels.SUPPORTED + 1
 
@@ -20,7 +20,7 @@ def test_every_kind_of_command_has_a_level_that_this_version_supports() -> None:
     assert max(levels.INTRODUCED.values()) <= levels.SUPPORTED
 
 
-def test_it_is_raised_and_never_lowered(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_is_raised_and_never_lowered(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(levels, "SUPPORTED", NEXT)
     before = world.machine.digest
     world.done(RaiseFeatureLevel(world.term, NEXT))
@@ -31,14 +31,14 @@ def test_it_is_raised_and_never_lowered(world: World, monkeypatch: pytest.Monkey
     assert world.machine.feature_level == NEXT
 
 
-def test_rule_95_a_raise_under_another_term_does_nothing(world: World) -> None:
+def test_rule_95_a_raise_under_another_term_does_nothing(world: StateHarness) -> None:
     world.term = 7
     world.refused(RaiseFeatureLevel(6, 2))
     world.refused(RaiseFeatureLevel(6, 9))
     assert world.machine.feature_level == 1
 
 
-def test_rule_95_a_version_that_does_not_know_the_level_stops_and_changes_nothing(world: World) -> None:
+def test_rule_95_a_version_that_does_not_know_the_level_stops_and_changes_nothing(world: StateHarness) -> None:
     world.done(KvPut("a", b"1"))
     before = rows(world.machine)
     batch = [(1, entry(KvPut("a", b"2"))), (1, entry(RaiseFeatureLevel(1, levels.SUPPORTED + 1)))]
@@ -56,7 +56,7 @@ def test_rule_95_a_state_of_a_level_that_is_not_known_is_not_opened(
     path = str(tmp_path / "state.db")
     with monkeypatch.context() as later:
         later.setattr(levels, "SUPPORTED", NEXT)
-        world = World(path)
+        world = StateHarness(path)
         world.done(RaiseFeatureLevel(1, NEXT))
         world.close()
     content = Path(path).read_bytes()

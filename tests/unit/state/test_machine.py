@@ -36,15 +36,15 @@ from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
 from coordd.state.schema import ADDED
 from coordd.types import Configuration, Member, ServerId
-from tests.unit.state.world import SECOND, World, entry, rows
+from tests.unit.state.harness import SECOND, StateHarness, entry, rows
 
 CONFIGURATION = Configuration(
     "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
 )
 
 
-def filled(path: str) -> World:
-    world = World(path)
+def filled(path: str) -> StateHarness:
+    world = StateHarness(path)
     client = world.done(RegisterClient()).index
     for number in range(1, 20):
         world.run(KvPut(f"k{number % 7}", bytes([number])), client, number)
@@ -55,7 +55,7 @@ def filled(path: str) -> World:
     return world
 
 
-def test_state_time_never_goes_back(world: World) -> None:
+def test_state_time_never_goes_back(world: StateHarness) -> None:
     world.time = 9 * SECOND
     world.done(KvPut("a", b""))
     world.time = 3 * SECOND
@@ -64,7 +64,7 @@ def test_state_time_never_goes_back(world: World) -> None:
 
 
 @pytest.mark.parametrize("first", [0, 2, 3])
-def test_the_log_is_applied_in_order(world: World, first: int) -> None:
+def test_the_log_is_applied_in_order(world: StateHarness, first: int) -> None:
     with pytest.raises(InvariantError):
         world.machine.apply(first, [(1, NOOP_ENTRY)])
 
@@ -87,7 +87,7 @@ def test_the_log_is_applied_in_order(world: World, first: int) -> None:
         encode_configuration(Configuration("name", "", ())).replace(b"\xa4name", b"\xa4na\xff\xfe"),
     ],
 )
-def test_an_unreadable_entry_stops_and_changes_nothing(world: World, bad: bytes) -> None:
+def test_an_unreadable_entry_stops_and_changes_nothing(world: StateHarness, bad: bytes) -> None:
     world.done(KvPut("a", b"1"))
     before, digest = rows(world.machine), world.machine.digest
     with pytest.raises(InvariantError):
@@ -126,7 +126,7 @@ def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: 
 
 
 def test_command_that_hits_an_internal_error_is_rolled_back_alone(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else every server that has it in its log would end, again after each start."""
 
@@ -154,7 +154,7 @@ def test_command_that_hits_an_internal_error_is_rolled_back_alone(
 
 
 def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever asks for a lock finds out that its delay is over, also if he is refused."""
 
@@ -193,7 +193,7 @@ def test_reopened_file_resumes_where_it_stopped(tmp_path: Path) -> None:
     """Beside a twin that is never closed; both get the same log."""
     path = str(tmp_path / "state.db")
     filled(path).close()
-    opened, twin = World(path), filled(":memory:")
+    opened, twin = StateHarness(path), filled(":memory:")
     opened.time = twin.time = 90 * SECOND  # the waiter's deadline passes: timers came back too
     for world in (opened, twin):
         world.machine.apply(world.index + 1, [(1, encode_configuration(CONFIGURATION))])
@@ -203,7 +203,7 @@ def test_reopened_file_resumes_where_it_stopped(tmp_path: Path) -> None:
     assert opened.machine.digest == twin.machine.digest
     assert opened.ask(ListLocks()) == twin.ask(ListLocks())
     opened.close()
-    again = World(path)
+    again = StateHarness(path)
     assert again.machine.configuration == CONFIGURATION
     assert (again.machine.applied, again.machine.applied_term) == (twin.machine.applied, 1)
     assert again.machine.state_time == 90 * SECOND
@@ -465,7 +465,7 @@ def test_a_checksum_that_has_changed_is_damage_too(tmp_path: Path) -> None:
         Machine.open(str(path))
 
 
-def test_rows_are_kept_in_memory_up_to_a_number(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_are_kept_in_memory_up_to_a_number(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "CACHED_ROWS", 3)
     for number in range(10):
         world.done(KvPut(f"k{number}", bytes([number])))
@@ -476,7 +476,7 @@ def test_rows_are_kept_in_memory_up_to_a_number(world: World, monkeypatch: pytes
     assert len(world.machine._rows.kv._cache) == 3
 
 
-def test_full_cache_evicts_many_rows_at_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_cache_evicts_many_rows_at_once(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """To find the oldest one takes as long as many were dropped before it: a write into a large state cost twice as much."""
     monkeypatch.setattr(tables, "CACHED_ROWS", 160)
     for number in range(161):
@@ -484,14 +484,14 @@ def test_full_cache_evicts_many_rows_at_once(world: World, monkeypatch: pytest.M
     assert len(world.machine._rows.kv._cache) == 150
 
 
-def test_of_the_large_values_only_the_last_is_kept_in_memory(world: World) -> None:
+def test_of_the_large_values_only_the_last_is_kept_in_memory(world: StateHarness) -> None:
     for number in range(30):
         world.done(KvPut(f"big{number}", bytes(100_000)))
     world.ask(KvList("big"))
     assert set(world.machine._rows.kv._cache) == {("big29",)}
 
 
-def test_a_large_value_is_read_once_when_it_is_replaced(world: World) -> None:
+def test_a_large_value_is_read_once_when_it_is_replaced(world: StateHarness) -> None:
     for key in ("a", "b"):
         world.done(KvPut(key, bytes(10_000)))
     seen: list[str] = []
@@ -500,7 +500,7 @@ def test_a_large_value_is_read_once_when_it_is_replaced(world: World) -> None:
     assert sum(text.startswith("SELECT key") for text in seen) == 1
 
 
-def test_a_value_that_grows_is_not_remembered_small(world: World) -> None:
+def test_a_value_that_grows_is_not_remembered_small(world: StateHarness) -> None:
     world.done(KvPut("a", b"small"))
     world.done(KvPut("a", bytes(10_000)))
     value = world.get(KvPairs, KvGet("a"))

@@ -35,7 +35,7 @@ from coordd.messages.query import (
     ServiceHealth,
 )
 from coordd.state import pages, topics, views
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 SOME = Authorizer(
     [
@@ -55,7 +55,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def full(world: World) -> World:
+def full(world: StateHarness) -> StateHarness:
     for number in range(40):
         world.done(KvPut(f"{'ab'[number % 2]}/{number % 5}/{number}", b"x" * (number * 7 % 90)))
     for node in range(5):
@@ -69,7 +69,7 @@ def full(world: World) -> World:
 
 @pytest.mark.parametrize("keys_only", [False, True])
 def test_the_size_of_hidden_keys_hides_no_others(
-    world: World, monkeypatch: pytest.MonkeyPatch, keys_only: bool
+    world: StateHarness, monkeypatch: pytest.MonkeyPatch, keys_only: bool
 ) -> None:
     monkeypatch.setattr(views, "_LARGEST_LIST", 200)
     world.done(KvPut("a/1", b"1"))
@@ -106,7 +106,7 @@ def test_the_size_of_hidden_keys_hides_no_others(
     ],
     ids=repr,
 )
-def test_all_pages_say_the_same_as_one_answer(full: World, query: Query, authorizer: Authorizer | None) -> None:
+def test_all_pages_say_the_same_as_one_answer(full: StateHarness, query: Query, authorizer: Authorizer | None) -> None:
     def answer(asked: Query) -> ReadResult:
         found = full.ask(asked, authorizer) if authorizer is not None else full.ask(asked)
         return ReadResult(found.index, found.value, filtered=found.filtered)
@@ -120,7 +120,7 @@ def test_all_pages_say_the_same_as_one_answer(full: World, query: Query, authori
     assert turning.result == answer(query)
 
 
-def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: World) -> None:
+def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness) -> None:
     query: Query | None = KvList("", after="")
     sizes = []
     while query is not None:
@@ -133,7 +133,7 @@ def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: World) -> Non
     assert value.next
 
 
-def test_pages_reveal_nothing_hidden(world: World) -> None:
+def test_pages_reveal_nothing_hidden(world: StateHarness) -> None:
     """Neither by their marks nor by their sizes."""
     rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
     authorizer = Authorizer([parse_rules(rules)])
@@ -157,14 +157,14 @@ def test_pages_reveal_nothing_hidden(world: World) -> None:
 
 
 @pytest.mark.parametrize("query", [ListChecks(), ListNodes(), ServiceHealth("web")], ids=repr)
-def test_only_the_index_of_a_list(full: World, query: Query) -> None:
+def test_only_the_index_of_a_list(full: StateHarness, query: Query) -> None:
     bare = msgspec.structs.replace(query, only_index=True)
     assert full.ask(bare).index == full.ask(query).index
     assert msgspec.structs.astuple(full.ask(bare).value)[0] == ()
     assert full.ask(bare, SOME).value == full.ask(query, SOME).value
 
 
-def test_restricted_token_sees_only_its_own_changes(full: World) -> None:
+def test_restricted_token_sees_only_its_own_changes(full: StateHarness) -> None:
     seen = full.ask(KvList("", only_index=True), SOME).value
     for command, changes in (
         (KvPut("b/new", b""), False),
@@ -178,15 +178,15 @@ def test_restricted_token_sees_only_its_own_changes(full: World) -> None:
         assert (before != seen) is changes
 
 
-def test_the_index_of_a_prefix_is_kept_up_to_date(world: World) -> None:
+def test_the_index_of_a_prefix_is_kept_up_to_date(world: StateHarness) -> None:
     """Whether it was asked for before or not."""
-    chance = random.Random(5)
+    rng = random.Random(5)
     prefixes = ["", "a", "a/", "a/b", "b", "c"]
     for _ in range(300):
-        key = chance.choice(["a", "a/1", "a/b", "a/b/2", "b", "ba"])
-        command = chance.choice([KvPut(key, chance.randbytes(1)), KvDelete(key), KvDeleteTree(key)])
+        key = rng.choice(["a", "a/1", "a/b", "a/b/2", "b", "ba"])
+        command = rng.choice([KvPut(key, rng.randbytes(1)), KvDelete(key), KvDeleteTree(key)])
         world.run(command)
-        topic = ("kv/", chance.choice(prefixes))
+        topic = ("kv/", rng.choice(prefixes))
         known = world.machine.topic_index([topic])
         world.machine._rows.prefix_indexes.forget()
         assert known == world.machine.topic_index([topic])
@@ -202,21 +202,21 @@ def test_indexes_are_kept_for_the_prefixes_asked_for_last(monkeypatch: pytest.Mo
     assert [known.get(prefix) for prefix in ("a", "bb", "cc", "ddd")] == [None, None, 5, 1]
 
 
-def test_the_rules_own_names_divide_the_keys(world: World) -> None:
+def test_the_rules_own_names_divide_the_keys(world: StateHarness) -> None:
     """Whatever the rules are, the same keys are passed over that one look at each would leave out."""
-    chance = random.Random(11)
+    rng = random.Random(11)
 
     def name() -> str:
-        return "".join(chance.choices("ab/\U0010ffff", k=chance.randrange(4)))
+        return "".join(rng.choices("ab/\U0010ffff", k=rng.randrange(4)))
 
     for number in range(60):
         world.run(KvPut(name() + str(number % 3), b""))
     for _ in range(150):
-        levels = {part: {name(): chance.choice(["read", "deny"]) for _ in range(4)} for part in ("key", "key_prefix")}
+        levels = {part: {name(): rng.choice(["read", "deny"]) for _ in range(4)} for part in ("key", "key_prefix")}
         first, end = sorted((name(), name()))
-        levels["key_range"] = {f"{first}\0{end}": "read"} if first < end and chance.random() < 0.5 else {}
-        authorizer = Authorizer([parse_rules(json.dumps(levels))], default=chance.choice(["deny", "allow"]))
-        query = KvList(chance.choice(["", "a", "b/"]), keys_only=True)
+        levels["key_range"] = {f"{first}\0{end}": "read"} if first < end and rng.random() < 0.5 else {}
+        authorizer = Authorizer([parse_rules(json.dumps(levels))], default=rng.choice(["deny", "allow"]))
+        query = KvList(rng.choice(["", "a", "b/"]), keys_only=True)
         turning = Pages(query)
         while not turning.complete:
             found = world.ask(turning.query, authorizer)
@@ -226,7 +226,7 @@ def test_the_rules_own_names_divide_the_keys(world: World) -> None:
         assert turning.result.value == Keys(seen), levels
 
 
-def test_ranges_of_keys_divide_them_too(world: World) -> None:
+def test_ranges_of_keys_divide_them_too(world: StateHarness) -> None:
     """Users of etcd's API have ranges, whatever they are asked through."""
     ranges = {"b\0c": "read", "d": "write", "e\0": "write-only"}
     seen = Authorizer([parse_rules(json.dumps({"key_range": ranges}))])
@@ -244,7 +244,7 @@ def test_ranges_of_keys_divide_them_too(world: World) -> None:
 
 @pytest.mark.parametrize("authorizer", [ALLOW_ALL, SOME], ids=["everything", "some"])
 @pytest.mark.parametrize("keys_only", [False, True])
-def test_the_parts_of_a_list_are_the_list(full: World, authorizer: Authorizer, keys_only: bool) -> None:
+def test_the_parts_of_a_list_are_the_list(full: StateHarness, authorizer: Authorizer, keys_only: bool) -> None:
     """Clients ask for parts when others live in another cluster."""
     borders = ["", "a/2/", "a/30", "b", ""]
     found: list[object] = []

@@ -3,15 +3,15 @@
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetToken
 from coordd.messages.command import AclBootstrap, Command, KvDeleteTree, KvPut, RaiseFeatureLevel, RegisterClient
 from coordd.state.limits import Limits
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def before(world: World, command: Command) -> list[Command]:
+def before(world: StateHarness, command: Command) -> list[Command]:
     return world.machine.preceding(command, world.term)
 
 
 def test_keys_are_deleted_in_batches_from_level_4() -> None:
-    world = World(limits=Limits(portion=5))
+    world = StateHarness(limits=Limits(portion=5))
     for key in range(12):
         world.done(KvPut(f"k/{key}", b""))
     assert before(world, KvDeleteTree("k/")) == []
@@ -26,7 +26,7 @@ def test_keys_are_deleted_in_batches_from_level_4() -> None:
 
 
 def test_tokens_of_a_method_go_before_it() -> None:
-    world = World(limits=Limits(portion=2))
+    world = StateHarness(limits=Limits(portion=2))
     world.done(RaiseFeatureLevel(1, 4))
     world.done(AclBootstrap("root", b"\1" * 32))
     world.done(AclSetMethod("m", "jwt"))
@@ -36,7 +36,7 @@ def test_tokens_of_a_method_go_before_it() -> None:
     assert before(world, AclRemoveMethod("other")) == []
 
 
-def test_whether_a_write_was_applied(world: World) -> None:
+def test_whether_a_write_was_applied(world: StateHarness) -> None:
     client = world.done(RegisterClient()).index
     clients = world.machine.clients
     assert not clients.has_result(client, 1)

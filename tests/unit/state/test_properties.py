@@ -48,8 +48,8 @@ from coordd.messages.entry import NOOP_ENTRY
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
 from coordd.state.limits import Limits
 from coordd.state.machine import Applied, Machine
+from tests.unit.state.harness import SECOND, entry, rows
 from tests.unit.state.model import Model, plain
-from tests.unit.state.world import SECOND, entry, rows
 
 NAMES = st.sampled_from(["a", "b", "c"])
 KEYS = st.sampled_from(["k", "k/1", "k/2", "l"])
@@ -145,8 +145,8 @@ def test_a_plain_model_agrees(steps: list[tuple[Command, tuple[int, int, int, in
 
 
 def test_a_plain_model_agrees_over_a_long_log() -> None:
-    chance = seeded()
-    compare_with_model(random_steps(chance, 2_000, random_modelled))
+    rng = seeded()
+    compare_with_model(random_steps(rng, 2_000, random_modelled))
 
 
 def compare_with_model(steps: Sequence[tuple[Command, tuple[int, int, int, int]]]) -> None:
@@ -265,27 +265,27 @@ def seeded() -> random.Random:
 
 
 def random_steps(
-    chance: random.Random, count: int, draw: Callable[[random.Random], Command]
+    rng: random.Random, count: int, draw: Callable[[random.Random], Command]
 ) -> list[tuple[Command, tuple[int, int, int, int]]]:
     """Commands of two clients and of none, one in five sent again."""
     steps: list[tuple[Command, tuple[int, int, int, int]]] = []
     numbers = {0: 0, 2: 1, 3: 1}
     for _ in range(count):
-        client = chance.choice([0, 2, 3])
-        if client and chance.random() < 0.8:
+        client = rng.choice([0, 2, 3])
+        if client and rng.random() < 0.8:
             numbers[client] += 1
-        steps.append((draw(chance), (chance.choice([0, 0, 0, 1, 2]), client, numbers[client], 0)))
+        steps.append((draw(rng), (rng.choice([0, 0, 0, 1, 2]), client, numbers[client], 0)))
     return steps
 
 
-def random_modelled(chance: random.Random) -> Command:
-    name, other = chance.choice("abcd"), chance.choice("abcd")
-    session = CreateSession(name, "", ttl_ms=5_000, lock_delay_ms=chance.choice([0, 2_000]), node_checks=())
-    fence = Fence(name, chance.randrange(2_000)) if chance.random() < 0.5 else None
-    wait = chance.choice([0, 2_000, 5_000, 60_000])
-    lock = chance.choice("xy")
+def random_modelled(rng: random.Random) -> Command:
+    name, other = rng.choice("abcd"), rng.choice("abcd")
+    session = CreateSession(name, "", ttl_ms=5_000, lock_delay_ms=rng.choice([0, 2_000]), node_checks=())
+    fence = Fence(name, rng.randrange(2_000)) if rng.random() < 0.5 else None
+    wait = rng.choice([0, 2_000, 5_000, 60_000])
+    lock = rng.choice("xy")
     choices: list[Command] = [
-        KvPut(name, chance.choice([b"", b"1"]), fence=fence),
+        KvPut(name, rng.choice([b"", b"1"]), fence=fence),
         KvPut(name, b"", acquire=other),
         KvPut(name, b"", release=other),
         KvDelete(name),
@@ -298,14 +298,14 @@ def random_modelled(chance: random.Random) -> Command:
         LockAcquire(lock, name, 60_000),
         LockCancel(lock, name),
     ]
-    return chance.choice(choices)
+    return rng.choice(choices)
 
 
-def random_command(chance: random.Random) -> Command:
-    name, other = chance.choice("abcd"), chance.choice("abcd")
-    if chance.random() < 0.8:
-        return random_modelled(chance)
-    if chance.random() < 0.5:
+def random_command(rng: random.Random) -> Command:
+    name, other = rng.choice("abcd"), rng.choice("abcd")
+    if rng.random() < 0.8:
+        return random_modelled(rng)
+    if rng.random() < 0.5:
         return Deregister(name)
     return Register(name, other, services=(ServiceDefinition(other, name),))
 

@@ -37,80 +37,78 @@ from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
+from tests.unit.state.harness import SECOND, covers, entry, rows
 from tests.unit.state.test_properties import seeded
-from tests.unit.state.world import SECOND, covers, entry, rows
 
 SOME = Authorizer([parse_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')])
 LIMITS = Limits(topics=16, events=3, held_by_one_session=3, replies_for_one_client=3)
 STEPS = 1_500
 
 
-def catalog(chance: random.Random) -> list[c.Command]:
+def catalog(rng: random.Random) -> list[c.Command]:
     """Names of three nodes in two spellings, and of three services."""
-    name, other, node = chance.choice("abc"), chance.choice("abc"), chance.choice("abcA")
-    status: c.CheckStatus = chance.choice(["passing", "warning", "critical"])
-    run = c.AgentRun(name, chance.choice([(), (other,)]), chance.random() < 0.2)
-    external = chance.random() < 0.4
+    name, other, node = rng.choice("abc"), rng.choice("abc"), rng.choice("abcA")
+    status: c.CheckStatus = rng.choice(["passing", "warning", "critical"])
+    run = c.AgentRun(name, rng.choice([(), (other,)]), rng.random() < 0.2)
+    external = rng.random() < 0.4
     return [
         c.Register(
             node,
             "1.1.1.1",
-            node_id=chance.choice(["", name]),
-            services=(c.ServiceDefinition(other, name, chance.choice([(), ("x",)])),),
-            checks=(c.CheckDefinition(name, "", status, chance.choice(["", other])),),
-            skip_node_update=chance.random() < 0.3,
-            service_details=chance.choice([(), (c.ServiceDetails(other, "connect-proxy", name),)]),
-            check_details=chance.choice([(), (c.CheckDetails(name, "{}"),)]),
+            node_id=rng.choice(["", name]),
+            services=(c.ServiceDefinition(other, name, rng.choice([(), ("x",)])),),
+            checks=(c.CheckDefinition(name, "", status, rng.choice(["", other])),),
+            skip_node_update=rng.random() < 0.3,
+            service_details=rng.choice([(), (c.ServiceDetails(other, "connect-proxy", name),)]),
+            check_details=rng.choice([(), (c.CheckDetails(name, "{}"),)]),
             external=external,
-            run=None if external else chance.choice([None, run]),
+            run=None if external else rng.choice([None, run]),
         ),
-        c.Deregister(
-            node, chance.choice(["", other]), run="" if external else chance.choice(["", name]), external=external
-        ),
+        c.Deregister(node, rng.choice(["", other]), run="" if external else rng.choice(["", name]), external=external),
         c.Deregister(node, check_id=name),
         c.SetNodeStatus(1, (c.NodeStatus(node, status),)),
-        c.UpdateCoordinates(((node, Coordinate((chance.random(),) * 8, 0.5, 0.0, 0.1)),)),
+        c.UpdateCoordinates(((node, Coordinate((rng.random(),) * 8, 0.5, 0.0, 0.1)),)),
     ]
 
 
-def locks(chance: random.Random) -> list[c.Command]:
-    name, session = chance.choice("ab"), chance.choice("stuv")
-    key = chance.choice([f"{name}/.lock", name, f"{name}/x"])
-    flags = chance.choice([0, 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0])
-    delay, behavior = chance.choice([0, 3_000]), chance.choice(["release", "delete"])
-    on_node = chance.random() < 0.4
+def locks(rng: random.Random) -> list[c.Command]:
+    name, session = rng.choice("ab"), rng.choice("stuv")
+    key = rng.choice([f"{name}/.lock", name, f"{name}/x"])
+    flags = rng.choice([0, 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0])
+    delay, behavior = rng.choice([0, 3_000]), rng.choice(["release", "delete"])
+    on_node = rng.random() < 0.4
     return [
-        c.KvPut(key, chance.choice([b"", b"1"]), flags),
+        c.KvPut(key, rng.choice([b"", b"1"]), flags),
         c.KvPut(key, b"", flags, acquire=session),
         c.KvPut(key, b"", flags, release=session),
-        c.KvPut(key, b"", fence=c.Fence(name, chance.randrange(STEPS))),
+        c.KvPut(key, b"", fence=c.Fence(name, rng.randrange(STEPS))),
         c.KvDelete(key),
         c.KvDeleteTree(name),
         c.CreateSession(
             session,
-            chance.choice("abc") if on_node else "",
+            rng.choice("abc") if on_node else "",
             "",
             5_000,
             delay,
             behavior,
-            chance.choice([(), ("a",)]) if on_node else (),
-            chance.choice([(), ("b",)]) if on_node else (),
-            owner=chance.choice(["", "a"]),
+            rng.choice([(), ("a",)]) if on_node else (),
+            rng.choice([(), ("b",)]) if on_node else (),
+            owner=rng.choice(["", "a"]),
         ),
         c.DestroySession(session),
-        c.LockAcquire(name, session, chance.choice([0, 2_000, 60_000])),
+        c.LockAcquire(name, session, rng.choice([0, 2_000, 60_000])),
         c.LockAcquire(name, session, 60_000),
         c.LockCancel(name, session),
-        c.LockRelease(name, chance.randrange(STEPS)),
+        c.LockRelease(name, rng.randrange(STEPS)),
     ]
 
 
-def access(chance: random.Random) -> list[c.Command]:
-    name, other = chance.choice("abc"), chance.choice("abc")
-    secret = chance.choice([b"", name.encode() * 32])
-    grants = a.Grants(chance.choice([(), (name,), ("global-management",)]), nodes=(a.NodeIdentity(name, "dc"),))
+def access(rng: random.Random) -> list[c.Command]:
+    name, other = rng.choice("abc"), rng.choice("abc")
+    secret = rng.choice([b"", name.encode() * 32])
+    grants = a.Grants(rng.choice([(), (name,), ("global-management",)]), nodes=(a.NodeIdentity(name, "dc"),))
     return [
-        a.AclConfigure(chance.choice(["deny", "allow"])),
+        a.AclConfigure(rng.choice(["deny", "allow"])),
         a.AclStart(name, name.encode() * 32),
         a.AclSetPolicy(name, other, '{"key_prefix": {"a": "read"}}'),
         a.AclRemovePolicy(name),
@@ -118,10 +116,8 @@ def access(chance: random.Random) -> list[c.Command]:
         c.AclDeletePolicy(name),
         a.AclSetRole(name, other, grants=grants),
         a.AclRemoveRole(name),
-        a.AclSetToken(
-            name, secret, grants=grants, roles=chance.choice([(), (other,)]), method=chance.choice(["", "m"])
-        ),
-        a.AclSetToken("join", b"j" * 32, method=chance.choice(["builtin/join", "builtin/join-once"])),
+        a.AclSetToken(name, secret, grants=grants, roles=rng.choice([(), (other,)]), method=rng.choice(["", "m"])),
+        a.AclSetToken("join", b"j" * 32, method=rng.choice(["builtin/join", "builtin/join-once"])),
         a.AclEnrol(name, secret, other, by="join"),
         c.AclPutToken(name, secret, (other,)),
         c.AclDeleteToken(name),
@@ -131,27 +127,27 @@ def access(chance: random.Random) -> list[c.Command]:
     ]
 
 
-def others(chance: random.Random) -> list[c.Command]:
-    name, other = chance.choice("abc"), chance.choice("abc")
-    asked = PreparedQuery(name, other, chance.choice(["", "s"]), template=chance.random() < 0.3)
+def others(rng: random.Random) -> list[c.Command]:
+    name, other = rng.choice("abc"), rng.choice("abc")
+    asked = PreparedQuery(name, other, rng.choice(["", "s"]), template=rng.random() < 0.3)
     return [
-        PutPreparedQuery(name, asked, chance.random() < 0.7, chance.choice([b"", b"a" * 32])),
+        PutPreparedQuery(name, asked, rng.random() < 0.7, rng.choice([b"", b"a" * 32])),
         DeletePreparedQuery(name),
         FireEvent(name, other, b"x"),
-        SetAutopilot(Autopilot(min_quorum=chance.randrange(5))),
-        c.RegisterClient(id=chance.choice([0, 5])),
+        SetAutopilot(Autopilot(min_quorum=rng.randrange(5))),
+        c.RegisterClient(id=rng.choice([0, 5])),
     ]
 
 
-def restore(chance: random.Random) -> list[c.Command]:
+def restore(rng: random.Random) -> list[c.Command]:
     """The parts of one, in any order; most are refused."""
-    pair = ("a/.lock", 0, 0, 0, 1, 1, chance.choice(["", "s"]), b"old")
+    pair = ("a/.lock", 0, 0, 0, 1, 1, rng.choice(["", "s"]), b"old")
     session = ("s", "", "", 5_000, 1_000, "release", "[]", "[]", 0, 0)
     data = msgspec.msgpack.encode((("kv", (pair,)), ("sessions", (session,))))
     return [
         BeginRestore("r", ArchiveInfo(1, 1, 0, 2, False)),
-        RestoreRows("r", chance.randrange(2), data),
-        FinishRestore("r", chance.randrange(3)),
+        RestoreRows("r", rng.randrange(2), data),
+        FinishRestore("r", rng.randrange(3)),
         ClearRestore(),
     ]
 
@@ -159,12 +155,12 @@ def restore(chance: random.Random) -> list[c.Command]:
 KINDS: list[Callable[[random.Random], list[c.Command]]] = [catalog, locks, locks, locks, access, others, restore]
 
 
-def command(chance: random.Random) -> c.Command:
-    if chance.random() < 0.2:
-        parts = [chance.choice(chance.choice([catalog, locks])(chance)) for _ in range(chance.randrange(1, 5))]
+def command(rng: random.Random) -> c.Command:
+    if rng.random() < 0.2:
+        parts = [rng.choice(rng.choice([catalog, locks])(rng)) for _ in range(rng.randrange(1, 5))]
         steps = (part for part in parts if isinstance(part, c.Step.__annotations__["change"]))
         return c.Transaction(tuple(c.Step(change=part, look=c.Look("key", "a", prefix=True)) for part in steps))
-    return chance.choice(chance.choice(KINDS)(chance))
+    return rng.choice(rng.choice(KINDS)(rng))
 
 
 QUERIES: list[q.Query] = [
@@ -222,30 +218,30 @@ def broken_off(log: list[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
     raise ZeroDivisionError
 
 
-def random_log(chance: random.Random) -> list[tuple[int, bytes]]:
+def random_log(rng: random.Random) -> list[tuple[int, bytes]]:
     log = [(1, NOOP_ENTRY), (1, entry(c.RaiseFeatureLevel(1, 2), SECOND))]
     time = SECOND
     for number in range(STEPS):
-        time += chance.choice([0, 0, 0, 1, 2]) * SECOND
-        log.append((1, entry(command(chance), time, *chance.choice([(), (5, number // 3 + 1, max(1, number // 3))]))))
+        time += rng.choice([0, 0, 0, 1, 2]) * SECOND
+        log.append((1, entry(command(rng), time, *rng.choice([(), (5, number // 3 + 1, max(1, number // 3))]))))
     return log
 
 
 def test_restarts_and_errors_leave_no_trace(tmp_path: Path) -> None:
-    chance = seeded()
-    log = random_log(chance)
+    rng = seeded()
+    log = random_log(rng)
     path = str(tmp_path / "state.db")
     steady, shaken = Machine.open(":memory:", limits=LIMITS), Machine.open(path, limits=LIMITS)
     while steady.applied < len(log):
-        first, count = steady.applied, chance.randrange(1, 40)
+        first, count = steady.applied, rng.randrange(1, 40)
         part = log[first : first + count]
         with pytest.raises(ZeroDivisionError):
-            shaken.apply(first + 1, broken_off(part[: chance.randrange(count)]))
+            shaken.apply(first + 1, broken_off(part[: rng.randrange(count)]))
         results = [steady.apply(index, [one])[0] for index, one in enumerate(part, first + 1)]
         assert shaken.apply(first + 1, part) == results
         assert shaken.digests == steady.digests
         assert answers(shaken) == answers(steady)
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             shaken.close()
             shaken = Machine.open(path, limits=LIMITS)
             assert answers(shaken) == answers(steady)
@@ -309,31 +305,31 @@ LIMITED = Authorizer(
 )
 
 
-def hidden(chance: random.Random) -> c.Command:
+def hidden(rng: random.Random) -> c.Command:
     """All names begin with h."""
-    name, other = chance.choice(["h1", "h2"]), chance.choice(["h1", "h2"])
+    name, other = rng.choice(["h1", "h2"]), rng.choice(["h1", "h2"])
     service, check = c.ServiceDefinition(other, other), c.CheckDefinition(other, "", "passing", other)
     details = c.ServiceDetails(other, "connect-proxy", "h1")
     choices: list[c.Command] = [
-        c.KvPut(name, chance.choice([b"", b"x" * 300])),
+        c.KvPut(name, rng.choice([b"", b"x" * 300])),
         c.KvDelete(name),
         c.Register(name, "1.1.1.1", services=(service,), checks=(check,), service_details=(details,)),
         c.Deregister(name),
-        c.UpdateCoordinates(((name, Coordinate((chance.random(),) * 8, 0.5, 0.0, 0.1)),)),
+        c.UpdateCoordinates(((name, Coordinate((rng.random(),) * 8, 0.5, 0.0, 0.1)),)),
         c.CreateSession(name, other, node_checks=()),
         c.DestroySession(name),
         c.LockAcquire(other, name, 60_000),
         c.KvPut(f"{other}/.lock", b"", acquire=name),
-        PutPreparedQuery(name, PreparedQuery(other, name), chance.random() < 0.5),
+        PutPreparedQuery(name, PreparedQuery(other, name), rng.random() < 0.5),
         DeletePreparedQuery(name),
         FireEvent(name, other),
     ]
-    return chance.choice(choices)
+    return rng.choice(choices)
 
 
 def test_answer_reveals_nothing_that_its_token_may_not_see() -> None:
     """Neither by its rows, nor by its index unless that is marked as none for the token."""
-    chance = seeded()
+    rng = seeded()
     seen = Limits(events=1_000)
     knowing, ignorant = Machine.open(":memory:", limits=seen), Machine.open(":memory:", limits=seen)
     queries: list[q.Query] = [
@@ -356,10 +352,10 @@ def test_answer_reveals_nothing_that_its_token_may_not_see() -> None:
     for machine in (knowing, ignorant):
         machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 2), SECOND))])
     for index in range(2, 400):
-        if chance.random() < 0.6:
-            commands = hidden(chance), c.KvDelete("nothing")
+        if rng.random() < 0.6:
+            commands = hidden(rng), c.KvDelete("nothing")
         else:
-            commands = (chance.choice(chance.choice([catalog, locks])(chance)),) * 2
+            commands = (rng.choice(rng.choice([catalog, locks])(rng)),) * 2
         for machine, one in zip((knowing, ignorant), commands, strict=True):
             machine.apply(index, [(1, entry(one, index * SECOND))])
         for query in allowed:

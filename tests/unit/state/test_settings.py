@@ -1,15 +1,15 @@
 """Settings of the whole cluster."""
 
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def test_numbers_that_no_setting_can_have_change_nothing(world: World) -> None:
+def test_numbers_that_no_setting_can_have_change_nothing(world: StateHarness) -> None:
     assert "from 0 to 2147483647" in world.failed(SetAutopilot(Autopilot(min_quorum=-1)))
     assert "from 0 to 2147483647" in world.failed(SetAutopilot(Autopilot(max_trailing_logs=1 << 31)))
 
 
-def test_auto_join_setting_survives_a_client_that_does_not_know_it(world: World) -> None:
+def test_auto_join_setting_survives_a_client_that_does_not_know_it(world: StateHarness) -> None:
     def admit() -> bool:
         return world.get(AutopilotInfo, GetAutopilot()).admit
 

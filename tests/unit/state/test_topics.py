@@ -8,7 +8,7 @@ import pytest
 from coordd.messages.command import KvDeleteTree, KvPut
 from coordd.state.limits import Limits
 from coordd.state.topics import prefix_range
-from tests.unit.state.world import World, entry
+from tests.unit.state.harness import StateHarness, entry
 
 
 @pytest.mark.parametrize("prefix", ["", "a", "a/", "\ud7ff", "\U0010ffff", "a\U0010ffff"], ids=ascii)
@@ -32,7 +32,7 @@ def temporary_files() -> set[str]:
 
 def test_topics_with_long_names_are_reaped_without_a_temporary_file() -> None:
     """Where there is no folder for them, or no space in it, all servers would stop at the same entry."""
-    world = World(limits=Limits(topics=8))
+    world = StateHarness(limits=Limits(topics=8))
     puts = [(1, entry(KvPut(f"{number:04}{'x' * 400}", b""), world.time)) for number in range(8_000)]
     world.machine.apply(1, puts)
     seen: set[str] = set()

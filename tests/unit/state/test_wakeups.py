@@ -35,7 +35,7 @@ from tests.unit.state.every_write import (
     every_command,
     field_changes,
 )
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 QUERIES: list[q.Query] = [
     q.KvGet("a"),
@@ -198,7 +198,7 @@ def test_every_change_of_a_result_raises_the_index_and_wakes_the_subscription() 
 
 def test_service_list_of_a_restricted_token_changes_with_readable_instances_only() -> None:
     """Servers derive the index of a restricted result from its content."""
-    world = World()
+    world = StateHarness()
     authorizer = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')])
 
     def after(node: str, service: str, env: str, rack: str = "1") -> q.QueryResult:

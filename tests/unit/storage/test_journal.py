@@ -223,7 +223,7 @@ class Cuts:
         self.directory = directory
         self.allowed: tuple[State, ...] = ()
         self.found: list[tuple[Path, tuple[State, ...]]] = []
-        self._chance = random.Random(1)
+        self._rng = random.Random(1)
         self._pending: list[tuple[str, int, bytes, bytes]] = []
         self._wal = self._read("raft.db-wal")
         pwrite, fdatasync = os.pwrite, os.fdatasync
@@ -248,7 +248,7 @@ class Cuts:
         for arrived in product((0.0, 0.5, 1.0), repeat=len(self._pending)):
             self._keep(arrived, wal)
         if wal != self._wal and wal[:32] == self._wal[:32]:
-            self._keep((1.0,) * len(self._pending), wal[: self._chance.randrange(len(self._wal), len(wal) + 1)])
+            self._keep((1.0,) * len(self._pending), wal[: self._rng.randrange(len(self._wal), len(wal) + 1)])
         self._wal = wal
 
     def _keep(self, arrived: tuple[float, ...], wal: bytes) -> None:

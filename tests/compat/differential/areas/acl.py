@@ -37,7 +37,7 @@ RULES = (
 METHODS = ("m1", "m1", "M1", "a b", "")
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
+def steps(rng: random.Random, count: int) -> list[Step]:
     first = (
         ("PUT", "acl/policy", {"Name": "p1", "Rules": RULES[0]}, "p1"),
         ("PUT", "acl/policy", {"Name": "p2"}, "p2"),
@@ -45,11 +45,11 @@ def steps(chance: random.Random, count: int) -> list[Step]:
         ("PUT", "acl/role", {"Name": "r2"}, "r2"),
         ("PUT", "acl/token", {"AccessorID": TOKENS[0], "Policies": [{"Name": "p1"}], "Roles": [{"Name": "r1"}]}),
     )
-    return [managed(*one) for one in first] + [managed(*_step(chance)) for _ in range(count)]
+    return [managed(*one) for one in first] + [managed(*_step(rng)) for _ in range(count)]
 
 
-def _step(chance: random.Random) -> tuple[Any, ...]:
-    what, ids, document = chance.choice(
+def _step(rng: random.Random) -> tuple[Any, ...]:
+    what, ids, document = rng.choice(
         (
             ("policy", ANY_POLICY, _policy),
             ("role", ANY_ROLE, _role),
@@ -57,20 +57,20 @@ def _step(chance: random.Random) -> tuple[Any, ...]:
             ("token", ANY_TOKEN, _token),
         )
     )
-    one = f"acl/{what}/{chance.choice(ids)}"
-    match chance.randrange(8):
+    one = f"acl/{what}/{rng.choice(ids)}"
+    match rng.randrange(8):
         case 0 | 1:
-            return "PUT", f"acl/{what}", _sometimes_odd(chance, document(chance))
+            return "PUT", f"acl/{what}", _sometimes_odd(rng, document(rng))
         case 2 | 3:
-            return "PUT", one, _sometimes_odd(chance, document(chance))
+            return "PUT", one, _sometimes_odd(rng, document(rng))
         case 4:
-            return "GET", chance.choice((one, one, f"{one}?expanded=false")) if what != "token" else one
+            return "GET", rng.choice((one, one, f"{one}?expanded=false")) if what != "token" else one
         case 5:
             return "DELETE", one
         case 6:
-            return _other(chance)
+            return _other(rng)
         case _:
-            return "GET", chance.choice(LISTS)
+            return "GET", rng.choice(LISTS)
 
 
 LISTS = (
@@ -92,41 +92,41 @@ LISTS = (
 )
 
 
-def _other(chance: random.Random) -> tuple[Any, ...]:
-    match chance.randrange(6):
+def _other(rng: random.Random) -> tuple[Any, ...]:
+    match rng.randrange(6):
         case 0 | 1 | 2:
-            body = chance.choice(({}, {"Description": "a copy"}, None, {"AccessorID": TOKENS[2]}))
-            return "PUT", f"acl/token/{chance.choice(ANY_TOKEN)}/clone", body, "clone"
+            body = rng.choice(({}, {"Description": "a copy"}, None, {"AccessorID": TOKENS[2]}))
+            return "PUT", f"acl/token/{rng.choice(ANY_TOKEN)}/clone", body, "clone"
         case 3:
             return "PUT", "acl/bootstrap"
         case 4:
-            rule = {"AuthMethod": chance.choice(METHODS), "BindType": "service", "BindName": "web"}
-            return "PUT", "acl/binding-rule", _sometimes_odd(chance, rule)
+            rule = {"AuthMethod": rng.choice(METHODS), "BindType": "service", "BindName": "web"}
+            return "PUT", "acl/binding-rule", _sometimes_odd(rng, rule)
         case _:
-            body = {"AuthMethod": chance.choice(METHODS), "BearerToken": chance.choice(("x", ""))}
-            return "POST", chance.choice(("acl/login", "acl/logout")), body
+            body = {"AuthMethod": rng.choice(METHODS), "BearerToken": rng.choice(("x", ""))}
+            return "POST", rng.choice(("acl/login", "acl/logout")), body
 
 
-def _sometimes_odd(chance: random.Random, document: Any) -> Any:
-    return odd(chance, document) if chance.random() < 0.25 else document
+def _sometimes_odd(rng: random.Random, document: Any) -> Any:
+    return odd(rng, document) if rng.random() < 0.25 else document
 
 
-def _policy(chance: random.Random) -> dict[str, Any]:
+def _policy(rng: random.Random) -> dict[str, Any]:
     more = {
         "ID": (*ANY_POLICY, "", ""),
         "Description": ("", "about it"),
         "Rules": RULES,
         "Datacenters": (["dc1"], ["dc2"], ["dc1", "dc2"], [], None),
     }
-    return {"Name": chance.choice(POLICY_NAMES)} | _some(chance, more)
+    return {"Name": rng.choice(POLICY_NAMES)} | _some(rng, more)
 
 
-def _role(chance: random.Random) -> dict[str, Any]:
+def _role(rng: random.Random) -> dict[str, Any]:
     more = {"ID": (*ANY_ROLE, "", ""), "Description": ("", "about it")}
-    return {"Name": chance.choice(ROLE_NAMES)} | _some(chance, more | _GRANTS)
+    return {"Name": rng.choice(ROLE_NAMES)} | _some(rng, more | _GRANTS)
 
 
-def _token(chance: random.Random) -> dict[str, Any]:
+def _token(rng: random.Random) -> dict[str, Any]:
     more = {
         "AccessorID": (*ANY_TOKEN, "", ""),
         "SecretID": (*TOKENS, NOBODY, "x", ""),
@@ -137,11 +137,11 @@ def _token(chance: random.Random) -> dict[str, Any]:
         "ExpirationTTL": ("1h", "1s", "25h", "-1h", "0s", 3600000000000),
         "ExpirationTime": ("2001-01-01T00:00:00Z", "soon"),
     }
-    return _some(chance, more | _GRANTS)
+    return _some(rng, more | _GRANTS)
 
 
-def _some(chance: random.Random, fields: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
-    return {name: chance.choice(values) for name, values in fields.items() if chance.random() < 0.25}
+def _some(rng: random.Random, fields: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
+    return {name: rng.choice(values) for name, values in fields.items() if rng.random() < 0.25}
 
 
 _GRANTS: dict[str, tuple[Any, ...]] = {

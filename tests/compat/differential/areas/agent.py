@@ -127,77 +127,73 @@ MAINTENANCE = (
 )
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    return [_step(chance) for _ in range(count)]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    return [_step(rng) for _ in range(count)]
 
 
-def _step(chance: random.Random) -> Step:
-    name = quote(chance.choice(IDS), safe="/")
-    match chance.randrange(20):
+def _step(rng: random.Random) -> Step:
+    name = quote(rng.choice(IDS), safe="/")
+    match rng.randrange(20):
         case 0 | 1 | 2 | 3:
-            replace = chance.choice(
+            replace = rng.choice(
                 ("", "", "?replace-existing-checks", "?replace-existing-checks=true", "?replace-existing-checks=x")
             )
-            given = {"Name": chance.choice(("web", "web", "db", "a b"))} | _maybe(chance, {"ID": IDS[:4]})
-            return Step("PUT", f"agent/service/register{replace}", _document(chance, given, SERVICE, WRONG_SERVICE))
+            given = {"Name": rng.choice(("web", "web", "db", "a b"))} | _maybe(rng, {"ID": IDS[:4]})
+            return Step("PUT", f"agent/service/register{replace}", _document(rng, given, SERVICE, WRONG_SERVICE))
         case 4 | 5:
-            given = {"Name": chance.choice(("c1", "c2")), "TTL": "10m"} | _maybe(
-                chance, {"ID": ("c1", "service:web", "a/b")}
-            )
-            return Step("PUT", "agent/check/register", _document(chance, given, CHECK, WRONG_CHECK))
+            given = {"Name": rng.choice(("c1", "c2")), "TTL": "10m"} | _maybe(rng, {"ID": ("c1", "service:web", "a/b")})
+            return Step("PUT", "agent/check/register", _document(rng, given, CHECK, WRONG_CHECK))
         case 6:
-            return Step("PUT", f"agent/{chance.choice(('service', 'check'))}/register", chance.choice(BODIES))
+            return Step("PUT", f"agent/{rng.choice(('service', 'check'))}/register", rng.choice(BODIES))
         case 7 | 8:
-            check = chance.choice(("c1", "service:web", "service:web:1", "service:web:2", name))
-            verb = chance.choice(("pass", "warn", "fail"))
-            return Step("PUT", f"agent/check/{verb}/{check}{chance.choice(('', '?note=hello', '?note='))}")
+            check = rng.choice(("c1", "service:web", "service:web:1", "service:web:2", name))
+            verb = rng.choice(("pass", "warn", "fail"))
+            return Step("PUT", f"agent/check/{verb}/{check}{rng.choice(('', '?note=hello', '?note='))}")
         case 9:
             return Step(
                 "PUT",
-                f"agent/check/update/{chance.choice(('c1', 'service:web', name))}",
-                chance.choice((*REPORTS, *BODIES)),
+                f"agent/check/update/{rng.choice(('c1', 'service:web', name))}",
+                rng.choice((*REPORTS, *BODIES)),
             )
         case 10:
-            return Step(
-                "PUT", f"agent/{chance.choice(('service', 'check'))}/deregister/{chance.choice((name, 'c1', ''))}"
-            )
+            return Step("PUT", f"agent/{rng.choice(('service', 'check'))}/deregister/{rng.choice((name, 'c1', ''))}")
         case 11:
             return Step(
                 "PUT",
-                f"agent/{chance.choice((f'service/maintenance/{name}', 'maintenance'))}{chance.choice(MAINTENANCE)}",
+                f"agent/{rng.choice((f'service/maintenance/{name}', 'maintenance'))}{rng.choice(MAINTENANCE)}",
             )
         case 12 | 13 | 14:
-            wanted = quote(chance.choice(FILTERS))
-            return Step("GET", f"agent/{chance.choice(('services', 'checks'))}{f'?filter={wanted}' if wanted else ''}")
+            wanted = quote(rng.choice(FILTERS))
+            return Step("GET", f"agent/{rng.choice(('services', 'checks'))}{f'?filter={wanted}' if wanted else ''}")
         case 15:
-            return Step("GET", chance.choice((f"agent/service/{name}", f"agent/service/{name}", "agent/self")))
+            return Step("GET", rng.choice((f"agent/service/{name}", f"agent/service/{name}", "agent/self")))
         case 16 | 17:
-            by = chance.choice((f"id/{name}", f"name/{name}", "name/web", "name/", "id/"))
-            headers = (("Accept", "text/plain"),) if chance.random() < 0.1 else ()
+            by = rng.choice((f"id/{name}", f"name/{name}", "name/web", "name/", "id/"))
+            headers = (("Accept", "text/plain"),) if rng.random() < 0.1 else ()
             return Step(
                 "GET",
-                f"agent/health/service/{by}{chance.choice(('', '', '?format=text', '?format=x'))}",
+                f"agent/health/service/{by}{rng.choice(('', '', '?format=text', '?format=x'))}",
                 headers=headers,
                 unordered=True,
             )
         case _:
-            path = chance.choice(("catalog/node/{node}", "health/node/{node}", f"catalog/service/{name}"))
+            path = rng.choice(("catalog/node/{node}", "health/node/{node}", f"catalog/service/{name}"))
             return Step("GET", path, settles=True)
 
 
-def _document(chance: random.Random, given: dict[str, Any], good: dict[str, Any], wrong: dict[str, Any]) -> Any:
+def _document(rng: random.Random, given: dict[str, Any], good: dict[str, Any], wrong: dict[str, Any]) -> Any:
     """With one fault at most: an answer tells of the first only."""
-    made = given | _maybe(chance, good)
-    match chance.randrange(8):
+    made = given | _maybe(rng, good)
+    match rng.randrange(8):
         case 0 | 1:
-            field = chance.choice(sorted(wrong))
-            return made | {field: chance.choice(wrong[field])}
+            field = rng.choice(sorted(wrong))
+            return made | {field: rng.choice(wrong[field])}
         case 2:
-            return odd(chance, made)
+            return odd(rng, made)
         case 3:
             return {name.lower(): value for name, value in made.items()}
     return made
 
 
-def _maybe(chance: random.Random, fields: dict[str, Any]) -> dict[str, Any]:
-    return {name: chance.choice(values) for name, values in fields.items() if chance.random() < 0.25}
+def _maybe(rng: random.Random, fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: rng.choice(values) for name, values in fields.items() if rng.random() < 0.25}

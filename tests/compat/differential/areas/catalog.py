@@ -109,52 +109,52 @@ PARAMETERS = (
 )
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    return [_step(chance) for _ in range(count)]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    return [_step(rng) for _ in range(count)]
 
 
-def _step(chance: random.Random) -> Step:
-    match chance.randrange(10):
+def _step(rng: random.Random) -> Step:
+    match rng.randrange(10):
         case 0 | 1 | 2 | 3:
-            return Step("PUT", "catalog/register", _registration(chance))
+            return Step("PUT", "catalog/register", _registration(rng))
         case 4:
-            return Step("PUT", "catalog/deregister", _deregistration(chance))
+            return Step("PUT", "catalog/deregister", _deregistration(rng))
         case _:
-            return Step("GET", _list(chance))
+            return Step("GET", _list(rng))
 
 
-def _deregistration(chance: random.Random) -> Any:
-    given = _document(chance, GONE)
-    return odd(chance, given) if given and chance.random() < 0.1 else given
+def _deregistration(rng: random.Random) -> Any:
+    given = _document(rng, GONE)
+    return odd(rng, given) if given and rng.random() < 0.1 else given
 
 
-def _registration(chance: random.Random) -> Any:
-    given = _document(chance, NODE)
-    if chance.random() < 0.3:
+def _registration(rng: random.Random) -> Any:
+    given = _document(rng, NODE)
+    if rng.random() < 0.3:
         given["ID"] = IDS.get(given.get("Node"), "")
-    if chance.random() < 0.6:
-        given["Service"] = _document(chance, SERVICE)
-    if chance.random() < 0.3:
-        given["Check"] = _document(chance, CHECK)
-    if chance.random() < 0.3:
-        given["Checks"] = [_document(chance, CHECK) for _ in range(chance.randrange(3))]
-    changed = odd(chance, given) if chance.random() < 0.15 else given
+    if rng.random() < 0.6:
+        given["Service"] = _document(rng, SERVICE)
+    if rng.random() < 0.3:
+        given["Check"] = _document(rng, CHECK)
+    if rng.random() < 0.3:
+        given["Checks"] = [_document(rng, CHECK) for _ in range(rng.randrange(3))]
+    changed = odd(rng, given) if rng.random() < 0.15 else given
     return changed if "'Definition': None" not in str(changed) else given  # Consul 1.8 breaks off there
 
 
-def _document(chance: random.Random, fields: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
-    given = {name: chance.choice(values) for name, values in fields.items()}
+def _document(rng: random.Random, fields: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
+    given = {name: rng.choice(values) for name, values in fields.items()}
     return {name: value for name, value in given.items() if value is not LEFT_OUT}
 
 
-def _list(chance: random.Random) -> str:
-    path = chance.choice(tuple(LISTS))
-    parameters = chance.sample(PARAMETERS, chance.choice((0, 0, 1, 2, 3)))
-    if LISTS[path] and chance.random() < 0.3:
-        parameters.append(f"filter={quote(chance.choice(LISTS[path]))}")
+def _list(rng: random.Random) -> str:
+    path = rng.choice(tuple(LISTS))
+    parameters = rng.sample(PARAMETERS, rng.choice((0, 0, 1, 2, 3)))
+    if LISTS[path] and rng.random() < 0.3:
+        parameters.append(f"filter={quote(rng.choice(LISTS[path]))}")
     named = path.format(
-        node=quote(chance.choice((*NODES, *IDS.values()))),
-        service=chance.choice((*SERVICES, "WEB", "up", "none")),
-        state=chance.choice((*STATUSES, "any", "any", "none")),
+        node=quote(rng.choice((*NODES, *IDS.values()))),
+        service=rng.choice((*SERVICES, "WEB", "up", "none")),
+        state=rng.choice((*STATUSES, "any", "any", "none")),
     )
     return f"{named}?{'&'.join(parameters)}".removesuffix("?")

@@ -68,17 +68,17 @@ OPTIONS = ({},) * 6 + (
 )
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    many = _many(chance) if chance.random() < 0.4 else []
-    load = many + [_change(chance) for _ in range(count // 3)]
-    return load + [_later(chance, bool(many)) for _ in range(count - count // 3)]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    many = _many(rng) if rng.random() < 0.4 else []
+    load = many + [_change(rng) for _ in range(count // 3)]
+    return load + [_later(rng, bool(many)) for _ in range(count - count // 3)]
 
 
-def _many(chance: random.Random) -> list[Step]:
+def _many(rng: random.Random) -> list[Step]:
     """Instances of one service, as many as an answer can't always take."""
-    addresses = chance.choice(("10.3.0.{}", "2001:db8::3:{}"))
-    own = chance.choice(({}, {"Address": "10.4.0.1"}, {"Address": "many.example.com"}))
-    meta = chance.choice(META)
+    addresses = rng.choice(("10.3.0.{}", "2001:db8::3:{}"))
+    own = rng.choice(({}, {"Address": "10.4.0.1"}, {"Address": "many.example.com"}))
+    meta = rng.choice(META)
     return [
         Step(
             "PUT",
@@ -90,98 +90,96 @@ def _many(chance: random.Random) -> list[Step]:
                 "Service": {"Service": "many", "Port": number, **own},
             },
         )
-        for number in range(100, 100 + chance.choice((3, 4, 9, 40)))
+        for number in range(100, 100 + rng.choice((3, 4, 9, 40)))
     ] + [Step("POST", "query", {"Name": "many", "Service": {"Service": "many"}, "DNS": {"TTL": "7s"}})]
 
 
-def _later(chance: random.Random, many: bool) -> Step:
-    if many and chance.random() < 0.5:
-        name = chance.choice(("many.service.consul", "_many._tcp.service.consul", "many.query.consul"))
-        sized = {"size": chance.choice(SIZES), "tcp": chance.random() < 0.1, "drawn": True}
-        return Step("DNS", name, {"type": chance.choice(TYPES[:4]), **sized})
-    return _change(chance) if chance.random() < 0.1 else _question(chance)
+def _later(rng: random.Random, many: bool) -> Step:
+    if many and rng.random() < 0.5:
+        name = rng.choice(("many.service.consul", "_many._tcp.service.consul", "many.query.consul"))
+        sized = {"size": rng.choice(SIZES), "tcp": rng.random() < 0.1, "drawn": True}
+        return Step("DNS", name, {"type": rng.choice(TYPES[:4]), **sized})
+    return _change(rng) if rng.random() < 0.1 else _question(rng)
 
 
-def _change(chance: random.Random) -> Step:
-    if chance.random() < 0.15:
-        return _query(chance)
-    if chance.random() < 0.1:
-        return _of_agent(chance)
-    node = chance.choice((*NODES, "a b"))
-    if chance.random() < 0.1:
+def _change(rng: random.Random) -> Step:
+    if rng.random() < 0.15:
+        return _query(rng)
+    if rng.random() < 0.1:
+        return _of_agent(rng)
+    node = rng.choice((*NODES, "a b"))
+    if rng.random() < 0.1:
         return Step("PUT", "catalog/deregister", {"Node": node})
-    body: dict[str, Any] = {"Node": node, "Address": chance.choice(ADDRESSES), "NodeMeta": chance.choice(META)}
+    body: dict[str, Any] = {"Node": node, "Address": rng.choice(ADDRESSES), "NodeMeta": rng.choice(META)}
     if node == "n1":
         body["ID"] = NODE_ID
-    if chance.random() < 0.2:
-        body["TaggedAddresses"] = _tagged(chance)
-    if chance.random() < 0.8:
-        body["Service"] = _service(chance)
-    if chance.random() < 0.4:
-        of_service = {"ServiceID": body["Service"]["ID"]} if "Service" in body and chance.random() < 0.7 else {}
-        body["Check"] = {"CheckID": chance.choice("cd"), "Name": "", "Status": chance.choice(STATES), **of_service}
+    if rng.random() < 0.2:
+        body["TaggedAddresses"] = _tagged(rng)
+    if rng.random() < 0.8:
+        body["Service"] = _service(rng)
+    if rng.random() < 0.4:
+        of_service = {"ServiceID": body["Service"]["ID"]} if "Service" in body and rng.random() < 0.7 else {}
+        body["Check"] = {"CheckID": rng.choice("cd"), "Name": "", "Status": rng.choice(STATES), **of_service}
     return Step("PUT", "catalog/register", body)
 
 
-def _of_agent(chance: random.Random) -> Step:
-    service = chance.choice(SERVICES[:3])
-    if chance.random() < 0.3:
-        return Step("PUT", f"agent/service/maintenance/{service}?enable={chance.choice(('true', 'false'))}")
-    check = {"TTL": "10m", "Status": chance.choice(STATES)}
+def _of_agent(rng: random.Random) -> Step:
+    service = rng.choice(SERVICES[:3])
+    if rng.random() < 0.3:
+        return Step("PUT", f"agent/service/maintenance/{service}?enable={rng.choice(('true', 'false'))}")
+    check = {"TTL": "10m", "Status": rng.choice(STATES)}
     return Step("PUT", "agent/service/register", {"Name": service, "Port": 5, "Tags": ["v1"], "Check": check})
 
 
-def _tagged(chance: random.Random) -> dict[str, str]:
+def _tagged(rng: random.Random) -> dict[str, str]:
     kinds = ("lan", "wan", "lan_ipv4", "lan_ipv6", "wan_ipv4", "wan_ipv6")
-    return {kind: chance.choice(IPV6 if kind.endswith("6") else IPV4) for kind in chance.sample(kinds, 2)}
+    return {kind: rng.choice(IPV6 if kind.endswith("6") else IPV4) for kind in rng.sample(kinds, 2)}
 
 
-def _service(chance: random.Random) -> dict[str, Any]:
-    name = chance.choice(SERVICES)
-    service: dict[str, Any] = {"ID": name + chance.choice("12"), "Service": name}
-    if chance.random() < 0.8:
-        service["Port"] = chance.choice((0, 80, 81))
-    if chance.random() < 0.6:
-        service["Tags"] = chance.sample(TAGS, 2)
-    if chance.random() < 0.5:
-        service["Address"] = chance.choice(ADDRESSES)
-    if chance.random() < 0.2:
-        service["TaggedAddresses"] = {
-            kind: {"Address": address, "Port": 9} for kind, address in _tagged(chance).items()
-        }
-    if chance.random() < 0.2:
-        service |= chance.choice(MESH)
-    if chance.random() < 0.2:
-        service["Weights"] = {"Passing": chance.choice((1, 5)), "Warning": chance.choice((1, 2))}
+def _service(rng: random.Random) -> dict[str, Any]:
+    name = rng.choice(SERVICES)
+    service: dict[str, Any] = {"ID": name + rng.choice("12"), "Service": name}
+    if rng.random() < 0.8:
+        service["Port"] = rng.choice((0, 80, 81))
+    if rng.random() < 0.6:
+        service["Tags"] = rng.sample(TAGS, 2)
+    if rng.random() < 0.5:
+        service["Address"] = rng.choice(ADDRESSES)
+    if rng.random() < 0.2:
+        service["TaggedAddresses"] = {kind: {"Address": address, "Port": 9} for kind, address in _tagged(rng).items()}
+    if rng.random() < 0.2:
+        service |= rng.choice(MESH)
+    if rng.random() < 0.2:
+        service["Weights"] = {"Passing": rng.choice((1, 5)), "Warning": rng.choice((1, 2))}
     return service
 
 
-def _query(chance: random.Random) -> Step:
-    name = chance.choice(QUERIES)
-    service: dict[str, Any] = {"Service": chance.choice(SERVICES), "OnlyPassing": chance.random() < 0.3}
-    if chance.random() < 0.3:
-        service["Tags"] = [chance.choice(TAGS[:4])]
-    if chance.random() < 0.3:
-        service |= chance.choice(WANTS)
-    body = {"Name": name, "Service": service, "DNS": {"TTL": chance.choice(("", "7s", "500ms"))}}
+def _query(rng: random.Random) -> Step:
+    name = rng.choice(QUERIES)
+    service: dict[str, Any] = {"Service": rng.choice(SERVICES), "OnlyPassing": rng.random() < 0.3}
+    if rng.random() < 0.3:
+        service["Tags"] = [rng.choice(TAGS[:4])]
+    if rng.random() < 0.3:
+        service |= rng.choice(WANTS)
+    body = {"Name": name, "Service": service, "DNS": {"TTL": rng.choice(("", "7s", "500ms"))}}
     if name == "tpl":
         service["Service"] = "${match(1)}"
         body["Template"] = {"Type": "name_prefix_match", "Regexp": "^tpl-(.*)$"}
     return Step("POST", "query", body, keep=name)
 
 
-def _question(chance: random.Random) -> Step:
-    name = _name(chance)
+def _question(rng: random.Random) -> Step:
+    name = _name(rng)
     if (
-        chance.random() < 0.1 and "{" not in name
+        rng.random() < 0.1 and "{" not in name
     ):  # the domain's own case is also that of names in the answer, but not at Consul
-        name = "".join(chance.choice((letter.upper(), letter)) for letter in name.removesuffix("consul")) + "consul"
-    return Step("DNS", name, {"type": chance.choice(TYPES[: chance.choice((4, 11))]), **chance.choice(OPTIONS)})
+        name = "".join(rng.choice((letter.upper(), letter)) for letter in name.removesuffix("consul")) + "consul"
+    return Step("DNS", name, {"type": rng.choice(TYPES[: rng.choice((4, 11))]), **rng.choice(OPTIONS)})
 
 
-def _name(chance: random.Random) -> str:
-    service, tag, end = chance.choice(SERVICES), chance.choice(TAGS[:-1]), chance.choice(ENDS)
-    match chance.randrange(16):
+def _name(rng: random.Random) -> str:
+    service, tag, end = rng.choice(SERVICES), rng.choice(TAGS[:-1]), rng.choice(ENDS)
+    match rng.randrange(16):
         case 0 | 1 | 2:
             return f"{service}.service{end}.consul"
         case 3:
@@ -191,20 +189,18 @@ def _name(chance: random.Random) -> str:
         case 5:
             return f"_{service}._{tag}{end}.consul"
         case 6 | 7 | 8:
-            return f"{chance.choice((*NODES, '{node}', NODE_ID, NODE_ID[:8], 'nowhere'))}.node{end}.consul"
+            return f"{rng.choice((*NODES, '{node}', NODE_ID, NODE_ID[:8], 'nowhere'))}.node{end}.consul"
         case 9 | 10:
-            return f"{chance.choice((*QUERIES, 'tpl-web', 'tpl-nope', '{q1}'))}.query{end}.consul"
+            return f"{rng.choice((*QUERIES, 'tpl-web', 'tpl-nope', '{q1}'))}.query{end}.consul"
         case 11:
-            return chance.choice(
-                (f"_{chance.choice(QUERIES)}._udp.query{end}.consul", f"{service}.connect{end}.consul")
-            )
+            return rng.choice((f"_{rng.choice(QUERIES)}._udp.query{end}.consul", f"{service}.connect{end}.consul"))
         case 12:
             digits = ("0a010001", "20010db8000000000000000000000006", "0a01", "0a0100010", "xa010001", "0A010001")
-            return f"{chance.choice(digits)}.addr{end}.consul"
+            return f"{rng.choice(digits)}.addr{end}.consul"
         case 13:
-            return chance.choice(REVERSE)
+            return rng.choice(REVERSE)
         case 14:
-            kind = chance.choice(("service", "node", "query", "addr", "connect", "ingress", "virtual", "ns", "x"))
+            kind = rng.choice(("service", "node", "query", "addr", "connect", "ingress", "virtual", "ns", "x"))
             return f"{kind}{end}.consul"
         case _:
-            return chance.choice(("consul", "example.com", "xconsul", f"{service}.x.consul"))
+            return rng.choice(("consul", "example.com", "xconsul", f"{service}.x.consul"))

@@ -21,26 +21,26 @@ READS = (
 SESSIONS = ("s1", "s2")
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    made = [Step("PUT", "session/create", {"Behavior": chance.choice(("release", "delete")), "LockDelay": "0s"}, "s1")]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    made = [Step("PUT", "session/create", {"Behavior": rng.choice(("release", "delete")), "LockDelay": "0s"}, "s1")]
     made.append(Step("PUT", "session/create", {"Name": "second", "LockDelay": "0s"}, "s2"))
-    return made + [_step(chance) for _ in range(count)]
+    return made + [_step(rng) for _ in range(count)]
 
 
-def _step(chance: random.Random) -> Step:
-    key = chance.choice(KEYS)
-    match chance.randrange(10):
+def _step(rng: random.Random) -> Step:
+    key = rng.choice(KEYS)
+    match rng.randrange(10):
         case 0 | 1 | 2:
-            return Step("GET", f"kv/{chance.choice((key, ''))}{chance.choice(READS)}")
+            return Step("GET", f"kv/{rng.choice((key, ''))}{rng.choice(READS)}")
         case 3 | 4:
-            return Step("PUT", f"kv/{key}{chance.choice(('', '?flags=7', '?cas=0', '?cas=1'))}", chance.choice(VALUES))
+            return Step("PUT", f"kv/{key}{rng.choice(('', '?flags=7', '?cas=0', '?cas=1'))}", rng.choice(VALUES))
         case 5 | 6:
-            session = chance.choice((*(f"{{{name}}}" for name in SESSIONS), "", "none"))
-            operation = chance.choice(("acquire", "release"))
-            return Step("PUT", f"kv/{key}?{operation}={session}", chance.choice(VALUES))
+            session = rng.choice((*(f"{{{name}}}" for name in SESSIONS), "", "none"))
+            operation = rng.choice(("acquire", "release"))
+            return Step("PUT", f"kv/{key}?{operation}={session}", rng.choice(VALUES))
         case 7:
-            return Step("DELETE", f"kv/{key}{chance.choice(('', '?recurse', '?cas=0', '?cas=1'))}")
+            return Step("DELETE", f"kv/{key}{rng.choice(('', '?recurse', '?cas=0', '?cas=1'))}")
         case 8:
-            return Step("GET", chance.choice(("session/list", "session/node/{node}", "session/info/{s1}")))
+            return Step("GET", rng.choice(("session/list", "session/node/{node}", "session/info/{s1}")))
         case _:
-            return Step("PUT", f"session/{chance.choice(('destroy', 'renew'))}/{{{chance.choice(SESSIONS)}}}")
+            return Step("PUT", f"session/{rng.choice(('destroy', 'renew'))}/{{{rng.choice(SESSIONS)}}}")

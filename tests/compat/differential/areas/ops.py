@@ -57,33 +57,35 @@ READS = (
 )
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    return [Step("PUT", "operator/autopilot/configuration", PLAIN), *(_step(chance) for _ in range(count))]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    return [Step("PUT", "operator/autopilot/configuration", PLAIN), *(_step(rng) for _ in range(count))]
 
 
-def _step(chance: random.Random) -> Step:
-    match chance.randrange(12):
+def _step(rng: random.Random) -> Step:
+    match rng.randrange(12):
         case 0 | 1:
-            path = f"event/fire/{chance.choice((*EVENTS, ''))}{_filter(chance)}"
+            path = f"event/fire/{rng.choice((*EVENTS, ''))}{_filter(rng)}"
             return Step(
-                chance.choice(("PUT", "PUT", "PUT", "GET")),
+                rng.choice(("PUT", "PUT", "PUT", "GET")),
                 path,
-                chance.choice((None, b"", b"\xff\x00", b"x" * 300, b"x" * 600)),
+                rng.choice((None, b"", b"\xff\x00", b"x" * 300, b"x" * 600)),
             )
         case 2 | 3:
-            return Step("GET", f"event/list?name={chance.choice(EVENTS)}{_filter(chance).replace('?', '&')}")
+            return Step("GET", f"event/list?name={rng.choice(EVENTS)}{_filter(rng).replace('?', '&')}")
         case 4 | 5:
-            given = {"Node": chance.choice(("n1", "none", "", None)), "Coord": chance.choice(COORDINATES)}
-            return Step("PUT", "coordinate/update", odd(chance, given) if chance.random() < 0.4 else given)
+            given = {"Node": rng.choice(("n1", "none", "", None)), "Coord": rng.choice(COORDINATES)}
+            return Step("PUT", "coordinate/update", odd(rng, given) if rng.random() < 0.4 else given)
         case 6 | 7 | 8:
-            given = PLAIN | {name: chance.choice(values) for name, values in SETTINGS.items() if chance.random() < 0.2}
-            path = f"operator/autopilot/configuration{chance.choice(('', '', '?cas={index}', '?cas=1', '?cas=x', '?cas=0'))}"
-            return Step("PUT", path, odd(chance, given) if chance.random() < 0.3 else given)
+            given = PLAIN | {name: rng.choice(values) for name, values in SETTINGS.items() if rng.random() < 0.2}
+            path = (
+                f"operator/autopilot/configuration{rng.choice(('', '', '?cas={index}', '?cas=1', '?cas=x', '?cas=0'))}"
+            )
+            return Step("PUT", path, odd(rng, given) if rng.random() < 0.3 else given)
         case 9 | 10:
             return Step("GET", "operator/autopilot/configuration")
         case _:
-            return Step("GET", chance.choice(READS))
+            return Step("GET", rng.choice(READS))
 
 
-def _filter(chance: random.Random) -> str:
-    return f"?{chance.choice(FILTERS)}" if chance.random() < 0.4 else ""
+def _filter(rng: random.Random) -> str:
+    return f"?{rng.choice(FILTERS)}" if rng.random() < 0.4 else ""

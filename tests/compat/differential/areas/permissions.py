@@ -73,13 +73,13 @@ BARE = (
 """Who may read these is compared, but not what they show."""
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
+def steps(rng: random.Random, count: int) -> list[Step]:
     made = [managed(*step)._replace(only_names=True) for step in SETUP]
     for number, token in enumerate(TOKENS):
-        policies = [{"Name": _policy(chance, f"p{number}{part}", made)} for part in "ab"[: chance.choice((1, 1, 2))]]
-        body = {"AccessorID": token, "SecretID": token, "Policies": policies, **_identities(chance)}
+        policies = [{"Name": _policy(rng, f"p{number}{part}", made)} for part in "ab"[: rng.choice((1, 1, 2))]]
+        body = {"AccessorID": token, "SecretID": token, "Policies": policies, **_identities(rng)}
         made.append(managed("PUT", "acl/token", body)._replace(only_names=True))
-    return made + [_step(chance)._replace(headers=_shown(chance), only_names=True) for _ in range(count)]
+    return made + [_step(rng)._replace(headers=_shown(rng), only_names=True) for _ in range(count)]
 
 
 def managed(method: str, path: str, body: Any = None, keep: str = "") -> Step:
@@ -87,139 +87,137 @@ def managed(method: str, path: str, body: Any = None, keep: str = "") -> Step:
     return Step(method, path, body, keep, (("X-Consul-Token", MANAGEMENT),))
 
 
-def _shown(chance: random.Random) -> tuple[tuple[str, str], ...]:
-    return (("X-Consul-Token", chance.choice(SHOWN)),)
+def _shown(rng: random.Random) -> tuple[tuple[str, str], ...]:
+    return (("X-Consul-Token", rng.choice(SHOWN)),)
 
 
-def _policy(chance: random.Random, name: str, made: list[Step]) -> str:
-    rules: dict[str, Any] = {whole: chance.choice(LEVELS) for whole in WHOLES if chance.random() < 0.2}
+def _policy(rng: random.Random, name: str, made: list[Step]) -> str:
+    rules: dict[str, Any] = {whole: rng.choice(LEVELS) for whole in WHOLES if rng.random() < 0.2}
     if rules.get("acl") == "write":  # in Consul this shows all prepared queries, too
         rules["acl"] = "read"
     for resource, names in NAMES.items():
         for part in (resource, f"{resource}_prefix"):
-            if chance.random() < 0.5:
-                of_part = chance.sample(names, chance.choice((1, 2, 3)))
-                rules[part] = {one: {"policy": _level(chance, resource)} for one in of_part}
+            if rng.random() < 0.5:
+                of_part = rng.sample(names, rng.choice((1, 2, 3)))
+                rules[part] = {one: {"policy": _level(rng, resource)} for one in of_part}
     made.append(managed("PUT", "acl/policy", {"Name": name, "Rules": rules})._replace(only_names=True))
     return name
 
 
-def _level(chance: random.Random, resource: str) -> str:
-    return chance.choice((*LEVELS, "list") if resource == "key" else LEVELS)
+def _level(rng: random.Random, resource: str) -> str:
+    return rng.choice((*LEVELS, "list") if resource == "key" else LEVELS)
 
 
-def _identities(chance: random.Random) -> dict[str, Any]:
-    match chance.randrange(8):
+def _identities(rng: random.Random) -> dict[str, Any]:
+    match rng.randrange(8):
         case 0:
-            return {"ServiceIdentities": [{"ServiceName": chance.choice(("web", "db"))}]}
+            return {"ServiceIdentities": [{"ServiceName": rng.choice(("web", "db"))}]}
         case 1:
-            return {"NodeIdentities": [{"NodeName": chance.choice(("n1", "n2")), "Datacenter": "dc1"}]}
+            return {"NodeIdentities": [{"NodeName": rng.choice(("n1", "n2")), "Datacenter": "dc1"}]}
         case _:
             return {}
 
 
-def _step(chance: random.Random) -> Step:
-    match chance.randrange(12):
+def _step(rng: random.Random) -> Step:
+    match rng.randrange(12):
         case 0 | 1 | 2 | 3 | 4 | 5:
-            return Step("GET", chance.choice((*READS, *BARE)))
+            return Step("GET", rng.choice((*READS, *BARE)))
         case 6:
-            return _change_of_key(chance)
+            return _change_of_key(rng)
         case 7:
-            return _change_of_catalog(chance)
+            return _change_of_catalog(rng)
         case 8:
-            return _change_of_agent(chance)
+            return _change_of_agent(rng)
         case 9:
-            if chance.random() < 0.2:
-                return Step("PUT", "txn", [_removal(chance)])
-            return Step("PUT", "txn", [_operation(chance) for _ in range(chance.choice((1, 1, 2, 3)))])
+            if rng.random() < 0.2:
+                return Step("PUT", "txn", [_removal(rng)])
+            return Step("PUT", "txn", [_operation(rng) for _ in range(rng.choice((1, 1, 2, 3)))])
         case 10:
-            return _change_of_session_or_query(chance)
+            return _change_of_session_or_query(rng)
         case _:
-            return Step("PUT", f"event/fire/{chance.choice(('deploy', 'other'))}")
+            return Step("PUT", f"event/fire/{rng.choice(('deploy', 'other'))}")
 
 
-def _change_of_key(chance: random.Random) -> Step:
-    key = chance.choice(KEYS)
-    match chance.randrange(5):
+def _change_of_key(rng: random.Random) -> Step:
+    key = rng.choice(KEYS)
+    match rng.randrange(5):
         case 0 | 1:
             return Step("PUT", f"kv/{key}", b"new")
         case 2:
-            return Step("PUT", f"kv/{key}?{chance.choice(('acquire', 'release'))}={chance.choice(SESSIONS)}", b"held")
+            return Step("PUT", f"kv/{key}?{rng.choice(('acquire', 'release'))}={rng.choice(SESSIONS)}", b"held")
         case 3:
             return Step("DELETE", f"kv/{key}")
         case _:
-            return Step("DELETE", f"kv/{chance.choice((key, 'a/', ''))}?recurse")
+            return Step("DELETE", f"kv/{rng.choice((key, 'a/', ''))}?recurse")
 
 
-def _change_of_catalog(chance: random.Random) -> Step:
-    node, service = chance.choice(("n1", "n2", "n3")), chance.choice(SERVICES[:3])
-    registered = {"Node": node, "Address": chance.choice(("192.0.2.1", "192.0.2.2"))}
-    match chance.randrange(7):
+def _change_of_catalog(rng: random.Random) -> Step:
+    node, service = rng.choice(("n1", "n2", "n3")), rng.choice(SERVICES[:3])
+    registered = {"Node": node, "Address": rng.choice(("192.0.2.1", "192.0.2.2"))}
+    match rng.randrange(7):
         case 0:
             return Step("PUT", "catalog/register", registered)
         case 1 | 2:
-            one = {"ID": chance.choice(("web1", "db1", service)), "Service": service}
-            return Step(
-                "PUT", "catalog/register", registered | {"Service": one, "SkipNodeUpdate": chance.random() < 0.5}
-            )
+            one = {"ID": rng.choice(("web1", "db1", service)), "Service": service}
+            return Step("PUT", "catalog/register", registered | {"Service": one, "SkipNodeUpdate": rng.random() < 0.5})
         case 3:
-            check = {"CheckID": chance.choice(("c1", "c2")), "Name": "c", "Status": "passing"}
-            check |= chance.choice(({}, {"ServiceID": "web1"}, {"ServiceID": "db1"}))
+            check = {"CheckID": rng.choice(("c1", "c2")), "Name": "c", "Status": "passing"}
+            check |= rng.choice(({}, {"ServiceID": "web1"}, {"ServiceID": "db1"}))
             return Step("PUT", "catalog/register", registered | {"Check": check})
         case 4:
             return Step("PUT", "catalog/deregister", {"Node": node})
         case 5:
-            return Step("PUT", "catalog/deregister", {"Node": node, "ServiceID": chance.choice(("web1", "db1"))})
+            return Step("PUT", "catalog/deregister", {"Node": node, "ServiceID": rng.choice(("web1", "db1"))})
         case _:
-            return Step("PUT", "catalog/deregister", {"Node": node, "CheckID": chance.choice(("c1", "c2"))})
+            return Step("PUT", "catalog/deregister", {"Node": node, "CheckID": rng.choice(("c1", "c2"))})
 
 
-def _change_of_agent(chance: random.Random) -> Step:
-    service, check = chance.choice(("web1", "db1", "none")), chance.choice(("ttl1", "ttl2", "none"))
-    match chance.randrange(8):
+def _change_of_agent(rng: random.Random) -> Step:
+    service, check = rng.choice(("web1", "db1", "none")), rng.choice(("ttl1", "ttl2", "none"))
+    match rng.randrange(8):
         case 0 | 1:
-            return Step("PUT", "agent/service/register", {"ID": service, "Name": chance.choice(SERVICES[:3])})
+            return Step("PUT", "agent/service/register", {"ID": service, "Name": rng.choice(SERVICES[:3])})
         case 2:
             return Step("PUT", f"agent/service/deregister/{service}")
         case 3:
-            return Step("PUT", f"agent/service/maintenance/{service}?enable={chance.choice(('true', 'false'))}")
+            return Step("PUT", f"agent/service/maintenance/{service}?enable={rng.choice(('true', 'false'))}")
         case 4:
-            body = {"CheckID": check, "Name": "c", "TTL": "1h", **chance.choice(({}, {"ServiceID": "web1"}))}
+            body = {"CheckID": check, "Name": "c", "TTL": "1h", **rng.choice(({}, {"ServiceID": "web1"}))}
             body["ID"] = body.pop("CheckID")
             return Step("PUT", "agent/check/register", body)
         case 5:
             return Step("PUT", f"agent/check/deregister/{check}")
         case 6:
-            return Step("PUT", f"agent/maintenance?enable={chance.choice(('true', 'false'))}")
+            return Step("PUT", f"agent/maintenance?enable={rng.choice(('true', 'false'))}")
         case _:
-            return Step("PUT", f"agent/check/{chance.choice(('pass', 'warn', 'fail'))}/{check}")
+            return Step("PUT", f"agent/check/{rng.choice(('pass', 'warn', 'fail'))}/{check}")
 
 
-def _change_of_session_or_query(chance: random.Random) -> Step:
-    match chance.randrange(6):
+def _change_of_session_or_query(rng: random.Random) -> Step:
+    match rng.randrange(6):
         case 0:
-            return Step("PUT", "session/create", {"Node": chance.choice(("n1", "n2")), "NodeChecks": []})
+            return Step("PUT", "session/create", {"Node": rng.choice(("n1", "n2")), "NodeChecks": []})
         case 1:
             return Step("PUT", "session/create", {})
         case 2:
-            return Step("PUT", f"session/{chance.choice(('destroy', 'renew'))}/{chance.choice(SESSIONS)}")
+            return Step("PUT", f"session/{rng.choice(('destroy', 'renew'))}/{rng.choice(SESSIONS)}")
         case 3:
-            query = {"Name": chance.choice(("q1", "q2", "q3", "other")), "Service": {"Service": "web"}}
+            query = {"Name": rng.choice(("q1", "q2", "q3", "other")), "Service": {"Service": "web"}}
             return Step("POST", "query", query)
         case 4:
-            query = {"Name": chance.choice(("q1", "q2", "other")), "Service": {"Service": "db"}}
-            return Step("PUT", f"query/{chance.choice(QUERIES[:2])}", query)
+            query = {"Name": rng.choice(("q1", "q2", "other")), "Service": {"Service": "db"}}
+            return Step("PUT", f"query/{rng.choice(QUERIES[:2])}", query)
         case _:
-            return Step("DELETE", f"query/{chance.choice(QUERIES[:2])}")
+            return Step("DELETE", f"query/{rng.choice(QUERIES[:2])}")
 
 
-def _operation(chance: random.Random) -> dict[str, Any]:
-    node, service = chance.choice((("n1", "web"), ("n2", "db"), ("n3", "api")))
-    verb = chance.choice(("set", "get"))
-    match chance.randrange(6):
+def _operation(rng: random.Random) -> dict[str, Any]:
+    node, service = rng.choice((("n1", "web"), ("n2", "db"), ("n3", "api")))
+    verb = rng.choice(("set", "get"))
+    match rng.randrange(6):
         case 0 | 1 | 2:
             verbs = ("set", "get", "get-tree", "delete", "delete-tree", "check-index", "lock")
-            key = {"Verb": chance.choice(verbs), "Key": chance.choice(KEYS), "Value": "bmV3", "Index": 1}
+            key = {"Verb": rng.choice(verbs), "Key": rng.choice(KEYS), "Value": "bmV3", "Index": 1}
             return {"KV": key | ({"Session": "{s1}"} if key["Verb"] == "lock" else {})}
         case 3:
             return {"Node": {"Verb": verb, "Node": {"Node": node, "Address": "192.0.2.3"}}}
@@ -228,12 +226,12 @@ def _operation(chance: random.Random) -> dict[str, Any]:
         case _:
             of_service = {"CheckID": "txn-s", "ServiceID": f"txn-{service}", "ServiceName": service}
             check = {"Node": node, "Name": "c", "Status": "passing"}
-            return {"Check": {"Verb": verb, "Check": check | chance.choice(({"CheckID": "txn-n"}, of_service))}}
+            return {"Check": {"Verb": verb, "Check": check | rng.choice(({"CheckID": "txn-n"}, of_service))}}
 
 
-def _removal(chance: random.Random) -> dict[str, Any]:
+def _removal(rng: random.Random) -> dict[str, Any]:
     """Alone in its transaction."""
-    (kind, operation), *_ = _operation(chance).items()
+    (kind, operation), *_ = _operation(rng).items()
     return {kind: operation | {"Verb": "delete"}}
 
 

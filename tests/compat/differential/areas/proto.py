@@ -55,23 +55,23 @@ HEADERS = (
 BODIES = (None, b"", b"null", b"{}", b"[]", b"{", b"x", b'"x"', b"1", b'{"x": 1}', b"[1]", b"\xff", b"{} {}", b"[{}]")
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    return [_step(chance) for _ in range(count)]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    return [_step(rng) for _ in range(count)]
 
 
-def _step(chance: random.Random) -> Step:
+def _step(rng: random.Random) -> Step:
     """With one oddity beside the method, since an answer tells of the first fault only."""
-    kind = chance.choice((READS, READS, READS, WRITES, WRITES, NOT_TO_BE_USED, UNKNOWN))
-    path, method = chance.choice(kind), "PUT" if kind is WRITES else "GET"
+    kind = rng.choice((READS, READS, READS, WRITES, WRITES, NOT_TO_BE_USED, UNKNOWN))
+    path, method = rng.choice(kind), "PUT" if kind is WRITES else "GET"
     if kind is NOT_TO_BE_USED:
-        method = chance.choice(("POST", "DELETE", "HEAD", "OPTIONS"))
-    elif chance.random() < 0.3:
-        method = chance.choice(METHODS)
+        method = rng.choice(("POST", "DELETE", "HEAD", "OPTIONS"))
+    elif rng.random() < 0.3:
+        method = rng.choice(METHODS)
     usual = b"{}" if method == "PUT" else None
-    match chance.randrange(4):
+    match rng.randrange(4):
         case 0 | 1:
-            return Step(method, f"{path}{'&' if '?' in path else '?'}{chance.choice(PARAMETERS)}", usual)
+            return Step(method, f"{path}{'&' if '?' in path else '?'}{rng.choice(PARAMETERS)}", usual)
         case 2:
-            return Step(method, path, usual, headers=(chance.choice(HEADERS),))
+            return Step(method, path, usual, headers=(rng.choice(HEADERS),))
         case _:
-            return Step(method, path, None if method == "HEAD" else chance.choice(BODIES))
+            return Step(method, path, None if method == "HEAD" else rng.choice(BODIES))

@@ -72,61 +72,61 @@ PARAMETERS = (
 )
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    made = [Step("PUT", "session/create", None, "s"), _register(chance, "n1"), _register(chance, "n2")]
-    return made + [_step(chance) for _ in range(count)]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    made = [Step("PUT", "session/create", None, "s"), _register(rng, "n1"), _register(rng, "n2")]
+    return made + [_step(rng) for _ in range(count)]
 
 
-def _step(chance: random.Random) -> Step:
-    name = chance.choice(("q1", "q2"))
-    match chance.randrange(14):
+def _step(rng: random.Random) -> Step:
+    name = rng.choice(("q1", "q2"))
+    match rng.randrange(14):
         case 0 | 1 | 2 | 3:
-            return Step("POST", "query", _definition(chance), name)
+            return Step("POST", "query", _definition(rng), name)
         case 4:
-            return Step("PUT", f"query/{chance.choice(ASKED)}", _definition(chance))
+            return Step("PUT", f"query/{rng.choice(ASKED)}", _definition(rng))
         case 5:
-            return Step(chance.choice(("GET", "DELETE")), f"query/{chance.choice(ASKED)}")
+            return Step(rng.choice(("GET", "DELETE")), f"query/{rng.choice(ASKED)}")
         case 6:
             return Step("GET", "query")
         case 7 | 8:
-            return Step("GET", f"query/{chance.choice(ASKED)}/explain{chance.choice(PARAMETERS)}")
+            return Step("GET", f"query/{rng.choice(ASKED)}/explain{rng.choice(PARAMETERS)}")
         case 9:
-            return _register(chance, chance.choice(("n1", "n2")))
-        case 10 if chance.random() < 0.3:
+            return _register(rng, rng.choice(("n1", "n2")))
+        case 10 if rng.random() < 0.3:
             return Step("PUT", "session/destroy/{s}")
         case _:
-            return Step("GET", f"query/{chance.choice(ASKED)}/execute{chance.choice(PARAMETERS)}")
+            return Step("GET", f"query/{rng.choice(ASKED)}/execute{rng.choice(PARAMETERS)}")
 
 
-def _definition(chance: random.Random) -> Any:
-    template = chance.random() < 0.4
+def _definition(rng: random.Random) -> Any:
+    template = rng.random() < 0.4
     service = {
-        "Service": chance.choice(STRINGS if template else ("web", "web", "db", "consul", "none", "", "${name.full}"))
+        "Service": rng.choice(STRINGS if template else ("web", "web", "db", "consul", "none", "", "${name.full}"))
     }
-    made = {"Name": chance.choice(NAMES), "Service": service | _some(chance, SERVICE)}
+    made = {"Name": rng.choice(NAMES), "Service": service | _some(rng, SERVICE)}
     if template:
-        made["Name"] = chance.choice(PREFIXES)
-        made["Template"] = chance.choice(TEMPLATES[:3] if chance.random() < 0.8 else TEMPLATES)
-    made |= _some(chance, {"Session": ("{s}", "none", "", "00000000-0000-0000-0000-000000000000"), "Token": ("x", "")})
-    if chance.random() < 0.3:
-        made["DNS"] = {"TTL": chance.choice(TTLS)}
-    return odd(chance, made) if chance.random() < 0.1 else made
+        made["Name"] = rng.choice(PREFIXES)
+        made["Template"] = rng.choice(TEMPLATES[:3] if rng.random() < 0.8 else TEMPLATES)
+    made |= _some(rng, {"Session": ("{s}", "none", "", "00000000-0000-0000-0000-000000000000"), "Token": ("x", "")})
+    if rng.random() < 0.3:
+        made["DNS"] = {"TTL": rng.choice(TTLS)}
+    return odd(rng, made) if rng.random() < 0.1 else made
 
 
-def _some(chance: random.Random, fields: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
-    return {name: chance.choice(values) for name, values in fields.items() if chance.random() < 0.2}
+def _some(rng: random.Random, fields: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
+    return {name: rng.choice(values) for name, values in fields.items() if rng.random() < 0.2}
 
 
-def _register(chance: random.Random, node: str) -> Step:
+def _register(rng: random.Random, node: str) -> Step:
     web = {
         "Service": "web",
         "Port": 80,
-        "Tags": chance.choice((["v1"], ["v1", "v2"], [])),
-        "Meta": {"b": chance.choice("12")},
+        "Tags": rng.choice((["v1"], ["v1", "v2"], [])),
+        "Meta": {"b": rng.choice("12")},
     }
-    statuses = [chance.choice(("passing", "passing", "warning", "critical")) for _ in range(2)]
+    statuses = [rng.choice(("passing", "passing", "warning", "critical")) for _ in range(2)]
     checks = [{"CheckID": "c1", "Status": statuses[0]}, {"CheckID": "web", "ServiceID": "web", "Status": statuses[1]}]
-    meta = {"a": chance.choice("12")}
+    meta = {"a": rng.choice("12")}
     return Step(
         "PUT",
         "catalog/register",

@@ -25,39 +25,39 @@ KEYS = ("{run}/a", "{run}/b", "{run}/c")
 """Their lock delays do not reach the next run."""
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    return [_register("passing"), *(_step(chance) for _ in range(count))]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    return [_register("passing"), *(_step(rng) for _ in range(count))]
 
 
-def _step(chance: random.Random) -> Step:
-    key, session = chance.choice(KEYS), chance.choice(SESSIONS)
-    match chance.randrange(16):
+def _step(rng: random.Random) -> Step:
+    key, session = rng.choice(KEYS), rng.choice(SESSIONS)
+    match rng.randrange(16):
         case 0 | 1 | 2:
-            return Step("PUT", "session/create", _session(chance), chance.choice(("s1", "s2")))
+            return Step("PUT", "session/create", _session(rng), rng.choice(("s1", "s2")))
         case 3:
-            plain = {"Node": "n1", "NodeChecks": ["c1"], "LockDelay": chance.choice(("0s", "10m"))}
-            return Step("PUT", "session/create", plain, chance.choice(("s1", "s2")))
+            plain = {"Node": "n1", "NodeChecks": ["c1"], "LockDelay": rng.choice(("0s", "10m"))}
+            return Step("PUT", "session/create", plain, rng.choice(("s1", "s2")))
         case 4 | 5 | 6 | 7:
-            return Step("PUT", f"kv/{key}?{chance.choice(('acquire', 'acquire', 'release'))}={session}", b"1")
+            return Step("PUT", f"kv/{key}?{rng.choice(('acquire', 'acquire', 'release'))}={session}", b"1")
         case 8 | 9:
             return Step("GET", f"kv/{key}")
         case 10:
-            return Step("PUT", f"session/{chance.choice(('destroy', 'renew'))}/{session}")
+            return Step("PUT", f"session/{rng.choice(('destroy', 'renew'))}/{session}")
         case 11 | 12:
             reads = f"info/{session}", "list", "node/n1", "node/N1", "node/{node}", "node/nobody"
-            return Step("GET", f"session/{chance.choice(reads)}")
+            return Step("GET", f"session/{rng.choice(reads)}")
         case 13 | 14:
-            return _register(chance.choice(STATUSES), chance.choice(STATUSES))
+            return _register(rng.choice(STATUSES), rng.choice(STATUSES))
         case _:
-            gone = chance.choice(({"CheckID": "c1"}, {"CheckID": "web"}, {"ServiceID": "web"}, {}))
+            gone = rng.choice(({"CheckID": "c1"}, {"CheckID": "web"}, {"ServiceID": "web"}, {}))
             return Step("PUT", "catalog/deregister", {"Node": "n1"} | gone)
 
 
-def _session(chance: random.Random) -> Any:
+def _session(rng: random.Random) -> Any:
     """Mostly fit for a node without an agent, which has no `serfHealth`."""
-    made = {"Node": chance.choice(NODES), "NodeChecks": chance.choice(([], ["c1"]))}
-    made |= {name: chance.choice(values) for name, values in FIELDS.items() if chance.random() < 0.25}
-    return odd(chance, made) if chance.random() < 0.1 else made
+    made = {"Node": rng.choice(NODES), "NodeChecks": rng.choice(([], ["c1"]))}
+    made |= {name: rng.choice(values) for name, values in FIELDS.items() if rng.random() < 0.25}
+    return odd(rng, made) if rng.random() < 0.1 else made
 
 
 def _register(status: str, of_service: str = "passing") -> Step:

@@ -33,47 +33,45 @@ _MORE_OF_CHECK = {
 }
 
 
-def steps(chance: random.Random, count: int) -> list[Step]:
-    made = [Step("PUT", "session/create", {"Behavior": chance.choice(("release", "delete")), "LockDelay": "0s"}, "s1")]
+def steps(rng: random.Random, count: int) -> list[Step]:
+    made = [Step("PUT", "session/create", {"Behavior": rng.choice(("release", "delete")), "LockDelay": "0s"}, "s1")]
     made.append(Step("PUT", "session/create", {"Name": "second", "LockDelay": "0s"}, "s2"))
-    return made + [_step(chance) for _ in range(count)]
+    return made + [_step(rng) for _ in range(count)]
 
 
-def _step(chance: random.Random) -> Step:
-    match chance.randrange(12):
+def _step(rng: random.Random) -> Step:
+    match rng.randrange(12):
         case 0:
-            return Step("GET", chance.choice(("kv/?recurse", "catalog/nodes", "catalog/node/n1", "health/node/n1")))
+            return Step("GET", rng.choice(("kv/?recurse", "catalog/nodes", "catalog/node/n1", "health/node/n1")))
         case 1:
-            return Step("PUT", f"session/{chance.choice(('destroy', 'renew'))}/{{{chance.choice(('s1', 's2'))}}}")
+            return Step("PUT", f"session/{rng.choice(('destroy', 'renew'))}/{{{rng.choice(('s1', 's2'))}}}")
         case 2:
-            return Step(
-                "PUT", "txn", [_NODE, {"Check": {"Verb": "cas", "Check": _CHECK | _some(chance, _MORE_OF_CHECK)}}]
-            )
+            return Step("PUT", "txn", [_NODE, {"Check": {"Verb": "cas", "Check": _CHECK | _some(rng, _MORE_OF_CHECK)}}])
         case _:
-            kinds = chance.choice(((_kv,), (_kv,), (_node, _service, _check), (_kv, _node, _service, _check)))
-            body = [chance.choice(kinds)(chance) for _ in range(chance.choice((0, 1, 1, 1, 2, 2, 3, 5)))]
-            path = f"txn{chance.choice(('', '', '', '?stale', '?consistent', '?index=1&wait=1ms'))}"
-            return Step("PUT", path, odd(chance, body) if chance.random() < 0.2 else body)
+            kinds = rng.choice(((_kv,), (_kv,), (_node, _service, _check), (_kv, _node, _service, _check)))
+            body = [rng.choice(kinds)(rng) for _ in range(rng.choice((0, 1, 1, 1, 2, 2, 3, 5)))]
+            path = f"txn{rng.choice(('', '', '', '?stale', '?consistent', '?index=1&wait=1ms'))}"
+            return Step("PUT", path, odd(rng, body) if rng.random() < 0.2 else body)
 
 
-def _kv(chance: random.Random) -> Any:
-    made = {"Verb": chance.choice(KV_VERBS), "Key": chance.choice(KEYS)}
+def _kv(rng: random.Random) -> Any:
+    made = {"Verb": rng.choice(KV_VERBS), "Key": rng.choice(KEYS)}
     more = {"Value": VALUES, "Flags": (0, 7), "Index": INDEXES, "Session": SESSIONS}
-    return {"KV": made | _some(chance, more)}
+    return {"KV": made | _some(rng, more)}
 
 
-def _node(chance: random.Random) -> Any:
+def _node(rng: random.Random) -> Any:
     more = {
         "ID": NODE_IDS,
         "Meta": ({"a": "b"}, {}),
         "TaggedAddresses": ({"lan": "10.0.0.3"},),
         "ModifyIndex": INDEXES,
     }
-    node = {"Node": chance.choice(NODES), "Address": chance.choice(("10.0.0.1", "10.0.0.2"))}
-    return {"Node": {"Verb": chance.choice(VERBS), "Node": node | _some(chance, more)}}
+    node = {"Node": rng.choice(NODES), "Address": rng.choice(("10.0.0.1", "10.0.0.2"))}
+    return {"Node": {"Verb": rng.choice(VERBS), "Node": node | _some(rng, more)}}
 
 
-def _service(chance: random.Random) -> Any:
+def _service(rng: random.Random) -> Any:
     more = {
         "ID": SERVICES,
         "Tags": (["x", "y"], [], None),
@@ -84,15 +82,15 @@ def _service(chance: random.Random) -> Any:
         "EnableTagOverride": (True,),
         "ModifyIndex": INDEXES,
     }
-    service = {"Service": chance.choice(SERVICES)} | _some(chance, more)
-    return {"Service": {"Verb": chance.choice(VERBS), "Node": chance.choice(NODES), "Service": service}}
+    service = {"Service": rng.choice(SERVICES)} | _some(rng, more)
+    return {"Service": {"Verb": rng.choice(VERBS), "Node": rng.choice(NODES), "Service": service}}
 
 
-def _check(chance: random.Random) -> Any:
+def _check(rng: random.Random) -> Any:
     more = _MORE_OF_CHECK | {"Name": ("first", ""), "ServiceID": SERVICES, "ServiceName": SERVICES}
-    check = {"Node": chance.choice(NODES), "CheckID": chance.choice(CHECKS)} | _some(chance, more)
-    return {"Check": {"Verb": chance.choice([verb for verb in VERBS if verb != "cas"]), "Check": check}}
+    check = {"Node": rng.choice(NODES), "CheckID": rng.choice(CHECKS)} | _some(rng, more)
+    return {"Check": {"Verb": rng.choice([verb for verb in VERBS if verb != "cas"]), "Check": check}}
 
 
-def _some(chance: random.Random, fields: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
-    return {name: chance.choice(values) for name, values in fields.items() if chance.random() < 0.4}
+def _some(rng: random.Random, fields: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
+    return {name: rng.choice(values) for name, values in fields.items() if rng.random() < 0.4}

@@ -99,10 +99,10 @@ class Cluster:
         self.bootstraps = 0
         self.on_applied: Callable[[Machine], None] = lambda machine: None
         """Called with a server's state whenever that has advanced."""
-        self.chance = Chance(f"agents/{seed}")
+        self.rng = Chance(f"agents/{seed}")
         self.schedule = running_loop().schedule
-        self.network = Network(self.schedule, self.chance.branch("network"), self._deliver)
-        self.switch = Switch(self.schedule, self.network, self.chance.branch("switch"))
+        self.network = Network(self.schedule, self.rng.branch("network"), self._deliver)
+        self.switch = Switch(self.schedule, self.network, self.rng.branch("switch"))
         self._addresses = {f"s{number}": f"192.0.2.{number}:8311" for number in range(1, servers + 1)}
         self._seed = seed
         self._options = options or ServerOptions()
@@ -112,7 +112,7 @@ class Cluster:
 
     async def __aenter__(self) -> Self:
         async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(virtual_system(running_loop(), self.chance))
+            stack.enter_context(virtual_system(running_loop(), self.rng))
             self.directory = stack.enter_context(memory_directory())
             self.trace = Trace(self._trace_file, str(self.directory))
             self._internal_errors = INTERNAL_ERRORS.count
@@ -145,11 +145,11 @@ class Cluster:
         have formed a new cluster. It has no ACLs."""
         self._discard_servers()
         self.bootstraps += 1
-        chance, invariants = self.chance.branch(f"cluster-{self.bootstraps}"), Invariants()
+        rng, invariants = self.rng.branch(f"cluster-{self.bootstraps}"), Invariants()
         around = Surroundings(
             Options(self._seed, servers=len(self._addresses), reports=True),
             self._tuning,
-            chance,
+            rng,
             self.schedule,
             self.network,
             invariants,
@@ -161,13 +161,13 @@ class Cluster:
         members = []
         for name, address in self._addresses.items():
             server = self.servers[name] = SocketServer(
-                around, name, chance.branch(name), self.switch, address, self._options
+                around, name, rng.branch(name), self.switch, address, self._options
             )
             server.is_up = lambda peer: self.servers[peer].up
             server.on_applied = lambda machine: self.on_applied(machine)
             server.start()
             members.append(Member(server.id, address.replace(":8311", ":8310"), address, _PUBLIC_KEY, voter=True))
-        configuration = Configuration(f"{chance.getrandbits(128):032x}", "dc1", tuple(members))
+        configuration = Configuration(f"{rng.getrandbits(128):032x}", "dc1", tuple(members))
         for server in self.servers.values():
             server.found(configuration)
         await eventually(lambda: self.has_leader and self.leader.machine.feature_level >= self._options.level)
@@ -232,7 +232,7 @@ class Cluster:
             etcd=EtcdSettings(address="127.0.0.1:2379"),
         )
         self.hosts[name] = Host(
-            dataclasses.replace(defaults, **settings), self.switch, self.chance.branch(name), self.errors.append
+            dataclasses.replace(defaults, **settings), self.switch, self.rng.branch(name), self.errors.append
         )
         return self.hosts[name]
 

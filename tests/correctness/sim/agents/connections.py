@@ -30,10 +30,10 @@ MAX_UNREAD = 2048
 class Switch:
     """Connects clients to the listeners of all hosts, as far as `network` allows."""
 
-    def __init__(self, schedule: Schedule, network: Network, chance: Chance) -> None:
+    def __init__(self, schedule: Schedule, network: Network, rng: Chance) -> None:
         self.schedule = schedule
         self.network = network
-        self.chance = chance
+        self.rng = rng
         self.listeners: dict[str, VirtualClientSocket] = {}
         self.opened = 0
         """How many connections were opened."""
@@ -47,7 +47,7 @@ class _Endpoint:
     peer: "_Endpoint"
 
     def __init__(
-        self, switch: Switch, host: str, chance: Chance, on_frame: Callable[[bytes | None], None], *, is_client: bool
+        self, switch: Switch, host: str, rng: Chance, on_frame: Callable[[bytes | None], None], *, is_client: bool
     ) -> None:
         """`on_frame` gets each message, and None when the connection is lost."""
         self.host = host
@@ -56,7 +56,7 @@ class _Endpoint:
         self._switch = switch
         self._is_client = is_client
         self._gives_up_s = CLIENT_GIVES_UP_S if is_client else SERVER_GIVES_UP_S
-        self._chance = chance
+        self._rng = rng
         self._on_frame = on_frame
         self._in_flight: deque[tuple[float, bytes | None]] = deque()
         """Messages with their arrival times. None closes the connection."""
@@ -75,7 +75,7 @@ class _Endpoint:
 
     def _transmit(self, frame: bytes | None) -> None:
         schedule, conditions = self._switch.schedule, self._switch.network.usual
-        arrival = schedule.now + conditions.least_delay + self._chance.expovariate(1.0) * conditions.mean_delay
+        arrival = schedule.now + conditions.least_delay + self._rng.expovariate(1.0) * conditions.mean_delay
         self._in_flight.append((arrival, frame))
         if len(self._in_flight) == 1:
             schedule.at(arrival, self._deliver)
@@ -137,13 +137,13 @@ class VirtualClientSocket:
         """The host of each open connection."""
         return [endpoint.peer.host for endpoint in self._endpoints.values() if endpoint.is_open]
 
-    def accept(self, connection: bytes, chance: Chance) -> _Endpoint:
+    def accept(self, connection: bytes, rng: Chance) -> _Endpoint:
         def on_frame(frame: bytes | None) -> None:
             if frame is not None:
                 self.buffered.append((connection, frame))
                 self._on_readable()
 
-        self._endpoints[connection] = _Endpoint(self._switch, self.host, chance, on_frame, is_client=False)
+        self._endpoints[connection] = _Endpoint(self._switch, self.host, rng, on_frame, is_client=False)
         return self._endpoints[connection]
 
     def receive(self, max_messages: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
@@ -190,18 +190,18 @@ class VirtualClientSocket:
 class VirtualConnection:
     """A `Connection` of a client on the running loop."""
 
-    def __init__(self, switch: Switch, host: str, address: str, chance: Chance) -> None:
+    def __init__(self, switch: Switch, host: str, address: str, rng: Chance) -> None:
         self.lost = self.rejected = False
         self._switch = switch
         self._host = host
         self._address = address
-        self._chance = chance
+        self._rng = rng
         self._loop = running_loop()
         self.poll_target = self._loop.new_descriptor()
         self._endpoint: _Endpoint | None = None
         self._received: deque[bytes] = deque()
         self._is_closed = False
-        switch.schedule.after(chance.uniform(0.001, 0.003), self._connect, MIN_RECONNECT_S)
+        switch.schedule.after(rng.uniform(0.001, 0.003), self._connect, MIN_RECONNECT_S)
 
     def _connect(self, backoff_s: float) -> None:
         if self._is_closed:
@@ -212,8 +212,8 @@ class VirtualConnection:
             switch.schedule.after(backoff_s, self._connect, min(2 * backoff_s, MAX_RECONNECT_S))
             return
         switch.opened += 1
-        self._endpoint = _Endpoint(switch, self._host, self._chance, self._on_frame, is_client=True)
-        self._endpoint.peer = listener.accept(f"{self._host}/{switch.opened}".encode(), self._chance.branch("back"))
+        self._endpoint = _Endpoint(switch, self._host, self._rng, self._on_frame, is_client=True)
+        self._endpoint.peer = listener.accept(f"{self._host}/{switch.opened}".encode(), self._rng.branch("back"))
         self._endpoint.peer.peer = self._endpoint
         self._loop.notify(self.poll_target)
 
@@ -261,5 +261,5 @@ class VirtualConnector:
         return self._open(f"ipc://{path}")
 
     def _open(self, address: str) -> Connection:
-        chance = self._switch.chance.branch(self._switch.chance.getrandbits(64))
-        return cast(Connection, VirtualConnection(self._switch, self._host, address, chance))
+        rng = self._switch.rng.branch(self._switch.rng.getrandbits(64))
+        return cast(Connection, VirtualConnection(self._switch, self._host, address, rng))

@@ -25,10 +25,10 @@ Undo = Callable[[], object]
 
 
 class Faults:
-    def __init__(self, cluster: Cluster, chance: Chance) -> None:
+    def __init__(self, cluster: Cluster, rng: Chance) -> None:
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
-        self._chance = chance
+        self._rng = rng
         self._is_over = asyncio.Event()
         self._affected: set[str] = set()
         """Servers and hosts that have a fault. Each has at most one."""
@@ -46,12 +46,12 @@ class Faults:
 
     async def run(self, seconds: float) -> None:
         """Inject faults for this long, and then end them."""
-        chance = self._chance
-        mean_interval_s = chance.choice([0.5, 1.5, 4.0])
+        rng = self._rng
+        mean_interval_s = rng.choice([0.5, 1.5, 4.0])
         asyncio.get_running_loop().call_later(seconds, self._is_over.set)
         async with asyncio.TaskGroup() as tasks:
-            while not await self._sleep(chance.expovariate(1 / mean_interval_s)):
-                name = chance.choice([*self._cluster.servers, *self._cluster.hosts])
+            while not await self._sleep(rng.expovariate(1 / mean_interval_s)):
+                name = rng.choice([*self._cluster.servers, *self._cluster.hosts])
                 if name not in self._affected:
                     self._affected.add(name)
                     tasks.create_task(self._inject(name))
@@ -59,9 +59,9 @@ class Faults:
     async def heal(self) -> list[Host]:
         """Give a minority of the servers a permanent fault, or none, and return the healthy hosts."""
         servers, hosts = list(self._cluster.servers.values()), list(self._cluster.hosts.values())
-        for server in self._chance.sample(servers, (len(servers) - 1) // 2):
-            if self._chance.happens(0.8):
-                kind = self._chance.choice(list(self._server_faults))
+        for server in self._rng.sample(servers, (len(servers) - 1) // 2):
+            if self._rng.happens(0.8):
+                kind = self._rng.choice(list(self._server_faults))
                 self._record(server.name, f"permanent {kind}")
                 self._server_faults[kind](server)
         for host in hosts[HEALTHY_HOSTS:]:
@@ -72,14 +72,14 @@ class Faults:
     async def _inject(self, name: str) -> None:
         server = self._cluster.servers.get(name)
         if server is None:
-            kind = self._chance.choice(list(self._host_faults))
+            kind = self._rng.choice(list(self._host_faults))
             self._record(name, kind)
             await self._host_faults[kind](self._cluster.hosts[name])
-        elif self._chance.happens(0.15):
+        elif self._rng.happens(0.15):
             self._record(name, "connections reset")
             server.socket.disconnect()
         else:
-            kind = self._chance.choice(list(self._server_faults))
+            kind = self._rng.choice(list(self._server_faults))
             self._record(name, kind)
             undo = self._server_faults[kind](server)
             await self._wait_a_while()
@@ -105,18 +105,18 @@ class Faults:
         host.resume()
 
     async def _restart(self, host: Host) -> None:
-        await self._chance.choice([host.kill, host.stop])()
+        await self._rng.choice([host.kill, host.stop])()
         await self._wait_a_while()
         await host.start()
 
     async def _cut_off(self, host: Host) -> None:
         servers = list(self._cluster.servers)
-        undo = self._partition(host.name, self._chance.sample(servers, self._chance.randint(1, len(servers))))
+        undo = self._partition(host.name, self._rng.sample(servers, self._rng.randint(1, len(servers))))
         await self._wait_a_while()
         undo()
 
     async def _wait_a_while(self) -> None:
-        await self._sleep(self._chance.choice(_DURATIONS_S) * self._chance.uniform(0.5, 1.5))
+        await self._sleep(self._rng.choice(_DURATIONS_S) * self._rng.uniform(0.5, 1.5))
 
     async def _sleep(self, seconds: float) -> bool:
         """Sleep, at most until the first phase is over. Return whether it is."""

@@ -44,14 +44,14 @@ class Reader(ABC):
     """How much later than the agent this reader may learn of a change."""
 
     def __init__(
-        self, cluster: Cluster, hosts: Sequence[Host], view: View, chance: Chance, fail: Callable[["Reader", str], None]
+        self, cluster: Cluster, hosts: Sequence[Host], view: View, rng: Chance, fail: Callable[["Reader", str], None]
     ) -> None:
         self.hosts = hosts
         self.view = view
         self.updates = 0
         self.last_error = ""
         self._cluster = cluster
-        self._chance = chance
+        self._rng = rng
         self._fail = fail
         self._shown: Hashable = None
         self._excused_until = time.monotonic()
@@ -177,13 +177,13 @@ class BlockingReader(Reader):
     """The value that came with `_index`."""
 
     async def _read(self) -> None:
-        break_probability = self._chance.choice([0.0, 0.0, 0.2])
+        break_probability = self._rng.choice([0.0, 0.0, 0.2])
         self._shown = self._value
-        for host in itertools.cycle(self._chance.sample(self.hosts, len(self.hosts))):
+        for host in itertools.cycle(self._rng.sample(self.hosts, len(self.hosts))):
             await self._request(host)
             pause_s = 0.05 if self._index else RETRY_S
-            if self._chance.happens(break_probability):
-                pause_s = self._chance.choice([1.0, 11.0])
+            if self._rng.happens(break_probability):
+                pause_s = self._rng.choice([1.0, 11.0])
                 self._excused_until = time.monotonic() + pause_s
             await asyncio.sleep(pause_s)
 

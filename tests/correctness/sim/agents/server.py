@@ -45,9 +45,9 @@ class SocketServer(Server):
     """Faults: `crash` and `start`, `pause` and `resume`, and `socket.disconnect`."""
 
     def __init__(
-        self, around: Surroundings, name: str, chance: Chance, switch: Switch, address: str, options: ServerOptions
+        self, around: Surroundings, name: str, rng: Chance, switch: Switch, address: str, options: ServerOptions
     ) -> None:
-        super().__init__(around, name, chance)
+        super().__init__(around, name, rng)
         self.clock = Clock(around.schedule, START, 1.0, EPOCH + START)
         self.address = address
         self.options = options

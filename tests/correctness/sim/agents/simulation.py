@@ -82,25 +82,25 @@ class _Plan:
     bootstraps_again: bool
 
     @classmethod
-    def draw(cls, chance: Chance) -> "_Plan":
+    def draw(cls, rng: Chance) -> "_Plan":
         """A heavy deployment needs several parameters at once, so they are drawn together."""
-        is_heavy = chance.happens(0.25)
+        is_heavy = rng.happens(0.25)
         return cls(
-            instances=16 if is_heavy else chance.choice([4, 8]),
-            rate=8.0 if is_heavy else chance.choice([1.0, 3.0]),
-            page_entries=2 if is_heavy else chance.choice([1, 3, 128]),
-            query_budget=chance.choice([10, 30] if is_heavy else [30, 100, 12_000, 12_000]),
-            changelog_entries=chance.choice([16, 64, 32_768]),
-            key_log_bytes=chance.choice([1024, 8 << 20]),
-            compacts_often=chance.happens(0.3),
-            bootstraps_again=not is_heavy and chance.happens(0.3),
+            instances=16 if is_heavy else rng.choice([4, 8]),
+            rate=8.0 if is_heavy else rng.choice([1.0, 3.0]),
+            page_entries=2 if is_heavy else rng.choice([1, 3, 128]),
+            query_budget=rng.choice([10, 30] if is_heavy else [30, 100, 12_000, 12_000]),
+            changelog_entries=rng.choice([16, 64, 32_768]),
+            key_log_bytes=rng.choice([1024, 8 << 20]),
+            compacts_often=rng.happens(0.3),
+            bootstraps_again=not is_heavy and rng.happens(0.3),
         )
 
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     """Run a seed. An exception of a server or an agent counts as a violation."""
-    began, outcome, chance = time.process_time(), Outcome(), Chance(f"progress/{seed}")
-    plan = _Plan.draw(chance.branch("plan"))
+    began, outcome, rng = time.process_time(), Outcome(), Chance(f"progress/{seed}")
+    plan = _Plan.draw(rng.branch("plan"))
 
     async def simulate() -> None:
         options = ServerOptions(budget=Budget(query=plan.query_budget, slice=200))
@@ -108,7 +108,7 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
         async with Cluster(3, seed=seed, options=options, tuning=tuning, trace_file=trace_file) as cluster:
             cluster.say("", str(plan))
             with _tracing(cluster, frames=trace_file is not None):
-                await _Simulation(cluster, plan, chance, outcome).run()
+                await _Simulation(cluster, plan, rng, outcome).run()
 
     with (
         uncollected(),
@@ -127,13 +127,13 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
 
 
 class _Simulation:
-    def __init__(self, cluster: Cluster, plan: _Plan, chance: Chance, outcome: Outcome) -> None:
+    def __init__(self, cluster: Cluster, plan: _Plan, rng: Chance, outcome: Outcome) -> None:
         self._cluster = cluster
-        self._chance = chance
+        self._rng = rng
         self._plan = plan
         self._outcome = outcome
-        self._workload = Workload(cluster, chance.branch("workload"), instances=plan.instances, rate=plan.rate)
-        self._faults = Faults(cluster, chance.branch("faults"))
+        self._workload = Workload(cluster, rng.branch("workload"), instances=plan.instances, rate=plan.rate)
+        self._faults = Faults(cluster, rng.branch("faults"))
         self._oracle = views.Oracle(
             time.monotonic, lambda view: cluster.say("true", f"{view}: {readers.describe(view.value)}")
         )
@@ -146,12 +146,10 @@ class _Simulation:
         cluster = self._cluster
         dns_tokens = self._add_hosts()
         self._readers = [self._new_reader(kind, subjects, dns_tokens) for kind, subjects in _READERS]
-        self._readers.append(self._new_reader(*self._chance.choice(_READERS[2:5]), dns_tokens))
+        self._readers.append(self._new_reader(*self._rng.choice(_READERS[2:5]), dns_tokens))
         # The hardest case for an index: a filtered result with two values, and no server that sees both.
         hosts, view = list(cluster.hosts.values())[:HEALTHY_HOSTS], self._oracle.view(views.CANARY, TEAM)
-        self._readers.append(
-            readers.StaleBlockingReader(cluster, hosts, view, self._chance.branch("canary"), self._fail)
-        )
+        self._readers.append(readers.StaleBlockingReader(cluster, hosts, view, self._rng.branch("canary"), self._fail))
         cluster.on_applied = self._oracle.applied
         await self._workload.provision()
         if self._plan.bootstraps_again:
@@ -180,8 +178,8 @@ class _Simulation:
         team_file.touch(mode=0o600)
         team_file.write_text(TEAM)
         tokens = {}
-        for number in range(1, HEALTHY_HOSTS + 1 + self._chance.happens(0.2)):
-            token = tokens[f"h{number}"] = self._chance.choice([MANAGEMENT_TOKEN, TEAM])
+        for number in range(1, HEALTHY_HOSTS + 1 + self._rng.happens(0.2)):
+            token = tokens[f"h{number}"] = self._rng.choice([MANAGEMENT_TOKEN, TEAM])
             dns = DnsSettings(token_file=team_file if token == TEAM else None)
             self._cluster.add_host(f"h{number}", MANAGEMENT_TOKEN, dns=dns)
         return tokens
@@ -189,17 +187,15 @@ class _Simulation:
     def _new_reader(
         self, kind: type[Reader], subjects: tuple[views.Subject, ...], dns_tokens: dict[str, str]
     ) -> Reader:
-        chance = self._chance.branch(self._chance.getrandbits(64))
+        rng = self._rng.branch(self._rng.getrandbits(64))
         hosts = list(self._cluster.hosts.values())
-        alternates = issubclass(kind, readers.BlockingReader) and chance.happens(0.6)
-        hosts = hosts[:HEALTHY_HOSTS] if alternates else [chance.choice(hosts)]
-        token = (
-            dns_tokens[hosts[0].name] if kind is readers.DnsReader else chance.choice([MANAGEMENT_TOKEN, TEAM, TEAM])
-        )
-        return kind(self._cluster, hosts, self._oracle.view(chance.choice(subjects), token), chance, self._fail)
+        alternates = issubclass(kind, readers.BlockingReader) and rng.happens(0.6)
+        hosts = hosts[:HEALTHY_HOSTS] if alternates else [rng.choice(hosts)]
+        token = dns_tokens[hosts[0].name] if kind is readers.DnsReader else rng.choice([MANAGEMENT_TOKEN, TEAM, TEAM])
+        return kind(self._cluster, hosts, self._oracle.view(rng.choice(subjects), token), rng, self._fail)
 
     async def _second_phase(self) -> None:
-        chance, current_from = self._chance.branch("second phase"), 0.0
+        rng, current_from = self._rng.branch("second phase"), 0.0
         if self._plan.bootstraps_again:
             self._cluster.say("user", "new bootstrap")
             self._outcome.counts["new bootstrap"] += 1
@@ -211,8 +207,8 @@ class _Simulation:
         current_from = max(current_from, time.monotonic() + FAILOVER_S)
         self._current_from = {host.name: current_from for host in healthy}
         await asyncio.sleep(current_from - time.monotonic())
-        if chance.happens(0.3):
-            host = chance.choice(healthy)
+        if rng.happens(0.3):
+            host = rng.choice(healthy)
             self._cluster.say(host.name, "fault: pause")
             self._current_from[host.name] = time.monotonic() + _PAUSE_S + HEALTHY_S
             host.pause()

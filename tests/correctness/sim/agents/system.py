@@ -27,10 +27,10 @@ def fix_hash_seed() -> None:
 
 
 @contextlib.contextmanager
-def virtual_system(loop: VirtualLoop, chance: Chance) -> Iterator[None]:
-    """Make `time` follow the loop's clock, and derive `random`, `secrets` and `uuid` from `chance`."""
-    entropy, state = chance.branch("entropy"), random.getstate()
-    random.seed(chance.branch("random").getrandbits(64))
+def virtual_system(loop: VirtualLoop, rng: Chance) -> Iterator[None]:
+    """Make `time` follow the loop's clock, and derive `random`, `secrets` and `uuid` from `rng`."""
+    entropy, state = rng.branch("entropy"), random.getstate()
+    random.seed(rng.branch("random").getrandbits(64))
     clocks = mock.patch.multiple(
         time,
         monotonic=loop.time,

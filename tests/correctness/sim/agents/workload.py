@@ -51,11 +51,11 @@ _OUTAGE_S = 3.5
 
 
 class Workload:
-    def __init__(self, cluster: Cluster, chance: Chance, *, instances: int, rate: float) -> None:
+    def __init__(self, cluster: Cluster, rng: Chance, *, instances: int, rate: float) -> None:
         """`web` has this many instances, of which `rate` change each second."""
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
-        self._chance = chance
+        self._rng = rng
         self._nodes = [f"{'ab'[number % 3 == 2]}{number}" for number in range(instances)]
         self._rate = rate
         self._versions = itertools.count(1)
@@ -98,47 +98,47 @@ class Workload:
         return _instance("web", node, next(self._versions), "canary" if node in self._nodes[:3] else "stable")
 
     async def _deploy(self) -> None:
-        chance = self._chance.branch("deploy")
+        rng = self._rng.branch("deploy")
         for node in itertools.cycle(self._nodes):
-            nodes = chance.sample(self._nodes, len(self._nodes) // 2) if chance.happens(0.02) else [node]
-            remove = chance.happens(0.1)
+            nodes = rng.sample(self._nodes, len(self._nodes) // 2) if rng.happens(0.02) else [node]
+            remove = rng.happens(0.1)
             await asyncio.gather(
                 *(
                     self._write(Deregister(node, service_id="web") if remove else self._deployment(node))
                     for node in nodes
                 )
             )
-            await asyncio.sleep(chance.uniform(0.5, 1.5) / self._rate)
+            await asyncio.sleep(rng.uniform(0.5, 1.5) / self._rate)
 
     async def _write_keys(self) -> None:
-        chance = self._chance.branch("keys")
+        rng = self._rng.branch("keys")
         while True:
-            key = ETCD_PREFIX + chance.choice(["a", "b", "c", "logs/d"])
-            await self._write(KvDelete(key) if chance.happens(0.2) else KvPut(key, b"%d" % next(self._versions)))
-            await asyncio.sleep(chance.expovariate(1.0))
+            key = ETCD_PREFIX + rng.choice(["a", "b", "c", "logs/d"])
+            await self._write(KvDelete(key) if rng.happens(0.2) else KvPut(key, b"%d" % next(self._versions)))
+            await asyncio.sleep(rng.expovariate(1.0))
 
     async def _alternate(self, change: Command, undo: Command) -> None:
-        chance = self._chance.branch(change)
+        rng = self._rng.branch(change)
         for command in itertools.cycle([change, undo]):
-            await asyncio.sleep(chance.choice([0.1, 1.0, 4.0, 10.0]) * chance.uniform(0.5, 1.5))
+            await asyncio.sleep(rng.choice([0.1, 1.0, 4.0, 10.0]) * rng.uniform(0.5, 1.5))
             await self._write(command)
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
     async def _operate(self) -> None:
-        chance = self._chance.branch("operator")
+        rng = self._rng.branch("operator")
         operations: dict[str, Callable[[], Awaitable[object]]] = {
-            "policy change": lambda: self._cluster.put_token(TEAM, _TEAM_RULES | chance.choice(_POLICY_CHANGES)),
+            "policy change": lambda: self._cluster.put_token(TEAM, _TEAM_RULES | rng.choice(_POLICY_CHANGES)),
             "token deletion": self._delete_token,
             "leadership transfer": lambda: self._client.request(TransferRequest()),
             "restore": lambda: self._client.follow(archives.restore(self._backup.meta.info, self._backup.chunks())),
             "history off": self._disable_history,
             "move to a Raft group": self._move_keys,
         }
-        names = chance.sample(list(operations), 3)
+        names = rng.sample(list(operations), 3)
         while True:
-            await asyncio.sleep(chance.uniform(0.5, 5.0))
-            name = chance.choice(names)
+            await asyncio.sleep(rng.uniform(0.5, 5.0))
+            name = rng.choice(names)
             self._cluster.say("user", name)
             with contextlib.suppress(CoorddError):
                 await operations[name]()

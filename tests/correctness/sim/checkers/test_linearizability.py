@@ -19,32 +19,32 @@ from tests.correctness.sim.checkers.linearizability import (
 )
 
 
-def register_operation(chance: random.Random) -> tuple[tuple[object, ...], object]:
+def register_operation(rng: random.Random) -> tuple[tuple[object, ...], object]:
     values = [(), (1,), (2,)]
-    kind = chance.choice(["put", "get", "get", "cas", "delete"])
+    kind = rng.choice(["put", "get", "get", "cas", "delete"])
     if kind == "put":
-        return ("put", chance.randint(1, 2)), None
+        return ("put", rng.randint(1, 2)), None
     if kind == "get":
-        return ("get",), chance.choice(values)
+        return ("get",), rng.choice(values)
     if kind == "cas":
-        return ("cas", chance.choice(values), chance.randint(1, 2)), chance.random() < 0.5
-    return ("delete", chance.choice(values)), chance.random() < 0.5
+        return ("cas", rng.choice(values), rng.randint(1, 2)), rng.random() < 0.5
+    return ("delete", rng.choice(values)), rng.random() < 0.5
 
 
-def lock_operation(chance: random.Random) -> tuple[tuple[object, ...], object]:
-    kind = chance.choice(["acquire", "acquire", "release", "fenced", "end"])
+def lock_operation(rng: random.Random) -> tuple[tuple[object, ...], object]:
+    kind = rng.choice(["acquire", "acquire", "release", "fenced", "end"])
     if kind == "acquire":
-        return ("acquire", chance.choice("ab"), chance.randint(1, 4)), chance.randint(0, 4)
+        return ("acquire", rng.choice("ab"), rng.randint(1, 4)), rng.randint(0, 4)
     if kind == "end":
-        return ("end", chance.choice("ab")), None
-    return (kind, chance.randint(1, 4)), chance.random() < 0.5
+        return ("end", rng.choice("ab")), None
+    return (kind, rng.randint(1, 4)), rng.random() < 0.5
 
 
-def set_operation(chance: random.Random) -> tuple[tuple[object, ...], object]:
-    kind = chance.choice(["add", "add", "remove", "list", "list"])
+def set_operation(rng: random.Random) -> tuple[tuple[object, ...], object]:
+    kind = rng.choice(["add", "add", "remove", "list", "list"])
     if kind == "list":
-        return ("list",), tuple(name for name in "abc" if chance.random() < 0.5)
-    return (kind, chance.choice("abc")), None
+        return ("list",), tuple(name for name in "abc" if rng.random() < 0.5)
+    return (kind, rng.choice("abc")), None
 
 
 OBJECTS: list[tuple[Model[Any], Callable[..., Any]]] = [
@@ -55,19 +55,19 @@ OBJECTS: list[tuple[Model[Any], Callable[..., Any]]] = [
 
 
 def history(
-    chance: random.Random, model: Model[Any], draw: Callable[[random.Random], tuple[tuple[object, ...], object]]
+    rng: random.Random, model: Model[Any], draw: Callable[[random.Random], tuple[tuple[object, ...], object]]
 ) -> list[Operation]:
     """A random history: mostly answers that some order explains, so that both verdicts are common."""
     operations: list[Operation] = []
     state = model.initial
-    for moment in range(chance.randint(1, 6)):
-        call = moment - chance.choice([0, 1, 2, 3])
-        reply = FOREVER if chance.random() < 0.15 else moment + chance.choice([0.5, 1, 2])
+    for moment in range(rng.randint(1, 6)):
+        call = moment - rng.choice([0, 1, 2, 3])
+        reply = FOREVER if rng.random() < 0.15 else moment + rng.choice([0.5, 1, 2])
         for _ in range(8):
-            request, answer = draw(chance)
+            request, answer = draw(rng)
             operation = Operation(call, reply, request, answer)
             after = model.step(state, operation)
-            if after is not None or chance.random() < 0.05:
+            if after is not None or rng.random() < 0.05:
                 state = state if after is None else after
                 operations.append(operation)
                 break

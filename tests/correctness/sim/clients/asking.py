@@ -72,7 +72,7 @@ class Asker:
         servers: Callable[[], list[str]],
         patience: float,
         oracle: Oracle,
-        chance: Chance,
+        rng: Chance,
     ) -> None:
         """`patience`: seconds until an unanswered request is given up or repeated."""
         self._around = around
@@ -80,7 +80,7 @@ class Asker:
         self.servers = servers
         self._late_vote_timeout = patience
         self._oracle = oracle
-        self._chance = chance
+        self._rng = rng
         self._requests = 0
         self._attempts: dict[int, _Attempt] = {}
         """By each request sent for it."""
@@ -130,9 +130,9 @@ class Asker:
         around, body = self._around, attempt.body
         servers = self.servers()
         if isinstance(body, Read) and body.consistency != "default":
-            target = self._chance.choice(servers)
+            target = self._rng.choice(servers)
         else:
-            target = self._target if self._target in servers else self._chance.choice(servers)
+            target = self._target if self._target in servers else self._rng.choice(servers)
             self._target = target
         self._requests += 1
         number = attempt.newest = self._requests
@@ -168,7 +168,7 @@ class Asker:
             self._target = body.hint.partition(":")[0]
             if attempt.repeats or body.code in CERTAIN:
                 attempt.newest = 0
-                self._around.schedule.after(self._chance.uniform(0.01, 0.1), self._again, attempt)
+                self._around.schedule.after(self._rng.uniform(0.01, 0.1), self._again, attempt)
             else:
                 self._finish(attempt, None)
 

@@ -19,7 +19,7 @@ PACE = 0.06
 class Attached:
     def __init__(self, around: Surroundings) -> None:
         self._around = around
-        self._chance = around.chance.branch(NAME)
+        self._rng = around.rng.branch(NAME)
         self._requests = 0
         self._staying = 0
         self.over = False
@@ -34,11 +34,11 @@ class Attached:
         if self.over or staying != self._staying or around.schedule.now > until:
             return
         self._requests += 1
-        consistency: Consistency = self._chance.choice(["default", "default", "consistent"])
+        consistency: Consistency = self._rng.choice(["default", "default", "consistent"])
         body = Read(KvGet("k0"), consistency)
         asked = Asked(NAME, Request(PROTOCOL_VERSION, self._requests, "", 2000, body), around.invariants.ledger.commit)
         around.network.send(NAME, server, asked, once=True)
-        around.schedule.after(self._chance.expovariate(1.0) * PACE, self._ask, server, until, staying)
+        around.schedule.after(self._rng.expovariate(1.0) * PACE, self._ask, server, until, staying)
 
     def deliver(self, reply: Answered) -> None:
         if isinstance(reply.body, ReadResult):

@@ -21,7 +21,7 @@ INSTANCES = 3
 class InstanceWork:
     def __init__(self, client: "Client") -> None:
         self._client = client
-        self._chance = client.chance
+        self._rng = client.rng
         self.kinds: dict[str, Callable[[], None]] = {
             "register": self._register,
             "deregister": self._deregister,
@@ -29,12 +29,12 @@ class InstanceWork:
         }
 
     def _register(self) -> None:
-        instance = ServiceDefinition(f"i{self._chance.randrange(INSTANCES)}", SERVICE, port=self._chance.randint(1, 9))
+        instance = ServiceDefinition(f"i{self._rng.randrange(INSTANCES)}", SERVICE, port=self._rng.randint(1, 9))
         self._write(Register(f"node-{self._client.name}", "10.0.0.1", services=(instance,)))
 
     def _deregister(self) -> None:
         """One instance, or the node with all of them."""
-        instance = self._chance.choice(["", *(f"i{number}" for number in range(INSTANCES))])
+        instance = self._rng.choice(["", *(f"i{number}" for number in range(INSTANCES))])
         self._write(Deregister(f"node-{self._client.name}", service_id=instance))
 
     def _write(self, command: Register | Deregister) -> None:
@@ -44,7 +44,7 @@ class InstanceWork:
         self._client.requester.write(command, written)
 
     def _look(self) -> None:
-        consistency: Consistency = self._chance.choice(["default", "consistent", "stale"])
+        consistency: Consistency = self._rng.choice(["default", "consistent", "stale"])
         client = self._client
 
         def answered(answer: Answer | None) -> None:

@@ -45,7 +45,7 @@ def judge_read(client: "Client", subject: "Subject", consistency: Consistency, a
 class KeyWork:
     def __init__(self, client: "Client", numbered: bool) -> None:
         self._client = client
-        self._chance = client.chance
+        self._rng = client.rng
         self._values = 0
         self._known: dict[str, tuple[tuple[bytes, ...], Index]] = {}
         """What each key was when last read: value and modify index."""
@@ -58,7 +58,7 @@ class KeyWork:
             "delete": self._delete,
             "get": self.get,
             "consistent": lambda: self._read(self._key(), "consistent"),
-            "stale": lambda: self._read(self._key(), "stale", max_stale=self._chance.choice([0, 0, 100, 1000])),
+            "stale": lambda: self._read(self._key(), "stale", max_stale=self._rng.choice([0, 0, 100, 1000])),
             "block": self._block,
             "members": self._list,
         }
@@ -70,12 +70,12 @@ class KeyWork:
         return self._client.around.schedule.now
 
     def _key(self) -> str:
-        return f"k{self._chance.randrange(self._client.mix.keys)}"
+        return f"k{self._rng.randrange(self._client.mix.keys)}"
 
     def value(self, key: str) -> bytes:
         """One that nobody wrote before."""
         self._values += 1
-        value = f"{self._client.name}.{self._values}".encode() + b"." * self._chance.choice([0, 0, 0, 200, 2000])
+        value = f"{self._client.name}.{self._values}".encode() + b"." * self._rng.choice([0, 0, 0, 200, 2000])
         self._client.history.attempted[key].add(value)
         return value
 
@@ -95,7 +95,7 @@ class KeyWork:
     def _chain(self) -> None:
         """Read, and change what was read."""
         key = self._key()
-        consistency: Consistency = self._chance.choice(["default", "consistent"])
+        consistency: Consistency = self._rng.choice(["default", "consistent"])
         self._read(key, consistency, then=lambda: self._cas(key))
 
     def _delete(self) -> None:
@@ -130,8 +130,8 @@ class KeyWork:
         """Wait until a key changes, or for a while."""
         key = self._key()
         index = self._index.get(key, 0)
-        consistency: Consistency = self._chance.choice(["default", "consistent", "stale", "stale"])
-        self._read(key, consistency, index=index, wait=self._chance.choice([200, 1000, 2500]) if index else 0)
+        consistency: Consistency = self._rng.choice(["default", "consistent", "stale", "stale"])
+        self._read(key, consistency, index=index, wait=self._rng.choice([200, 1000, 2500]) if index else 0)
 
     def _read(
         self,
@@ -165,7 +165,7 @@ class KeyWork:
                 self._woken(body, answer, index, wait)
             self._index[key] = body.index
             if then is not None:
-                client.around.schedule.after(self._chance.random() * 0.02, then)
+                client.around.schedule.after(self._rng.random() * 0.02, then)
             client.done(consistency) if then is None else client.around.counts.update(["operations"])
 
         client.requester.ask(Read(KvGet(key), consistency, max_stale, index, wait), True, answered)
@@ -183,14 +183,14 @@ class KeyWork:
     # --- sets --------------------------------------------------------------------------------------------------------
 
     def _set(self) -> str:
-        return f"set{self._chance.randrange(self._client.mix.sets)}/"
+        return f"set{self._rng.randrange(self._client.mix.sets)}/"
 
     def _add(self) -> None:
-        name, member = self._set(), f"m{self._chance.randrange(MEMBERS)}"
+        name, member = self._set(), f"m{self._rng.randrange(MEMBERS)}"
         self._enter(name, ("add", member), KvPut(name + member, self.value(name + member)))
 
     def _remove(self) -> None:
-        name, member = self._set(), f"m{self._chance.randrange(MEMBERS)}"
+        name, member = self._set(), f"m{self._rng.randrange(MEMBERS)}"
         self._enter(name, ("remove", member), KvDelete(name + member))
 
     def _enter(self, name: str, asked: tuple[object, ...], command: Command) -> None:
@@ -205,7 +205,7 @@ class KeyWork:
 
     def _list(self) -> None:
         client, call, name = self._client, self._now, self._set()
-        consistency: Consistency = self._chance.choice(["default", "consistent", "stale"])
+        consistency: Consistency = self._rng.choice(["default", "consistent", "stale"])
 
         def answered(answer: Answer | None) -> None:
             body = judge_read(client, ("tree", name), consistency, answer) if answer else None

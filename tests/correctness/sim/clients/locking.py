@@ -43,8 +43,8 @@ FOR_GOOD = 1000.0
 class LockWork:
     def __init__(self, client: "Client") -> None:
         self._client = client
-        self._chance = client.chance
-        self._queues = self._chance.happens(0.6)
+        self._rng = client.rng
+        self._queues = self._rng.happens(0.6)
         """This client's sessions queue."""
         self._sessions = 0
         self.session = ""
@@ -69,7 +69,7 @@ class LockWork:
         return self._client.around.schedule.now
 
     def _lock(self) -> str:
-        return f"{'q' if self._queues else 'l'}{self._chance.randrange(self._client.mix.locks)}"
+        return f"{'q' if self._queues else 'l'}{self._rng.randrange(self._client.mix.locks)}"
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
@@ -155,8 +155,8 @@ class LockWork:
     def _wait(self) -> None:
         """Queue, or ask how it goes; the deadline moves on."""
         waits = sorted(self._waiting)
-        lock = self._chance.choice(waits) if waits and self._chance.happens(0.5) else self._lock()
-        self._ask_for(lock, self._chance.choice([100, 500, 2000, 10_000]))
+        lock = self._rng.choice(waits) if waits and self._rng.happens(0.5) else self._lock()
+        self._ask_for(lock, self._rng.choice([100, 500, 2000, 10_000]))
 
     def _ask_for(self, lock: str, wait_ms: int) -> None:
         call, session, client = self._now, self.session, self._client
@@ -192,8 +192,8 @@ class LockWork:
     def _look(self) -> None:
         """Has the turn come?"""
         waits = sorted(self._waiting)
-        lock, session, client = self._chance.choice(waits) if waits else self._lock(), self.session, self._client
-        consistency: Consistency = self._chance.choice(["default", "consistent", "stale"])
+        lock, session, client = self._rng.choice(waits) if waits else self._lock(), self.session, self._client
+        consistency: Consistency = self._rng.choice(["default", "consistent", "stale"])
 
         def answered(answer: Answer | None) -> None:
             body = judge_read(client, ("lock", lock), consistency, answer) if answer else None
@@ -211,7 +211,7 @@ class LockWork:
         client.requester.ask(Read(ListLocks(lock), consistency), True, answered)
 
     def _cancel(self) -> None:
-        lock = self._chance.choice(sorted(self._waiting)) if self._waiting else self._lock()
+        lock = self._rng.choice(sorted(self._waiting)) if self._waiting else self._lock()
         self._waiting.discard(lock)
         self._holding.pop(lock, None)
         self._write(LockCancel(lock, self.session), lambda _: None)
@@ -221,7 +221,7 @@ class LockWork:
             self._acquire()
             return
         client, call = self._client, self._now
-        lock = self._chance.choice(sorted(self._holding))
+        lock = self._rng.choice(sorted(self._holding))
         token = self._holding.pop(lock)
 
         def released(result: CommandResult | None) -> None:
@@ -236,8 +236,8 @@ class LockWork:
             self._acquire()
             return
         client, call = self._client, self._now
-        lock = self._chance.choice(sorted(self._holding))
-        key, token = f"k{self._chance.randrange(client.mix.keys)}", self._holding[lock]
+        lock = self._rng.choice(sorted(self._holding))
+        key, token = f"k{self._rng.randrange(client.mix.keys)}", self._holding[lock]
         value = client.keys.value(key)
 
         def written(result: CommandResult | None) -> None:
@@ -257,6 +257,6 @@ class LockWork:
         key = "elected"
         value = self._client.name.encode()
         session = self.session
-        holds = self._chance.happens(0.4)
+        holds = self._rng.happens(0.4)
         command = KvPut(key, value, release=session) if holds else KvPut(key, value, acquire=session)
         self._write(command, lambda result: self._ended(session) if isinstance(result, Failure) else None)

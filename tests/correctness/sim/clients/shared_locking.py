@@ -31,7 +31,7 @@ __all__ = ["SharedLockWork"]
 class SharedLockWork:
     def __init__(self, client: "Client", session: Callable[[], str]) -> None:
         self._client = client
-        self._chance = client.chance
+        self._rng = client.rng
         self._session = session
         self._tokens: dict[tuple[str, str], int] = {}
         """By session and lock."""
@@ -53,20 +53,20 @@ class SharedLockWork:
         return self._client.around.schedule.now
 
     def _acquire(self) -> None:
-        chance, session, call = self._chance, self._session(), self._now
-        if (asked := self._asked.get(session, ())) and chance.happens(0.7):
+        rng, session, call = self._rng, self._session(), self._now
+        if (asked := self._asked.get(session, ())) and rng.happens(0.7):
             self._give_up(session, tuple(one.name for one in asked))
             return
         names = sorted(NAMES)
-        chance.shuffle(names)
+        rng.shuffle(names)
         wanted = tuple(
-            WantedLock(name, not NAMES[name] and chance.happens(0.5), NAMES[name])
-            for name in names[: chance.choice([1, 1, 2, 3])]
+            WantedLock(name, not NAMES[name] and rng.happens(0.5), NAMES[name])
+            for name in names[: rng.choice([1, 1, 2, 3])]
         )
-        if asked and chance.happens(0.6):  # how does it go?
+        if asked and rng.happens(0.6):  # how does it go?
             wanted = asked
         self._asked[session] = wanted
-        command = AcquireLocks(session, wanted, chance.choice([0, 500, 5_000, 5_000]))
+        command = AcquireLocks(session, wanted, rng.choice([0, 500, 5_000, 5_000]))
 
         def acquired(result: CommandResult | None) -> None:
             if isinstance(result, AcquiredLocks):
@@ -101,7 +101,7 @@ class SharedLockWork:
         self._client.requester.ask(Read(ListSessionLocks(session)), True, answered)
 
     def _release(self) -> None:
-        self._give_up(self._session(), tuple(name for name in sorted(NAMES) if self._chance.happens(0.7)) or ("m0",))
+        self._give_up(self._session(), tuple(name for name in sorted(NAMES) if self._rng.happens(0.7)) or ("m0",))
 
     def _give_up(self, session: str, names: tuple[str, ...]) -> None:
         self.forget(session, names, until=inf)
@@ -133,7 +133,7 @@ class SharedLockWork:
         if not held:
             self._acquire()
             return
-        (_, lock), token = self._chance.choice(held)
+        (_, lock), token = self._rng.choice(held)
         key, client, counts = f"fenced-{lock}", self._client, self._client.around.counts
 
         def written(result: CommandResult | None) -> None:
@@ -150,4 +150,4 @@ class SharedLockWork:
             client.around.counts["forced releases"] += isinstance(result, Done) and result.ok
             client.done("writes" if result is not None else "")
 
-        client.requester.write(ForceLockRelease(self._chance.choice(sorted(NAMES)), "drill"), forced)
+        client.requester.write(ForceLockRelease(self._rng.choice(sorted(NAMES)), "drill"), forced)

@@ -35,7 +35,7 @@ class Follower:
             assert isinstance(read, Read)
             body = replace(read, wait_ms=300)
         self.asked += 1
-        server = self.world.around.chance.branch(f"{NAME}/{self.asked}").choice(self.targets())
+        server = self.world.around.rng.branch(f"{NAME}/{self.asked}").choice(self.targets())
         request = Request(PROTOCOL_VERSION, self.asked, "", 1000, body)
         self.world.around.network.send(NAME, server, Asked(NAME, request), once=True)
         self.world.around.schedule.after(0.6, self.again, self.asked)

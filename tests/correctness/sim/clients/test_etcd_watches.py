@@ -108,7 +108,7 @@ class Agent:
         while True:
             self._asked += 1
             waiting = self._open[self._asked] = self._loop.create_future()
-            server = self.world.around.chance.branch(f"{NAME}/{self._asked}").choice(self.targets())
+            server = self.world.around.rng.branch(f"{NAME}/{self._asked}").choice(self.targets())
             request = Request(PROTOCOL_VERSION, self._asked, "", 1000, body)
             self.world.around.network.send(NAME, server, Asked(NAME, request), once=True)
             done, _pending = await asyncio.wait((waiting,), timeout=PATIENCE_S)

@@ -44,8 +44,8 @@ class Watcher:
         self._life_of = life_of
         self._life = 0
         self._history = history
-        self._chance = around.chance.branch(name)
-        self._leisure = self._chance.choice([0.0, 0.05, 0.5])
+        self._rng = around.rng.branch(name)
+        self._leisure = self._rng.choice([0.0, 0.05, 0.5])
         """At most so many seconds until a view is dealt with."""
         self._subscription = 0
         self._requests = 0
@@ -69,12 +69,12 @@ class Watcher:
         return self._requests
 
     def _subscribe(self) -> None:
-        self.server = self._chance.choice(self._servers())
+        self.server = self._rng.choice(self._servers())
         self._life = self._life_of(self.server)
         self._subscription += 1
         self.index = 0
         self.around.counts["subscriptions"] += 1
-        self._subscribed = self._send(Subscribe(self._subscription, KvList("k"), self._chance.choice([1, 2, 8])))
+        self._subscribed = self._send(Subscribe(self._subscription, KvList("k"), self._rng.choice([1, 2, 8])))
 
     def _keep_alive(self) -> None:
         if not self._heard or self._life != self._life_of(self.server):
@@ -108,7 +108,7 @@ class Watcher:
         self.around.oracle.observe_revision(("tree", "k"), shown(view.value), view.index, view.index)
         self.around.counts["views"] += 1
         self.shown, self.index = view.value.pairs, view.index
-        self.around.schedule.after(self._chance.random() * self._leisure, self._allow_more, self._subscription)
+        self.around.schedule.after(self._rng.random() * self._leisure, self._allow_more, self._subscription)
 
     def _allow_more(self, subscription: int) -> None:
         if subscription == self._subscription:

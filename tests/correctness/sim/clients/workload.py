@@ -72,20 +72,20 @@ class Mix:
     weights: dict[str, float]
 
     @classmethod
-    def drawn(cls, chance: Chance, *, locks: bool = False) -> "Mix":
+    def drawn(cls, rng: Chance, *, locks: bool = False) -> "Mix":
         """`locks`: clients do more, and little else than take locks."""
         others, haste = (0.05, 0.3) if locks else (1.0, 1.0)
         weights = {kind: weight * others for kind, weight in WEIGHTS.items()} | LOCK_WEIGHTS
         return cls(
-            keys=chance.choice([1, 3, 8]),
-            locks=chance.choice([1, 2]),
-            sets=chance.choice([1, 2]),
-            think=chance.uniform(0.14, 0.45) * haste,
-            session_ttl=chance.choice([1.0, 2.0, 4.0, 3600.0]),
-            lock_delay=chance.choice([0.0, 0.0, 0.3, 1.5]),
-            patience=chance.uniform(0.3, 1.0),
-            hands=chance.choice([1, 1, 2]),
-            weights={kind: weight * (0.2 + chance.random()) for kind, weight in weights.items()},
+            keys=rng.choice([1, 3, 8]),
+            locks=rng.choice([1, 2]),
+            sets=rng.choice([1, 2]),
+            think=rng.uniform(0.14, 0.45) * haste,
+            session_ttl=rng.choice([1.0, 2.0, 4.0, 3600.0]),
+            lock_delay=rng.choice([0.0, 0.0, 0.3, 1.5]),
+            patience=rng.uniform(0.3, 1.0),
+            hands=rng.choice([1, 1, 2]),
+            weights={kind: weight * (0.2 + rng.random()) for kind, weight in weights.items()},
         )
 
 
@@ -107,8 +107,8 @@ class Client:
         self.mix = mix
         self.history = history
         self.oracle = oracle
-        self.chance = around.chance.branch(name)
-        self.requester = Asker(around, name, servers, mix.patience, oracle, self.chance.branch("asker"))
+        self.rng = around.rng.branch(name)
+        self.requester = Asker(around, name, servers, mix.patience, oracle, self.rng.branch("asker"))
         self._numbered = numbered
         self.keys = KeyWork(self, numbered)
         self._locking = LockWork(self)
@@ -124,7 +124,7 @@ class Client:
     def begin(self) -> None:
         for _ in range(self.mix.hands if self._numbered else 1):
             self._busy += 1
-            self.around.schedule.after(self.chance.random() * 0.5, self._next)
+            self.around.schedule.after(self.rng.random() * 0.5, self._next)
 
     def finish(self, servers: list[str]) -> None:
         """Bring what is under way to its end, write and read once more, ask only these servers, and be idle."""
@@ -136,21 +136,21 @@ class Client:
         if kind:
             self.around.counts["operations"] += 1
             self.around.counts[f"completed {kind}"] += 1
-        self.around.schedule.after(self.chance.expovariate(1.0) * self.mix.think, self._next)
+        self.around.schedule.after(self.rng.expovariate(1.0) * self.mix.think, self._next)
 
     def _next(self) -> None:
         quiet = self.around.quiet_until
         if self._stopping:
             self._conclude()
         elif quiet > self.around.schedule.now:
-            self.around.schedule.at(quiet + self.chance.random() * self.mix.think, self._next)
+            self.around.schedule.at(quiet + self.rng.random() * self.mix.think, self._next)
         elif self._numbered and not self.requester.registered:
             self.requester.register(self.done)
         elif self._numbered and not self._locking.session:
             self._locking.open_session()
         else:
             weights = self.mix.weights
-            (kind,) = self.chance.choices(list(self._work), [weights[kind] for kind in self._work])
+            (kind,) = self.rng.choices(list(self._work), [weights[kind] for kind in self._work])
             self._work[kind]()
 
     def _conclude(self) -> None:

@@ -58,10 +58,10 @@ class _PowerLost(BaseException):
 class Disk:
     """One data folder at a time."""
 
-    def __init__(self, around: Surroundings, host: str, chance: Chance) -> None:
+    def __init__(self, around: Surroundings, host: str, rng: Chance) -> None:
         self._around = around
         self._host = host
-        self._chance = chance
+        self._rng = rng
         self._copies = 0
         self.condition = Condition()
         self.state_damage = ""
@@ -77,14 +77,14 @@ class Disk:
     @property
     def files(self) -> SnapshotStore:
         pace = Throttle(clock=lambda: 0.0, wait=lambda _: None)
-        return VirtualFiles(self.directory, pace, lambda: f"{self._chance.getrandbits(128):032x}", self.condition)
+        return VirtualFiles(self.directory, pace, lambda: f"{self._rng.getrandbits(128):032x}", self.condition)
 
     def open(self) -> LogStore:
         """The store judges what it finds, and the state it names is examined, as the daemon does it. A new folder gets an
         identity from the seed."""
 
         def identity(name: str) -> Identity:
-            return Identity(name, f"{self._chance.getrandbits(128):032x}")
+            return Identity(name, f"{self._rng.getrandbits(128):032x}")
 
         def approve(identity: Identity, recovered: Recovered) -> None:
             if not recovered.base.state_file:
@@ -119,12 +119,12 @@ class Disk:
         found = [(kind, name) for kind, all_names in files.items() for name in all_names if self._content(name)]
         if not found:
             return ""
-        (one,) = self._chance.choices(found, [4 if kind == "log wal" else 1 for kind, _ in found])
+        (one,) = self._rng.choices(found, [4 if kind == "log wal" else 1 for kind, _ in found])
         kind, name = one
         self.flipped |= not kind.startswith("state")
         path = self.directory / name
         content = path.read_bytes()
-        places = (self._chance.randrange(len(content)) for _ in range(TRIES))
+        places = (self._rng.randrange(len(content)) for _ in range(TRIES))
         self._turn(path, next((place for place in places if content[place]), 0))  # most of a small database is empty
         return kind
 
@@ -140,7 +140,7 @@ class Disk:
         if self.flipped or not wal.page_size < end <= wal.end:
             return False
         self.flipped = True
-        self._turn(path, end - self._chance.randint(1, wal.page_size))
+        self._turn(path, end - self._rng.randint(1, wal.page_size))
         return True
 
     def _turn(self, path: Path, place: int) -> None:
@@ -148,7 +148,7 @@ class Disk:
             file.seek(place)
             (byte,) = file.read(1)
             file.seek(place)
-            file.write(bytes([byte ^ 1 << self._chance.randrange(8)]))
+            file.write(bytes([byte ^ 1 << self._rng.randrange(8)]))
 
     def damage(self, state_file: str) -> str:
         """What is wrong with this state for whoever reads it now.
@@ -184,7 +184,7 @@ class Disk:
     def cut(self, writer: VirtualWriter, helper: VirtualHelper | None = None, state_file: str = "") -> str:
         """The power goes, or the process is killed. Returns what became of the work under way."""
         jobs, work, old = writer.end(), helper.end() if helper else None, self.directory
-        if jobs and (work is None or self._chance.happens(0.5)):
+        if jobs and (work is None or self._rng.happens(0.5)):
             fate = self._interrupt_jobs(writer, jobs)
         elif work is not None:
             fate = self._interrupt_work(work, state_file)
@@ -239,27 +239,27 @@ class Disk:
 
     def _lose_state(self, name: str) -> None:
         """What was written to the state's WAL since its last sync may be lost."""
-        fate, wal = self._chance.choice(["kept", "kept", "lost", "torn"]), self._content(name)
+        fate, wal = self._rng.choice(["kept", "kept", "lost", "torn"]), self._content(name)
         if fate == "kept" or not wal:
             return
         header, length = self._synced
         synced = wal[: length if header == wal[:_HEADER] else _HEADER]  # one with another header was begun anew
-        (self.directory / name).write_bytes(synced if fate == "lost" else torn(synced, wal, self._chance))
+        (self.directory / name).write_bytes(synced if fate == "lost" else torn(synced, wal, self._rng))
         (self.directory / name.replace("-wal", "-shm")).unlink(missing_ok=True)
 
     def _lose_unsynced(self, path: Path) -> None:
         """A file of which nothing was synced."""
-        fate = self._chance.choice(["kept", "gone", "empty", "torn"])
+        fate = self._rng.choice(["kept", "gone", "empty", "torn"])
         if fate == "gone":
             path.unlink()
         elif fate != "kept":
-            path.write_bytes(b"" if fate == "empty" else torn(b"", path.read_bytes(), self._chance))
+            path.write_bytes(b"" if fate == "empty" else torn(b"", path.read_bytes(), self._rng))
 
     # --- in the middle of the log writer's work ----------------------------------------------------------------------
 
     def _interrupt_jobs(self, writer: VirtualWriter, under_way: list[Job]) -> str:
         """Decide, and carry out what reaches the disk before the power goes."""
-        fate = self._chance.choice(["lost", "done", "torn", "torn", "mark torn"])
+        fate = self._rng.choice(["lost", "done", "torn", "torn", "mark torn"])
         writes = [job for job in under_way if isinstance(job, LogWrite)]
         (first, *_) = under_way
         if fate == "lost":
@@ -302,13 +302,13 @@ class Disk:
                 self._copy()
                 halves = slice(COPY_BYTES), slice(COPY_BYTES, None)
                 (self.directory / JOURNAL).write_bytes(
-                    b"".join(mixed(old[half], new[half], self._chance) for half in halves)
+                    b"".join(mixed(old[half], new[half], self._rng) for half in halves)
                 )
                 raise _PowerLost
 
         def write(high_water: HighWater, new: Mark) -> None:
             lowering = all(self._content(name) == content for name, content in before.items())
-            if fate == "done" or (lowering and (fate == "torn" or self._chance.happens(0.5))):
+            if fate == "done" or (lowering and (fate == "torn" or self._rng.happens(0.5))):
                 genuine(high_water, new)
             elif fate == "torn":
                 lost.append("torn")
@@ -318,7 +318,7 @@ class Disk:
                 genuine(high_water, new)
                 lost.append("mark torn")
                 self._copy()
-                (self.directory / _MARK).write_bytes(_torn_slot(old, self._content(_MARK), self._chance))
+                (self.directory / _MARK).write_bytes(_torn_slot(old, self._content(_MARK), self._rng))
                 raise _PowerLost
 
         with (
@@ -332,15 +332,15 @@ class Disk:
         """Of what the last transaction changed in the WAL a part arrives."""
         self._copy()
         wal, database = self._content(_WAL), self._content(_DATABASE)
-        if database == before[_DATABASE] and not self._chance.happens(0.25):
-            (self.directory / _WAL).write_bytes(torn(wal[:_HEADER] + before[_WAL][_HEADER:], wal, self._chance))
+        if database == before[_DATABASE] and not self._rng.happens(0.25):
+            (self.directory / _WAL).write_bytes(torn(wal[:_HEADER] + before[_WAL][_HEADER:], wal, self._rng))
 
     # --- in the middle of the helper's work --------------------------------------------------------------------------
 
     def _interrupt_work(self, work: Work, state_file: str) -> str:
         """Building, verifying or moving the state's WAL: it ends before the first, second, … sync, or after the last."""
         before, names = self._content(state_file), set(os.listdir(self.directory))
-        syncs = self._chance.randint(0, 2)
+        syncs = self._rng.randint(0, 2)
 
         def reached() -> bool:
             nonlocal syncs
@@ -372,15 +372,15 @@ class Disk:
         except CoorddError:
             return "helper failed"
         after = self._content(state_file)
-        if after == before or not self._chance.happens(0.7):
+        if after == before or not self._rng.happens(0.7):
             return "helper done"
         self._copy()
-        (self.directory / state_file).write_bytes(mixed(before, after, self._chance))
+        (self.directory / state_file).write_bytes(mixed(before, after, self._rng))
         return "checkpoint torn"
 
     def _lose_names(self, before: set[str]) -> None:
         """What was created or renamed and not synced may have its old name, or none."""
-        if self._chance.happens(0.5):
+        if self._rng.happens(0.5):
             return
         now = set(os.listdir(self.directory))
         old, new = sorted(before - now), sorted(now - before)
@@ -391,8 +391,8 @@ class Disk:
                 (self.directory / made).unlink()
 
 
-def _torn_slot(before: bytes, after: bytes, chance: Chance) -> bytes:
+def _torn_slot(before: bytes, after: bytes, rng: Chance) -> bytes:
     """The slot that was being written, cut anywhere."""
     differs = [place for place, (one, other) in enumerate(zip(before, after, strict=True)) if one != other]
-    cut = chance.randint(differs[0], differs[-1] + 1) if differs else 0
+    cut = rng.randint(differs[0], differs[-1] + 1) if differs else 0
     return after[:cut] + before[cut:]

@@ -79,7 +79,7 @@ class Tuning:
 class Surroundings:
     options: Options
     tuning: Tuning
-    chance: Chance
+    rng: Chance
     schedule: Schedule
     network: Network
     invariants: Invariants

@@ -26,13 +26,13 @@ class VirtualHelper:
         self,
         around: Surroundings,
         condition: Condition,
-        chance: Chance,
+        rng: Chance,
         on_sync: Callable[[], None],
         on_done: Callable[[Callable[[], None]], None],
     ) -> None:
         self._around = around
         self._condition = condition
-        self._chance = chance
+        self._rng = rng
         self._on_sync = on_sync
         self._on_done = on_done
         self._queue: deque[tuple[Work, Callable[[Any], None], Callable[[Exception], None]]] = deque()
@@ -50,7 +50,7 @@ class VirtualHelper:
 
     def _begin(self) -> None:
         now = self._around.schedule.now
-        latency = self._around.tuning.write_latency * self._condition.slowness * (1.0 + 4.0 * self._chance.random())
+        latency = self._around.tuning.write_latency * self._condition.slowness * (1.0 + 4.0 * self._rng.random())
         done = max(now, self._condition.stalled_until) + latency
         self._around.schedule.at(done, self._finish)
         self._condition.busy(now, done)

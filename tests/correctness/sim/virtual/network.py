@@ -36,9 +36,9 @@ Deliver = Callable[[str, object], None]
 class Network:
     """`deliver(receiver, message)` is called in virtual time, by the schedule."""
 
-    def __init__(self, schedule: Schedule, chance: Chance, deliver: Deliver, conditions: Conditions = PERFECT) -> None:
+    def __init__(self, schedule: Schedule, rng: Chance, deliver: Deliver, conditions: Conditions = PERFECT) -> None:
         self._schedule = schedule
-        self._chance = chance
+        self._rng = rng
         self._deliver = deliver
         self.usual = conditions
         self._unusual: dict[Link, Conditions] = {}
@@ -57,21 +57,21 @@ class Network:
             return False
         self.overhear(sender, receiver, message)
         conditions = PERFECT if surely else self._unusual.get(link, self.usual)
-        if self._chance.happens(conditions.loss):
+        if self._rng.happens(conditions.loss):
             self.fates["lost"] += 1
             return True
         self._start(link, message, conditions)
-        if not once and self._chance.happens(conditions.doubling):
+        if not once and self._rng.happens(conditions.doubling):
             self.fates["doubled"] += 1
             self._start(link, message, conditions)
         return True
 
     def _start(self, link: Link, message: object, conditions: Conditions) -> None:
-        delay = conditions.least_delay + self._chance.expovariate(1.0) * conditions.mean_delay
+        delay = conditions.least_delay + self._rng.expovariate(1.0) * conditions.mean_delay
         arrival = self._schedule.now + delay
-        if self._chance.happens(conditions.reordering):
+        if self._rng.happens(conditions.reordering):
             self.fates["reordered"] += 1
-            arrival += delay * self._chance.randint(1, 20)
+            arrival += delay * self._rng.randint(1, 20)
         else:
             arrival = max(arrival, self._newest.get(link, 0.0))
             self._newest[link] = arrival

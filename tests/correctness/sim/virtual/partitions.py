@@ -16,35 +16,35 @@ def between(some: Sequence[str], others: Sequence[str]) -> list[Link]:
     return [link for one in some for other in others if one != other for link in ((one, other), (other, one))]
 
 
-def minority(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def minority(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """A minority without the leader is on its own."""
     others = [name for name in names if name != leader]
-    apart = chance.sample(others, max(1, (len(names) - 1) // 2))
+    apart = rng.sample(others, max(1, (len(names) - 1) // 2))
     return between(apart, [name for name in names if name not in apart])
 
 
-def majority(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def majority(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """The leader is left with a minority."""
-    others = chance.sample([name for name in names if name != leader], max(0, (len(names) - 1) // 2 - 1))
+    others = rng.sample([name for name in names if name != leader], max(0, (len(names) - 1) // 2 - 1))
     apart = [leader, *others]
     return between(apart, [name for name in names if name not in apart])
 
 
-def alone(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def alone(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """The leader reaches nobody."""
     return between([leader], names)
 
 
-def bridge(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def bridge(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """Two halves that do not reach each other, and one server that reaches both."""
-    _, *rest = chance.sample(names, len(names))
+    _, *rest = rng.sample(names, len(names))
     half = len(rest) // 2
     return between(rest[:half], rest[half:])
 
 
-def ring(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def ring(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """Each reaches its two neighbours only."""
-    circle = chance.sample(names, len(names))
+    circle = rng.sample(names, len(names))
     size = len(circle)
     return [
         (circle[a], circle[b])
@@ -54,20 +54,20 @@ def ring(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
     ]
 
 
-def deaf(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def deaf(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """The leader is heard but hears nobody."""
     return [(name, leader) for name in names if name != leader]
 
 
-def mute(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def mute(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """The leader hears everybody but is not heard."""
     return [(leader, name) for name in names if name != leader]
 
 
-def one_way(names: Sequence[str], leader: str, chance: Chance) -> list[Link]:
+def one_way(names: Sequence[str], leader: str, rng: Chance) -> list[Link]:
     """Some links work in one direction only."""
     links = [(one, other) for one in names for other in names if one != other]
-    return chance.sample(links, max(1, len(links) // 3))
+    return rng.sample(links, max(1, len(links) // 3))
 
 
 SHAPES: dict[str, Shape] = {

@@ -153,15 +153,15 @@ def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: in
 def test_power_failure_during_background_work_leaves_the_state_whole_without_unsynced_data(seed: int) -> None:
     with memory_directory() as directory:
         world = World(Options(seed), directory)
-        around, chance = world.around, Chance(f"helper/{seed}")
-        disk = Disk(around, "d1", chance)
+        around, rng = world.around, Chance(f"helper/{seed}")
+        disk = Disk(around, "d1", rng)
         store, files = disk.open(), disk.files
-        writer = VirtualWriter(around, store, disk.condition, chance.branch("writer"), lambda: 0.0, lambda _: None)
+        writer = VirtualWriter(around, store, disk.condition, rng.branch("writer"), lambda: 0.0, lambda _: None)
         name = files.new_name(0)
         machine = WatchedMachine.open(str(files.path(name)))
         assert isinstance(machine, WatchedMachine)
         machine.watched(lambda *_: None, lambda _: disk.state_synced(name), disk.condition)
-        helper = VirtualHelper(around, disk.condition, chance, lambda: disk.state_synced(name), lambda done: done())
+        helper = VirtualHelper(around, disk.condition, rng, lambda: disk.state_synced(name), lambda done: done())
         safe = 0
 
         def moved(_: object) -> None:
@@ -174,7 +174,7 @@ def test_power_failure_during_background_work_leaves_the_state_whole_without_uns
                 helper.run(lambda: checkpoint_file(files.path(name)), moved, lambda _: None)
             if index % 5 == 0:
                 helper.run(lambda: files.build(name), lambda _: None, lambda _: None)
-            around.schedule.run(around.schedule.now + chance.uniform(0.0, 0.002))
+            around.schedule.run(around.schedule.now + rng.uniform(0.0, 0.002))
         disk.cut(writer, helper, name)
         machine.close()
         again = Machine.open(str(disk.files.path(name)))
@@ -186,33 +186,33 @@ def test_power_failure_during_background_work_leaves_the_state_whole_without_uns
 
 @pytest.mark.parametrize("seed", range(10))
 def test_of_each_sector_under_way_the_old_or_the_new_content_stays(seed: int) -> None:
-    chance = Chance(f"torn/{seed}")
-    before, after = chance.randbytes(3 * SECTOR), chance.randbytes(5 * SECTOR)
+    rng = Chance(f"torn/{seed}")
+    before, after = rng.randbytes(3 * SECTOR), rng.randbytes(5 * SECTOR)
     old = before.ljust(len(after), b"\0")
-    for left in (mixed(before, after, chance), mixed(before, after, chance)):
+    for left in (mixed(before, after, rng), mixed(before, after, rng)):
         assert all(
             left[at : at + SECTOR] in (old[at : at + SECTOR], after[at : at + SECTOR])
             for at in range(0, len(after), SECTOR)
         )
-    assert torn(before, before + after, chance)[: len(before)] == before
-    assert torn(after, after, chance) == after
+    assert torn(before, before + after, rng)[: len(before)] == before
+    assert torn(after, after, rng) == after
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_what_was_not_written_stays_also_in_a_sector_that_was(seed: int) -> None:
     """Found by seeds 1739, 1934, 1951, 1986: noise fell on the end of a synced frame, which no disk does to it."""
-    chance = Chance(f"torn/{seed}")
-    before = chance.randbytes(SECTOR + 400)
-    assert torn(before, before + b"new", chance)[: len(before)] == before
+    rng = Chance(f"torn/{seed}")
+    before = rng.randbytes(SECTOR + 400)
+    assert torn(before, before + b"new", rng)[: len(before)] == before
 
 
 @pytest.mark.parametrize("seed", range(25))
 def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(seed: int) -> None:
     with memory_directory() as directory:
-        around, chance = World(Options(seed), directory).around, Chance(f"flip/{seed}")
-        disk = Disk(around, "d1", chance)
+        around, rng = World(Options(seed), directory).around, Chance(f"flip/{seed}")
+        disk = Disk(around, "d1", rng)
         store = disk.open()
-        writer = VirtualWriter(around, store, disk.condition, chance.branch("writer"), lambda: 0.0, lambda _: None)
+        writer = VirtualWriter(around, store, disk.condition, rng.branch("writer"), lambda: 0.0, lambda _: None)
         for number in range(1, 30):
             store.write([write(number)])
             if number == 15:
@@ -264,11 +264,11 @@ def test_flipped_bit_that_is_never_read_is_not_damage_before_the_next_start(flip
 def test_a_full_disk_holds_writes_up_until_there_is_space_and_a_failing_one_ends_the_process() -> None:
     with memory_directory() as directory:
         world = World(Options(1), directory)
-        around, chance = world.around, Chance("full")
-        disk = Disk(around, "d1", chance)
+        around, rng = world.around, Chance("full")
+        disk = Disk(around, "d1", rng)
         done: list[Completion] = []
         store = disk.open()
-        writer = VirtualWriter(around, store, disk.condition, chance, lambda: 0.0, done.append)
+        writer = VirtualWriter(around, store, disk.condition, rng, lambda: 0.0, done.append)
         record = around.invariants.ledger.record(store.identity.server)
 
         def submit(one: LogWrite) -> None:
@@ -302,14 +302,14 @@ def test_a_base_that_was_stored_before_the_mark_failed_is_not_taken_for_forgetti
     """Found by seeds 1717, 1849 and 1945: the judge was never told of the base, as the process ended."""
     with memory_directory() as directory:
         world = World(Options(1), directory)
-        around, chance = world.around, Chance("base")
-        disk = Disk(around, "d1", chance)
+        around, rng = world.around, Chance("base")
+        disk = Disk(around, "d1", rng)
         store = disk.open()
         server, judge = store.identity.server, around.invariants
         judge.ledger.record(server).durable = TermLog(0, 0, [1, 1])
         store.write([write(1), write(2)])
         done: list[Completion] = []
-        writer = VirtualWriter(around, store, disk.condition, chance, lambda: 0.0, done.append)
+        writer = VirtualWriter(around, store, disk.condition, rng, lambda: 0.0, done.append)
         disk.condition.writable = 1 << 30  # only the mark fails
         base = Base(3, 1, 7, None, 0, "state-x.db")
         writer.submit(InstallBase(base))

@@ -46,7 +46,7 @@ class VirtualWriter:
         around: Surroundings,
         store: LogStore,
         condition: Condition,
-        chance: Chance,
+        rng: Chance,
         clock: Callable[[], float],
         on_done: Callable[[Completion], None],
     ) -> None:
@@ -55,7 +55,7 @@ class VirtualWriter:
         self.log = JournaledLog(store, around.tuning.wal_limit >> 3)
         self.server: ServerId = store.identity.server
         self._condition = condition
-        self._chance = chance
+        self._rng = rng
         self._clock = clock
         self._on_done = on_done
         self._queue: deque[tuple[Job, float]] = deque()
@@ -92,7 +92,7 @@ class VirtualWriter:
             self._busy = next((n for n, (job, _) in enumerate(self._queue) if not isinstance(job, LogWrite)), 0)
             self._busy = self._busy or len(self._queue)
         now, condition = self._around.schedule.now, self._condition
-        latency = self._around.tuning.write_latency * condition.slowness * (0.25 + self._chance.expovariate(1.3))
+        latency = self._around.tuning.write_latency * condition.slowness * (0.25 + self._rng.expovariate(1.3))
         done = max(now, condition.stalled_until) + latency
         self._around.schedule.at(done, self._finish)
         condition.busy(now, done)

@@ -28,7 +28,7 @@ from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 from tests.unit.agent.dns.test_packets import large
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 def web(*instances: tuple[str, CheckStatus], zones: str = "") -> HandmadeCatalog:
@@ -263,7 +263,7 @@ def test_settings_that_bring_consuls_behaviour() -> None:
 # --- which instances a prepared query chooses ---
 
 
-def register(world: World, number: int, status: CheckStatus) -> None:
+def register(world: StateHarness, number: int, status: CheckStatus) -> None:
     service = ServiceDefinition(f"web{number}", "web", ("all", f"T{number}"), meta={"k": str(number)})
     check = CheckDefinition(f"c{number}", "check", status, f"web{number}")
     world.done(
@@ -274,7 +274,7 @@ def register(world: World, number: int, status: CheckStatus) -> None:
 @pytest.fixture
 def health() -> Health:
     """One instance passes, one is in a warning state, one is critical."""
-    world = World()
+    world = StateHarness()
     statuses: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
     for number, status in enumerate(statuses, start=1):
         register(world, number, status)

@@ -19,7 +19,7 @@ from coordd.messages.keyspace import (
     SetHistory,
 )
 from coordd_agent.etcd.keys import ALL, bytes_of, key_of, range_of, rest_of
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 PARTS = [b"\0", b"\1", b"a", b"b", b"/", b"\x7f", b"\x80", b"\xbf", b"\xc2", b"\xc3", b"\xf4", b"\xf8", b"\xff"]
 PARTS += [text.encode() for text in "\x80¿Àé\ud7ff\ue000\U0010fe41\U0010ffff"]
@@ -29,26 +29,26 @@ def within(keys: set[bytes], key: bytes, end: bytes) -> list[bytes]:
     return sorted(one for one in keys if (one == key if not end else one >= key and (end == ALL or one < end)))
 
 
-def draw(chance: random.Random) -> bytes:
-    return b"".join(chance.choices(PARTS, k=chance.randint(1, 4)))
+def draw(rng: random.Random) -> bytes:
+    return b"".join(rng.choices(PARTS, k=rng.randint(1, 4)))
 
 
-def draw_range(chance: random.Random) -> tuple[bytes, bytes]:
-    key = ALL if chance.random() < 0.1 else draw(chance)
+def draw_range(rng: random.Random) -> tuple[bytes, bytes]:
+    key = ALL if rng.random() < 0.1 else draw(rng)
     kept = key.rstrip(b"\xff")
     prefix_end = kept[:-1] + bytes((kept[-1] + 1,)) if kept else ALL
-    return key, chance.choice([b"", ALL, key + b"\0", prefix_end, draw(chance), draw(chance), draw(chance)])
+    return key, rng.choice([b"", ALL, key + b"\0", prefix_end, draw(rng), draw(rng), draw(rng)])
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_ranges_are_those_of_bytes(seed: int) -> None:
-    chance, world, keys = random.Random(seed), World(), set[bytes]()
+    rng, world, keys = random.Random(seed), StateHarness(), set[bytes]()
     world.done(RaiseFeatureLevel(world.term, 7))
     world.done(SetHistory())
     for _ in range(300):
-        key, end = draw_range(chance)
+        key, end = draw_range(rng)
         asked, before = range_of(key, end), within(keys, key, end)
-        match chance.randrange(8):
+        match rng.randrange(8):
             case 0:
                 outcome = world.run(KvChange(DeleteRange(*asked, previous=True)))
                 assert isinstance(outcome, KvOutcome)
@@ -63,14 +63,14 @@ def test_ranges_are_those_of_bytes(seed: int) -> None:
                 changed = {bytes_of(event.pair.key) for event in events.events}
                 assert set(before) <= changed == set(within(changed, key, end))
             case 5 if len(before) > 1 and asked[1] is not None:
-                place, descending = chance.randrange(len(before)), chance.random() < 0.5
+                place, descending = rng.randrange(len(before)), rng.random() < 0.5
                 rest = rest_of(asked[0], asked[1], key_of(before[place]), descending=descending)
                 value = world.get(KvOutcome, KvRead(ReadRange(*rest)))
                 assert isinstance(value.result, Range)
                 wanted = before[: place + 1] if descending else before[place:]
                 assert [bytes_of(pair.key) for pair in value.result.pairs] == wanted
             case _:
-                limit, descending = chance.choice([0, 0, 1, 3]), chance.random() < 0.3
+                limit, descending = rng.choice([0, 0, 1, 3]), rng.random() < 0.3
                 value = world.get(KvOutcome, KvRead(ReadRange(*asked, limit=limit, descending=descending)))
                 assert isinstance(value.result, Range)
                 shown = before[::-1] if descending else before

@@ -34,7 +34,7 @@ from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.network import Conditions
 from tests.correctness.sim.world import memory_directory
 from tests.unit.agent.support.proxy import Proxy
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 SERVER = "here"
 SETTLE_S = 0.01
@@ -170,7 +170,7 @@ class UnitCluster(Cluster):
         await eventually(lambda: self.agent_client.connected)
 
 
-class _ServerWorld(World):
+class _ServerWorld(StateHarness):
     """The server's state. A command is committed without authorization, while the test's loop is
     blocked."""
 

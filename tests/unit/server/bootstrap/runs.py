@@ -29,10 +29,8 @@ class KilledError(Exception):
 class Life:
     """One life of a server's disk, perhaps with a process."""
 
-    def __init__(self, name: str, chance: random.Random) -> None:
-        self.member = Member(
-            make_server_id(name, f"{chance.getrandbits(128):032x}"), f"{name}:1", f"{name}:2", name, True
-        )
+    def __init__(self, name: str, rng: random.Random) -> None:
+        self.member = Member(make_server_id(name, f"{rng.getrandbits(128):032x}"), f"{name}:1", f"{name}:2", name, True)
         self.record = BootstrapRecord()
         self.talk: BootstrapParticipant | None = None
         self.led: Configuration | None = None
@@ -47,11 +45,11 @@ class Run:
     """A network of such servers. A name may lead to two lives: of a lost disk, and of one that goes on unseen."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
-        self.names = [f"s{n}" for n in range(1, self.chance.choice([1, 2, 3, 3, 3, 4, 5, 5]) + 1)]
+        self.rng = random.Random(seed)
+        self.names = [f"s{n}" for n in range(1, self.rng.choice([1, 2, 3, 3, 3, 4, 5, 5]) + 1)]
         self.calm = False
-        self.lost = self.chance.choice([0, 1, 1]) if len(self.names) > 2 else 0
-        self.present = {name: Life(name, self.chance) for name in self.names}
+        self.lost = self.rng.choice([0, 1, 1]) if len(self.names) > 2 else 0
+        self.present = {name: Life(name, self.rng) for name in self.names}
         self.lives = {life.member.id: life for life in self.present.values()}
         self.net: list[tuple[ServerId, str, BootstrapMessage | BootstrapReply]] = []
         """(from, name or identity of the receiver, message)"""
@@ -59,8 +57,8 @@ class Run:
 
     def start(self, life: Life) -> None:
         def write(record: BootstrapRecord) -> None:
-            if not self.calm and self.chance.random() < 0.1:
-                if self.chance.random() < 0.5:
+            if not self.calm and self.rng.random() < 0.1:
+                if self.rng.random() < 0.5:
                     life.record = record
                 self.counts["killed while writing"] += 1
                 raise KilledError
@@ -88,7 +86,7 @@ class Run:
 
     def turn(self, life: Life) -> None:
         if life.talk is None:
-            if self.calm or self.chance.random() < 0.3:
+            if self.calm or self.rng.random() < 0.3:
                 self.start(life)
         elif life.acts is None or not self.elects(life.acts):
             self.net += [(life.member.id, to, message) for to, message in life.talk.turn()]
@@ -106,7 +104,7 @@ class Run:
     def receiver(self, to: str) -> Life:
         if to in self.lives:
             return self.lives[ServerId(to)]
-        return self.chance.choice([life for life in self.lives.values() if life.member.name == to])
+        return self.rng.choice([life for life in self.lives.values() if life.member.name == to])
 
     def lead(self) -> None:
         """A leader brings its log to the members that can be reached."""
@@ -117,13 +115,13 @@ class Run:
                     self.counts["led"] += 1
 
     def trouble(self) -> None:
-        name = self.chance.choice(self.names)
-        if self.chance.random() < 0.1:
+        name = self.rng.choice(self.names)
+        if self.rng.random() < 0.1:
             self.present[name].talk = None
-        if self.lost and self.chance.random() < 0.2:
+        if self.lost and self.rng.random() < 0.2:
             self.lost -= 1
             self.counts["disks lost"] += 1
-            life = self.present[name] = Life(name, self.chance)
+            life = self.present[name] = Life(name, self.rng)
             self.lives[life.member.id] = life
 
     def round(self) -> None:
@@ -131,16 +129,16 @@ class Run:
             self.guarded(life, lambda life=life: self.turn(life))  # type: ignore[misc]
         for _ in range(8):
             waiting, self.net = self.net, []
-            self.chance.shuffle(waiting)
+            self.rng.shuffle(waiting)
             for sender, to, message in waiting:
-                fate = 1.0 if self.calm else self.chance.random()
+                fate = 1.0 if self.calm else self.rng.random()
                 if 0.2 < fate < 0.4:
                     self.net.append((sender, to, message))
                 if fate > 0.3:
                     life = self.receiver(to)
                     self.guarded(life, lambda one=(sender, life, message): self.deliver(*one))  # type: ignore[misc]
                 assert len(self.found()) <= 1, "two clusters"
-            if self.calm or self.chance.random() < 0.2:
+            if self.calm or self.rng.random() < 0.2:
                 self.lead()
 
     def guarded(self, life: Life, step: Callable[[], None]) -> None:
@@ -153,7 +151,7 @@ class Run:
 def run(seed: int) -> Counter[str]:
     """Raises: AssertionError if there are two clusters, or none in the end."""
     one = Run(seed)
-    for _ in range(one.chance.randrange(ROUNDS)):
+    for _ in range(one.rng.randrange(ROUNDS)):
         one.trouble()
         one.round()
     one.calm = True

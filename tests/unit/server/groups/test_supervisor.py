@@ -28,7 +28,7 @@ from coordd.types import Member, make_server_id
 from tests.unit.server.builders import write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import raise_level
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 SECRET = "s" * 64
 GROUP = GroupRow("metrics", 1, SECRET, "s2", "main", 7)
@@ -167,7 +167,7 @@ class Process:
 class Stage:
     """A server that leads, and its groups."""
 
-    def __init__(self, desk: Desk) -> None:
+    def __init__(self, desk: RequestHarness) -> None:
         self.desk = desk
         self.processes: list[Process] = []
         self.watched: set[Pipe] = set()

@@ -14,7 +14,7 @@ from coordd.server.leader.auto_join import Decision, Membership, decide_admissio
 from coordd.server.leader.autopilot import Server, advise
 from coordd.types import Configuration, ServerId
 from tests.unit.server.builders import expect, key, sid
-from tests.unit.server.support import Desk, member, until, upgrade
+from tests.unit.server.support import RequestHarness, member, until, upgrade
 
 NEW = sid("s3", 2)
 A, B = Server(sid("s1"), voter=True, leads=True), Server(sid("s2"), voter=True)
@@ -112,13 +112,13 @@ def test_rule_75_learner_is_removed_if_the_earlier_incarnation_returns_before_th
 # --- what is done -----------------------------------------------------------------------------------------------------
 
 
-def configuration(desk: Desk) -> Configuration:
+def configuration(desk: RequestHarness) -> Configuration:
     found = desk.world.node.configuration
     assert found is not None
     return found
 
 
-def greet(desk: Desk, seconds: float) -> str:
+def greet(desk: RequestHarness, seconds: float) -> str:
     """The new server greets once a second. Returns what it is told last."""
     told = ""
     for _ in range(int(seconds)):
@@ -127,17 +127,17 @@ def greet(desk: Desk, seconds: float) -> str:
     return told
 
 
-def admits(desk: Desk) -> bool:
+def admits(desk: RequestHarness) -> bool:
     return expect(AutopilotInfo, desk.world.node.machine.query(GetAutopilot(), ALLOW_ALL).value).admit
 
 
-def allow(desk: Desk, *, admit: bool | None = True) -> None:
+def allow(desk: RequestHarness, *, admit: bool | None = True) -> None:
     upgrade(desk)
     if admit is not None:
         desk.write(SetAutopilot(Autopilot(), admit=admit))
 
 
-def test_the_leader_takes_in_a_server_that_has_lost_its_disk(desk: Desk) -> None:
+def test_the_leader_takes_in_a_server_that_has_lost_its_disk(desk: RequestHarness) -> None:
     allow(desk)
     old = desk.world.peers[1]
     desk.world.wire.cut = {old}
@@ -151,7 +151,7 @@ def test_the_leader_takes_in_a_server_that_has_lost_its_disk(desk: Desk) -> None
     assert greet(desk, 2) == ""
 
 
-def test_new_incarnation_is_removed_if_the_old_one_returns_first(desk: Desk) -> None:
+def test_new_incarnation_is_removed_if_the_old_one_returns_first(desk: RequestHarness) -> None:
     allow(desk)
     old = desk.world.peers[1]
     desk.world.wire.cut = {old, NEW}  # so that it does not catch up
@@ -166,7 +166,7 @@ def test_new_incarnation_is_removed_if_the_old_one_returns_first(desk: Desk) -> 
     assert old in configuration(desk).voters
 
 
-def test_no_command_is_suggested_for_invalid_addresses(desk: Desk) -> None:
+def test_no_command_is_suggested_for_invalid_addresses(desk: RequestHarness) -> None:
     allow(desk, admit=False)
     odd = msgspec.structs.replace(HERE, member=msgspec.structs.replace(HERE.member, raft_address="$(reboot):1"))
     for _ in range(2):
@@ -175,7 +175,7 @@ def test_no_command_is_suggested_for_invalid_addresses(desk: Desk) -> None:
     assert desk.operator.admissions.reasons == []
 
 
-def test_replaced_server_logs_it_once(desk: Desk) -> None:
+def test_replaced_server_logs_it_once(desk: RequestHarness) -> None:
     facts: list[str] = []
     desk.world.node.on_fact = lambda fact: facts.append(fact.name)
     for _ in range(3):
@@ -183,7 +183,7 @@ def test_replaced_server_logs_it_once(desk: Desk) -> None:
     assert facts == ["server not admitted"]
 
 
-def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_nothing(desk: Desk) -> None:
+def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_nothing(desk: RequestHarness) -> None:
     desk.duties._admit = desk.duties._admission_due = True
     allow(desk, admit=None)
     until(desk, lambda: admits(desk))
@@ -193,7 +193,7 @@ def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_no
     assert not admits(desk)
 
 
-def test_what_keeps_a_server_out_is_logged_once_and_shown(desk: Desk) -> None:
+def test_what_keeps_a_server_out_is_logged_once_and_shown(desk: RequestHarness) -> None:
     allow(desk, admit=False)
     desk.world.wire.cut = {desk.world.peers[1]}
     facts: list[str] = []
@@ -208,7 +208,7 @@ def test_what_keeps_a_server_out_is_logged_once_and_shown(desk: Desk) -> None:
     assert told not in health.advice, "it is gone"
 
 
-def test_advice_to_add_a_server_disappears_once_it_is_added(desk: Desk) -> None:
+def test_advice_to_add_a_server_disappears_once_it_is_added(desk: RequestHarness) -> None:
     allow(desk, admit=False)
     here = JoinRequest(member(sid("s4")), "", 1, 7)
     desk.operator.admissions.greeted(here)

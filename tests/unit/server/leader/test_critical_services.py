@@ -2,10 +2,10 @@
 
 from coordd.messages.client import AgentBeat
 from coordd.messages.command import CheckDefinition, CheckDetails, CheckStatus, Register, ServiceDefinition
-from tests.unit.server.support import Desk, until, upgrade
+from tests.unit.server.support import RequestHarness, until, upgrade
 
 
-def test_a_service_goes_when_its_agent_has_been_gone_for_long_enough(desk: Desk) -> None:
+def test_a_service_goes_when_its_agent_has_been_gone_for_long_enough(desk: RequestHarness) -> None:
     upgrade(desk)
     services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
     checks = tuple(CheckDefinition(f"c-{one.id}", "c", "passing", one.id) for one in services)
@@ -28,7 +28,7 @@ def test_a_service_goes_when_its_agent_has_been_gone_for_long_enough(desk: Desk)
     assert machine.nodes_alive() == {"n1": False}, "the node itself stays for its own time"
 
 
-def test_a_service_that_is_well_again_stays(desk: Desk) -> None:
+def test_a_service_that_is_well_again_stays(desk: RequestHarness) -> None:
     """Also if it was critical at the last of the looks, which are some seconds apart."""
     upgrade(desk)
 

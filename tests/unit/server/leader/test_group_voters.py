@@ -27,7 +27,7 @@ from coordd.server.leader.autopilot import Advice, Server
 from coordd.server.leader.group_voters import follow_root, newest_status, removal_obstacle
 from tests.unit.server.builders import expect, hello, key, sid, write
 from tests.unit.server.requests.test_api import raise_level
-from tests.unit.server.support import Desk, member, until
+from tests.unit.server.support import RequestHarness, member, until
 
 A, B, C = (Server(sid(name), voter=True, stable=60) for name in "abc")
 D = Server(sid("d"), voter=False, standby=True, stable=60)
@@ -74,7 +74,7 @@ def test_group_admits_only_root_members_even_if_it_removed_them() -> None:
     assert refused == ("server s4 is not a member of the root cluster", None)
 
 
-def with_group(desk: Desk) -> tuple[str, ...]:
+def with_group(desk: RequestHarness) -> tuple[str, ...]:
     """Add the group g, and return the names of the root cluster's servers."""
     raise_level(desk)
     assert isinstance(desk.answer(write(AddGroup("g", "main", "s" * 64))), Written)
@@ -83,18 +83,18 @@ def with_group(desk: Desk) -> tuple[str, ...]:
     return tuple(server.name for server in desk.world.node.members)
 
 
-def report(desk: Desk, leader: str, voters: tuple[str, ...], healthy: tuple[str, ...] = ()) -> None:
+def report(desk: RequestHarness, leader: str, voters: tuple[str, ...], healthy: tuple[str, ...] = ()) -> None:
     status = ClusterStatus("g", 1, leader, 1, voters, healthy, servers=SERVERS)
     desk.operator.reports.local_groups = lambda now: (status,)
 
 
-def health(desk: Desk) -> tuple[bool, int, tuple[str, ...]]:
+def health(desk: RequestHarness) -> tuple[bool, int, tuple[str, ...]]:
     reply = desk.answer(HealthRequest())
     assert isinstance(reply, ClusterHealth)
     return reply.healthy, reply.failure_tolerance, reply.advice
 
 
-def test_failure_tolerance_is_that_of_the_weakest_group(desk: Desk) -> None:
+def test_failure_tolerance_is_that_of_the_weakest_group(desk: RequestHarness) -> None:
     names = with_group(desk)
     report(desk, names[0], names, names)
     assert health(desk) == (True, 1, ())
@@ -107,12 +107,12 @@ def test_failure_tolerance_is_that_of_the_weakest_group(desk: Desk) -> None:
     assert health(desk) == (False, 0, ("group g has no leader",))
 
 
-def roles(desk: Desk) -> dict[str, str]:
+def roles(desk: RequestHarness) -> dict[str, str]:
     members = desk.world.node.members
     return {m.name: "voter" if m.voter else "learner" for m in members}
 
 
-def test_forced_removal_does_not_wait_for_the_groups(desk: Desk) -> None:
+def test_forced_removal_does_not_wait_for_the_groups(desk: RequestHarness) -> None:
     names = with_group(desk)
     report(desk, names[2], names[2:])
     number = desk.ask(RemoveServersRequest(names[2:], force=True))
@@ -120,7 +120,7 @@ def test_forced_removal_does_not_wait_for_the_groups(desk: Desk) -> None:
     assert [type(reply) for reply in desk.told.to(number)] == [Ok]
 
 
-def test_removed_server_stays_a_member_until_the_groups_have_followed(desk: Desk) -> None:
+def test_removed_server_stays_a_member_until_the_groups_have_followed(desk: RequestHarness) -> None:
     names = with_group(desk)
     report(desk, names[0], names, names)
     number = desk.ask(RemoveServersRequest(names[2:]))
@@ -132,7 +132,7 @@ def test_removed_server_stays_a_member_until_the_groups_have_followed(desk: Desk
     assert ("s3" in roles(desk), [type(reply) for reply in desk.told.to(number)]) == (False, [Ok])
 
 
-def test_replaced_server_stays_a_member_until_the_groups_have_followed(desk: Desk) -> None:
+def test_replaced_server_stays_a_member_until_the_groups_have_followed(desk: RequestHarness) -> None:
     names = with_group(desk)
     report(desk, names[0], names, names)
     add_server(desk, "s4", replaces="s3")
@@ -144,7 +144,7 @@ def test_replaced_server_stays_a_member_until_the_groups_have_followed(desk: Des
     assert "s3" not in roles(desk)
 
 
-def test_autopilot_removal_waits_for_the_groups(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_autopilot_removal_waits_for_the_groups(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     names = with_group(desk)
     report(desk, names[0], names, names)
     removal = Advice("s3 is dead", RemoveServers((desk.world.peers[1],)))
@@ -153,7 +153,7 @@ def test_autopilot_removal_waits_for_the_groups(desk: Desk, monkeypatch: pytest.
     assert roles(desk).get("s3") == "learner"
 
 
-def test_running_voter_is_not_replaced_under_its_own_name(desk: Desk) -> None:
+def test_running_voter_is_not_replaced_under_its_own_name(desk: RequestHarness) -> None:
     with_group(desk)
     refusal = desk.answer(AddServerRequest("s3", "10.0.0.4:8310", "10.0.0.4:8311", key("s4"), replaces="s3"))
     assert "give its replacement another name" in expect(Error, refusal).text
@@ -169,14 +169,14 @@ def test_removal_waits_for_a_report_and_for_the_shard_map() -> None:
 # --- the timeline -----------------------------------------------------------------------------------------------------
 
 
-def add_server(desk: Desk, name: str, replaces: str = "") -> None:
+def add_server(desk: RequestHarness, name: str, replaces: str = "") -> None:
     desk.ask(AddServerRequest(name, "10.0.0.4:8310", "10.0.0.4:8311", key(name), replaces=replaces))
     desk.roster.greeted(sid(name), key(name))
     desk.levels.heard(key(name), replace(hello(sid(name)), level=levels.SUPPORTED))
     until(desk, lambda: name in roles(desk))
 
 
-def age_of_event(desk: Desk, name: str, what: str) -> float:
+def age_of_event(desk: RequestHarness, name: str, what: str) -> float:
     """Return how many seconds of replicated time ago the timeline dates an event."""
     timeline = expect(Timeline, desk.world.node.machine.query(ListTimeline(), ALLOW_ALL).value)
     desk.side.writes.propose(NoteLeaderMove("", "s2", "now"), desk.now)
@@ -186,7 +186,7 @@ def age_of_event(desk: Desk, name: str, what: str) -> float:
 
 
 def test_timeline_of_a_quiet_cluster_dates_changes_when_they_happen(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raise_level(desk)
     desk.pass_time(4)

@@ -13,32 +13,32 @@ from coordd.server.settings import ClientSettings
 from coordd.state.machine import Machine
 from tests.unit.server.builders import expect
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk, Mailbox, until, upgrade
+from tests.unit.server.support import Mailbox, RequestHarness, until, upgrade
 
 
-def passing(desk: Desk, node: str = "n1") -> bool | None:
+def passing(desk: RequestHarness, node: str = "n1") -> bool | None:
     return desk.world.node.machine.nodes_alive()[node]
 
 
-def start_agent(desk: Desk, node: str = "n1") -> None:
+def start_agent(desk: RequestHarness, node: str = "n1") -> None:
     desk.write(c.Register(node, "10.1.1.1"))
     desk.answer(AgentBeat(node))
     until(desk, lambda: passing(desk, node) is True, 2.0)
 
 
-def start_session(desk: Desk) -> None:
+def start_session(desk: RequestHarness) -> None:
     desk.write(c.CreateSession("s", "", "job", 10_000, 0, node_checks=()))
     assert desk.world.node.machine.has_session("s")
 
 
-def fall_behind(desk: Desk, monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+def fall_behind(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Let time pass while the queue of requests is never empty."""
     with monkeypatch.context() as patch:
         patch.setattr(Mailbox, "drained", False)
         desk.pass_time(seconds)
 
 
-def test_backlog_fails_no_node(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backlog_fails_no_node(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     start_agent(desk)
     fall_behind(desk, monkeypatch, 15.0)
     desk.pass_time(3.5)
@@ -46,7 +46,7 @@ def test_backlog_fails_no_node(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> N
     until(desk, lambda: passing(desk) is False, 2.0)
 
 
-def test_backlog_expires_no_session(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backlog_expires_no_session(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     start_session(desk)
     fall_behind(desk, monkeypatch, 19.0)
     assert expect(Renewed, desk.answer(RenewSession("s"))).ttl_ms == 10_000
@@ -62,7 +62,9 @@ def test_renewal_that_waited_for_a_suspended_server_is_accepted(make_desk: MakeD
     assert isinstance(desk.answer(RenewSession("s")), Renewed)
 
 
-def test_permanent_overload_still_detects_dead_nodes_and_holders(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permanent_overload_still_detects_dead_nodes_and_holders(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     start_agent(desk)
     start_session(desk)
     fall_behind(desk, monkeypatch, 62.0)
@@ -70,7 +72,7 @@ def test_permanent_overload_still_detects_dead_nodes_and_holders(desk: Desk, mon
     assert not desk.world.node.machine.has_session("s")
 
 
-def test_follower_reports_its_backlog(desk: Desk) -> None:
+def test_follower_reports_its_backlog(desk: RequestHarness) -> None:
     desk.pass_time(0.1)
     desk.world.depose()
     desk.relay.turn()
@@ -81,7 +83,7 @@ def test_follower_reports_its_backlog(desk: Desk) -> None:
     assert [(report.nodes, report.behind) for report in desk.heartbeats] == [((), True)]
 
 
-def test_backlog_of_a_follower_fails_no_node_but_sessions_expire(desk: Desk) -> None:
+def test_backlog_of_a_follower_fails_no_node_but_sessions_expire(desk: RequestHarness) -> None:
     start_agent(desk)
     start_session(desk)
     for _ in range(24):
@@ -126,7 +128,7 @@ def test_configured_timeout_of_two_intervals_is_kept() -> None:
     assert timeouts.seconds(ClientSettings(heartbeat_timeout_ms=2_000)) == 2.0
 
 
-def test_follower_gives_the_interval_of_the_fleet(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_gives_the_interval_of_the_fleet(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     upgrade(desk)
     desk.write(c.Register("n1", "10.1.1.1"))
     monkeypatch.setattr(Machine, "agent_count", 10_000)
@@ -137,7 +139,9 @@ def test_follower_gives_the_interval_of_the_fleet(desk: Desk, monkeypatch: pytes
     assert desk.heartbeats[-1].interval_ms == 5_000
 
 
-def test_agent_keeps_its_long_interval_when_the_fleet_shrinks(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_agent_keeps_its_long_interval_when_the_fleet_shrinks(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     upgrade(desk)
     with monkeypatch.context() as patch:
         patch.setattr(Machine, "agent_count", 20_000)
@@ -147,7 +151,7 @@ def test_agent_keeps_its_long_interval_when_the_fleet_shrinks(desk: Desk, monkey
     until(desk, lambda: passing(desk) is False, 6.0)
 
 
-def test_leader_respects_a_longer_interval_of_a_follower(desk: Desk) -> None:
+def test_leader_respects_a_longer_interval_of_a_follower(desk: RequestHarness) -> None:
     start_agent(desk)
     desk.relay.taken(AgentHeartbeats(desk.world.peers[0], desk.world.me, ("n1",), 4_000), desk.now)
     desk.pass_time(11.0)
@@ -155,7 +159,7 @@ def test_leader_respects_a_longer_interval_of_a_follower(desk: Desk) -> None:
     until(desk, lambda: passing(desk) is False, 2.0)
 
 
-def test_only_changed_nodes_are_read(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_changed_nodes_are_read(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(20):
         desk.write(c.Register(f"n{number}", "10.1.1.1"))
     desk.pass_time(0.2)
@@ -167,19 +171,21 @@ def test_only_changed_nodes_are_read(desk: Desk, monkeypatch: pytest.MonkeyPatch
     assert read == [["web-1"]]
 
 
-def test_node_with_upper_case_name_is_detected(desk: Desk) -> None:
+def test_node_with_upper_case_name_is_detected(desk: RequestHarness) -> None:
     start_agent(desk, "Web-1")
     until(desk, lambda: passing(desk, "Web-1") is False, 6.0)
 
 
-def test_new_leader_detects_nodes_that_were_registered_before(desk: Desk) -> None:
+def test_new_leader_detects_nodes_that_were_registered_before(desk: RequestHarness) -> None:
     start_agent(desk)
     desk.world.depose()
     desk.lead()
     until(desk, lambda: passing(desk) is False, 6.0)
 
 
-def test_new_leader_reads_sessions_in_pages_and_renews_unread_ones(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_leader_reads_sessions_in_pages_and_renews_unread_ones(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(duties, "_ROWS_PER_TICK", 1)
     names = [f"s{number:02}" for number in range(30)]
     for name in names:
@@ -199,7 +205,7 @@ def test_new_leader_reads_sessions_in_pages_and_renews_unread_ones(desk: Desk, m
 
 
 def test_nodes_are_read_again_when_topics_were_lost_as_in_a_restore(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turn = desk.duties.turn
     with monkeypatch.context() as patch:

@@ -134,11 +134,11 @@ def test_server_without_a_report_gets_leadership_only_by_priority() -> None:
 
 def test_steady_cluster_moves_nothing_in_a_day() -> None:
     """Latency jitters, and slow writes and bursts of load last up to a minute."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     model = Model(cluster("s2", "", 100), cluster("s1", "a", 500), cluster("s1", "b"))
 
     def vary() -> None:
-        model.servers = conditions(*(ms + chance.expovariate(1 / 4) for ms in (5, 40, 80)))
+        model.servers = conditions(*(ms + rng.expovariate(1 / 4) for ms in (5, 40, 80)))
         is_burst = model.now % 300 < 60
         model.set_slow(*(["s2"] if is_burst else []))
         model.clusters["b"] = replace(model.clusters["b"], writes_per_second=1000 * is_burst)

@@ -11,25 +11,25 @@ from coordd.messages.client import Error, Keepalive, Ok, Renewed, RenewSession, 
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.state.limits import Limits
 from tests.unit.server.builders import expect, write
-from tests.unit.server.support import Desk, until
+from tests.unit.server.support import RequestHarness, until
 
 
 def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def register(desk: Desk) -> int:
+def register(desk: RequestHarness) -> int:
     return expect(Written, desk.answer(write(c.RegisterClient()))).result.index
 
 
-def test_a_client_that_leaves_is_forgotten(desk: Desk) -> None:
+def test_a_client_that_leaves_is_forgotten(desk: RequestHarness) -> None:
     stays, leaves = register(desk), register(desk)
     assert desk.answer(Keepalive(leaves, leaving=True)) == Ok()
     assert desk.answer(Keepalive(12345, leaving=True)) == Ok()
     until(desk, lambda: desk.world.node.machine.clients_alive() == [stays], 1.0)
 
 
-def test_silent_clients_go_soon_where_there_are_many(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_clients_go_soon_where_there_are_many(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = desk.duties._settings
     object.__setattr__(settings, "expiry_s", 3600)
     few = register(desk)
@@ -70,7 +70,7 @@ def test_what_is_not_yet_in_the_state_counts_too() -> None:
 ROOT, GREEDY, MODEST, OPERATOR = "root-secret", "greedy-secret", "modest-secret", "operator-secret"
 
 
-def test_no_token_takes_all_sessions(upgraded: Desk) -> None:
+def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
     """One by one or in transactions, on a node or not. What has ended makes room, and operators always find some."""
     upgraded.duties._session_shares = Shares(16, "sessions")
     sessions = '"session_prefix": {"": "write"}'
@@ -104,14 +104,14 @@ def test_no_token_takes_all_sessions(upgraded: Desk) -> None:
     assert create(OPERATOR, "o10")
 
 
-def test_a_new_leader_knows_whose_sessions_there_are(upgraded: Desk) -> None:
+def test_a_new_leader_knows_whose_sessions_there_are(upgraded: RequestHarness) -> None:
     upgraded.answer(write(c.AclBootstrap("root", hashed(ROOT))))
     upgraded.answer(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
     upgraded.duties._take_office(upgraded.now, upgraded.wall)
     assert list(upgraded.duties._session_shares._owners.values()) == ["root"]
 
 
-def test_a_write_that_comes_again_gets_its_result_whatever_the_share(desk: Desk) -> None:
+def test_a_write_that_comes_again_gets_its_result_whatever_the_share(desk: RequestHarness) -> None:
     desk.duties._session_shares = Shares(16, "sessions")
     for command in (
         c.AclBootstrap("root", hashed(ROOT)),
@@ -141,7 +141,9 @@ def test_no_token_replaces_all_events_at_once() -> None:
         shares.take("greedy", 10.5)
 
 
-def test_node_cannot_hold_more_than_can_be_removed_with_it(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_cannot_hold_more_than_can_be_removed_with_it(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Such a node could never leave the catalog."""
     monkeypatch.setattr(desk.world.node.machine._rows, "limits", Limits(rows_for_one_command=5))
     for command in (
@@ -173,7 +175,7 @@ def test_node_cannot_hold_more_than_can_be_removed_with_it(desk: Desk, monkeypat
     assert desk.answer(write(c.Deregister("n1")), token=ROOT) == Written(c.Done(desk.world.node.machine.applied))
 
 
-def test_sessions_are_renewed_together(desk: Desk) -> None:
+def test_sessions_are_renewed_together(desk: RequestHarness) -> None:
     for name in ("s1", "s2", "s3"):
         desk.write(c.CreateSession(name, "", ttl_ms=10_000, node_checks=()))
     for _ in range(3):

@@ -7,15 +7,15 @@ from coordd.messages.query import KvList
 from coordd.server.runtime.query_runner import CHECKPOINT_SECONDS, MAX_CHECKPOINT_SECONDS
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.maintenance.test_compaction import Room
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> Desk:
+def desk(make_desk: MakeDesk) -> RequestHarness:
     return make_desk(1)
 
 
-def begin_slow_checkpoint(desk: Desk) -> tuple[Room, int]:
+def begin_slow_checkpoint(desk: RequestHarness) -> tuple[Room, int]:
     """Let a long query block a checkpoint. Then queue a second query, and begin the next attempt."""
     room = Room(desk.world)
     room.write(200)
@@ -36,7 +36,7 @@ def begin_slow_checkpoint(desk: Desk) -> tuple[Room, int]:
     return room, second
 
 
-def test_queries_wait_for_a_checkpoint_that_began_during_their_pause(desk: Desk) -> None:
+def test_queries_wait_for_a_checkpoint_that_began_during_their_pause(desk: RequestHarness) -> None:
     room, second = begin_slow_checkpoint(desk)
     assert desk.told.to(second) == []
     room.round()
@@ -44,7 +44,7 @@ def test_queries_wait_for_a_checkpoint_that_began_during_their_pause(desk: Desk)
     assert (room.compaction.checkpoints, len(desk.told.to(second))) == (1, 1)
 
 
-def test_queries_do_not_wait_for_a_checkpoint_that_hangs(desk: Desk) -> None:
+def test_queries_do_not_wait_for_a_checkpoint_that_hangs(desk: RequestHarness) -> None:
     _, second = begin_slow_checkpoint(desk)
     desk.pass_time(MAX_CHECKPOINT_SECONDS)
     assert len(desk.told.to(second)) == 1

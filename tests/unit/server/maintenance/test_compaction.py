@@ -27,7 +27,7 @@ from tests.unit.server.builders import put, sid
 from tests.unit.server.conftest import MakeWorld
 from tests.unit.server.snapshots.test_transfer import Bench
 from tests.unit.server.support import World, healthy, ports
-from tests.unit.state.world import entry
+from tests.unit.state.harness import entry
 
 MIB = 1 << 20
 

@@ -23,7 +23,7 @@ from coordd.messages.command import KvDeleteTree, KvPut, RaiseFeatureLevel
 from coordd.server.members.feature_levels import next_level
 from tests.unit.server.builders import expect, hello, key, sid, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk, until
+from tests.unit.server.support import RequestHarness, until
 
 NEW, OLD = levels.SUPPORTED + 1, levels.FIRST
 
@@ -35,7 +35,7 @@ def new_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(levels.INTRODUCED, KvDeleteTree, NEW)
 
 
-def say(desk: Desk, number: int, level: int, boot: int = 1) -> None:
+def say(desk: RequestHarness, number: int, level: int, boot: int = 1) -> None:
     """The other server of this number says hello. Its acknowledgements carry boot 1."""
     said = msgspec.structs.replace(
         hello(desk.world.peers[number - 2]), level=level, boot=boot, reached_at="10.0.0.1:8310"
@@ -43,11 +43,11 @@ def say(desk: Desk, number: int, level: int, boot: int = 1) -> None:
     desk.levels.heard(key(f"s{number}"), said)
 
 
-def level(desk: Desk) -> int:
+def level(desk: RequestHarness) -> int:
     return desk.world.node.machine.feature_level
 
 
-def wait(desk: Desk) -> None:
+def wait(desk: RequestHarness) -> None:
     desk.side.tick(desk.now)
     desk.run()
 
@@ -65,7 +65,7 @@ def test_the_next_level_is_the_highest_that_all_support(active: int, supported: 
     assert next_level(active, supported) == max(fit, default=None)
 
 
-def test_rule_95_the_level_rises_when_the_last_server_was_upgraded(desk: Desk) -> None:
+def test_rule_95_the_level_rises_when_the_last_server_was_upgraded(desk: RequestHarness) -> None:
     wait(desk)
     assert sorted(desk.levels.to_ask()) == [key("s2"), key("s3")]
     say(desk, 2, NEW)
@@ -82,7 +82,7 @@ def test_rule_95_the_level_rises_when_the_last_server_was_upgraded(desk: Desk) -
     assert desk.levels.due() is None
 
 
-def test_rule_95_level_of_an_earlier_boot_does_not_count(desk: Desk) -> None:
+def test_rule_95_level_of_an_earlier_boot_does_not_count(desk: RequestHarness) -> None:
     say(desk, 2, NEW)
     say(desk, 3, NEW, boot=9)  # not the life whose acknowledgements come
     assert desk.levels.to_ask() == [key("s3")]
@@ -92,7 +92,7 @@ def test_rule_95_level_of_an_earlier_boot_does_not_count(desk: Desk) -> None:
     assert level(desk) == OLD
 
 
-def test_rule_95_learners_count_too(desk: Desk) -> None:
+def test_rule_95_learners_count_too(desk: RequestHarness) -> None:
     say(desk, 2, OLD)
     say(desk, 3, OLD)
     number = add(desk, OLD)
@@ -109,7 +109,7 @@ def test_follower_asks_no_server_for_its_level(make_desk: MakeDesk) -> None:
     assert desk.levels.to_ask() == []
 
 
-def test_a_refused_proposal_is_made_again(desk: Desk) -> None:
+def test_a_refused_proposal_is_made_again(desk: RequestHarness) -> None:
     say(desk, 2, NEW)
     say(desk, 3, NEW)
     assert desk.levels.due() == RaiseFeatureLevel(desk.world.node.raft.replica.term, NEW)
@@ -119,7 +119,7 @@ def test_a_refused_proposal_is_made_again(desk: Desk) -> None:
     assert level(desk) == NEW
 
 
-def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_server(desk: Desk) -> None:
+def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_server(desk: RequestHarness) -> None:
     say(desk, 2, OLD)
     assert refusal(desk.answer(write(KvDeleteTree("a")))) == (
         "conflict",
@@ -134,7 +134,7 @@ def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_serve
     assert isinstance(desk.answer(write(KvDeleteTree("a"))), Written)
 
 
-def test_rule_95_the_leader_itself_proposes_nothing_above_the_level(desk: Desk) -> None:
+def test_rule_95_the_leader_itself_proposes_nothing_above_the_level(desk: RequestHarness) -> None:
     with pytest.raises(InvariantError, match="not all can read"):
         desk.side.writes.propose(KvDeleteTree("a"), desk.now)
 
@@ -157,7 +157,7 @@ def test_versions_read_each_others_hellos() -> None:
 # --- newcomers --------------------------------------------------------------------------------------------------------
 
 
-def test_rule_76_a_server_with_the_history_of_another_cluster_is_not_added(desk: Desk) -> None:
+def test_rule_76_a_server_with_the_history_of_another_cluster_is_not_added(desk: RequestHarness) -> None:
     for cluster in ("", "c1"):
         desk.levels.heard(key("s4"), hello(sid("s4"), cluster=cluster))
         desk.levels.require_of_newcomer(key("s4"))
@@ -166,7 +166,7 @@ def test_rule_76_a_server_with_the_history_of_another_cluster_is_not_added(desk:
         desk.levels.require_of_newcomer(key("s4"))
 
 
-def add(desk: Desk, supported: int | None) -> int:
+def add(desk: RequestHarness, supported: int | None) -> int:
     number = desk.ask(AddServerRequest("s4", "10.0.0.4:8310", "10.0.0.4:8311", key("s4")))
     if supported is not None:
         desk.levels.heard(key("s4"), msgspec.structs.replace(hello(sid("s4")), level=supported))
@@ -176,14 +176,14 @@ def add(desk: Desk, supported: int | None) -> int:
     return number
 
 
-def raised(desk: Desk) -> None:
+def raised(desk: RequestHarness) -> None:
     say(desk, 2, NEW)
     say(desk, 3, NEW)
     wait(desk)
     assert level(desk) == NEW
 
 
-def test_joining_server_is_added_once_it_has_reported_its_level(desk: Desk) -> None:
+def test_joining_server_is_added_once_it_has_reported_its_level(desk: RequestHarness) -> None:
     raised(desk)
     number = add(desk, None)
     assert not desk.told.to(number)
@@ -194,7 +194,7 @@ def test_joining_server_is_added_once_it_has_reported_its_level(desk: Desk) -> N
     assert desk.world.node.configuration.member(sid("s4")) is not None
 
 
-def test_rule_95_a_server_that_supports_less_is_not_added(desk: Desk) -> None:
+def test_rule_95_a_server_that_supports_less_is_not_added(desk: RequestHarness) -> None:
     raised(desk)
     (body,) = desk.told.to(add(desk, OLD))
     assert refusal(body)[0] == "conflict"
@@ -203,7 +203,7 @@ def test_rule_95_a_server_that_supports_less_is_not_added(desk: Desk) -> None:
     assert desk.world.node.configuration.member(sid("s4")) is None
 
 
-def test_rule_95_nor_while_the_raise_is_under_way(desk: Desk) -> None:
+def test_rule_95_nor_while_the_raise_is_under_way(desk: RequestHarness) -> None:
     say(desk, 2, NEW)
     say(desk, 3, NEW)
     desk.world.answering = False
@@ -214,7 +214,7 @@ def test_rule_95_nor_while_the_raise_is_under_way(desk: Desk) -> None:
     assert refusal(body)[0] == "conflict"
 
 
-def test_one_that_supports_as_much_is_added(desk: Desk) -> None:
+def test_one_that_supports_as_much_is_added(desk: RequestHarness) -> None:
     raised(desk)
     number = add(desk, NEW)
     until(desk, lambda: bool(desk.told.to(number)))
@@ -222,14 +222,14 @@ def test_one_that_supports_as_much_is_added(desk: Desk) -> None:
     assert not isinstance(body, Error), body
 
 
-def test_levels_are_among_the_metrics(desk: Desk) -> None:
+def test_levels_are_among_the_metrics(desk: RequestHarness) -> None:
     say(desk, 2, OLD)
     info = expect(Info, desk.answer(InfoRequest()))
     assert (info.figures["feature_level"], info.figures["feature_level_supported"]) == (OLD, NEW)
     assert {peer.id.partition("#")[0]: peer.level for peer in info.peers} == {"s1": NEW, "s2": OLD, "s3": 0}
 
 
-def test_hold_of_one_member_keeps_the_level_until_it_is_finalized(desk: Desk) -> None:
+def test_hold_of_one_member_keeps_the_level_until_it_is_finalized(desk: RequestHarness) -> None:
     say(desk, 2, NEW)
     holding = msgspec.structs.replace(hello(desk.world.peers[1]), level=NEW, boot=1, holds_upgrade=True)
     desk.levels.heard(key("s3"), holding)
@@ -249,7 +249,7 @@ def test_hold_of_one_member_keeps_the_level_until_it_is_finalized(desk: Desk) ->
 
 
 @pytest.mark.parametrize(("root_level", "reached"), [(0, OLD), (OLD, OLD), (NEW, NEW), (NEW + 1, NEW)])
-def test_group_does_not_rise_above_its_root_cluster(desk: Desk, root_level: int, reached: int) -> None:
+def test_group_does_not_rise_above_its_root_cluster(desk: RequestHarness, root_level: int, reached: int) -> None:
     desk.levels.root_level = root_level
     say(desk, 2, NEW)
     say(desk, 3, NEW)

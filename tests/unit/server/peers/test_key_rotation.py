@@ -14,7 +14,7 @@ from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member
 from tests.unit.server.builders import expect, hello, key, sid
 from tests.unit.server.requests.test_operator import code, text
-from tests.unit.server.support import Desk, finished, until, upgrade
+from tests.unit.server.support import RequestHarness, finished, until, upgrade
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
 OLD, NEW = key("s2"), key("new")
@@ -127,12 +127,12 @@ def test_a_key_in_the_own_file_counts_beside_the_one_that_the_cluster_knows() ->
 # --- the leader -------------------------------------------------------------------------------------------------------
 
 
-def listed(desk: Desk, name: str) -> ServerInfo:
+def listed(desk: RequestHarness, name: str) -> ServerInfo:
     answer = expect(Servers, desk.answer(ServersRequest()))
     return next(one for one in answer.servers if one.id.startswith(name))
 
 
-def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(desk: Desk) -> None:
+def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(desk: RequestHarness) -> None:
     two = desk.world.peers[0]
     assert "needs feature level 2" in text(desk.answer(ChangeKeyRequest("s2", NEW)))
     upgrade(desk, 2)
@@ -148,7 +148,7 @@ def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(desk: Desk) -> N
     assert listed(desk, "s2").next_key == ""
 
 
-def test_the_answer_waits_until_the_server_itself_knows_its_key(desk: Desk) -> None:
+def test_the_answer_waits_until_the_server_itself_knows_its_key(desk: RequestHarness) -> None:
     upgrade(desk, 2)
     desk.world.wire.cut = {desk.world.peers[0]}
     number = desk.ask(ChangeKeyRequest("s2", NEW))
@@ -159,7 +159,7 @@ def test_the_answer_waits_until_the_server_itself_knows_its_key(desk: Desk) -> N
     until(desk, lambda: bool(desk.told.to(number)))
 
 
-def test_rotation_does_not_wait_for_a_server_that_is_down(desk: Desk) -> None:
+def test_rotation_does_not_wait_for_a_server_that_is_down(desk: RequestHarness) -> None:
     """Its key pair may be lost: it can't start before the cluster knows another one."""
     upgrade(desk, 2)
     desk.world.wire.cut = {desk.world.peers[0]}
@@ -176,7 +176,7 @@ def test_rotation_does_not_wait_for_a_server_that_is_down(desk: Desk) -> None:
         (ChangeKeyRequest("s2", key("s3")), "conflict"),
     ],
 )
-def test_a_change_that_makes_no_sense_is_refused(desk: Desk, body: ChangeKeyRequest, expected: str) -> None:
+def test_a_change_that_makes_no_sense_is_refused(desk: RequestHarness, body: ChangeKeyRequest, expected: str) -> None:
     upgrade(desk, 2)
     assert code(desk.answer(body)) == expected
 

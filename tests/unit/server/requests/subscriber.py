@@ -10,7 +10,7 @@ from coordd.messages.client import Credit, View, Written
 from coordd.messages.query import Health, Query, ServiceHealth
 from coordd.messages.stream import Delta
 from tests.unit.server.builders import expect, write
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 ROOT = "root-secret"
 WEB = ServiceHealth("web")
@@ -22,7 +22,7 @@ _connections = count()
 class Subscriber:
     """The client's side of one subscription, on a connection of its own."""
 
-    def __init__(self, desk: Desk, query: Query = WEB, token: str = "") -> None:
+    def __init__(self, desk: RequestHarness, query: Query = WEB, token: str = "") -> None:
         self.desk, self.token, self.connection = desk, token, b"%d" % next(_connections)
         self.all = Subscriptions(count(1).__next__)
         self.subscription = Subscription(query, token)
@@ -63,17 +63,17 @@ class Subscriber:
         return self.views[-1].value == self.desk.world.node.machine.query(self.subscription.query, ALLOW_ALL).value
 
 
-def run(desk: Desk, command: c.Command) -> int:
+def run(desk: RequestHarness, command: c.Command) -> int:
     token = ROOT if desk.world.node.machine.acl_enabled else ""
     return expect(c.Done, expect(Written, desk.answer(write(command), token=token)).result).index
 
 
-def register(desk: Desk, node: int, status: c.CheckStatus = "passing") -> int:
+def register(desk: RequestHarness, node: int, status: c.CheckStatus = "passing") -> int:
     check = c.CheckDefinition("up", "up", status, "web")
     return run(desk, c.Register(f"n{node}", "10.0.0.1", services=(c.ServiceDefinition("web", "web"),), checks=(check,)))
 
 
-def grant(desk: Desk, token: str, rules: str) -> None:
+def grant(desk: RequestHarness, token: str, rules: str) -> None:
     if not desk.world.node.machine.acl_enabled:
         run(desk, c.AclBootstrap("root", sha256(ROOT.encode()).digest()))
     run(desk, c.AclPutPolicy(token, rules))

@@ -10,13 +10,13 @@ from coordd.server.requests.watches import Watch
 from tests.unit.server.builders import write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import ROOT, code, hashed, secured
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
 class Watchers:
     """Subscriptions of the tokens "first" and "second", and an agent's subscription to changes."""
 
-    def __init__(self, desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
         self.desk = desk
         self.requests: dict[str, int] = {}
         for number, name in enumerate(("first", "second"), 1):

@@ -71,7 +71,7 @@ from coordd.types import LogSlice
 from tests.unit.server import support
 from tests.unit.server.builders import expect, hello, key, put, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk, healthy, until
+from tests.unit.server.support import RequestHarness, healthy, until
 
 ROOT, NOBODY, USER = "root-secret-0001", "nobody-secret-0002", "user-secret-0003"
 SECRETS = (ROOT, NOBODY, USER)
@@ -84,9 +84,9 @@ def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def secured(make_desk: MakeDesk) -> Desk:
+def secured(make_desk: MakeDesk) -> RequestHarness:
     """ACLs are on. ROOT may do everything, NOBODY nothing, USER a little. There are a node, a service, a session, a key."""
-    desk: Desk = make_desk()
+    desk: RequestHarness = make_desk()
     for number, peer in enumerate(desk.world.peers, start=2):
         said = msgspec.structs.replace(hello(peer), level=levels.SUPPORTED, boot=1)
         desk.levels.heard(key(f"s{number}"), said)
@@ -120,20 +120,20 @@ def secured(make_desk: MakeDesk) -> Desk:
 
 
 @pytest.fixture(scope="module")
-def refusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Desk]:
+def refusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RequestHarness]:
     """A secured one for all tests that leave the state as it is: they read, or are refused."""
-    desk = Desk(tmp_path_factory.mktemp("refusing"), 3)
+    desk = RequestHarness(tmp_path_factory.mktemp("refusing"), 3)
     desk.lead()
     yield secured(lambda: desk)
     desk.close()
 
 
 @pytest.fixture
-def guarded(make_desk: MakeDesk) -> Desk:
+def guarded(make_desk: MakeDesk) -> RequestHarness:
     return secured(make_desk)
 
 
-def raise_level(desk: Desk) -> None:
+def raise_level(desk: RequestHarness) -> None:
     """As the leader does once all servers support it."""
     desk.side.writes.propose(c.RaiseFeatureLevel(desk.world.node.raft.replica.term, levels.SUPPORTED), desk.now)
     desk.run()
@@ -327,7 +327,7 @@ def test_the_tables_name_every_kind() -> None:
     assert set(BODIES) == set(get_args(Body))
 
 
-def state(desk: Desk) -> list[bytes]:
+def state(desk: RequestHarness) -> list[bytes]:
     """Everything but the position in the log."""
     connection = desk.world.node.machine._connection
     tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
@@ -337,7 +337,7 @@ def state(desk: Desk) -> list[bytes]:
 
 @pytest.mark.parametrize("token", [NOBODY, ""])
 @pytest.mark.parametrize("kind", COMMANDS, ids=lambda kind: kind.__name__)
-def test_no_command_passes_without_its_permission(refusing: Desk, kind: type, token: str) -> None:
+def test_no_command_passes_without_its_permission(refusing: RequestHarness, kind: type, token: str) -> None:
     before, last = state(refusing), refusing.world.node.raft.replica.log.last
     body = refusing.answer(write(COMMANDS[kind]), token=token)
     if kind in FREE_COMMANDS:
@@ -350,18 +350,18 @@ def test_no_command_passes_without_its_permission(refusing: Desk, kind: type, to
 
 
 @pytest.mark.parametrize("kind", sorted(INTERNAL, key=str), ids=lambda kind: kind.__name__)
-def test_what_only_a_leader_proposes_is_denied_even_to_a_management_token(refusing: Desk, kind: type) -> None:
+def test_what_only_a_leader_proposes_is_denied_even_to_a_management_token(refusing: RequestHarness, kind: type) -> None:
     assert code(refusing.answer(write(COMMANDS[kind]), token=ROOT)) == "denied"
 
 
 @pytest.mark.parametrize("kind", sorted(set(COMMANDS) - INTERNAL, key=str))
-def test_a_management_token_may_do_the_rest(guarded: Desk, kind: type) -> None:
+def test_a_management_token_may_do_the_rest(guarded: RequestHarness, kind: type) -> None:
     assert code(guarded.answer(write(COMMANDS[kind]), token=ROOT)) == "Written"
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale", "subscription"])
 @pytest.mark.parametrize("kind", QUERIES, ids=lambda kind: kind.__name__)
-def test_no_query_shows_what_a_token_may_not_see(refusing: Desk, kind: type, consistency: Any) -> None:
+def test_no_query_shows_what_a_token_may_not_see(refusing: RequestHarness, kind: type, consistency: Any) -> None:
     asked = Subscribe(1, QUERIES[kind]) if consistency == "subscription" else Read(QUERIES[kind], consistency)
     body = refusing.answer(asked, token=NOBODY, connection=SUBSCRIBER)
     if kind in ASKING | INTERNAL_QUERIES:
@@ -398,7 +398,7 @@ def test_no_query_shows_what_a_token_may_not_see(refusing: Desk, kind: type, con
 
 
 @pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
-def test_each_kind_of_request_is_authorized(refusing: Desk, kind: type) -> None:
+def test_each_kind_of_request_is_authorized(refusing: RequestHarness, kind: type) -> None:
     body, expected = BODIES[kind]
     number = refusing.ask(body, token=NOBODY)
     answers = refusing.told.to(number)
@@ -406,7 +406,7 @@ def test_each_kind_of_request_is_authorized(refusing: Desk, kind: type) -> None:
 
 
 @pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
-def test_an_unknown_token_is_refused_and_never_repeated(refusing: Desk, kind: type) -> None:
+def test_an_unknown_token_is_refused_and_never_repeated(refusing: RequestHarness, kind: type) -> None:
     guess = "guess-secret-9999"
     number = refusing.ask(BODIES[kind][0], token=guess)
     free = (Credit, Unsubscribe, Keepalive, ServersRequest, Elsewhere, DatacentersRequest)
@@ -415,19 +415,19 @@ def test_an_unknown_token_is_refused_and_never_repeated(refusing: Desk, kind: ty
     assert guess not in repr(refusing.told.bodies)
 
 
-def test_denied_write_names_the_missing_permission(guarded: Desk) -> None:
+def test_denied_write_names_the_missing_permission(guarded: RequestHarness) -> None:
     body = expect(Error, guarded.answer(write(c.KvPut("other/a", b"2")), token=USER))
     assert body.text == "permission denied: token with AccessorID 'user' lacks permission 'key:write' on \"other/a\""
 
 
-def test_a_narrow_token_may_do_just_that(guarded: Desk) -> None:
+def test_a_narrow_token_may_do_just_that(guarded: RequestHarness) -> None:
     assert code(guarded.answer(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
     assert code(guarded.answer(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
     assert code(guarded.answer(AgentBeat("n2"), token=USER)) == "denied"
     assert code(guarded.answer(RenewSession("session1"), token=USER)) == "Renewed"
 
 
-def test_an_operator_does_not_choose_the_secret_of_a_group(guarded: Desk) -> None:
+def test_an_operator_does_not_choose_the_secret_of_a_group(guarded: RequestHarness) -> None:
     for command in (c.AclPutPolicy("o", '{"operator": "write"}'), c.AclPutToken("o", hashed("operator"), ("o",))):
         guarded.answer(write(command), token=ROOT)
     assert code(guarded.answer(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
@@ -438,13 +438,13 @@ def test_an_operator_does_not_choose_the_secret_of_a_group(guarded: Desk) -> Non
     assert code(guarded.answer(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
 
 
-def test_server_status_for_etcd_needs_no_permission(guarded: Desk) -> None:
+def test_server_status_for_etcd_needs_no_permission(guarded: RequestHarness) -> None:
     told = expect(Servers, guarded.answer(ServersRequest(state=True)))
     assert told.state is not None
     assert (told.state.applied, told.state.disk_full) == (guarded.world.node.machine.applied, False)
 
 
-def test_a_transaction_names_the_steps_that_its_token_may_not_take(guarded: Desk) -> None:
+def test_a_transaction_names_the_steps_that_its_token_may_not_take(guarded: RequestHarness) -> None:
     steps = (c.Step(change=c.KvPut("mine/a", b"2")), c.Step(change=c.KvPut("other/a", b"2")))
     body = expect(Written, guarded.answer(write(c.Transaction(steps)), token=USER))
     assert isinstance(body.result, q.Transacted)
@@ -467,7 +467,7 @@ def test_transaction_with_too_many_steps_is_refused_before_authorization(make_de
     assert desk.world.node.raft.replica.log.last == last
 
 
-def test_before_bootstrap_everything_is_allowed_but_what_only_leaders_do(desk: Desk) -> None:
+def test_before_bootstrap_everything_is_allowed_but_what_only_leaders_do(desk: RequestHarness) -> None:
     assert code(desk.answer(write(c.KvPut("a", b"1")))) == "Written"
     assert code(desk.answer(InfoRequest())) == "Info"
     assert code(desk.answer(write(c.ExpireClients(1, ())))) == "denied"
@@ -479,14 +479,14 @@ NEW = "new-secret-0004"
 
 
 @pytest.fixture
-def lagging(guarded: Desk) -> Desk:
+def lagging(guarded: RequestHarness) -> RequestHarness:
     """ACLs are on, and another server leads, which has acknowledged something since that has not come here yet."""
     guarded.world.depose()
     guarded.run()
     return guarded
 
 
-def tell_index(desk: Desk) -> None:
+def tell_index(desk: RequestHarness) -> None:
     """The leader is asked for an index, and tells one above what is here."""
     world = desk.world
     desk.turn()
@@ -497,7 +497,7 @@ def tell_index(desk: Desk) -> None:
     desk.run()
 
 
-def catch_up(desk: Desk, entry: bytes) -> None:
+def catch_up(desk: RequestHarness, entry: bytes) -> None:
     """And then it sends what is missing."""
     tell_index(desk)
     world = desk.world
@@ -519,7 +519,9 @@ def new_token() -> bytes:
     [Read(q.KvGet("mine/a"), "consistent"), Read(q.KvGet("mine/a"), "stale"), Subscribe(1, q.KvGet("mine/a"))],
     ids=["consistent", "stale", "subscription"],
 )
-def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(lagging: Desk, asked: Body) -> None:
+def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(
+    lagging: RequestHarness, asked: Body
+) -> None:
     number = lagging.put_in(asked, token=NEW)
     catch_up(lagging, new_token())
     (answer,) = lagging.told.to(number)
@@ -530,7 +532,7 @@ def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(laggi
 
 @pytest.mark.parametrize("credit", [8, 0])
 @pytest.mark.parametrize("kind", [Read, Subscribe])
-def test_invalid_token_is_denied_once_that_is_certain(lagging: Desk, kind: type, credit: int) -> None:
+def test_invalid_token_is_denied_once_that_is_certain(lagging: RequestHarness, kind: type, credit: int) -> None:
     query = q.KvGet("mine/a")
     number = lagging.put_in(Read(query, "consistent") if kind is Read else Subscribe(1, query, credit), token="guess")
     catch_up(lagging, put("mine/a"))
@@ -538,12 +540,12 @@ def test_invalid_token_is_denied_once_that_is_certain(lagging: Desk, kind: type,
     assert (len(lagging.side.watches), len(lagging.side.reads.quota)) == (0, 0)
 
 
-def test_a_default_read_under_a_new_token_is_sent_on_to_the_leader(lagging: Desk) -> None:
+def test_a_default_read_under_a_new_token_is_sent_on_to_the_leader(lagging: RequestHarness) -> None:
     assert code(lagging.answer(Read(q.KvGet("mine/a")), token=NEW)) == "not-leader"
 
 
 @pytest.mark.parametrize("asked", [Subscribe(1, q.KvGet("mine/a")), AgentBeat("n1")], ids=["subscription", "beat"])
-def test_uncertain_token_is_redirected_if_the_state_stays_stale(lagging: Desk, asked: Body) -> None:
+def test_uncertain_token_is_redirected_if_the_state_stays_stale(lagging: RequestHarness, asked: Body) -> None:
     number = lagging.put_in(asked, token=NEW, budget_ms=3_600_000)
     tell_index(lagging)
     assert lagging.told.to(number) == []
@@ -565,7 +567,7 @@ def test_doubtful_subscriptions_share_the_limit_of_reads(make_desk: MakeDesk) ->
     assert len(desk.side.watches) == 16
 
 
-def wait_for_what_never_comes(desk: Desk, connections: int) -> list[str]:
+def wait_for_what_never_comes(desk: RequestHarness, connections: int) -> list[str]:
     """Each asks once, without a token. What they were told."""
     asked = Read(q.KvList("x"), "stale", index=1 << 62, wait_ms=600_000)
     numbers = [desk.put_in(asked, budget_ms=3_600_000, connection=b"%d" % n) for n in range(connections)]
@@ -584,7 +586,7 @@ def test_without_acls_any_client_may_use_the_free_quota(make_desk: MakeDesk) -> 
     assert wait_for_what_never_comes(make_desk(watches=16), 16) == []
 
 
-def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: Desk) -> None:
+def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: RequestHarness) -> None:
     number = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=NEW)
     again = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=USER)
     catch_up(lagging, new_token())
@@ -593,14 +595,14 @@ def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: Desk) -> N
     assert len(lagging.side.watches) == 1
 
 
-def test_an_agent_with_a_new_token_is_not_denied_by_a_server_that_lags(lagging: Desk) -> None:
+def test_an_agent_with_a_new_token_is_not_denied_by_a_server_that_lags(lagging: RequestHarness) -> None:
     number = lagging.put_in(AgentBeat("n1"), token=NEW)
     catch_up(lagging, new_token())
     assert [code(answer) for answer in lagging.told.to(number)] == ["HeartbeatAck"]
 
 
 @pytest.mark.parametrize("asked", [write(c.KvPut("mine/a", b"2")), RenewSession("session1"), Read(q.KvGet("mine/a"))])
-def test_a_leader_that_may_have_been_deposed_denies_nothing(guarded: Desk, asked: Body) -> None:
+def test_a_leader_that_may_have_been_deposed_denies_nothing(guarded: RequestHarness, asked: Body) -> None:
     guarded.world.answering = False
     guarded.world.now += 0.25  # longer than the lease
     number = guarded.ask(asked, token=NEW)
@@ -610,7 +612,7 @@ def test_a_leader_that_may_have_been_deposed_denies_nothing(guarded: Desk, asked
     assert [code(answer) for answer in guarded.told.to(number)] == ["no-leader"]
 
 
-def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: Desk) -> None:
+def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: RequestHarness) -> None:
     machine = guarded.world.node.machine
     authorizer = machine.authorizer
 
@@ -630,7 +632,7 @@ def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: Desk) -> Non
 # --- writes -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_write_is_answered_when_it_is_applied(desk: Desk) -> None:
+def test_a_write_is_answered_when_it_is_applied(desk: RequestHarness) -> None:
     number = desk.put_in(write(c.KvPut("a", b"1")))
     desk.turn()
     assert desk.told.to(number) == []
@@ -638,7 +640,7 @@ def test_a_write_is_answered_when_it_is_applied(desk: Desk) -> None:
     expect(Written, *desk.told.to(number))
 
 
-def test_deduplicated_write_takes_effect_once(desk: Desk) -> None:
+def test_deduplicated_write_takes_effect_once(desk: RequestHarness) -> None:
     registered = expect(Written, desk.answer(write(c.RegisterClient("me"))))
     client = registered.result.index
     bodies = [desk.answer(write(c.KvPut("a", b"1"), client=client, number=1, lowest=1)) for _ in range(3)]
@@ -648,20 +650,20 @@ def test_deduplicated_write_takes_effect_once(desk: Desk) -> None:
 
 @pytest.mark.parametrize("field", ["client", "number", "lowest"])
 @pytest.mark.parametrize("number", [-1, -(1 << 63), 1 << 63, (1 << 64) - 1])
-def test_out_of_range_numbers_are_refused_without_harm(desk: Desk, field: str, number: int) -> None:
+def test_out_of_range_numbers_are_refused_without_harm(desk: RequestHarness, field: str, number: int) -> None:
     body = desk.answer(write(c.KvPut("a", b"1"), **{"client": 1, "number": 1, "lowest": 1, field: number}))
     assert code(body) == "invalid"
     assert code(desk.answer(write(c.KvPut("a", b"1")))) == "Written"
 
 
-def test_a_deadline_that_has_passed_proposes_nothing(desk: Desk) -> None:
+def test_a_deadline_that_has_passed_proposes_nothing(desk: RequestHarness) -> None:
     last = desk.world.node.raft.replica.log.last
     for budget in (0, -5):
         assert code(desk.answer(write(c.KvPut("a", b"1")), budget_ms=budget)) == "timed-out"
     assert desk.world.node.raft.replica.log.last == last
 
 
-def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(desk: Desk) -> None:
+def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(desk: RequestHarness) -> None:
     desk.world.answering = False
     number = desk.ask(write(c.KvPut("a", b"1")), budget_ms=100)
     assert desk.told.to(number) == []
@@ -669,7 +671,7 @@ def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(desk: Desk) ->
     assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
 
 
-def test_a_write_is_unknown_when_leadership_goes(desk: Desk) -> None:
+def test_a_write_is_unknown_when_leadership_goes(desk: RequestHarness) -> None:
     desk.world.answering = False
     number = desk.ask(write(c.KvPut("a", b"1")))
     desk.world.depose()
@@ -677,7 +679,7 @@ def test_a_write_is_unknown_when_leadership_goes(desk: Desk) -> None:
     assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
 
 
-def test_a_follower_names_the_leader(desk: Desk) -> None:
+def test_a_follower_names_the_leader(desk: RequestHarness) -> None:
     desk.world.depose()
     for body in (write(c.KvPut("a", b"1")), Read(q.KvGet("a")), RenewSession("s"), Keepalive(5)):
         answer = expect(Error, desk.answer(body))
@@ -689,7 +691,7 @@ def test_an_unreadable_command_is_refused(make_desk: MakeDesk, command: bytes) -
     assert code(make_desk().answer(Write(msgspec.Raw(command)))) == "invalid"
 
 
-def test_unreadable_archive_rows_take_no_space_in_the_log(guarded: Desk) -> None:
+def test_unreadable_archive_rows_take_no_space_in_the_log(guarded: RequestHarness) -> None:
     assert (
         code(guarded.answer(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT))
         == "Written"
@@ -712,7 +714,9 @@ def test_a_command_that_is_too_large_is_refused_with_both_numbers(make_desk: Mak
 
 @pytest.mark.parametrize("kind", [q.KvGet, q.KvList, q.NodeCatalog, q.ServiceHealth, q.ListLocks])
 @pytest.mark.parametrize("ask", [Read, lambda query: Subscribe(1, query)], ids=["read", "subscription"])
-def test_a_name_that_nothing_can_have_is_refused(desk: Desk, kind: type, ask: Callable[[q.Query], Body]) -> None:
+def test_a_name_that_nothing_can_have_is_refused(
+    desk: RequestHarness, kind: type, ask: Callable[[q.Query], Body]
+) -> None:
     """Who waits for it would hold as much memory as a request may have bytes."""
     refused = expect(Error, desk.answer(ask(kind("é" * 1025))))
     assert (refused.code, refused.text) == ("invalid", "no name, key or token may have 2050 bytes: 2048 are allowed")
@@ -720,7 +724,7 @@ def test_a_name_that_nothing_can_have_is_refused(desk: Desk, kind: type, ask: Ca
     assert code(desk.answer(ask(kind("é" * 1024)))) in ("ReadResult", "View")
 
 
-def test_no_refusal_is_as_long_as_what_it_refuses(desk: Desk) -> None:
+def test_no_refusal_is_as_long_as_what_it_refuses(desk: RequestHarness) -> None:
     assert code(desk.answer(Read(q.KvGet("a")), token="x" * 2_049)) == "invalid"
     desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
     denied = expect(Error, desk.answer(write(c.KvPut("k" * 1_000_000, b""))))
@@ -728,7 +732,7 @@ def test_no_refusal_is_as_long_as_what_it_refuses(desk: Desk) -> None:
     assert len(denied.text) < 5000
 
 
-def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: Desk) -> None:
+def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: RequestHarness) -> None:
     numbers = [0] * 30_000
     raw = msgspec.msgpack.encode(["co", [["n" * (MAX_COMMAND_BYTES - 31_000), [numbers, 0, 0, 0]]]])
     assert len(raw) < MAX_COMMAND_BYTES
@@ -736,7 +740,7 @@ def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: Desk) -> 
     assert (body.code, str(MAX_COMMAND_BYTES) in body.text) == ("invalid", True)
 
 
-def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded: Desk) -> None:
+def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded: RequestHarness) -> None:
     """The owner of the session."""
 
     def sized(last: int) -> Write:
@@ -751,7 +755,9 @@ def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded:
     assert answer.result.errors == ()
 
 
-def test_what_a_login_makes_has_the_limit_of_every_command(guarded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_a_login_makes_has_the_limit_of_every_command(
+    guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     made = acl.AclSetToken("a", bytes(MAX_COMMAND_BYTES))
     monkeypatch.setattr("coordd.server.requests.writes.login_command", lambda *_: made)
     applied = guarded.world.node.machine.applied
@@ -772,7 +778,7 @@ MANY: dict[str, Any] = {
 
 @pytest.mark.parametrize("body", MANY.values(), ids=MANY)
 def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch, body: Any
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, body: Any
 ) -> None:
     """It would take the loop seconds, and the leader would be deposed."""
     monkeypatch.setattr("coordd.server.requests.api.decode_request", None)
@@ -792,14 +798,14 @@ def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
     ids=lambda command: type(command).__name__,
 )
 def test_a_command_with_many_parts_is_refused_before_they_are_looked_up(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch, command: c.Command
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, command: c.Command
 ) -> None:
     monkeypatch.setattr(desk.world.node.machine, "required", None)
     answer = expect(Error, desk.answer(write(command)))
     assert (answer.code, "more than 1024 services" in answer.text) == ("invalid", True)
 
 
-def test_the_largest_registration_of_an_agent_is_taken(guarded: Desk) -> None:
+def test_the_largest_registration_of_an_agent_is_taken(guarded: RequestHarness) -> None:
     """As many services as it sends at once, each with far more tags and metadata than usual."""
     meta = {f"key{number}": "value" for number in range(64)}
     services = tuple(
@@ -811,7 +817,7 @@ def test_the_largest_registration_of_an_agent_is_taken(guarded: Desk) -> None:
 
 
 @pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100, encode_request(Request(99, 1, "", 1, Credit(1)))])
-def test_malformed_request_is_dropped(desk: Desk, frame: bytes) -> None:
+def test_malformed_request_is_dropped(desk: RequestHarness, frame: bytes) -> None:
     desk.mailbox.frames.append((b"c", frame))
     desk.run()
     assert desk.told.bodies == []
@@ -850,7 +856,7 @@ def test_stuck_writes_do_not_delay_keepalives(make_desk: MakeDesk, monkeypatch: 
 # --- signs of life ----------------------------------------------------------------------------------------------------
 
 
-def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(desk: Desk) -> None:
+def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(desk: RequestHarness) -> None:
     """Under its lease at once; else after a round of its own, since a lease may be gone for the rest of a term."""
     desk.write(c.CreateSession("s", "", ttl_ms=20_000, node_checks=()))
     assert desk.answer(RenewSession("s")) == Renewed(20_000)
@@ -863,7 +869,7 @@ def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(desk: Desk) ->
     assert desk.told.to(number) == [], "nobody confirms that it leads"
 
 
-def test_renewal_reports_a_forced_release(guarded: Desk) -> None:
+def test_renewal_reports_a_forced_release(guarded: RequestHarness) -> None:
     for session in ("one", "two"):
         for command in (
             c.CreateSession(session, "", ttl_ms=20_000, node_checks=()),
@@ -877,7 +883,7 @@ def test_renewal_reports_a_forced_release(guarded: Desk) -> None:
     assert guarded.answer(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
 
 
-def test_no_session_is_renewed_while_a_lock_is_released_by_force(guarded: Desk) -> None:
+def test_no_session_is_renewed_while_a_lock_is_released_by_force(guarded: RequestHarness) -> None:
     """Others get it one TTL after that was proposed, however long it takes to be applied."""
     for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
         guarded.answer(write(command), token=ROOT)
@@ -889,7 +895,7 @@ def test_no_session_is_renewed_while_a_lock_is_released_by_force(guarded: Desk) 
     assert [one.name for one in renewed.lost] == ["l"]
 
 
-def test_no_session_is_renewed_while_another_forced_release_is_under_way(guarded: Desk) -> None:
+def test_no_session_is_renewed_while_another_forced_release_is_under_way(guarded: RequestHarness) -> None:
     """The first one comes too late to be proposed, and is answered before the second one stands in the log."""
     for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
         guarded.answer(write(command), token=ROOT)
@@ -901,7 +907,7 @@ def test_no_session_is_renewed_while_another_forced_release_is_under_way(guarded
     assert guarded.told.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
 
 
-def test_an_expired_session_ends_in_the_state_and_is_not_renewed(desk: Desk) -> None:
+def test_an_expired_session_ends_in_the_state_and_is_not_renewed(desk: RequestHarness) -> None:
     desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     desk.pass_time(9.0)
     assert code(desk.answer(RenewSession("s"))) == "Renewed"
@@ -911,7 +917,7 @@ def test_an_expired_session_ends_in_the_state_and_is_not_renewed(desk: Desk) -> 
     assert code(desk.answer(RenewSession("s"))) == "not-found"
 
 
-def test_an_expiry_that_was_refused_happens_later(desk: Desk) -> None:
+def test_an_expiry_that_was_refused_happens_later(desk: RequestHarness) -> None:
     desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     desk.pass_time(9.0)
     desk.world.node._log_full = True
@@ -922,7 +928,7 @@ def test_an_expiry_that_was_refused_happens_later(desk: Desk) -> None:
     until(desk, lambda: not desk.world.node.machine.sessions_alive(), 2.0)
 
 
-def test_a_new_leader_gives_a_full_ttl(desk: Desk) -> None:
+def test_a_new_leader_gives_a_full_ttl(desk: RequestHarness) -> None:
     desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     desk.pass_time(9.0)
     desk.world.depose()
@@ -934,7 +940,9 @@ def test_a_new_leader_gives_a_full_ttl(desk: Desk) -> None:
     until(desk, lambda: not desk.world.node.machine.sessions_alive(), 8.0)
 
 
-def test_when_sessions_begin_and_end_only_those_are_looked_at(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_when_sessions_begin_and_end_only_those_are_looked_at(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """There may be very many others."""
     looked_at: list[tuple[set[str], ...]] = []
     machine = desk.world.node.machine
@@ -963,7 +971,7 @@ def test_keepalive_reports_lost_subscriptions(make_desk: MakeDesk) -> None:
     assert code(desk.answer(Keepalive())) == "not-found"
 
 
-def test_partitioned_server_redirects_its_subscribers(desk: Desk) -> None:
+def test_partitioned_server_redirects_its_subscribers(desk: RequestHarness) -> None:
     desk.ask(Subscribe(1, q.KvGet("a")))
     desk.world.depose()
     desk.run()
@@ -986,13 +994,13 @@ def test_only_a_server_that_never_had_a_state_refuses_subscriptions(make_desk: M
     assert code(cut_off.answer(Subscribe(1, q.KvGet("a")))) == "View"
 
 
-def test_the_log_has_ids_as_the_catalog_spells_them(guarded: Desk) -> None:
+def test_the_log_has_ids_as_the_catalog_spells_them(guarded: RequestHarness) -> None:
     assert code(guarded.answer(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
     found = expect(ReadResult, guarded.answer(Read(q.ServiceHealth("web")), token=ROOT))
     assert found.value == q.Health(())
 
 
-def test_a_registration_is_kept_alive_and_expires_in_silence(desk: Desk) -> None:
+def test_a_registration_is_kept_alive_and_expires_in_silence(desk: RequestHarness) -> None:
     bodies = [desk.answer(write(c.RegisterClient())) for _ in range(2)]
     kept, _ = (body.result.index for body in bodies if isinstance(body, Written))
     for _ in range(9):
@@ -1001,7 +1009,7 @@ def test_a_registration_is_kept_alive_and_expires_in_silence(desk: Desk) -> None
     assert desk.world.node.machine.clients_alive() == [kept]
 
 
-def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(desk: Desk) -> None:
+def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(desk: RequestHarness) -> None:
     desk.write(c.Register("n1", "10.1.1.1"))
     assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
     until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
@@ -1010,7 +1018,7 @@ def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(desk: Desk
     until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
 
 
-def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(desk: Desk) -> None:
+def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(desk: RequestHarness) -> None:
     desk.write(c.Register("n1", "10.0.0.5"))
     first = expect(HeartbeatAck, desk.answer(AgentBeat("n1")))
     measured = AgentBeat("n1", coordinate=Coordinate(), measured_server=first.server, round_trip_us=80_000)
@@ -1035,7 +1043,7 @@ def test_stalled_leader_marks_no_agent_failed(make_desk: MakeDesk, servers: int)
     until(desk, lambda: nodes() == {"n1": False}, 7.0)
 
 
-def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(desk: Desk) -> None:
+def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(desk: RequestHarness) -> None:
     desk.write(c.Register("n1", "10.1.1.1"))
     desk.answer(AgentBeat("n1"))
     nodes = desk.world.node.machine.nodes_alive
@@ -1049,7 +1057,7 @@ def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(desk: De
     assert nodes() == {}
 
 
-def test_node_that_registers_again_during_a_status_update_gets_its_check(desk: Desk) -> None:
+def test_node_that_registers_again_during_a_status_update_gets_its_check(desk: RequestHarness) -> None:
     nodes = desk.world.node.machine.nodes_alive
     desk.write(c.Register("n1", "10.1.1.1"))
     desk.answer(AgentBeat("n1"))
@@ -1064,7 +1072,7 @@ def test_node_that_registers_again_during_a_status_update_gets_its_check(desk: D
     assert nodes() == {"n1": True}
 
 
-def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(desk: Desk) -> None:
+def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(desk: RequestHarness) -> None:
     for node in ("n1", "n2"):
         desk.write(c.Register(node, "10.1.1.1"))
     desk.world.depose(5)
@@ -1080,7 +1088,7 @@ def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(des
     ]
 
 
-def test_heartbeats_that_reach_no_leader_are_refused(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_that_reach_no_leader_are_refused(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent turns to another server then."""
     desk.write(c.Register("n1", "10.1.1.1"))
     desk.world.depose(5)
@@ -1098,7 +1106,7 @@ def test_heartbeats_that_reach_no_leader_are_refused(desk: Desk, monkeypatch: py
 
 @pytest.mark.parametrize("age", [None, 60.0])
 def test_a_server_with_an_old_state_disowns_no_agent(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch, age: float | None
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, age: float | None
 ) -> None:
     """Such as one whose disk was replaced: agents registered at the others, and again at once, for as long as it was there."""
     assert code(desk.answer(AgentBeat("n1"))) == "not-found"
@@ -1106,7 +1114,7 @@ def test_a_server_with_an_old_state_disowns_no_agent(
     assert code(desk.answer(AgentBeat("n1"))) == "no-leader"
 
 
-def test_an_agent_claims_its_node_once_the_cluster_knows_runs(desk: Desk) -> None:
+def test_an_agent_claims_its_node_once_the_cluster_knows_runs(desk: RequestHarness) -> None:
     """Else a copy of its disk could still take the node for good."""
     claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
     desk.write(claim)  # the first level leaves the run out
@@ -1118,7 +1126,7 @@ def test_an_agent_claims_its_node_once_the_cluster_knows_runs(desk: Desk) -> Non
     assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
 
 
-def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(desk: Desk) -> None:
+def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(desk: RequestHarness) -> None:
     raise_level(desk)
     assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found", "the agent would not register it again"
     desk.write(c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1")))
@@ -1128,7 +1136,7 @@ def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(desk: Desk) -> N
     assert code(desk.answer(AgentBeat("n1", "id-1", "copy"))) == "conflict"
 
 
-def test_lock_timeouts_advance_without_other_commands(desk: Desk) -> None:
+def test_lock_timeouts_advance_without_other_commands(desk: RequestHarness) -> None:
     for session in ("one", "two"):
         desk.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
     desk.write(c.LockAcquire("l", "one"))
@@ -1144,7 +1152,9 @@ def test_lock_timeouts_advance_without_other_commands(desk: Desk) -> None:
     until(desk, lambda: holder() == "two", 4.0)
 
 
-def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees_only_some(desk: Desk) -> None:
+def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees_only_some(
+    desk: RequestHarness,
+) -> None:
     rows = desk.world.node.machine._rows
     rows.limits = msgspec.structs.replace(rows.limits, rows_for_one_command=1)
     for session in ("one", "two"):
@@ -1162,7 +1172,7 @@ def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees
 # --- about the cluster ------------------------------------------------------------------------------------------------
 
 
-def test_servers_and_info_requests_are_answered(desk: Desk) -> None:
+def test_servers_and_info_requests_are_answered(desk: RequestHarness) -> None:
     servers, info = desk.answer(ServersRequest()), desk.answer(InfoRequest())
     assert isinstance(servers, Servers)
     assert (servers.cluster_id, servers.cluster_name) == ("c1", "test")
@@ -1181,7 +1191,7 @@ def test_servers_and_info_requests_are_answered(desk: Desk) -> None:
 # --- tokens that end, and a second beginning ----------------------------------------------------------------------------
 
 
-def test_a_token_is_gone_when_its_time_is_over(guarded: Desk) -> None:
+def test_a_token_is_gone_when_its_time_is_over(guarded: RequestHarness) -> None:
     machine = guarded.world.node.machine
     for name, seconds in (("short", 5), ("long", 500)):
         expires = machine.state_time + seconds * 1_000_000_000
@@ -1193,7 +1203,7 @@ def test_a_token_is_gone_when_its_time_is_over(guarded: Desk) -> None:
     assert machine.authorizer("long") is not None
 
 
-def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarded: Desk) -> None:
+def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarded: RequestHarness) -> None:
     file = guarded.world.directory / RESET_FILE
     index = guarded.world.node.machine._rows.acl_enabled
     again = write(acl.AclStart("again", hashed("again"), reset=index))
@@ -1213,7 +1223,7 @@ def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarde
 # --- whose session ------------------------------------------------------------------------------------------------------
 
 
-def test_a_session_without_a_node_is_its_tokens_alone(guarded: Desk) -> None:
+def test_a_session_without_a_node_is_its_tokens_alone(guarded: RequestHarness) -> None:
     """Whoever has a right to one lock can't end the locks of all others."""
     locker = '{"lock_prefix": {"": "write"}, "session_prefix": {"": "write"}}'
     for command in (
@@ -1249,7 +1259,7 @@ def test_a_session_without_a_node_is_its_tokens_alone(guarded: Desk) -> None:
     "command",
     [c.AclBootstrap("again", bytes(32)), acl.AclStart("again", bytes(32)), acl.AclEnrol("a", bytes(32), "n9")],
 )
-def test_unauthenticated_clients_cannot_write_to_the_log(guarded: Desk, command: c.Command) -> None:
+def test_unauthenticated_clients_cannot_write_to_the_log(guarded: RequestHarness, command: c.Command) -> None:
     last = guarded.world.node.raft.replica.log.last
     for client in (0, 77):
         body = expect(
@@ -1260,7 +1270,7 @@ def test_unauthenticated_clients_cannot_write_to_the_log(guarded: Desk, command:
     assert guarded.world.node.raft.replica.log.last == last
 
 
-def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: Desk) -> None:
+def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: RequestHarness) -> None:
     """That needs no permission, as with Consul. Whoever may write something may have asked for that session just before."""
     last = guarded.world.node.raft.replica.log.last
     for token, written in (("", 0), (ROOT, 1)):
@@ -1271,7 +1281,7 @@ def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: Desk) 
     assert guarded.world.node.raft.replica.log.last == last + 1
 
 
-def test_the_log_shows_no_clients_id(guarded: Desk) -> None:
+def test_the_log_shows_no_clients_id(guarded: RequestHarness) -> None:
     client = 1_234_567_890_123
     assert code(guarded.answer(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
     numbered = write(c.KvPut("mine/c", b"1"), client=client, number=1, lowest=1)

@@ -11,13 +11,13 @@ from coordd.messages.command import KvPut
 from coordd.server.requests.backup import IDLE_SECONDS, LONGEST_SECONDS, MOST
 from tests.unit.server.builders import write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> Desk:
+def desk(make_desk: MakeDesk) -> RequestHarness:
     """Its state needs several portions."""
-    desk: Desk = make_desk()
+    desk: RequestHarness = make_desk()
     for number in range(3):
         desk.answer(write(KvPut(f"k{number}", bytes(400_000))))
     return desk
@@ -32,7 +32,7 @@ def code(body: ReplyBody) -> str:
     return body.code if isinstance(body, Error) else ""
 
 
-def test_chunks_come_in_order_and_the_last_one_can_be_repeated(desk: Desk) -> None:
+def test_chunks_come_in_order_and_the_last_one_can_be_repeated(desk: RequestHarness) -> None:
     first = chunk(desk.answer(SaveRequest()))
     assert first.info.index == desk.world.node.machine.applied
     second = chunk(desk.answer(SaveRequest(first.save, 1)))
@@ -45,7 +45,7 @@ def test_chunks_come_in_order_and_the_last_one_can_be_repeated(desk: Desk) -> No
     assert number < 10
 
 
-def test_there_are_few_at_once(desk: Desk) -> None:
+def test_there_are_few_at_once(desk: RequestHarness) -> None:
     for _ in range(MOST):
         chunk(desk.answer(SaveRequest()))
     assert code(desk.answer(SaveRequest())) == "busy"
@@ -54,7 +54,7 @@ def test_there_are_few_at_once(desk: Desk) -> None:
     assert desk.answer(SaveRequest(stale=True)).save  # type: ignore[union-attr]
 
 
-def test_abandoned_save_expires(desk: Desk) -> None:
+def test_abandoned_save_expires(desk: RequestHarness) -> None:
     save = chunk(desk.answer(SaveRequest(stale=True))).save
     for _ in range(int(LONGEST_SECONDS / IDLE_SECONDS) + 1):
         assert chunk(desk.answer(SaveRequest(save)))
@@ -64,7 +64,7 @@ def test_abandoned_save_expires(desk: Desk) -> None:
 
 
 def test_only_a_leader_gives_out_what_is_surely_current(make_desk: MakeDesk) -> None:
-    desk: Desk = make_desk()
+    desk: RequestHarness = make_desk()
     desk.answer(write(KvPut("a", b"")))
     desk.world.depose()
     desk.run()
@@ -73,7 +73,7 @@ def test_only_a_leader_gives_out_what_is_surely_current(make_desk: MakeDesk) -> 
 
 
 def test_on_a_full_disk_only_a_state_that_may_be_older_is_given_out(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = desk.world.node.machine
     machine.commit()

@@ -13,7 +13,7 @@ from tests.unit.server.builders import write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import ROOT, USER, code, secured
 from tests.unit.server.rpc.test_delegated_acl import Host
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 from tests.unit.server.test_gateway import Stage, staged
 
 MIB = 1 << 20
@@ -44,22 +44,24 @@ def connection(number: int) -> bytes:
     return b"connection %d" % number
 
 
-def codes(desk: Desk, request: int) -> list[str]:
+def codes(desk: RequestHarness, request: int) -> list[str]:
     return [code(body) for body in desk.told.to(request)]
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> Desk:
+def desk(make_desk: MakeDesk) -> RequestHarness:
     return secured(make_desk)
 
 
 @pytest.fixture
-def stage(desk: Desk) -> Iterator[Stage]:
+def stage(desk: RequestHarness) -> Iterator[Stage]:
     yield from staged(desk)
 
 
 @pytest.mark.parametrize(("query", "token"), [(large, ""), (nested, ""), (nested, USER)])
-def test_answered_queries_are_not_retained(desk: Desk, query: Callable[[int], ListServices], token: str) -> None:
+def test_answered_queries_are_not_retained(
+    desk: RequestHarness, query: Callable[[int], ListServices], token: str
+) -> None:
     assert retained_mib(lambda number: desk.ask(Read(query(number)), token=token)) < 8
     assert {code(body) for body in desk.told.to(desk.ask(Read(query(0)), token=token))} == {"ReadResult"}
 
@@ -73,7 +75,7 @@ def test_answered_queries_are_not_retained(desk: Desk, query: Callable[[int], Li
     ],
     ids=["subscription", "subscription with a nested key", "blocking read"],
 )
-def test_unauthenticated_watches_share_a_byte_quota(desk: Desk, body: Callable[[int], Body]) -> None:
+def test_unauthenticated_watches_share_a_byte_quota(desk: RequestHarness, body: Callable[[int], Body]) -> None:
     assert retained_mib(lambda number: desk.ask(body(number), connection=connection(number))) < 20
     assert codes(desk, desk.ask(body(0), connection=b"last")) == ["busy"]
     assert "busy" not in codes(desk, desk.ask(body(0), token=USER))
@@ -83,13 +85,13 @@ def test_unauthenticated_watches_share_a_byte_quota(desk: Desk, body: Callable[[
     assert "busy" not in codes(desk, desk.ask(body(0), connection=b"last"))
 
 
-def test_quota_counts_the_decoded_size(desk: Desk) -> None:
+def test_quota_counts_the_decoded_size(desk: RequestHarness) -> None:
     small_values = Subscribe(1, ListServices(node_meta=(("ab", "cd"),) * 10_000))  # 70 kB, and 1.6 MB decoded
     requests = [desk.ask(small_values, connection=connection(number)) for number in range(15)]
     assert codes(desk, requests[-1]) == ["busy"]
 
 
-def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(desk: Desk) -> None:
+def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(desk: RequestHarness) -> None:
     def begin(body: Body, token: str, sender: bytes) -> int:
         request = desk.put_in(body, token=token, connection=sender)
         desk.turn()  # without the peers' responses
@@ -125,7 +127,7 @@ def test_overlong_key_is_not_forwarded_to_another_datacenter(stage: Stage) -> No
     assert child.heard() == []
 
 
-def test_group_does_not_forward_an_overlong_token(make_desk: MakeDesk, desk: Desk) -> None:
+def test_group_does_not_forward_an_overlong_token(make_desk: MakeDesk, desk: RequestHarness) -> None:
     host = Host(desk, make_desk(1))
     try:
         assert host.codes(host.begin(Read(KvGet("a")), "x" * 100_000)) == ["invalid"]
@@ -136,7 +138,7 @@ def test_group_does_not_forward_an_overlong_token(make_desk: MakeDesk, desk: Des
         host.told.pipe.close()
 
 
-def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_desk: MakeDesk, desk: Desk) -> None:
+def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_desk: MakeDesk, desk: RequestHarness) -> None:
     host = Host(desk, make_desk(1))
     try:
         assert host.code(Read(KvGet("mine/a")), USER) == "ReadResult"
@@ -149,6 +151,6 @@ def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_desk: MakeDesk
         host.told.pipe.close()
 
 
-def test_refused_session_ids_are_not_retained(desk: Desk) -> None:
+def test_refused_session_ids_are_not_retained(desk: RequestHarness) -> None:
     desk.ask(write(c.CreateSession("x" * 100_000, "n1")), token=USER)
     assert list(desk.duties._session_shares._owners) == []

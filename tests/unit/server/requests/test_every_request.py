@@ -16,7 +16,7 @@ from coordd.messages.query import KvGet
 from coordd.raft.output import LogEvent
 from tests.support.odd import of_type
 from tests.unit.server.builders import write
-from tests.unit.server.support import Desk, until
+from tests.unit.server.support import RequestHarness, until
 
 ROOT = "root secret"
 COMMANDS = st.one_of(*(of_type(kind) for kind in get_args(Command) if kind is not RaiseFeatureLevel))
@@ -32,7 +32,7 @@ REQUESTS = st.tuples(WRITES | st.one_of(OTHERS), st.sampled_from([ROOT, ROOT, ""
 @given(requests=st.lists(REQUESTS, min_size=5, max_size=30), secured=st.booleans())
 def test_no_request_fails_a_server(requests: list[tuple[Any, str]], secured: bool) -> None:
     with TemporaryDirectory() as directory:
-        desk = Desk(Path(directory), 1)
+        desk = RequestHarness(Path(directory), 1)
         desk.lead()
         until(desk, lambda: desk.world.node.machine.feature_level == SUPPORTED)
         facts: list[LogEvent] = []

@@ -31,7 +31,7 @@ from coordd.settings.config import Setting
 from coordd.state.machine import Machine
 from tests.unit.server import builders
 from tests.unit.server.builders import expect
-from tests.unit.server.support import Desk, until
+from tests.unit.server.support import RequestHarness, until
 
 DEEP = "(" * 400 + "a" + ")" * 400
 NESTED = '{"a":' + "[" * 60_000
@@ -41,7 +41,9 @@ def broken(*given: object) -> None:
     raise RecursionError("planted")
 
 
-def test_request_that_raises_is_answered_counted_and_logged_once(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_that_raises_is_answered_counted_and_logged_once(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     facts: list[LogEvent] = []
     desk.world.node.on_fact = facts.append
     waits = desk.ask(Read(KvGet("k"), index=desk.world.node.machine.applied, wait_ms=5000))
@@ -63,20 +65,20 @@ def test_request_that_raises_is_answered_counted_and_logged_once(desk: Desk, mon
     assert isinstance(desk.answer(Read(KvGet("a"))), ReadResult), "it goes on answering"
 
 
-def test_a_program_that_contradicts_itself_ends(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_program_that_contradicts_itself_ends(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(desk.world.node.raft, "step", broken)
     with pytest.raises(InvariantError, match="planted"):
         desk.ask(Read(KvGet("a"), "consistent"))
 
 
-def test_leader_survives_an_internal_error_in_its_duties(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_survives_an_internal_error_in_its_duties(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(desk.duties, "tick", broken)
     desk.pass_time(0.1)
     assert desk.world.observed.requests_failed
     assert isinstance(desk.answer(builders.write(KvPut("k", b""))), Written)
 
 
-def test_duties_that_failed_while_they_began_begin_again(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duties_that_failed_while_they_began_begin_again(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else no session of this leader's time in office would ever end."""
     desk.write(Register("n", "10.0.0.1"))
     desk.write(CreateSession("s", "n", ttl_ms=10_000, node_checks=()))
@@ -112,14 +114,14 @@ def test_duties_that_failed_while_they_began_begin_again(desk: Desk, monkeypatch
     ],
     ids=lambda command: type(command).__name__,
 )
-def test_what_others_could_not_read_is_not_written(upgraded: Desk, command: Command) -> None:
+def test_what_others_could_not_read_is_not_written(upgraded: RequestHarness, command: Command) -> None:
     last = upgraded.world.node.raft.replica.log.last
     assert expect(Error, upgraded.answer(builders.write(command))).code == "invalid"
     assert upgraded.world.node.raft.replica.log.last == last
 
 
 def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
-    upgraded: Desk, monkeypatch: pytest.MonkeyPatch
+    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bounded = tuple(
         one._replace(setting=Setting(help="a zone", default="", choices=("", "a"))) if one.name == "zone" else one
@@ -136,7 +138,9 @@ def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
     assert [register("a"), register("b"), register("b", AgentRun("r"))] == ["Written", "Error", "Written"]
 
 
-def test_a_bad_pattern_in_the_log_ends_no_server_that_meets_it(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bad_pattern_in_the_log_ends_no_server_that_meets_it(
+    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An earlier version has let it in."""
     monkeypatch.setattr("coordd.server.rpc.validation.require_readable", lambda command: None)
     query = PreparedQuery("web", name="team-", template=True, regexp=DEEP)

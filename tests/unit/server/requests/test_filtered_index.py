@@ -16,7 +16,7 @@ from coordd.server.requests import filtered_index
 from coordd.server.requests.filtered_index import RestrictedIndexes
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.subscriber import ALL_NODES, ROOT, WEB, Subscriber, grant, register, run
-from tests.unit.server.support import Desk, upgrade
+from tests.unit.server.support import RequestHarness, upgrade
 
 SOME = (
     '{"service": {"web": "read"}, "node": {"n1": "read", "n2": "read"},'
@@ -29,7 +29,7 @@ QUERIES = (WEB, ListNodes(), ListServices(), ListChecks(status="critical"), KEYS
 PREPARED = (ServiceHealth("web", prepared="q"), FindPreparedQuery("q"))
 
 
-def read(desk: Desk, query: Query = WEB) -> ReadResult:
+def read(desk: RequestHarness, query: Query = WEB) -> ReadResult:
     return expect(ReadResult, desk.answer(Read(query), token="reader"))
 
 
@@ -40,7 +40,7 @@ def canary(node: int) -> c.Register:
     )
 
 
-def prepare(desk: Desk) -> Desk:
+def prepare(desk: RequestHarness) -> RequestHarness:
     register(desk, 1)
     run(desk, PutPreparedQuery("id-q", PreparedQuery("web", "q")))
     grant(desk, "reader", SOME)
@@ -48,17 +48,17 @@ def prepare(desk: Desk) -> Desk:
 
 
 @pytest.fixture
-def web(upgraded: Desk) -> Desk:
+def web(upgraded: RequestHarness) -> RequestHarness:
     return prepare(upgraded)
 
 
 @pytest.fixture
-def servers(tmp_path: Path) -> Iterator[list[Desk]]:
+def servers(tmp_path: Path) -> Iterator[list[RequestHarness]]:
     """Three servers that have the same log, if each gets the same commands."""
     desks = []
     for number in range(3):
         (tmp_path / str(number)).mkdir()
-        desks.append(desk := Desk(tmp_path / str(number)))
+        desks.append(desk := RequestHarness(tmp_path / str(number)))
         desk.lead()
         upgrade(desk)
         prepare(desk)
@@ -67,28 +67,28 @@ def servers(tmp_path: Path) -> Iterator[list[Desk]]:
         desk.close()
 
 
-def random_command(chance: random.Random) -> c.Command:
-    node, key = chance.choice([2, 2, 3]), chance.choice(["app/a", "app/hidden"])
-    if chance.random() < 0.15:
-        return c.AclPutPolicy("reader", chance.choice([SOME, SOME, FEWER, ALL]))
-    return chance.choice([canary(node), c.Deregister(f"n{node}"), c.KvPut(key, chance.randbytes(8)), c.KvDelete(key)])
+def random_command(rng: random.Random) -> c.Command:
+    node, key = rng.choice([2, 2, 3]), rng.choice(["app/a", "app/hidden"])
+    if rng.random() < 0.15:
+        return c.AclPutPolicy("reader", rng.choice([SOME, SOME, FEWER, ALL]))
+    return rng.choice([canary(node), c.Deregister(f"n{node}"), c.KvPut(key, rng.randbytes(8)), c.KvDelete(key)])
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_index_rises_with_every_change_for_a_reader_that_alternates_between_servers(
-    servers: list[Desk], seed: int
+    servers: list[RequestHarness], seed: int
 ) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     last = {query: read(servers[0], query) for query in (*QUERIES, *PREPARED)}
     at_server: dict[tuple[int, Query], int] = {}
     for _ in range(60):
-        commands = [random_command(chance) for _ in range(chance.choice([1, 1, 3]))]
+        commands = [random_command(rng) for _ in range(rng.choice([1, 1, 3]))]
         for desk in servers:
             for command in commands:
                 desk.put_in(write(command), token=ROOT)
             desk.run()
         for query, before in last.items():
-            server = chance.randrange(3)
+            server = rng.randrange(3)
             after = last[query] = read(servers[server], query)
             assert after.value == before.value or after.index > before.index, query
             assert after.index >= at_server.get((server, query), 0), query
@@ -96,7 +96,7 @@ def test_index_rises_with_every_change_for_a_reader_that_alternates_between_serv
 
 
 @pytest.mark.parametrize("query", [WEB, KEYS])
-def test_index_hides_changes_while_the_server_sees_each_of_them(web: Desk, query: Query) -> None:
+def test_index_hides_changes_while_the_server_sees_each_of_them(web: RequestHarness, query: Query) -> None:
     index = read(web, query).index
     blocked = web.ask(Read(query, index=index, wait_ms=5_000), token="reader")
     for command in (canary(3), c.KvPut("app/hidden", b""), c.Deregister("n3"), c.KvDelete("app/hidden")) * 2:
@@ -104,7 +104,7 @@ def test_index_hides_changes_while_the_server_sees_each_of_them(web: Desk, query
     assert (web.told.to(blocked), read(web, query).index) == ([], index)
 
 
-def test_index_ignores_any_number_of_changes_of_other_topics_and_tokens(web: Desk) -> None:
+def test_index_ignores_any_number_of_changes_of_other_topics_and_tokens(web: RequestHarness) -> None:
     index = read(web).index
     for number in range(3):
         run(web, c.KvPut("app/a", b"%d" % number))
@@ -112,7 +112,7 @@ def test_index_ignores_any_number_of_changes_of_other_topics_and_tokens(web: Des
     assert read(web).index == index
 
 
-def test_new_snapshot_does_not_get_the_index_of_an_earlier_one_with_the_same_content(web: Desk) -> None:
+def test_new_snapshot_does_not_get_the_index_of_an_earlier_one_with_the_same_content(web: RequestHarness) -> None:
     subscriber = Subscriber(web, token="reader")
     added = register(web, 2)
     subscriber.read()
@@ -124,7 +124,7 @@ def test_new_snapshot_does_not_get_the_index_of_an_earlier_one_with_the_same_con
     assert later.views[-1].changed > added
 
 
-def test_stream_index_rises_when_narrower_permissions_restore_earlier_content(web: Desk) -> None:
+def test_stream_index_rises_when_narrower_permissions_restore_earlier_content(web: RequestHarness) -> None:
     subscriber = Subscriber(web, token="reader")
     added = register(web, 2)
     grant(web, "reader", FEWER)
@@ -133,7 +133,7 @@ def test_stream_index_rises_when_narrower_permissions_restore_earlier_content(we
 
 
 @pytest.mark.parametrize("budget", [12_000, 1])
-def test_gain_of_all_permissions_wakes_reads_and_subscriptions(web: Desk, budget: int) -> None:
+def test_gain_of_all_permissions_wakes_reads_and_subscriptions(web: RequestHarness, budget: int) -> None:
     web.world.budget.query = budget
     register(web, 3)
     index = read(web).index
@@ -148,13 +148,13 @@ def test_gain_of_all_permissions_wakes_reads_and_subscriptions(web: Desk, budget
     assert expect(ReadResult, web.answer(Read(WEB), token=ROOT)).index < gained
 
 
-def test_default_policy_that_allows_everything_raises_the_index(web: Desk) -> None:
+def test_default_policy_that_allows_everything_raises_the_index(web: RequestHarness) -> None:
     index = read(web, ListNodes()).index
     assert index < run(web, acl.AclConfigure("allow")) == read(web, ListNodes()).index
 
 
 def test_entries_are_bounded_and_anonymous_clients_evict_only_their_own(
-    web: Desk, monkeypatch: pytest.MonkeyPatch
+    web: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(filtered_index, "MAX_BYTES", 10_000)
     index = read(web).index
@@ -165,14 +165,14 @@ def test_entries_are_bounded_and_anonymous_clients_evict_only_their_own(
     assert read(web).index == index
 
 
-def test_timeline_search_position_is_not_a_change(web: Desk) -> None:
+def test_timeline_search_position_is_not_a_change(web: RequestHarness) -> None:
     indexes, machine = RestrictedIndexes(), web.world.node.machine
     first = machine.applied
     for applied in (first, first + 1):
         assert indexes.index(machine, "", ListTimeline(), Timeline((), f"{applied} 1", applied), applied) == first
 
 
-def test_stream_reports_a_change_that_was_undone_before_it_was_sent(web: Desk) -> None:
+def test_stream_reports_a_change_that_was_undone_before_it_was_sent(web: RequestHarness) -> None:
     subscriber = Subscriber(web, token="reader")
     subscriber.read()
     web.told.deaf.add(subscriber.connection)
@@ -185,7 +185,7 @@ def test_stream_reports_a_change_that_was_undone_before_it_was_sent(web: Desk) -
 
 
 @pytest.mark.parametrize("budget", [12_000, 1])
-def test_blocking_read_keeps_the_higher_index_of_another_server(web: Desk, budget: int) -> None:
+def test_blocking_read_keeps_the_higher_index_of_another_server(web: RequestHarness, budget: int) -> None:
     web.world.budget.query = budget
     read(web)
     index = run(web, c.KvPut("unrelated", b""))
@@ -194,7 +194,7 @@ def test_blocking_read_keeps_the_higher_index_of_another_server(web: Desk, budge
     assert [expect(ReadResult, body).index for body in web.told.to(blocked)] == [index]
 
 
-def test_unfiltered_index_agrees_with_older_servers_until_the_level_rises(desk: Desk) -> None:
+def test_unfiltered_index_agrees_with_older_servers_until_the_level_rises(desk: RequestHarness) -> None:
     """An agent polls for as long as its subscription has a higher index than the leader's reply."""
     upgrade(desk, 12)
     registered = register(desk, 1)

@@ -39,7 +39,7 @@ from coordd.server.requests.client_handler import ClientAnswers
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
 from tests.unit.server.builders import expect, sid
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 NO_UTF8 = b"\xff\xfe\xfd"
 NESTED = b"\x91" * 400_000 + b"\x01"
@@ -52,14 +52,14 @@ def with_a_field_too_many(frame: bytes) -> bytes:
     return bytes([frame[0] + 1]) + frame[1:] + NESTED
 
 
-def test_token_that_is_not_a_string_is_dropped(desk: Desk) -> None:
+def test_token_that_is_not_a_string_is_dropped(desk: RequestHarness) -> None:
     frame = encode_request(Request(PROTOCOL_VERSION, 1, "abc", 1000, ServersRequest()))
     desk.mailbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
     desk.run()
     assert isinstance(desk.answer(ServersRequest()), Servers), "it goes on answering"
 
 
-def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(desk: Desk) -> None:
+def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(desk: RequestHarness) -> None:
     """The latter would be logged as it is, and could mean something to a later version."""
     command = encode(KvPut("abc", b"v"))
     longer = msgspec.msgpack.encode([*msgspec.msgpack.decode(command), "from the future"])
@@ -75,7 +75,7 @@ def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(desk: Desk) 
     ],
     ids=["field too many", "command"],
 )
-def test_a_request_that_is_nested_deeply_does_not_end_a_server(desk: Desk, frame: bytes) -> None:
+def test_a_request_that_is_nested_deeply_does_not_end_a_server(desk: RequestHarness, frame: bytes) -> None:
     desk.mailbox.frames.append((b"stranger", frame))
     desk.run()
     assert isinstance(desk.answer(ServersRequest()), Servers), "it goes on answering"

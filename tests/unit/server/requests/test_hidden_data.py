@@ -23,7 +23,7 @@ from coordd.messages.timeline import ListTimeline
 from coordd.messages.usage import GetUsage
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.test_api import ROOT, hashed
-from tests.unit.server.support import Desk, upgrade
+from tests.unit.server.support import RequestHarness, upgrade
 
 HIDDEN = 60
 """Number of hidden rows of each kind."""
@@ -183,7 +183,7 @@ class Outcome(NamedTuple):
     steps: int
 
 
-def measured(desk: Desk, body: Body, token: str) -> Outcome:
+def measured(desk: RequestHarness, body: Body, token: str) -> Outcome:
     """Send a request to a server with empty caches, and count SQLite's rows and instructions."""
     machine, counts = desk.world.node.machine, {"rows": 0, "steps": 0}
     machine.commit()
@@ -209,7 +209,7 @@ def measured(desk: Desk, body: Body, token: str) -> Outcome:
     return Outcome(desk.told.to(number), **counts)
 
 
-def run_all(desk: Desk, commands: list[c.Command]) -> None:
+def run_all(desk: RequestHarness, commands: list[c.Command]) -> None:
     numbers = [desk.put_in(write(command), token=ROOT) for command in commands]
     desk.run()
     for number in numbers:
@@ -217,9 +217,9 @@ def run_all(desk: Desk, commands: list[c.Command]) -> None:
 
 
 @pytest.fixture(scope="module")
-def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Desk, Desk]]:
+def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RequestHarness, RequestHarness]]:
     """Yield a server without hidden data, and one with it."""
-    desks = Desk(tmp_path_factory.mktemp("without"), 1), Desk(tmp_path_factory.mktemp("with"), 1)
+    desks = RequestHarness(tmp_path_factory.mktemp("without"), 1), RequestHarness(tmp_path_factory.mktemp("with"), 1)
     hidden = list(hidden_data())
     for desk, extra in zip(desks, ([c.KvDelete("unused")] * len(hidden), hidden), strict=True):
         desk.lead()
@@ -237,7 +237,7 @@ def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Desk, Desk
         desk.close()
 
 
-def assert_alike(twins: tuple[Desk, Desk], body: Body, token: str, *, same_work: bool) -> None:
+def assert_alike(twins: tuple[RequestHarness, RequestHarness], body: Body, token: str, *, same_work: bool) -> None:
     without, with_hidden = (measured(desk, body, token) for desk in twins)
     assert with_hidden.replies == without.replies
     if same_work:
@@ -254,13 +254,15 @@ def test_every_kind_of_query_has_an_example() -> None:
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=label)
-def test_query_is_independent_of_hidden_data(twins: tuple[Desk, Desk], query: q.Query) -> None:
+def test_query_is_independent_of_hidden_data(twins: tuple[RequestHarness, RequestHarness], query: q.Query) -> None:
     for token in TOKENS:
         assert_alike(twins, Read(query), token, same_work=not unequal_work(query))
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=label)
-def test_whether_a_query_blocks_is_independent_of_hidden_data(twins: tuple[Desk, Desk], query: q.Query) -> None:
+def test_whether_a_query_blocks_is_independent_of_hidden_data(
+    twins: tuple[RequestHarness, RequestHarness], query: q.Query
+) -> None:
     before_hidden_data = 30
     for token in TOKENS:
         body = Read(query, index=before_hidden_data, wait_ms=5_000)
@@ -268,7 +270,9 @@ def test_whether_a_query_blocks_is_independent_of_hidden_data(twins: tuple[Desk,
 
 
 @pytest.mark.parametrize("steps", [*STEPS, *BY_ID], ids=label)
-def test_writing_transaction_is_independent_of_hidden_data(twins: tuple[Desk, Desk], steps: tuple[c.Step, ...]) -> None:
+def test_writing_transaction_is_independent_of_hidden_data(
+    twins: tuple[RequestHarness, RequestHarness], steps: tuple[c.Step, ...]
+) -> None:
     body = write(c.Transaction((c.Step(change=c.KvPut("open/b", b"2")), *steps)))
     for token in TOKENS:
         assert_alike(twins, body, token, same_work=steps not in BY_ID)
@@ -283,5 +287,7 @@ def test_writing_transaction_is_independent_of_hidden_data(twins: tuple[Desk, De
     ],
     ids=label,
 )
-def test_denial_does_not_reveal_the_spelling_of_a_hidden_node(twins: tuple[Desk, Desk], command: c.Command) -> None:
+def test_denial_does_not_reveal_the_spelling_of_a_hidden_node(
+    twins: tuple[RequestHarness, RequestHarness], command: c.Command
+) -> None:
     assert_alike(twins, write(command), "", same_work=False)

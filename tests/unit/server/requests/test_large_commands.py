@@ -11,13 +11,13 @@ from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.levels import SUPPORTED
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk, until
+from tests.unit.server.support import RequestHarness, until
 
 CHUNK = 5
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> Desk:
+def desk(make_desk: MakeDesk) -> RequestHarness:
     desk = make_desk(servers=1)
     until(desk, lambda: desk.world.node.machine.feature_level == SUPPORTED)
     rows = desk.world.node.machine._rows
@@ -25,24 +25,24 @@ def desk(make_desk: MakeDesk) -> Desk:
     return desk
 
 
-def logged(desk: Desk, kind: type, after: int) -> int:
+def logged(desk: RequestHarness, kind: type, after: int) -> int:
     """So many commands of this kind stand in the log behind an index."""
     log = desk.world.node.raft.replica.log
     entries = log.slice(after + 1, 10_000, 1 << 20, log.last).entries
     return sum(isinstance(commands.decode(decode_command(one)[1]), kind) for one in entries if one[0] == COMMAND)
 
 
-def count(desk: Desk, table: str) -> int:
+def count(desk: RequestHarness, table: str) -> int:
     return desk.world.node.machine.row_counts[table]
 
 
-def put_many(desk: Desk, number: int) -> int:
+def put_many(desk: RequestHarness, number: int) -> int:
     for key in range(number):
         desk.write(KvPut(f"k/{key}", b""))
     return desk.world.node.machine.applied
 
 
-def test_tree_is_deleted_in_chunks_and_once(desk: Desk) -> None:
+def test_tree_is_deleted_in_chunks_and_once(desk: RequestHarness) -> None:
     registered = expect(Written, desk.answer(write(RegisterClient())))
     client = registered.result.index
     before = put_many(desk, 23)
@@ -65,7 +65,7 @@ def test_tree_is_deleted_in_chunks_and_once(desk: Desk) -> None:
     assert (forgotten.result.code, count(desk, "kv")) == ("unknown-client", 24)
 
 
-def test_tokens_of_an_auth_method_are_deleted_before_it(desk: Desk) -> None:
+def test_tokens_of_an_auth_method_are_deleted_before_it(desk: RequestHarness) -> None:
     desk.write(AclStart("root", b"\1" * 32))
     root = desk.world.node.machine.row_counts["tokens"]
     machine = desk.world.node.machine
@@ -80,7 +80,7 @@ def test_tokens_of_an_auth_method_are_deleted_before_it(desk: Desk) -> None:
     assert (count(desk, "tokens"), logged(desk, AclExpireTokens, before)) == (root, 3)
 
 
-def test_leader_continues_until_all_sessions_have_expired(desk: Desk) -> None:
+def test_leader_continues_until_all_sessions_have_expired(desk: RequestHarness) -> None:
     for number in range(8):
         name = f"s{number}"
         desk.write(CreateSession(name, "", ttl_ms=1_000, behavior="delete", lock_delay_ms=0, node_checks=()))

@@ -10,10 +10,10 @@ from coordd.messages.command import KvPut
 from coordd.messages.entry import COMMAND
 from coordd.storage.writer import ReadLog
 from tests.unit.server.builders import expect, write
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
-def followed(desk: Desk, after: int, term: int) -> LogPiece:
+def followed(desk: RequestHarness, after: int, term: int) -> LogPiece:
     return expect(LogPiece, desk.answer(FollowLog(after, term)))
 
 
@@ -22,7 +22,7 @@ def code(body: Any) -> str:
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
-def test_entries_after_a_backup_come_in_order(desk: Desk, *, in_memory: bool) -> None:
+def test_entries_after_a_backup_come_in_order(desk: RequestHarness, *, in_memory: bool) -> None:
     desk.answer(write(KvPut("a", b"1")))
     info = desk.answer(SaveRequest(whole=True)).info  # type: ignore[union-attr]
     assert followed(desk, info.index, info.term).entries == ()
@@ -40,7 +40,7 @@ def test_entries_after_a_backup_come_in_order(desk: Desk, *, in_memory: bool) ->
     assert followed(desk, info.index + 3, last_term).entries == ()
 
 
-def test_what_is_not_committed_is_not_given_out(desk: Desk) -> None:
+def test_what_is_not_committed_is_not_given_out(desk: RequestHarness) -> None:
     applied, log = desk.world.node.machine.applied, desk.world.node.raft.replica.log
     desk.put_in(write(KvPut("a", b"1")))
     desk.turn()
@@ -51,27 +51,27 @@ def test_what_is_not_committed_is_not_given_out(desk: Desk) -> None:
     assert piece == LogPiece(piece.cluster, (), piece.lag, piece.complete_at)
 
 
-def test_another_history_is_a_conflict(desk: Desk) -> None:
+def test_another_history_is_a_conflict(desk: RequestHarness) -> None:
     desk.answer(write(KvPut("a", b"1")))
     applied = desk.world.node.machine.applied
     assert code(desk.answer(FollowLog(applied, 99))) == "conflict"
     assert code(desk.answer(FollowLog(applied + 1, 1))) == "conflict"
 
 
-def test_compacted_log_is_reported(desk: Desk) -> None:
+def test_compacted_log_is_reported(desk: RequestHarness) -> None:
     desk.answer(write(KvPut("a", b"1")))
     log = desk.world.node.raft.replica.log
     log.compacted(log.last - 1, log.term(log.last - 1) or 0)
     assert code(desk.answer(FollowLog(0, 0))) == "not-found"
 
 
-def test_only_a_leader_answers(desk: Desk) -> None:
+def test_only_a_leader_answers(desk: RequestHarness) -> None:
     desk.world.depose()
     desk.run()
     assert code(desk.answer(FollowLog(0, 0))) == "not-leader"
 
 
-def test_times_follow_the_leaders_clock_when_replicated_time_lags(desk: Desk) -> None:
+def test_times_follow_the_leaders_clock_when_replicated_time_lags(desk: RequestHarness) -> None:
     """It follows a clock that was set an hour ahead at a hundredth of the pace."""
     desk.answer(write(KvPut("a", b"1")))
     desk.wall += 3600

@@ -23,7 +23,7 @@ from coordd.state.machine import Machine
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import QUERIES, ROOT, USER, code, hashed, secured
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 from tests.unit.server.work import WorkPerTurn
 
 KEYS = 384
@@ -31,7 +31,7 @@ LIST = KvList("mine/k")
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> Desk:
+def desk(make_desk: MakeDesk) -> RequestHarness:
     desk = secured(make_desk)
     for first in range(0, KEYS, 64):
         change(desk, Transaction(tuple(Step(change=KvPut(f"mine/k{first + n}", b"v")) for n in range(64))))
@@ -39,7 +39,7 @@ def desk(make_desk: MakeDesk) -> Desk:
     return desk
 
 
-def change(desk: Desk, command: Command) -> None:
+def change(desk: RequestHarness, command: Command) -> None:
     """Apply a command in as few turns as possible."""
     number = desk.put_in(write(command), token=ROOT, connection=b"writer")
     while not desk.told.to(number):
@@ -49,7 +49,7 @@ def change(desk: Desk, command: Command) -> None:
     assert not isinstance(expect(Written, desk.told.to(number)[0]).result, Failure)
 
 
-def start(desk: Desk, body: Read | Subscribe, token: str = ROOT, budget_ms: int = 10_000) -> int:
+def start(desk: RequestHarness, body: Read | Subscribe, token: str = ROOT, budget_ms: int = 10_000) -> int:
     """Send a request, and run turns until its query has a snapshot."""
     before, number = desk.world.observed.long_queries, desk.put_in(body, token=token, budget_ms=budget_ms)
     desk.turn()
@@ -69,14 +69,14 @@ def has_tasks() -> bool:
 
 
 @pytest.mark.parametrize("query", [LIST, KvRead(ReadRange("mine/", "mine0"))], ids=["list", "range"])
-def test_no_turn_exceeds_the_budget(desk: Desk, query: Query, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_turn_exceeds_the_budget(desk: RequestHarness, query: Query, monkeypatch: pytest.MonkeyPatch) -> None:
     work = WorkPerTurn(desk, monkeypatch)
     assert code(desk.answer(Read(query), token=ROOT)) == "ReadResult"
     assert work.maximum < 1_200 < 2_400 < work.total
 
 
 @pytest.mark.parametrize("token", [ROOT, USER])
-def test_every_query_has_the_same_result_on_a_snapshot(desk: Desk, token: str) -> None:
+def test_every_query_has_the_same_result_on_a_snapshot(desk: RequestHarness, token: str) -> None:
     for query in QUERIES.values():
         replies = []
         for budget in (1_000_000, 0):
@@ -87,7 +87,7 @@ def test_every_query_has_the_same_result_on_a_snapshot(desk: Desk, token: str) -
     assert desk.world.observed.long_queries > 5
 
 
-def test_result_is_of_one_index_while_writes_continue(desk: Desk) -> None:
+def test_result_is_of_one_index_while_writes_continue(desk: RequestHarness) -> None:
     number = start(desk, Read(LIST))
     change(desk, KvPut("mine/k-new", b""))
     assert desk.told.to(number) == []
@@ -95,7 +95,7 @@ def test_result_is_of_one_index_while_writes_continue(desk: Desk) -> None:
     assert sizes(desk.told.to(number) + desk.told.to(later)) == [KEYS, KEYS + 1]
 
 
-def test_blocking_read_misses_no_change_during_its_query(desk: Desk) -> None:
+def test_blocking_read_misses_no_change_during_its_query(desk: RequestHarness) -> None:
     index = expect(ReadResult, desk.answer(Read(KvList("")), token=USER)).index
     desk.side.reads.forget()
     number = start(desk, Read(KvList(""), index=index, wait_ms=5_000), USER)
@@ -105,7 +105,7 @@ def test_blocking_read_misses_no_change_during_its_query(desk: Desk) -> None:
     assert not desk.side.watches
 
 
-def test_blocking_read_stays_blocked_if_its_query_shows_no_change(desk: Desk) -> None:
+def test_blocking_read_stays_blocked_if_its_query_shows_no_change(desk: RequestHarness) -> None:
     desk.world.budget.query = 0
     number = desk.ask(Read(LIST, index=desk.world.node.machine.applied, wait_ms=1_000), token=ROOT)
     assert (desk.told.to(number), len(desk.side.watches)) == ([], 1)
@@ -113,20 +113,20 @@ def test_blocking_read_stays_blocked_if_its_query_shows_no_change(desk: Desk) ->
     assert sizes(desk.told.to(number)) == [KEYS]
 
 
-def test_cancelled_blocking_read_gets_no_reply(desk: Desk) -> None:
+def test_cancelled_blocking_read_gets_no_reply(desk: RequestHarness) -> None:
     number = start(desk, Read(LIST, index=1, wait_ms=1_000))
     desk.ask(Unsubscribe(0, number), token=ROOT)
     assert (desk.told.to(number), len(desk.side.watches), len(desk.side.reads.quota)) == ([], 0, 0)
 
 
-def test_subscription_misses_no_change_during_its_query(desk: Desk) -> None:
+def test_subscription_misses_no_change_during_its_query(desk: RequestHarness) -> None:
     number = start(desk, Subscribe(1, LIST, 8))
     change(desk, KvPut("mine/k-new", b""))
     desk.run()
     assert sizes(desk.told.to(number)) == [KEYS, KEYS + 1]
 
 
-def test_watchers_share_one_run(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchers_share_one_run(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = [desk.put_in(Subscribe(1, LIST, 8), token=ROOT, connection=b"%d" % n) for n in range(50)]
     desk.run()
     work, before = WorkPerTurn(desk, monkeypatch), desk.world.observed.long_queries
@@ -136,21 +136,21 @@ def test_watchers_share_one_run(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> 
     assert (desk.world.observed.long_queries - before, work.total < 6_000) == (1, True)
 
 
-def test_token_that_is_deleted_during_the_query_gets_no_result(desk: Desk) -> None:
+def test_token_that_is_deleted_during_the_query_gets_no_result(desk: RequestHarness) -> None:
     number = start(desk, Read(LIST), USER)
     change(desk, AclDeleteToken("user"))
     desk.run()
     assert [code(body) for body in desk.told.to(number)] == ["denied"]
 
 
-def test_token_that_loses_permissions_does_not_get_the_shared_result(desk: Desk) -> None:
+def test_token_that_loses_permissions_does_not_get_the_shared_result(desk: RequestHarness) -> None:
     number = start(desk, Read(LIST), USER)
     change(desk, AclPutToken("user", hashed(USER)))
     desk.run()
     assert [code(body) for body in desk.told.to(number)] == ["busy"]
 
 
-def test_queued_query_uses_the_permissions_at_its_snapshot(desk: Desk) -> None:
+def test_queued_query_uses_the_permissions_at_its_snapshot(desk: RequestHarness) -> None:
     start(desk, Read(KvList("mine/k", lasting=True)), USER)
     queued = desk.put_in(Read(KvList("")), token=USER)
     change(desk, AclPutPolicy("some", '{"key": {"mine/a": "read"}}'))
@@ -158,7 +158,7 @@ def test_queued_query_uses_the_permissions_at_its_snapshot(desk: Desk) -> None:
     assert sizes(desk.told.to(queued)) == [1]
 
 
-def test_many_long_queries_of_one_connection_do_not_delay_another(desk: Desk) -> None:
+def test_many_long_queries_of_one_connection_do_not_delay_another(desk: RequestHarness) -> None:
     many = [desk.put_in(Read(KvList("mine/k", containing=str(n))), token=ROOT, connection=b"a") for n in range(20)]
     desk.turn()
     other = desk.put_in(Read(LIST), token=ROOT, connection=b"b")
@@ -167,7 +167,7 @@ def test_many_long_queries_of_one_connection_do_not_delay_another(desk: Desk) ->
     assert sum(bool(desk.told.to(number)) for number in many) <= 2
 
 
-def test_small_read_overtakes_the_expensive_reads_of_another_connection(desk: Desk) -> None:
+def test_small_read_overtakes_the_expensive_reads_of_another_connection(desk: RequestHarness) -> None:
     desk.world.budget.query = 1_000_000
     many = [desk.put_in(Read(KvList("mine/k", containing=str(n))), token=ROOT, connection=b"a") for n in range(20)]
     small = desk.ask(Read(KvGet("mine/a")), token=ROOT, connection=b"b")
@@ -175,7 +175,7 @@ def test_small_read_overtakes_the_expensive_reads_of_another_connection(desk: De
     assert (order.index(small), len(order)) == (2, 21)
 
 
-def test_500_subscriptions_of_one_connection_do_not_delay_another(desk: Desk) -> None:
+def test_500_subscriptions_of_one_connection_do_not_delay_another(desk: RequestHarness) -> None:
     many = {desk.put_in(Subscribe(n, KvList("mine/a", containing=str(n)), 8), token=USER) for n in range(1, 501)}
     other = desk.ask(Subscribe(1, KvList("mine/a"), 8), token=ROOT, connection=b"b")
     before = len(desk.told.bodies)
@@ -185,7 +185,7 @@ def test_500_subscriptions_of_one_connection_do_not_delay_another(desk: Desk) ->
     assert (order.index(other) <= 1, len(order)) == (True, 501)
 
 
-def test_number_of_snapshots_is_bounded(desk: Desk) -> None:
+def test_number_of_snapshots_is_bounded(desk: RequestHarness) -> None:
     for n in range(10):
         desk.put_in(Read(KvList("mine/k", containing=str(n))), token=ROOT, connection=b"%d" % n)
     for _ in range(6):
@@ -193,7 +193,7 @@ def test_number_of_snapshots_is_bounded(desk: Desk) -> None:
     assert desk.world.observed.long_queries == query_runner.MAX_RUNS
 
 
-def test_queries_time_out_whether_they_run_or_wait(desk: Desk) -> None:
+def test_queries_time_out_whether_they_run_or_wait(desk: RequestHarness) -> None:
     running = start(desk, Read(LIST), budget_ms=50)
     waiting = desk.put_in(Read(KvList("mine/")), token=ROOT, budget_ms=50)
     desk.turn()
@@ -203,7 +203,7 @@ def test_queries_time_out_whether_they_run_or_wait(desk: Desk) -> None:
     assert (has_tasks(), len(desk.side.reads.quota)) == (False, 0)
 
 
-def test_query_is_aborted_when_the_wal_grows_too_much(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_query_is_aborted_when_the_wal_grows_too_much(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(query_runner, "SOURCE_WAL_LIMIT_BYTES", 100_000)
     number = start(desk, Read(LIST))
     change(desk, KvPut("large", bytes(200_000)))
@@ -214,7 +214,7 @@ def test_query_is_aborted_when_the_wal_grows_too_much(desk: Desk, monkeypatch: p
     assert desk.world.node.machine.checkpoint()
 
 
-def test_queries_pause_for_a_blocked_checkpoint_but_not_for_ever(desk: Desk) -> None:
+def test_queries_pause_for_a_blocked_checkpoint_but_not_for_ever(desk: RequestHarness) -> None:
     first = start(desk, Read(LIST))
     desk.world.node.checkpoint_blocked = True
     desk.side.tick(desk.now)
@@ -225,7 +225,7 @@ def test_queries_pause_for_a_blocked_checkpoint_but_not_for_ever(desk: Desk) -> 
     assert sizes(desk.told.to(second)) == [KEYS + 1]
 
 
-def test_query_fails_when_the_state_is_lost(desk: Desk) -> None:
+def test_query_fails_when_the_state_is_lost(desk: RequestHarness) -> None:
     number = start(desk, Read(LIST))
     desk.turn()
     desk.world.node.lose_state("damaged", desk.now)
@@ -233,7 +233,9 @@ def test_query_fails_when_the_state_is_lost(desk: Desk) -> None:
     assert ([code(body) for body in desk.told.to(number)], has_tasks()) == (["busy"], False)
 
 
-def test_query_is_answered_without_a_snapshot_or_a_thread(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_query_is_answered_without_a_snapshot_or_a_thread(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def no_thread(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -246,7 +248,7 @@ def test_query_is_answered_without_a_snapshot_or_a_thread(desk: Desk, monkeypatc
     assert sizes([desk.answer(Read(KvList("mine/")), token=ROOT)]) == [KEYS + 1]
 
 
-def test_token_that_occupies_all_snapshots_yields_the_next_free_one(desk: Desk) -> None:
+def test_token_that_occupies_all_snapshots_yields_the_next_free_one(desk: RequestHarness) -> None:
     many = [
         desk.put_in(Read(KvList("mine/k", containing=str(n))), token=ROOT, connection=b"%d" % (n % 8))
         for n in range(40)

@@ -35,7 +35,7 @@ from coordd.storage.writer import ReadLog
 from coordd.types import LogSlice, ServerId, server_name
 from tests.unit.server.builders import expect, hello, key, put, sid, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk, finished, member, until, upgrade
+from tests.unit.server.support import RequestHarness, finished, member, until, upgrade
 
 FOUR = sid("s4")
 
@@ -54,7 +54,7 @@ def adding(name: str = "s4", **given: Any) -> AddServerRequest:
     return AddServerRequest(name, **{**fields, "public_key": key(name), **given})
 
 
-def names(desk: Desk) -> list[str]:
+def names(desk: RequestHarness) -> list[str]:
     body = expect(Servers, desk.answer(ServersRequest()))
     return [server.id.partition("#")[0] for server in body.servers]
 
@@ -98,7 +98,7 @@ def test_server_list_before_bootstrap_comes_from_the_file(make_desk: MakeDesk) -
     assert names(desk) == ["s7"]
 
 
-def greet(desk: Desk) -> None:
+def greet(desk: RequestHarness) -> None:
     """The new server says hello, as `Handshake.heard` takes it."""
     desk.roster.greeted(FOUR, key("s4"))
     desk.levels.heard(key("s4"), msgspec.structs.replace(hello(FOUR), level=desk.world.node.machine.feature_level))
@@ -107,7 +107,7 @@ def greet(desk: Desk) -> None:
 # --- adding -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_server_is_added_after_its_hello_and_when_it_is_committed(desk: Desk) -> None:
+def test_a_server_is_added_after_its_hello_and_when_it_is_committed(desk: RequestHarness) -> None:
     number = desk.ask(adding())
     desk.pass_time(0.5)
     assert desk.told.to(number) == []
@@ -127,7 +127,7 @@ def test_a_server_is_added_after_its_hello_and_when_it_is_committed(desk: Desk) 
     assert not desk.roster.is_expected(key("s4"))
 
 
-def test_a_standby_is_added_at_feature_level_2_and_takes_the_place_of_a_dead_voter(desk: Desk) -> None:
+def test_a_standby_is_added_at_feature_level_2_and_takes_the_place_of_a_dead_voter(desk: RequestHarness) -> None:
     two, three = desk.world.peers
     assert "a standby needs feature level 2" in text(desk.answer(adding(standby=True, learner=True)))
     for server in (two, three, FOUR):
@@ -155,7 +155,7 @@ def test_a_standby_is_added_at_feature_level_2_and_takes_the_place_of_a_dead_vot
     until(desk, lambda: voters() == (desk.world.me, two, FOUR))
 
 
-def test_server_that_sends_no_hello_is_not_added_and_no_longer_expected(desk: Desk) -> None:
+def test_server_that_sends_no_hello_is_not_added_and_no_longer_expected(desk: RequestHarness) -> None:
     number = desk.ask(adding(), budget_ms=1_000)
     desk.pass_time(1.1)
     (body,) = desk.told.to(number)
@@ -165,7 +165,7 @@ def test_server_that_sends_no_hello_is_not_added_and_no_longer_expected(desk: De
     assert names(desk) == ["s1", "s2", "s3"]
 
 
-def test_hello_of_an_earlier_incarnation_adds_no_server(desk: Desk) -> None:
+def test_hello_of_an_earlier_incarnation_adds_no_server(desk: RequestHarness) -> None:
     desk.roster.greeted(FOUR, key("s4"))
     number = desk.ask(adding(), budget_ms=1_000)
     desk.pass_time(1.1)
@@ -186,7 +186,7 @@ def test_hello_of_an_earlier_incarnation_adds_no_server(desk: Desk) -> None:
     ],
 )
 def test_what_no_server_could_use_is_refused_before_anyone_is_let_in(
-    desk: Desk, given: dict[str, str], named: str
+    desk: RequestHarness, given: dict[str, str], named: str
 ) -> None:
     body = desk.answer(adding(**{"name": "s4", **given}))
     assert code(body) == "invalid"
@@ -194,14 +194,14 @@ def test_what_no_server_could_use_is_refused_before_anyone_is_let_in(
     assert desk.world.wire.followed == 0
 
 
-def test_a_name_or_key_that_is_in_use_is_not_added_again(desk: Desk) -> None:
+def test_a_name_or_key_that_is_in_use_is_not_added_again(desk: RequestHarness) -> None:
     assert "--replaces" in text(desk.answer(adding("s2")))
     body = desk.answer(adding("s4", public_key=key("s2")))
     assert code(body) == "conflict"
     assert "s2" in text(body)
 
 
-def test_the_same_server_is_not_added_twice_at_once(desk: Desk) -> None:
+def test_the_same_server_is_not_added_twice_at_once(desk: RequestHarness) -> None:
     first = desk.ask(adding())
     assert code(desk.answer(adding())) == "busy"
     greet(desk)
@@ -209,7 +209,7 @@ def test_the_same_server_is_not_added_twice_at_once(desk: Desk) -> None:
     assert code(desk.told.to(first)[0]) == "Ok"
 
 
-def test_leadership_lost_before_the_hello_had_no_effect(desk: Desk) -> None:
+def test_leadership_lost_before_the_hello_had_no_effect(desk: RequestHarness) -> None:
     number = desk.ask(adding())
     desk.world.depose()
     desk.run()
@@ -219,7 +219,7 @@ def test_leadership_lost_before_the_hello_had_no_effect(desk: Desk) -> None:
     assert not desk.roster.is_expected(key("s4"))
 
 
-def test_leadership_lost_after_the_proposal_is_unknown_whatever_takes_its_place(desk: Desk) -> None:
+def test_leadership_lost_after_the_proposal_is_unknown_whatever_takes_its_place(desk: RequestHarness) -> None:
     world = desk.world
     number = desk.ask(adding())
     last = world.node.raft.replica.log.last
@@ -241,26 +241,26 @@ def test_leadership_lost_after_the_proposal_is_unknown_whatever_takes_its_place(
 # --- removing, handing over -------------------------------------------------------------------------------------------
 
 
-def test_a_server_is_removed_when_it_is_out(desk: Desk) -> None:
+def test_a_server_is_removed_when_it_is_out(desk: RequestHarness) -> None:
     assert code(finished(desk, RemoveServersRequest(("s3",)))) == "Ok"
     assert names(desk) == ["s1", "s2"]
 
 
-def test_several_servers_are_removed_in_one_change(desk: Desk) -> None:
+def test_several_servers_are_removed_in_one_change(desk: RequestHarness) -> None:
     before = desk.world.node.raft.replica.log.last
     assert code(finished(desk, RemoveServersRequest(("s3", "s2")))) == "Ok"
     assert names(desk) == ["s1"]
     assert desk.world.node.raft.replica.configuration_index == before + 2
 
 
-def test_unfinished_removal_reports_that_it_continues(desk: Desk) -> None:
+def test_unfinished_removal_reports_that_it_continues(desk: RequestHarness) -> None:
     desk.world.answering = False
     number = desk.ask(RemoveServersRequest(("s3",)), budget_ms=200)
     desk.pass_time(0.25)
     assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
 
 
-def test_unknown_server_is_not_removed(desk: Desk) -> None:
+def test_unknown_server_is_not_removed(desk: RequestHarness) -> None:
     body = desk.answer(RemoveServersRequest(("s3", "s9")))
     assert code(body) == "not-found"
     assert "s9" in text(body)
@@ -270,13 +270,13 @@ def test_unknown_server_is_not_removed(desk: Desk) -> None:
 # --- moving -----------------------------------------------------------------------------------------------------------
 
 
-def addresses(desk: Desk, name: str) -> tuple[str, str]:
+def addresses(desk: RequestHarness, name: str) -> tuple[str, str]:
     assert desk.world.node.configuration is not None
     (found,) = (m for m in desk.world.node.configuration.members if m.name == name)
     return found.raft_address, found.client_address
 
 
-def test_rule_78_a_server_moves_when_that_is_committed(desk: Desk) -> None:
+def test_rule_78_a_server_moves_when_that_is_committed(desk: RequestHarness) -> None:
     desk.world.answering = False
     number = desk.ask(MoveServerRequest("s3", "10.9.9.3:1", "10.9.9.3:2"))
     desk.side.tick(desk.now)
@@ -290,7 +290,7 @@ def test_rule_78_a_server_moves_when_that_is_committed(desk: Desk) -> None:
     assert [s.raft_address for s in listed.servers] == ["10.0.0.1:8310", "10.0.0.2:8310", "10.9.9.3:1"]
 
 
-def test_what_is_left_out_of_a_move_stays(desk: Desk) -> None:
+def test_what_is_left_out_of_a_move_stays(desk: RequestHarness) -> None:
     finished(desk, MoveServerRequest("s2", client_address="10.9.9.2:2"))
     assert addresses(desk, "s2") == ("10.0.0.2:8310", "10.9.9.2:2")
 
@@ -304,14 +304,14 @@ def test_what_is_left_out_of_a_move_stays(desk: Desk) -> None:
         (MoveServerRequest("s2", "10.0.0.3:8310"), "conflict", "server s3 has one of these"),
     ],
 )
-def test_a_move_that_makes_no_sense_is_refused(desk: Desk, body: Any, expected: str, words: str) -> None:
+def test_a_move_that_makes_no_sense_is_refused(desk: RequestHarness, body: Any, expected: str, words: str) -> None:
     answer = desk.answer(body)
     assert code(answer) == expected
     assert words in text(answer)
     assert addresses(desk, "s2") == ("10.0.0.2:8310", "10.0.0.2:8311")
 
 
-def resolve(desk: Desk, known: dict[str, str]) -> None:
+def resolve(desk: RequestHarness, known: dict[str, str]) -> None:
     """What names mean from now on."""
 
     def look_up(address: str) -> tuple[str, ...]:
@@ -323,7 +323,7 @@ def resolve(desk: Desk, known: dict[str, str]) -> None:
     desk.world.resolver._look_up = look_up
 
 
-def test_a_name_gets_into_the_configuration_when_all_servers_can_resolve_it(desk: Desk) -> None:
+def test_a_name_gets_into_the_configuration_when_all_servers_can_resolve_it(desk: RequestHarness) -> None:
     resolve(desk, {"s2": "10.9.9.2", "s4": "10.9.9.4"})
     move = MoveServerRequest("s2", "s2:1", "s2:2")
     for request in (move, adding(raft_address="s4:1")):
@@ -338,7 +338,7 @@ def test_a_name_gets_into_the_configuration_when_all_servers_can_resolve_it(desk
     assert expect(ClusterHealth, desk.answer(HealthRequest())).servers[1].raft_address == "10.9.9.2:1"
 
 
-def test_where_a_name_is_gone_clients_get_the_address_at_which_the_server_is_heard(desk: Desk) -> None:
+def test_where_a_name_is_gone_clients_get_the_address_at_which_the_server_is_heard(desk: RequestHarness) -> None:
     resolve(desk, {"s2": "10.9.9.2"})
     upgrade(desk)
     finished(desk, MoveServerRequest("s2", client_address="s2:2"))
@@ -355,7 +355,7 @@ def test_where_a_name_is_gone_clients_get_the_address_at_which_the_server_is_hea
     assert "s2: the name s2 can't be resolved; clients are told 10.0.0.2:2" in health.advice
 
 
-def test_leader_records_the_new_address_of_a_moved_server(desk: Desk) -> None:
+def test_leader_records_the_new_address_of_a_moved_server(desk: RequestHarness) -> None:
     for server in desk.world.peers:
         desk.levels.heard(key(server_name(server)), hello(server))
     desk.world.wire.address_of = lambda member, now: "10.9.9.3:8310" if member.name == "s3" else member.raft_address
@@ -363,7 +363,7 @@ def test_leader_records_the_new_address_of_a_moved_server(desk: Desk) -> None:
     assert addresses(desk, "s2") == ("10.0.0.2:8310", "10.0.0.2:8311")
 
 
-def test_the_leader_is_where_the_others_reach_it(desk: Desk) -> None:
+def test_the_leader_is_where_the_others_reach_it(desk: RequestHarness) -> None:
     """In virtual machines all servers may have taken the same address, that of a network which leads nowhere."""
     upgrade(desk)
     assert sorted(desk.levels.to_ask()) == [key("s2"), key("s3")]
@@ -375,7 +375,9 @@ def test_the_leader_is_where_the_others_reach_it(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("odd", ["nonsense", "10.9.9.2", "10.9.9.2:0", "host:8310", "::1:8310"])
-def test_hello_without_a_numeric_address_neither_moves_a_server_nor_crashes_the_leader(desk: Desk, odd: str) -> None:
+def test_hello_without_a_numeric_address_neither_moves_a_server_nor_crashes_the_leader(
+    desk: RequestHarness, odd: str
+) -> None:
     upgrade(desk)
     for server, place in zip(desk.world.peers, (odd, "10.9.9.1:8310"), strict=True):
         desk.levels.heard(key(server_name(server)), msgspec.structs.replace(hello(server), reached_at=place))
@@ -383,7 +385,7 @@ def test_hello_without_a_numeric_address_neither_moves_a_server_nor_crashes_the_
 
 
 @pytest.mark.parametrize("body", [MoveServerRequest("s2", "10.9.9.2:1"), RemoveServersRequest(("s2",))])
-def test_a_change_whose_leader_is_lost_is_unknown(desk: Desk, body: Any) -> None:
+def test_a_change_whose_leader_is_lost_is_unknown(desk: RequestHarness, body: Any) -> None:
     desk.world.answering = False
     number = desk.ask(body)
     desk.world.depose()
@@ -391,7 +393,7 @@ def test_a_change_whose_leader_is_lost_is_unknown(desk: Desk, body: Any) -> None
     assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
 
 
-def test_leadership_is_handed_over_and_the_new_leader_named(desk: Desk) -> None:
+def test_leadership_is_handed_over_and_the_new_leader_named(desk: RequestHarness) -> None:
     world = desk.world
     number = desk.ask(TransferRequest("s2"))
     assert [m for m in world.wire.sent if isinstance(m, TimeoutNow)] or desk.told.to(number) == []
@@ -402,7 +404,7 @@ def test_leadership_is_handed_over_and_the_new_leader_named(desk: Desk) -> None:
     assert text(body) == f"{world.peers[0]} leads now"
 
 
-def test_leadership_that_was_lost_to_another_server_was_not_handed_over(desk: Desk) -> None:
+def test_leadership_that_was_lost_to_another_server_was_not_handed_over(desk: RequestHarness) -> None:
     world = desk.world
     number = desk.ask(TransferRequest("s3"))
     world.node.receive(Heartbeat(world.node.raft.replica.term + 1, world.peers[0], world.me, 1, 0, 1), desk.now)
@@ -412,7 +414,7 @@ def test_leadership_that_was_lost_to_another_server_was_not_handed_over(desk: De
     assert (code(body), f"{world.peers[0]} leads now" in text(body)) == ("conflict", True)
 
 
-def test_a_transfer_that_fails_says_so(desk: Desk) -> None:
+def test_a_transfer_that_fails_says_so(desk: RequestHarness) -> None:
     body = finished(desk, TransferRequest("s2"))
     assert code(body) == "busy"
     assert "still the leader" in text(body)
@@ -420,7 +422,7 @@ def test_a_transfer_that_fails_says_so(desk: Desk) -> None:
 
 @pytest.mark.parametrize(("silence", "expected"), [(1.0, "busy"), (60.0, "conflict")])
 def test_transfer_to_a_silent_server_is_refused_without_pausing_writes(
-    desk: Desk, silence: float, expected: str
+    desk: RequestHarness, silence: float, expected: str
 ) -> None:
     """Clients retry after `busy`, so only a short silence may give it."""
     leading = desk.world.node.raft.replica.leading
@@ -442,7 +444,7 @@ def test_transfer_to_the_current_leader_is_refused(make_desk: MakeDesk) -> None:
 
 
 @pytest.mark.parametrize("body", [adding(), RemoveServersRequest(("s3",)), MoveServerRequest("s3"), TransferRequest()])
-def test_follower_names_the_leader_and_a_new_leader_reports_busy(desk: Desk, body: Any) -> None:
+def test_follower_names_the_leader_and_a_new_leader_reports_busy(desk: RequestHarness, body: Any) -> None:
     desk.world.depose()
     answer = expect(Error, desk.answer(body))
     assert (answer.code, answer.hint) == ("not-leader", "10.0.0.2:8311")
@@ -473,7 +475,7 @@ def test_the_number_of_requests_that_wait_is_bounded(make_desk: MakeDesk) -> Non
 # --- the log ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_newest_entries_are_shown(desk: Desk) -> None:
+def test_the_newest_entries_are_shown(desk: RequestHarness) -> None:
     for n in range(5):
         desk.write(KvPut(f"k{n}", b"v"))
     last = desk.world.node.raft.replica.log.last
@@ -485,7 +487,7 @@ def test_the_newest_entries_are_shown(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("first", [1 << 40, (1 << 64) - 1])
-def test_range_after_the_end_is_empty_and_not_read_from_disk(desk: Desk, first: int) -> None:
+def test_range_after_the_end_is_empty_and_not_read_from_disk(desk: RequestHarness, first: int) -> None:
     desk.world.disk.seen.clear()
     assert desk.answer(LogRequest(first=first)) == LogTail(())
     assert not [job for job in desk.world.disk.seen if isinstance(job, ReadLog)]
@@ -496,7 +498,7 @@ def test_odd_numbers_are_read_as_near_ones(make_desk: MakeDesk, first: int, coun
     assert expect(LogTail, make_desk().answer(LogRequest(first=first, count=count))).records
 
 
-def test_a_log_read_that_the_disk_never_answers_ends(desk: Desk) -> None:
+def test_a_log_read_that_the_disk_never_answers_ends(desk: RequestHarness) -> None:
     number = desk.put_in(LogRequest(), budget_ms=100)
     desk.turn()
     (job,) = [job for job in desk.world.disk.jobs if isinstance(job, ReadLog)]
@@ -508,14 +510,14 @@ def test_a_log_read_that_the_disk_never_answers_ends(desk: Desk) -> None:
     assert job.first >= 1
 
 
-def oldest(desk: Desk) -> tuple[Any, Any]:
+def oldest(desk: RequestHarness) -> tuple[Any, Any]:
     desk.operator.turn(desk.now)
     desk.run()
     body = expect(Info, desk.answer(InfoRequest()))
     return body.figures["oldest_index"], body.figures["oldest_entry_age_s"]
 
 
-def test_rule_83_age_of_the_oldest_entry_is_reported(desk: Desk) -> None:
+def test_rule_83_age_of_the_oldest_entry_is_reported(desk: RequestHarness) -> None:
     assert oldest(desk) == (1, -1.0)  # nothing but Raft's own entries so far
     desk.write(KvPut("a", b"1"))
     stamped = desk.world.node.machine.state_time / 1e9

@@ -10,22 +10,22 @@ from coordd.messages.timeline import ListTimeline
 from coordd.server.requests import watches
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.subscriber import ROOT, grant, run
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 RULES = '{"key_prefix": {"app/": "read", "app/hidden": "deny"}}'
 
 
-def progress(desk: Desk) -> Progress:
+def progress(desk: RequestHarness) -> Progress:
     return expect(Progress, expect(Ok, desk.answer(Keepalive(progress=True))).progress)
 
 
-def apply_without_sending(desk: Desk, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+def apply_without_sending(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     """Write a key, while the server has no time for its subscriptions."""
     monkeypatch.setattr(desk.side.reads, "_view", lambda watch, now: None)
     desk.ask(write(KvPut(key, b"")), token=ROOT)
 
 
-def test_report_is_the_same_after_a_hidden_change_without_credit(upgraded: Desk) -> None:
+def test_report_is_the_same_after_a_hidden_change_without_credit(upgraded: RequestHarness) -> None:
     grant(upgraded, "reader", RULES)
     upgraded.ask(Subscribe(1, KvList("app/"), 1), token="reader")
     upgraded.pass_time(1)
@@ -34,7 +34,9 @@ def test_report_is_the_same_after_a_hidden_change_without_credit(upgraded: Desk)
     assert progress(upgraded).behind == before
 
 
-def test_quiet_subscription_ages_from_its_next_change(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quiet_subscription_ages_from_its_next_change(
+    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     grant(upgraded, "reader", RULES)
     upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
     upgraded.pass_time(10)
@@ -44,7 +46,9 @@ def test_quiet_subscription_ages_from_its_next_change(upgraded: Desk, monkeypatc
     assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300
 
 
-def test_busy_timeline_does_not_age_other_subscriptions(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_timeline_does_not_age_other_subscriptions(
+    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     grant(upgraded, "reader", RULES)
     upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
     run(upgraded, SetHistory(first_use=True))
@@ -56,7 +60,9 @@ def test_busy_timeline_does_not_age_other_subscriptions(upgraded: Desk, monkeypa
     assert dict(progress(upgraded).behind)[1] <= 300
 
 
-def test_subscription_in_the_backlog_ages_from_its_change(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_subscription_in_the_backlog_ages_from_its_change(
+    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     grant(upgraded, "reader", RULES)
     upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
     upgraded.pass_time(10)

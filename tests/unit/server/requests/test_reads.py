@@ -45,7 +45,7 @@ from coordd.types import LogSlice
 from tests.support.garbage import no_collector
 from tests.unit.server.builders import expect, put, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
 def value(body: ReplyBody) -> bytes | None:
@@ -59,7 +59,7 @@ def code(body: ReplyBody) -> str:
     return body.code
 
 
-def get(desk: Desk, **given: object) -> ReplyBody:
+def get(desk: RequestHarness, **given: object) -> ReplyBody:
     return desk.answer(Read(KvGet("a"), **given))  # type: ignore[arg-type]
 
 
@@ -67,7 +67,7 @@ def get(desk: Desk, **given: object) -> ReplyBody:
 
 
 @pytest.fixture
-def leaderless(make_desk: MakeDesk) -> Desk:
+def leaderless(make_desk: MakeDesk) -> RequestHarness:
     """One of three servers, which followed the first of the others: that one is gone."""
     desk = make_desk(3)
     desk.world.depose()
@@ -75,7 +75,7 @@ def leaderless(make_desk: MakeDesk) -> Desk:
     return desk
 
 
-def test_what_only_a_leader_can_answer_waits_for_the_end_of_an_election(leaderless: Desk) -> None:
+def test_what_only_a_leader_can_answer_waits_for_the_end_of_an_election(leaderless: RequestHarness) -> None:
     """A client that is refused comes back after a pause, when somebody has led for long."""
     numbers = [leaderless.ask(body) for body in (write(KvPut("a", b"1")), Read(KvGet("a")))]
     assert [leaderless.told.to(number) for number in numbers] == [[], []]
@@ -89,7 +89,7 @@ def test_what_only_a_leader_can_answer_waits_for_the_end_of_an_election(leaderle
     ] * 2
 
 
-def test_new_leader_answers_the_waiting_reads(leaderless: Desk) -> None:
+def test_new_leader_answers_the_waiting_reads(leaderless: RequestHarness) -> None:
     number = leaderless.ask(write(KvPut("a", b"1")))
     leaderless.lead()
     leaderless.run()
@@ -97,7 +97,7 @@ def test_new_leader_answers_the_waiting_reads(leaderless: Desk) -> None:
     assert value(get(leaderless)) == b"1"
 
 
-def test_wait_for_a_leader_is_bounded_in_time_and_bytes(leaderless: Desk) -> None:
+def test_wait_for_a_leader_is_bounded_in_time_and_bytes(leaderless: RequestHarness) -> None:
     assert code(leaderless.answer(write(KvPut("a", bytes(20_000))))) == "not-leader"
     number = leaderless.ask(write(KvPut("a", b"1")))
     leaderless.world.now += 0.49
@@ -108,7 +108,9 @@ def test_wait_for_a_leader_is_bounded_in_time_and_bytes(leaderless: Desk) -> Non
     assert [code(body) for body in leaderless.told.to(number)] == ["not-leader"]
 
 
-def test_a_server_without_a_cluster_says_how_to_found_one(leaderless: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_without_a_cluster_says_how_to_found_one(
+    leaderless: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(type(leaderless.world.node), "configuration", None)
     leaderless.world.wire.cluster_id = ""
     for body in (write(KvPut("a", b"1")), Read(KvGet("a"))):
@@ -116,7 +118,7 @@ def test_a_server_without_a_cluster_says_how_to_found_one(leaderless: Desk, monk
         assert (answer.code, "operator raft bootstrap" in answer.text) == ("no-leader", True)
 
 
-def test_number_of_reads_waiting_for_a_leader_is_bounded(leaderless: Desk) -> None:
+def test_number_of_reads_waiting_for_a_leader_is_bounded(leaderless: RequestHarness) -> None:
     numbers = [leaderless.put_in(Read(KvGet("a"))) for _ in range(4097)]
     while leaderless.mailbox.frames or leaderless.side.has_backlog:
         leaderless.side.take_in(leaderless.clock)
@@ -126,7 +128,7 @@ def test_number_of_reads_waiting_for_a_leader_is_bounded(leaderless: Desk) -> No
 # --- turns of the loop ------------------------------------------------------------------------------------------------
 
 
-def slow_queries(desk: Desk, seconds: float) -> list[Query]:
+def slow_queries(desk: RequestHarness, seconds: float) -> list[Query]:
     """Let each look at the state take its time; what is looked up."""
     machine, asked = desk.world.node.machine, list[Query]()
     query = machine.query
@@ -234,7 +236,7 @@ def test_reauthorized_write_is_proposed_in_the_same_iteration(make_desk: MakeDes
 # --- under the lease --------------------------------------------------------------------------------------------------
 
 
-def test_under_the_lease_a_read_is_answered_at_once(desk: Desk) -> None:
+def test_under_the_lease_a_read_is_answered_at_once(desk: RequestHarness) -> None:
     desk.write(KvPut("a", b"1"))
     number = desk.put_in(Read(KvGet("a")))
     desk.side.take_in(desk.clock)
@@ -246,7 +248,7 @@ def test_under_the_lease_a_read_is_answered_at_once(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize(("query", "method"), [(KvGet("a"), "cached_answer"), (KvList("a"), "query")])
-def test_the_lease_is_looked_at_again_after_the_value_was_made(desk: Desk, query: Query, method: str) -> None:
+def test_the_lease_is_looked_at_again_after_the_value_was_made(desk: RequestHarness, query: Query, method: str) -> None:
     desk.write(KvPut("a", b"1"))
     machine = desk.world.node.machine
     evaluate = getattr(machine, method)
@@ -266,7 +268,7 @@ def test_the_lease_is_looked_at_again_after_the_value_was_made(desk: Desk, query
 
 
 def test_rule_60_a_lease_that_ended_before_a_request_came_confirms_no_session(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A successor may lead by then, and would not know of the promise."""
     desk.write(CreateSession("s", "", ttl_ms=20_000, node_checks=()))
@@ -285,7 +287,7 @@ def test_rule_60_a_lease_that_ended_before_a_request_came_confirms_no_session(
     assert desk.told.to(number) == [Renewed(20_000)]
 
 
-def test_a_read_under_the_lease_waits_for_what_is_committed(desk: Desk) -> None:
+def test_a_read_under_the_lease_waits_for_what_is_committed(desk: RequestHarness) -> None:
     """Somebody may have seen it on a follower already."""
     node = desk.world.node
     node.propose([put("a", b"new")], desk.now)
@@ -318,7 +320,7 @@ def test_only_stale_reads_continue_without_space_for_committed_entries(
     assert [value(body) for body in desk.told.to(waiting)] == [b"new"]
 
 
-def test_without_a_lease_the_leader_asks_its_peers(desk: Desk) -> None:
+def test_without_a_lease_the_leader_asks_its_peers(desk: RequestHarness) -> None:
     desk.write(KvPut("a", b"1"))
     desk.world.node.raft.replica.leading.lease_until = 0.0  # type: ignore[union-attr]
     assert value(get(desk)) == b"1"
@@ -326,7 +328,7 @@ def test_without_a_lease_the_leader_asks_its_peers(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
-def test_a_denied_read_leaves_nothing_to_the_garbage_collector(desk: Desk, consistency: str) -> None:
+def test_a_denied_read_leaves_nothing_to_the_garbage_collector(desk: RequestHarness, consistency: str) -> None:
     """That seldom runs in a server, and a request may be larger than a megabyte."""
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
     with no_collector(DeniedError) as left:
@@ -337,7 +339,7 @@ def test_a_denied_read_leaves_nothing_to_the_garbage_collector(desk: Desk, consi
 # --- by a read index --------------------------------------------------------------------------------------------------
 
 
-def test_reads_of_one_slice_share_a_round(desk: Desk) -> None:
+def test_reads_of_one_slice_share_a_round(desk: RequestHarness) -> None:
     desk.write(KvPut("a", b"1"))
     asked: list[int] = []
     original = desk.world.node.read
@@ -353,7 +355,7 @@ def test_reads_of_one_slice_share_a_round(desk: Desk) -> None:
     assert len(asked) == 1
 
 
-def test_a_consistent_read_waits_for_the_quorum(desk: Desk) -> None:
+def test_a_consistent_read_waits_for_the_quorum(desk: RequestHarness) -> None:
     desk.world.answering = False
     number = desk.ask(Read(KvGet("a"), "consistent"))
     assert desk.told.to(number) == []
@@ -362,7 +364,7 @@ def test_a_consistent_read_waits_for_the_quorum(desk: Desk) -> None:
     expect(ReadResult, *desk.told.to(number))
 
 
-def test_an_unconfirmed_read_times_out(desk: Desk) -> None:
+def test_an_unconfirmed_read_times_out(desk: RequestHarness) -> None:
     desk.world.answering = False
     number = desk.ask(Read(KvGet("a"), "consistent"), budget_ms=100)
     desk.world.now += 0.11
@@ -371,7 +373,7 @@ def test_an_unconfirmed_read_times_out(desk: Desk) -> None:
     assert len(desk.side.reads.quota) == 0
 
 
-def test_lost_leadership_ends_a_read_that_waits(desk: Desk) -> None:
+def test_lost_leadership_ends_a_read_that_waits(desk: RequestHarness) -> None:
     desk.world.answering = False
     number = desk.ask(Read(KvGet("a"), "consistent"))
     desk.world.depose()
@@ -413,7 +415,7 @@ def test_too_many_waiting_reads_are_busy_until_capacity_returns(make_desk: MakeD
     assert len(desk.side.reads.quota) == 0
 
 
-def test_the_last_answer_keeps_no_state_that_was_replaced(desk: Desk) -> None:
+def test_the_last_answer_keeps_no_state_that_was_replaced(desk: RequestHarness) -> None:
     get(desk)
     state = weakref.ref(desk.world.node.machine)
     desk.world.node.lose_state("test", desk.now)
@@ -465,12 +467,12 @@ def test_a_bound_is_not_kept_by_a_server_that_never_heard_a_leader(make_desk: Ma
 # --- blocking ---------------------------------------------------------------------------------------------------------
 
 
-def index_of(desk: Desk) -> int:
+def index_of(desk: RequestHarness) -> int:
     return expect(ReadResult, get(desk)).index
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
-def test_a_blocking_read_waits_for_a_change_of_its_own(desk: Desk, consistency: str) -> None:
+def test_a_blocking_read_waits_for_a_change_of_its_own(desk: RequestHarness, consistency: str) -> None:
     desk.write(KvPut("a", b"1"))
     number = desk.ask(Read(KvGet("a"), consistency, 0, index_of(desk), 5_000))  # type: ignore[arg-type]
     desk.write(KvPut("b", b"1"))
@@ -481,7 +483,7 @@ def test_a_blocking_read_waits_for_a_change_of_its_own(desk: Desk, consistency: 
     assert len(desk.side.watches) == 0
 
 
-def test_watcher_of_a_key_hears_of_a_write_before_its_writer(desk: Desk) -> None:
+def test_watcher_of_a_key_hears_of_a_write_before_its_writer(desk: RequestHarness) -> None:
     """Kubernetes' API server would otherwise work with what it has cached, and have its next write refused."""
     desk.write(KvPut("k", b"1"))
     waiting = desk.ask(Read(KvGet("k"), index=desk.world.node.machine.applied, wait_ms=5_000), connection=b"w")
@@ -489,7 +491,7 @@ def test_watcher_of_a_key_hears_of_a_write_before_its_writer(desk: Desk) -> None
     assert [request for request, _ in desk.told.codes()][-2:] == [waiting, writing]
 
 
-def test_a_large_result_does_not_hold_up_each_writer(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_result_does_not_hold_up_each_writer(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = desk.world.node.machine
     evaluate = machine.query
 
@@ -508,7 +510,7 @@ def test_a_large_result_does_not_hold_up_each_writer(desk: Desk, monkeypatch: py
     assert writer_is_first == [False, True, False]
 
 
-def test_a_blocking_read_whose_data_have_changed_is_answered_at_once(desk: Desk) -> None:
+def test_a_blocking_read_whose_data_have_changed_is_answered_at_once(desk: RequestHarness) -> None:
     desk.write(KvPut("a", b"1"))
     before = index_of(desk)
     desk.write(KvPut("a", b"2"))
@@ -517,7 +519,7 @@ def test_a_blocking_read_whose_data_have_changed_is_answered_at_once(desk: Desk)
 
 @pytest.mark.parametrize("consistency", ["default", "consistent"])
 def test_a_blocking_read_with_an_index_of_a_lost_cluster_is_answered_at_once(
-    desk: Desk, consistency: Consistency
+    desk: RequestHarness, consistency: Consistency
 ) -> None:
     desk.write(KvPut("a", b"1"))
     assert value(desk.answer(Read(KvGet("a"), consistency, index=999_999, wait_ms=5_000))) == b"1"
@@ -526,7 +528,7 @@ def test_a_blocking_read_with_an_index_of_a_lost_cluster_is_answered_at_once(
     assert desk.told.to(number) == []
 
 
-def test_a_key_that_was_never_there_is_waited_for(desk: Desk) -> None:
+def test_a_key_that_was_never_there_is_waited_for(desk: RequestHarness) -> None:
     number = desk.ask(Read(KvGet("a"), index=index_of(desk), wait_ms=5_000))
     assert desk.told.to(number) == []
     desk.write(KvPut("a", b"1"))
@@ -536,7 +538,7 @@ def test_a_key_that_was_never_there_is_waited_for(desk: Desk) -> None:
 @pytest.mark.parametrize("consistency", ["default", "consistent"])
 @pytest.mark.parametrize(("wait_ms", "budget_ms"), [(1_000, 10_000), (60_000, 1_200)])
 def test_a_blocking_read_ends_with_the_present_state_in_time(
-    desk: Desk, consistency: str, wait_ms: int, budget_ms: int
+    desk: RequestHarness, consistency: str, wait_ms: int, budget_ms: int
 ) -> None:
     desk.write(KvPut("a", b"1"))
     number = desk.ask(
@@ -556,7 +558,7 @@ def test_the_longest_wait_is_the_servers(make_desk: MakeDesk) -> None:
     assert len(desk.told.to(number)) == 1
 
 
-def test_blocking_read_moves_on_to_the_leaders_successor(desk: Desk) -> None:
+def test_blocking_read_moves_on_to_the_leaders_successor(desk: RequestHarness) -> None:
     number = desk.ask(Read(KvGet("a"), index=index_of(desk), wait_ms=60_000), budget_ms=60_000)
     stale = desk.ask(Read(KvGet("a"), "stale", 0, index_of(desk), 60_000), budget_ms=60_000)
     desk.world.depose()
@@ -565,7 +567,7 @@ def test_blocking_read_moves_on_to_the_leaders_successor(desk: Desk) -> None:
     assert desk.told.to(stale) == []
 
 
-def test_a_blocking_read_that_waits_for_the_state_when_leadership_goes_is_sent_on_too(desk: Desk) -> None:
+def test_a_blocking_read_that_waits_for_the_state_when_leadership_goes_is_sent_on_too(desk: RequestHarness) -> None:
     index, world = index_of(desk), desk.world
     world.node.propose([put("b")], desk.now)
     world.persist()
@@ -606,7 +608,7 @@ def test_blocking_reads_have_a_limit(make_desk: MakeDesk) -> None:
     assert [code(body) for body in desk.told.to(numbers[16])] == ["busy"]
 
 
-def test_a_deleted_token_ends_what_sleeps_under_it(desk: Desk) -> None:
+def test_a_deleted_token_ends_what_sleeps_under_it(desk: RequestHarness) -> None:
     index = index_of(desk)
     secret = "secret-of-somebody"
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
@@ -625,11 +627,11 @@ def test_a_deleted_token_ends_what_sleeps_under_it(desk: Desk) -> None:
 # --- subscriptions ----------------------------------------------------------------------------------------------------
 
 
-def views(desk: Desk, number: int) -> list[View]:
+def views(desk: RequestHarness, number: int) -> list[View]:
     return [body for body in desk.told.to(number) if isinstance(body, View)]
 
 
-def test_a_subscription_shows_the_state_and_then_each_change_in_a_chain(desk: Desk) -> None:
+def test_a_subscription_shows_the_state_and_then_each_change_in_a_chain(desk: RequestHarness) -> None:
     number = desk.ask(Subscribe(4, KvGet("a")))
     desk.write(KvPut("a", b"1"))
     desk.write(KvPut("b", b"1"))
@@ -640,7 +642,7 @@ def test_a_subscription_shows_the_state_and_then_each_change_in_a_chain(desk: De
     assert {view.subscription for view in shown} == {4}
 
 
-def test_without_credit_a_subscriber_gets_one_view_of_many_changes(desk: Desk) -> None:
+def test_without_credit_a_subscriber_gets_one_view_of_many_changes(desk: RequestHarness) -> None:
     number = desk.ask(Subscribe(4, KvGet("a"), 2))
     for n in range(5):
         desk.write(KvPut("a", b"%d" % n))
@@ -651,7 +653,7 @@ def test_without_credit_a_subscriber_gets_one_view_of_many_changes(desk: Desk) -
     assert shown[2].previous == shown[1].index
 
 
-def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(desk: Desk) -> None:
+def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(desk: RequestHarness) -> None:
     number = desk.ask(Subscribe(4, KvGet("a")))
     desk.told.deaf.add(b"c")
     desk.ask(write(KvPut("a", b"1")), connection=b"other")
@@ -664,7 +666,7 @@ def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(desk: Desk) ->
     assert shown[1].previous == shown[0].index
 
 
-def test_view_that_did_not_fit_is_resent_when_there_is_capacity(desk: Desk) -> None:
+def test_view_that_did_not_fit_is_resent_when_there_is_capacity(desk: RequestHarness) -> None:
     number = desk.ask(Subscribe(4, KvGet("a")))
     desk.told.deaf.add(b"c")
     desk.ask(write(KvPut("a", b"1")), connection=b"other")
@@ -674,7 +676,7 @@ def test_view_that_did_not_fit_is_resent_when_there_is_capacity(desk: Desk) -> N
     assert [value(view) for view in views(desk, number)] == [None, b"1"]
 
 
-def test_no_further_views_are_built_for_a_congested_connection(desk: Desk) -> None:
+def test_no_further_views_are_built_for_a_congested_connection(desk: RequestHarness) -> None:
     numbers = [desk.ask(Subscribe(n, KvList("a" * n))) for n in range(5)]
     desk.told.deaf.add(b"c")
     asked = slow_queries(desk, 0.0)
@@ -685,7 +687,7 @@ def test_no_further_views_are_built_for_a_congested_connection(desk: Desk) -> No
     assert [[value(view) for view in views(desk, number)] for number in numbers] == [[None, b"1"]] * 5
 
 
-def test_end_that_did_not_fit_is_sent_after_the_next_keepalive(desk: Desk) -> None:
+def test_end_that_did_not_fit_is_sent_after_the_next_keepalive(desk: RequestHarness) -> None:
     """Others of the same connection live on, so that its client has no other reason to subscribe anew."""
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
     desk.ask(write(AclPutToken("user", sha256(b"user").digest(), (), "", True)), token="root")
@@ -700,7 +702,7 @@ def test_end_that_did_not_fit_is_sent_after_the_next_keepalive(desk: Desk) -> No
     assert len(desk.side.watches) == 1
 
 
-def test_end_without_credit_that_did_not_fit_is_sent_when_there_is_credit(desk: Desk) -> None:
+def test_end_without_credit_that_did_not_fit_is_sent_when_there_is_credit(desk: RequestHarness) -> None:
     """A subscription that comes from another server, whose views are still unread, begins without credit."""
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
     desk.ask(Subscribe(3, KvGet("a")), token="root")
@@ -718,7 +720,7 @@ def test_end_without_credit_that_did_not_fit_is_sent_when_there_is_credit(desk: 
     assert len(desk.side.watches) == 1
 
 
-def test_slow_subscriber_is_no_longer_evaluated(desk: Desk) -> None:
+def test_slow_subscriber_is_no_longer_evaluated(desk: RequestHarness) -> None:
     desk.ask(Subscribe(4, KvGet("a")))
     desk.told.deaf.add(b"c")
     desk.ask(write(KvPut("a", b"1")), connection=b"other")
@@ -727,14 +729,14 @@ def test_slow_subscriber_is_no_longer_evaluated(desk: Desk) -> None:
     assert len(desk.side.watches) == 0
 
 
-def test_after_unsubscribing_nothing_comes(desk: Desk) -> None:
+def test_after_unsubscribing_nothing_comes(desk: RequestHarness) -> None:
     number = desk.ask(Subscribe(4, KvGet("a")))
     desk.ask(Unsubscribe(4))
     desk.write(KvPut("a", b"1"))
     assert len(views(desk, number)) == 1
 
 
-def test_what_a_client_waits_for_ends_when_it_is_gone_or_gives_up(desk: Desk) -> None:
+def test_what_a_client_waits_for_ends_when_it_is_gone_or_gives_up(desk: RequestHarness) -> None:
     waiting = Read(KvGet("a"), index=index_of(desk) + 1, wait_ms=600_000)
     given_up = desk.ask(waiting, budget_ms=900_000)
     desk.ask(waiting, budget_ms=900_000, connection=b"gone")

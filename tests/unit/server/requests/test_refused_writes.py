@@ -10,7 +10,7 @@ from coordd.server.leader.token_quotas import Shares
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import REMOTE, ROOT, USER, code, hashed, secured
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 CLIENT = 77
 REFUSED = (
@@ -25,19 +25,19 @@ def name(command: c.Command) -> str:
     return type(command).__name__
 
 
-def last(desk: Desk) -> int:
+def last(desk: RequestHarness) -> int:
     return desk.world.node.raft.replica.log.last
 
 
 @pytest.fixture
-def guarded(make_desk: MakeDesk) -> Desk:
+def guarded(make_desk: MakeDesk) -> RequestHarness:
     desk = secured(make_desk)
     desk.answer(write(c.RegisterClient("agent", CLIENT)), token=ROOT)
     return desk
 
 
 @pytest.mark.parametrize("command", REFUSED, ids=name)
-def test_refused_write_with_a_sequence_number_is_not_logged(guarded: Desk, command: c.Command) -> None:
+def test_refused_write_with_a_sequence_number_is_not_logged(guarded: RequestHarness, command: c.Command) -> None:
     guarded.answer(write(c.KvPut("a", b""), client=CLIENT, number=5, lowest=5), token=ROOT)
     before = last(guarded)
     for number in (6, 1):
@@ -47,7 +47,7 @@ def test_refused_write_with_a_sequence_number_is_not_logged(guarded: Desk, comma
 
 
 @pytest.mark.parametrize("command", [*REFUSED, c.DestroySession("missing")], ids=name)
-def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: Desk, command: c.Command) -> None:
+def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: RequestHarness, command: c.Command) -> None:
     before = last(guarded)
     guarded.world.now += 0.2
     assert not guarded.side.reads.is_current()
@@ -55,7 +55,7 @@ def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: Desk
     assert last(guarded) == before
 
 
-def test_repeated_bootstrap_gets_its_first_result(upgraded: Desk) -> None:
+def test_repeated_bootstrap_gets_its_first_result(upgraded: RequestHarness) -> None:
     upgraded.answer(write(c.RegisterClient("agent", CLIENT)))
     body = write(acl.AclStart("root", hashed(ROOT)), client=CLIENT, number=1, lowest=1)
     first = upgraded.answer(body)
@@ -64,7 +64,7 @@ def test_repeated_bootstrap_gets_its_first_result(upgraded: Desk) -> None:
     assert expect(Written, first).result == c.Done(last(upgraded))
 
 
-def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: Desk) -> None:
+def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: RequestHarness) -> None:
     upgraded.answer(write(acl.AclConfigure("deny")))
     before = last(upgraded)
     reply = expect(Written, upgraded.answer(write(acl.AclStart("root", b"short"))))
@@ -81,11 +81,11 @@ def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: De
     ],
     ids=name,
 )
-def test_large_command_that_needs_no_permission_is_invalid(guarded: Desk, command: c.Command) -> None:
+def test_large_command_that_needs_no_permission_is_invalid(guarded: RequestHarness, command: c.Command) -> None:
     assert code(guarded.answer(write(command))) == "invalid"
 
 
-def test_clients_without_an_id_count_for_their_token(guarded: Desk) -> None:
+def test_clients_without_an_id_count_for_their_token(guarded: RequestHarness) -> None:
     guarded.duties._client_shares = Shares(16, "clients")
     replies = [guarded.answer(write(c.RegisterClient()), token=USER) for _ in range(5)]
     assert [code(reply) for reply in replies] == ["Written"] * 4 + ["busy"]

@@ -27,12 +27,12 @@ from coordd.server.requests import inbox
 from coordd.server.requests.audit import Audit
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Desk, until, upgrade
+from tests.unit.server.support import RequestHarness, until, upgrade
 
 PUT = write(c.KvPut("a", b"1"))
 
 
-def create_session(desk: Desk, session: str = "s", ttl_ms: int = 10_000, token: str = "") -> None:
+def create_session(desk: RequestHarness, session: str = "s", ttl_ms: int = 10_000, token: str = "") -> None:
     expect(Written, desk.answer(write(c.CreateSession(session, "", "job", ttl_ms, 0, node_checks=())), token=token))
 
 
@@ -41,7 +41,7 @@ def batch(*parts: Renewal) -> RenewSession:
 
 
 @pytest.fixture
-def guarded(desk: Desk) -> Desk:
+def guarded(desk: RequestHarness) -> RequestHarness:
     """The tokens `one` and `two` each own a session of the same name."""
     upgrade(desk)
     for command in (
@@ -56,7 +56,7 @@ def guarded(desk: Desk) -> Desk:
     return desk
 
 
-def test_batch_authorizes_each_part_with_its_own_token(guarded: Desk) -> None:
+def test_batch_authorizes_each_part_with_its_own_token(guarded: RequestHarness) -> None:
     sessions = "one", "two", "gone"
     request = batch(*(Renewal(token, sessions) for token in ("one", "two", "", "unknown", "root")))
     assert expect(Renewed, guarded.answer(request, token="root")).results == (
@@ -68,19 +68,19 @@ def test_batch_authorizes_each_part_with_its_own_token(guarded: Desk) -> None:
     )
 
 
-def test_denied_renewal_does_not_extend_the_session(guarded: Desk) -> None:
+def test_denied_renewal_does_not_extend_the_session(guarded: RequestHarness) -> None:
     guarded.pass_time(8.0)
     guarded.answer(batch(Renewal("two", ("one",))), token="root")
     until(guarded, lambda: not guarded.world.node.machine.has_session("one"), 3.0)
 
 
-def test_batch_describes_only_sessions_that_the_token_may_read(guarded: Desk) -> None:
+def test_batch_describes_only_sessions_that_the_token_may_read(guarded: RequestHarness) -> None:
     request = batch(*(Renewal(token, ("one",), ("one", "")) for token in ("one", "", "unknown")))
     results = expect(Renewed, guarded.answer(request, token="root")).results
     assert [[info.id for info in result.described] for result in results] == [["one"], [], []]
 
 
-def test_audit_log_has_denied_parts_and_no_token(guarded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_log_has_denied_parts_and_no_token(guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     lines: list[bytes] = []
     monkeypatch.setattr(guarded.side.api, "_audit", Audit(lines.append, reads=False))
     request = batch(Renewal("one", ("one",)), Renewal("two", ("one",)), Renewal("s3cret", ("one",)))
@@ -101,12 +101,12 @@ def test_audit_log_has_denied_parts_and_no_token(guarded: Desk, monkeypatch: pyt
     ],
     ids=["sessions", "descriptions", "tokens"],
 )
-def test_batch_size_is_bounded(desk: Desk, parts: list[Renewal]) -> None:
+def test_batch_size_is_bounded(desk: RequestHarness, parts: list[Renewal]) -> None:
     assert expect(Error, desk.answer(batch(*parts))).code == "invalid"
 
 
 @pytest.mark.parametrize("body", [RenewSession("s"), batch(Renewal("", ("s",)))], ids=["single", "batch"])
-def test_partitioned_leader_confirms_no_renewal(desk: Desk, body: RenewSession) -> None:
+def test_partitioned_leader_confirms_no_renewal(desk: RequestHarness, body: RenewSession) -> None:
     create_session(desk)
     desk.world.answering = False
     desk.pass_time(0.2)
@@ -122,7 +122,7 @@ def test_partitioned_leader_confirms_no_renewal(desk: Desk, body: RenewSession) 
     ids=["single", "look", "batch"],
 )
 def test_new_leader_reports_no_session_as_gone_before_it_has_started_its_timers(
-    desk: Desk, body: RenewSession, monkeypatch: pytest.MonkeyPatch
+    desk: RequestHarness, body: RenewSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The daemon may apply the term's first entry and handle a request before it calls `publish`."""
     create_session(desk, ttl_ms=60_000)
@@ -137,7 +137,7 @@ def test_new_leader_reports_no_session_as_gone_before_it_has_started_its_timers(
     expect(Renewed, desk.answer(body))
 
 
-def test_unconfirmed_renewal_fails_at_its_deadline(desk: Desk) -> None:
+def test_unconfirmed_renewal_fails_at_its_deadline(desk: RequestHarness) -> None:
     create_session(desk)
     desk.world.answering = False
     desk.pass_time(0.2)
@@ -146,7 +146,9 @@ def test_unconfirmed_renewal_fails_at_its_deadline(desk: Desk) -> None:
     assert desk.told.codes()[-1] == (number, "timed-out")
 
 
-def test_session_clock_stops_while_a_renewal_awaits_confirmation(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_clock_stops_while_a_renewal_awaits_confirmation(
+    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create_session(desk)
     desk.pass_time(9.0)
     node, reads = desk.world.node, list[int]()
@@ -160,7 +162,7 @@ def test_session_clock_stops_while_a_renewal_awaits_confirmation(desk: Desk, mon
     assert desk.told.to(number) == [Renewed(10_000)]
 
 
-def test_renewal_and_heartbeat_overtake_a_backlog_on_their_connection(desk: Desk) -> None:
+def test_renewal_and_heartbeat_overtake_a_backlog_on_their_connection(desk: RequestHarness) -> None:
     create_session(desk)
     desk.write(c.Register("n1", "10.1.1.1"))
     writes = [desk.put_in(write(c.KvPut("a", b"%d" % number))) for number in range(600)]
@@ -172,7 +174,7 @@ def test_renewal_and_heartbeat_overtake_a_backlog_on_their_connection(desk: Desk
     assert replied[-600:] == writes
 
 
-def block_writes(desk: Desk) -> None:
+def block_writes(desk: RequestHarness) -> None:
     """Reach the limit of 16 pending writes. They don't commit until the disk runs."""
     for _ in range(16):
         desk.put_in(PUT)

@@ -6,10 +6,10 @@ from coordd.messages.client import Servers, ServersRequest
 from coordd.messages.command import KvDelete, KvPut
 from coordd.server.runtime.metrics import ServerMetrics
 from tests.unit.server.builders import expect
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
-def test_bytes_in_use_exclude_free_pages(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_in_use_exclude_free_pages(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ServerMetrics, "values", lambda self: {"state_bytes": 1 << 30})
     in_use = []
     for command in (KvPut("large", bytes(500_000)), KvDelete("large")):

@@ -24,11 +24,11 @@ from coordd.state.stream.feeds import Feeds
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.subscriber import ALL_NODES, ONE_NODE, WEB, Subscriber, grant, register, run
 from tests.unit.server.requests.test_garbage import Socket
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 
 @pytest.fixture
-def web(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> Desk:
+def web(upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> RequestHarness:
     """A server with five instances of web, which fill three pages."""
     monkeypatch.setattr(catalog, "MAX_ENTRIES", 2)
     for node in range(5):
@@ -55,7 +55,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
-def test_snapshot_comes_in_pages_and_yields_one_view(web: Desk) -> None:
+def test_snapshot_comes_in_pages_and_yields_one_view(web: RequestHarness) -> None:
     subscriber = Subscriber(web)
     assert [(delta.snapshot, delta.more) for delta in subscriber.read()] == [
         (True, True),
@@ -67,7 +67,7 @@ def test_snapshot_comes_in_pages_and_yields_one_view(web: Desk) -> None:
     assert subscriber.views[0].changed == expect(ReadResult, web.answer(Read(WEB))).index
 
 
-def test_delta_has_only_the_changed_entry_and_the_others_stay_the_same_objects(web: Desk) -> None:
+def test_delta_has_only_the_changed_entry_and_the_others_stay_the_same_objects(web: RequestHarness) -> None:
     subscriber = Subscriber(web)
     subscriber.read()
     index = register(web, 3, "critical")
@@ -81,7 +81,7 @@ def test_delta_has_only_the_changed_entry_and_the_others_stay_the_same_objects(w
     assert subscriber.is_current()
 
 
-def test_size_of_a_delta_does_not_depend_on_the_service(web: Desk) -> None:
+def test_size_of_a_delta_does_not_depend_on_the_service(web: RequestHarness) -> None:
     subscriber, sizes = Subscriber(web), []
     for nodes in (5, 50):
         for node in range(nodes):
@@ -93,7 +93,7 @@ def test_size_of_a_delta_does_not_depend_on_the_service(web: Desk) -> None:
     assert sizes[1] <= sizes[0] + 16
 
 
-def test_changes_of_one_command_appear_together(web: Desk) -> None:
+def test_changes_of_one_command_appear_together(web: RequestHarness) -> None:
     subscriber = Subscriber(web)
     subscriber.read()
     run(web, c.Register("n9", "10.0.0.1", services=tuple(c.ServiceDefinition(name, "web") for name in "abcde")))
@@ -102,7 +102,7 @@ def test_changes_of_one_command_appear_together(web: Desk) -> None:
     assert subscriber.is_current()
 
 
-def test_changes_between_pages_complete_the_snapshot(web: Desk) -> None:
+def test_changes_between_pages_complete_the_snapshot(web: RequestHarness) -> None:
     for node in range(5, 20):
         register(web, node)
     subscriber = Subscriber(web)  # its credit lasts for eight of the ten pages
@@ -113,7 +113,9 @@ def test_changes_between_pages_complete_the_snapshot(web: Desk) -> None:
     assert subscriber.is_current()
 
 
-def test_pages_and_deltas_are_built_once_for_tokens_that_see_everything(web: Desk, calls: Counter[str]) -> None:
+def test_pages_and_deltas_are_built_once_for_tokens_that_see_everything(
+    web: RequestHarness, calls: Counter[str]
+) -> None:
     subscribers = []
     for number in range(4):
         grant(web, f"token{number}", ALL_NODES)
@@ -126,7 +128,7 @@ def test_pages_and_deltas_are_built_once_for_tokens_that_see_everything(web: Des
     assert calls == {"changes": 1, "encode_value": 1}
 
 
-def test_whole_view_is_built_once_beside_other_requests(web: Desk, calls: Counter[str]) -> None:
+def test_whole_view_is_built_once_beside_other_requests(web: RequestHarness, calls: Counter[str]) -> None:
     for number in range(4):
         view = expect(View, web.answer(Subscribe(1, WEB), connection=b"old%d" % number))
         assert expect(ReadResult, web.answer(Read(WEB, index=1, wait_ms=1000))).value is view.value
@@ -138,7 +140,7 @@ def test_whole_view_is_built_once_beside_other_requests(web: Desk, calls: Counte
     assert calls["query"] == 1 + 4 + 1
 
 
-def test_reply_is_sent_with_the_cached_encoding(web: Desk) -> None:
+def test_reply_is_sent_with_the_cached_encoding(web: RequestHarness) -> None:
     delta, socket = Subscriber(web).read()[0], Socket()
     answers = ClientAnswers(socket, ServerMetrics(), web.side.reads._cache)  # type: ignore[arg-type]
     assert web.side.reads._cache.encoded(delta.value) is not None
@@ -147,7 +149,7 @@ def test_reply_is_sent_with_the_cached_encoding(web: Desk) -> None:
     assert decode_reply(socket.frames[0]).body == msgspec.structs.replace(delta, value=Health(()))
 
 
-def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(answer_cache, "MAX_BYTES", 50_000)
     cache = web.side.reads._cache
     for number in range(10):
@@ -158,12 +160,12 @@ def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: Desk, monkeypatch:
     assert cache.bytes == 0
 
 
-def test_query_without_a_feed_gets_views(web: Desk) -> None:
+def test_query_without_a_feed_gets_views(web: RequestHarness) -> None:
     for query in (KvGet("a"), ServiceHealth("web", times=True), ListNodes(address="10.0.0.1")):
         assert isinstance(web.answer(Subscribe(1, query, deltas=True)), View)
 
 
-def test_slow_subscriber_gets_each_entry_once(web: Desk) -> None:
+def test_slow_subscriber_gets_each_entry_once(web: RequestHarness) -> None:
     subscriber = Subscriber(web)
     subscriber.read()
     web.told.deaf.add(subscriber.connection)
@@ -176,7 +178,9 @@ def test_slow_subscriber_gets_each_entry_once(web: Desk) -> None:
     assert subscriber.is_current()
 
 
-def test_subscriber_that_falls_off_the_ring_gets_a_snapshot(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_subscriber_that_falls_off_the_ring_gets_a_snapshot(
+    web: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(changelog, "MAX_ENTRIES", 2)
     subscriber = Subscriber(web)
     subscriber.read()
@@ -190,7 +194,7 @@ def test_subscriber_that_falls_off_the_ring_gets_a_snapshot(web: Desk, monkeypat
     assert subscriber.is_current()
 
 
-def test_resubscription_resumes_at_the_checkpoint(web: Desk) -> None:
+def test_resubscription_resumes_at_the_checkpoint(web: RequestHarness) -> None:
     subscriber = Subscriber(web)
     subscriber.read()
     register(web, 4, "critical")  # this delta is lost with the connection
@@ -202,13 +206,15 @@ def test_resubscription_resumes_at_the_checkpoint(web: Desk) -> None:
 
 
 @pytest.mark.parametrize(("ahead", "other_history"), [(1, 0), (0, 1)])
-def test_checkpoint_of_another_history_or_the_future_gets_a_snapshot(web: Desk, ahead: int, other_history: int) -> None:
+def test_checkpoint_of_another_history_or_the_future_gets_a_snapshot(
+    web: RequestHarness, ahead: int, other_history: int
+) -> None:
     last = Subscriber(web).read()[-1]
     resume = Checkpoint(last.index + ahead, last.history + other_history)
     assert expect(Delta, web.answer(Subscribe(1, WEB, 1, True, resume))).snapshot
 
 
-def test_filtered_stream_reveals_no_hidden_change(web: Desk) -> None:
+def test_filtered_stream_reveals_no_hidden_change(web: RequestHarness) -> None:
     grant(web, "narrow", ONE_NODE)
     index = expect(ReadResult, web.answer(Read(WEB), token="narrow")).index
     register(web, 2, "critical")
@@ -222,7 +228,7 @@ def test_filtered_stream_reveals_no_hidden_change(web: Desk) -> None:
     assert [(delta.changed, delta.removed) for delta in subscriber.read()] == [(index, ())]
 
 
-def test_change_of_permissions_restarts_only_the_affected_stream(web: Desk) -> None:
+def test_change_of_permissions_restarts_only_the_affected_stream(web: RequestHarness) -> None:
     for token, rules in (("changed", ALL_NODES), ("wide", ALL_NODES), ("narrow", ONE_NODE)):
         grant(web, token, rules)
     changed, *others = (Subscriber(web, token=token) for token in ("changed", "wide", "narrow"))
@@ -237,7 +243,7 @@ def test_change_of_permissions_restarts_only_the_affected_stream(web: Desk) -> N
     assert [subscriber.read() for subscriber in others] == [[], []]
 
 
-def test_no_stream_resumes_across_a_change_of_permissions(web: Desk) -> None:
+def test_no_stream_resumes_across_a_change_of_permissions(web: RequestHarness) -> None:
     grant(web, "changed", ALL_NODES)
     subscriber = Subscriber(web, token="changed")
     subscriber.read()
@@ -247,7 +253,9 @@ def test_no_stream_resumes_across_a_change_of_permissions(web: Desk) -> None:
         assert (subscriber.read()[0].snapshot, len(subscriber.nodes)) == (True, nodes)
 
 
-def test_snapshots_wait_for_the_rate_limit_and_deltas_do_not(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshots_wait_for_the_rate_limit_and_deltas_do_not(
+    web: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(stream, "SNAPSHOT_BURST_BYTES", 3 * stream.MIN_PAGE_BYTES)
     web.pass_time(0.1)
     first, *waiting = (Subscriber(web) for _ in range(3))
@@ -270,13 +278,13 @@ def instance(node: int, port: int = 0, checks: int = 1) -> c.Register:
     )
 
 
-def run_together(desk: Desk, commands: list[c.Register]) -> None:
+def run_together(desk: RequestHarness, commands: list[c.Register]) -> None:
     for command in commands:
         desk.put_in(write(command))
     desk.run()
 
 
-def deploy(desk: Desk, subscriber: Subscriber, nodes: int, turns: int) -> list[Delta]:
+def deploy(desk: RequestHarness, subscriber: Subscriber, nodes: int, turns: int) -> list[Delta]:
     """Change ten instances at a time, more than the chunks in between hold. Return the deltas, and
     check each view against the state at its index."""
     machine, deltas, states = desk.world.node.machine, list[Delta](), {}
@@ -294,7 +302,7 @@ def deploy(desk: Desk, subscriber: Subscriber, nodes: int, turns: int) -> list[D
 
 
 @pytest.mark.parametrize("checks", [5, 40])
-def test_burst_of_changes_costs_no_snapshot_and_no_task(upgraded: Desk, checks: int) -> None:
+def test_burst_of_changes_costs_no_snapshot_and_no_task(upgraded: RequestHarness, checks: int) -> None:
     run_together(upgraded, [instance(node, checks=checks) for node in range(150)])
     subscriber, tasks = Subscriber(upgraded), upgraded.world.observed.long_queries
     subscriber.read()
@@ -307,7 +315,7 @@ def test_burst_of_changes_costs_no_snapshot_and_no_task(upgraded: Desk, checks: 
 
 @pytest.mark.parametrize("has_snapshots", [True, False])
 def test_chunks_above_the_budget_continue_without_a_tick(
-    web: Desk, has_snapshots: bool, monkeypatch: pytest.MonkeyPatch
+    web: RequestHarness, has_snapshots: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_snapshots:
         monkeypatch.setattr(web.world.node, "open_snapshot", lambda now: None)
@@ -320,7 +328,7 @@ def test_chunks_above_the_budget_continue_without_a_tick(
         assert subscriber.is_current()
 
 
-def test_subscriptions_of_one_connection_have_one_task_at_a_time(web: Desk) -> None:
+def test_subscriptions_of_one_connection_have_one_task_at_a_time(web: RequestHarness) -> None:
     web.world.budget.query = web.world.budget.slice = 1
     requests = [web.put_in(Subscribe(number, query, 64, True)) for number, query in enumerate((WEB, ListNodes(), WEB))]
     web.turn()
@@ -330,7 +338,7 @@ def test_subscriptions_of_one_connection_have_one_task_at_a_time(web: Desk) -> N
 
 
 def test_failed_task_is_retried_if_transient_and_else_ends_the_subscription(
-    web: Desk, monkeypatch: pytest.MonkeyPatch
+    web: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = [InvalidError("permanent"), BusyError("transient")]
 
@@ -347,7 +355,7 @@ def test_failed_task_is_retried_if_transient_and_else_ends_the_subscription(
 
 @pytest.mark.parametrize("ring", [1000, 8])
 def test_view_completes_regularly_while_writes_outpace_the_chunks(
-    web: Desk, ring: int, monkeypatch: pytest.MonkeyPatch
+    web: RequestHarness, ring: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changelog, "MAX_ENTRIES", ring)
     run_together(web, [instance(node) for node in range(20)])
@@ -360,7 +368,7 @@ def test_view_completes_regularly_while_writes_outpace_the_chunks(
     assert subscriber.is_current()
 
 
-def test_evicted_batch_continues_at_the_position(web: Desk) -> None:
+def test_evicted_batch_continues_at_the_position(web: RequestHarness) -> None:
     run_together(web, [instance(node) for node in range(20)])
     subscriber = Subscriber(web)
     subscriber.read()
@@ -377,7 +385,7 @@ def test_evicted_batch_continues_at_the_position(web: Desk) -> None:
     assert subscriber.is_current()
 
 
-def test_long_run_of_hidden_changes_sends_nothing(web: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_run_of_hidden_changes_sends_nothing(web: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "MAX_TOUCHES", 2)
     grant(web, "narrow", ONE_NODE)
     subscriber = Subscriber(web, token="narrow")

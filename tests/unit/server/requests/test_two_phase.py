@@ -26,7 +26,7 @@ from coordd.state.file.meter import OverBudgetError
 from tests.unit.server.builders import write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.rpc.test_delegated_acl import Host
-from tests.unit.server.support import Desk, upgrade
+from tests.unit.server.support import RequestHarness, upgrade
 
 SECRET = "s" * 64
 ROOT, USER = "the secret of the operator", "the secret of the user"
@@ -45,7 +45,7 @@ class Sent(NamedTuple):
         return type(self.body.query if isinstance(self.body, Read) else c.command_decoder.decode(self.body.command))
 
 
-def apply(desk: Desk, command: c.Command) -> None:
+def apply(desk: RequestHarness, command: c.Command) -> None:
     replies: list[ReplyBody] = []
     desk.side.writes.propose_for(command, Waiter(b"", 0, desk.now + 10, then=replies.append), desk.now)
     desk.run()
@@ -56,7 +56,7 @@ def apply(desk: Desk, command: c.Command) -> None:
 class Clusters:
     """A root cluster, and a group that owns `m/`. Requests to the group wait in `sent`."""
 
-    def __init__(self, root: Desk, group: Desk) -> None:
+    def __init__(self, root: RequestHarness, group: RequestHarness) -> None:
         self.root, self.group, self.host = root, group, Host(root, group)
         self.sent: list[Sent] = []
         root.side.gateway.ask_itself = lambda name, body, then, *times: self.sent.append(Sent(body, then))  # type: ignore[method-assign,assignment,misc]
@@ -118,14 +118,14 @@ class Clusters:
         return reply.result if isinstance(reply, Written) else reply.value
 
 
-AddsGroup = Callable[[Desk], Clusters]
+AddsGroup = Callable[[RequestHarness], Clusters]
 
 
 @pytest.fixture
 def add_group(make_desk: MakeDesk) -> Iterator[AddsGroup]:
     with ExitStack() as stack:
 
-        def add(root: Desk) -> Clusters:
+        def add(root: RequestHarness) -> Clusters:
             clusters = Clusters(root, make_desk(3))
             for pipe in (clusters.host.pipe, clusters.host.told.pipe):
                 stack.callback(pipe.close)

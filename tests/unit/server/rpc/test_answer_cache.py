@@ -8,8 +8,8 @@ from coordd.messages import query as q
 from coordd.server.rpc.answer_cache import AnswerCache, _follows_topics
 from coordd.state.machine import Machine
 from tests.unit.state.every_write import describe, every_command, field_changes
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.test_wakeups import QUERIES
-from tests.unit.state.world import World
 
 NARROW = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}, "key": {"a": "read"}}')])
 
@@ -38,7 +38,7 @@ def test_cached_answer_equals_the_query_after_every_write() -> None:
 
 
 def test_filtered_answer_outlasts_unrelated_writes() -> None:
-    world, cache, query = World(), AnswerCache(), q.ListNodes()
+    world, cache, query = StateHarness(), AnswerCache(), q.ListNodes()
     world.node()
     cache.keep(query, NARROW, answer := world.ask(query, NARROW), world.index)
     world.done(c.KvPut("a", b""))
@@ -47,7 +47,7 @@ def test_filtered_answer_outlasts_unrelated_writes() -> None:
 
 
 def test_list_of_keys_outlasts_unrelated_writes_but_no_identical_put() -> None:
-    world, cache, query = World(), AnswerCache(), q.KvList("a")
+    world, cache, query = StateHarness(), AnswerCache(), q.KvList("a")
     world.done(c.KvPut("a", b"1"))
     cache.keep(query, None, answer := world.ask(query), world.index)
     world.done(c.KvPut("b", b""))

@@ -19,7 +19,7 @@ from coordd.transport.pipe import Pipe
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import NOBODY, ROOT, USER, raise_level, secured
-from tests.unit.server.support import Desk
+from tests.unit.server.support import RequestHarness
 
 PUT = write(c.KvPut("mine/a", b"1"))
 
@@ -27,7 +27,7 @@ PUT = write(c.KvPut("mine/a", b"1"))
 class Host:
     """A server of the first cluster, and the group's server beside it."""
 
-    def __init__(self, parent: Desk, group: Desk) -> None:
+    def __init__(self, parent: RequestHarness, group: RequestHarness) -> None:
         self.parent, self.group = parent, group
         raise_level(group)
         first = JoinDatacenter("main", "c2", (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "metrics", "s" * 64)
@@ -77,10 +77,10 @@ class Host:
 
 
 @pytest.fixture
-def make_host() -> Iterator[Callable[[Desk, Desk], Host]]:
+def make_host() -> Iterator[Callable[[RequestHarness, RequestHarness], Host]]:
     hosts: list[Host] = []
 
-    def make(parent: Desk, group: Desk) -> Host:
+    def make(parent: RequestHarness, group: RequestHarness) -> Host:
         hosts.append(Host(parent, group))
         return hosts[-1]
 
@@ -92,7 +92,7 @@ def make_host() -> Iterator[Callable[[Desk, Desk], Host]]:
 
 
 @pytest.fixture
-def host(make_host: Callable[[Desk, Desk], Host], make_desk: MakeDesk) -> Host:
+def host(make_host: Callable[[RequestHarness, RequestHarness], Host], make_desk: MakeDesk) -> Host:
     return make_host(secured(make_desk), make_desk(1))
 
 
@@ -116,7 +116,7 @@ def test_requests_wait_while_a_group_bootstraps(host: Host) -> None:
 
 
 def test_everything_is_allowed_until_access_control_is_enabled(
-    make_host: Callable[[Desk, Desk], Host], make_desk: MakeDesk
+    make_host: Callable[[RequestHarness, RequestHarness], Host], make_desk: MakeDesk
 ) -> None:
     host = make_host(make_desk(1), make_desk(1))
     assert host.code(PUT, "invented") == "Written"

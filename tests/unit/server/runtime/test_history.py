@@ -5,7 +5,7 @@ from pathlib import Path
 from coordd.messages.client import Info, InfoRequest
 from coordd.messages.metrics_history import Sample
 from coordd.server.requests.status import MAX_SAMPLES, SAMPLE_SECONDS, History
-from tests.unit.server.support import Desk, World
+from tests.unit.server.support import RequestHarness, World
 
 
 def test_a_sample_every_some_seconds_and_no_more_than_so_many(tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_a_server_that_catches_up_takes_no_samples(tmp_path: Path) -> None:
     assert len(history.told(world.now)) == 1, "it is cut off"
 
 
-def test_history_is_returned_on_request(desk: Desk) -> None:
+def test_history_is_returned_on_request(desk: RequestHarness) -> None:
     desk.operator.turn(desk.now)
     plain, full = desk.answer(InfoRequest()), desk.answer(InfoRequest(history=True))
     assert isinstance(plain, Info)

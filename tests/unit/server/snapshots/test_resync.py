@@ -18,7 +18,7 @@ from coordd.types import SnapshotMeta
 from tests.unit.server.builders import expect, put
 from tests.unit.server.conftest import MakeWorld
 from tests.unit.server.consensus.test_node import append, snapshot_of, value_of
-from tests.unit.server.support import Desk, World
+from tests.unit.server.support import RequestHarness, World
 
 TERM = 5
 
@@ -284,7 +284,7 @@ def test_no_client_is_admitted_without_a_state_to_authorize_it(follower: World) 
 
 
 def test_client_is_sent_to_another_server(tmp_path_factory: pytest.TempPathFactory) -> None:
-    desk = Desk(tmp_path_factory.mktemp("desk"), 3)
+    desk = RequestHarness(tmp_path_factory.mktemp("desk"), 3)
     following(desk.world)
     desk.world.node.lose_state("a flipped bit", desk.world.now)
     number = desk.ask(Read(KvGet("k0"), "stale"))
@@ -302,7 +302,7 @@ def test_a_subscriber_is_not_taken_back_with_the_state(tmp_path: Path) -> None:
     world.close()
     for path, log in early.items():
         path.write_bytes(log)
-    desk = Desk(tmp_path, 3, bootstrapped=False)
+    desk = RequestHarness(tmp_path, 3, bootstrapped=False)
     desk.world.peers = world.peers
     desk.world.hear(last)
     number = desk.ask(Subscribe(1, KvGet("new")))

@@ -311,9 +311,9 @@ def test_congested_connection_is_retried(way: Way) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_lossy_link_costs_time_and_nothing_else(way: Way, seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     print("seed", seed)
-    way.lose = lambda message: chance.random() < 0.3
+    way.lose = lambda message: rng.random() < 0.3
     way.order()
     sent, received = way.run(300.0, 0.05)
     check_arrived(way, received)

@@ -43,7 +43,7 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
 from coordd.messages.query import ListPolicies, ListTokens, Query, ResolveToken, TokenRules
 from coordd.state.access.permissions import Permission
 from coordd.state.limits import Limits
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 READ_APP = '{"key_prefix": {"app/": "read"}}'
 
@@ -52,11 +52,11 @@ def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def bootstrapped(world: World) -> None:
+def bootstrapped(world: StateHarness) -> None:
     world.done(AclBootstrap("root", hashed("root-secret")))
 
 
-def authorizer(world: World, secret: str) -> Authorizer:
+def authorizer(world: StateHarness, secret: str) -> Authorizer:
     found = world.machine.authorizer(secret)
     assert found is not None
     return found[1]
@@ -69,19 +69,19 @@ def only(rules: str) -> Authorizer:
 # --- tokens and policies ----------------------------------------------------------------------------------------------
 
 
-def test_everything_is_allowed_before_bootstrap(world: World) -> None:
+def test_everything_is_allowed_before_bootstrap(world: StateHarness) -> None:
     assert not world.machine.acl_enabled
     for secret in ("", "anything"):
         assert authorizer(world, secret).allows("operator", "", "write")
     assert world.value(ResolveToken()) == TokenRules("", enabled=False, management=False, rules=())
 
 
-def test_anonymous_cannot_be_the_first_management_token(world: World) -> None:
+def test_anonymous_cannot_be_the_first_management_token(world: StateHarness) -> None:
     world.failed(AclBootstrap("anonymous", hashed("x")))
     assert not world.machine.acl_enabled
 
 
-def test_token_permissions_follow_its_policies(world: World) -> None:
+def test_token_permissions_follow_its_policies(world: StateHarness) -> None:
     bootstrapped(world)
     world.done(AclPutPolicy("app", READ_APP))
     world.done(AclPutToken("t1", hashed("one"), ("app",)))
@@ -96,7 +96,7 @@ def test_token_permissions_follow_its_policies(world: World) -> None:
     world.done(AclDeleteToken("t1"))
 
 
-def test_every_caller_has_the_permissions_of_the_anonymous_token(world: World) -> None:
+def test_every_caller_has_the_permissions_of_the_anonymous_token(world: StateHarness) -> None:
     bootstrapped(world)
     world.done(AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
     world.done(AclPutToken("anonymous", b"", ("dns",)))
@@ -107,7 +107,7 @@ def test_every_caller_has_the_permissions_of_the_anonymous_token(world: World) -
     world.failed(AclPutToken("anonymous", hashed("x"), ()))
 
 
-def test_resolve_token_gives_what_an_agent_needs(world: World) -> None:
+def test_resolve_token_gives_what_an_agent_needs(world: StateHarness) -> None:
     bootstrapped(world)
     world.done(AclPutPolicy("b", "{}"))
     world.done(AclPutPolicy("a", READ_APP))
@@ -135,33 +135,33 @@ def test_resolve_token_gives_what_an_agent_needs(world: World) -> None:
         (AclDeletePolicy("used"), "conflict"),
     ],
 )
-def test_what_is_refused(world: World, command: Command, code: str) -> None:
+def test_what_is_refused(world: StateHarness, command: Command, code: str) -> None:
     bootstrapped(world)
     world.done(AclPutPolicy("used", "{}"))
     world.done(AclPutToken("user", hashed("user"), ("used",)))
     world.failed(command, code)
 
 
-def test_no_management_token_is_planted_before_the_bootstrap(world: World) -> None:
+def test_no_management_token_is_planted_before_the_bootstrap(world: StateHarness) -> None:
     world.failed(AclPutToken("early", hashed("early"), management=True), "denied")
     world.done(AclPutToken("later", hashed("later")))
 
 
-def test_the_last_management_token_may_go_when_there_is_another(world: World) -> None:
+def test_the_last_management_token_may_go_when_there_is_another(world: StateHarness) -> None:
     bootstrapped(world)
     world.done(AclPutToken("other", hashed("other"), management=True))
     world.done(AclDeleteToken("root"))
     world.failed(AclDeleteToken("other"), "conflict")
 
 
-def test_what_a_library_says_of_bad_rules_is_not_replicated(world: World) -> None:
+def test_what_a_library_says_of_bad_rules_is_not_replicated(world: StateHarness) -> None:
     """Its words change with its version, and a reply is part of the state."""
     for rules in ("{", "[]", '{"key": {"a": "read",}}'):
         assert world.failed(AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
     assert "'kye'" in world.failed(AclPutPolicy("p", '{"kye": {}}'))
 
 
-def test_a_bootstrap_takes_over_no_token_that_is_there(world: World) -> None:
+def test_a_bootstrap_takes_over_no_token_that_is_there(world: StateHarness) -> None:
     """Else whoever bootstraps would be let in by the secret that somebody else drew for it."""
     world.done(AclPutToken("root", hashed("earlier")))
     world.failed(AclBootstrap("root", hashed("root-secret")), "conflict")
@@ -169,14 +169,14 @@ def test_a_bootstrap_takes_over_no_token_that_is_there(world: World) -> None:
 
 
 def test_policies_of_one_token_are_bounded() -> None:
-    world = World(limits=Limits(policies_for_one_token=2))
+    world = StateHarness(limits=Limits(policies_for_one_token=2))
     for name in "abc":
         world.done(AclPutPolicy(name, "{}"))
     world.failed(AclPutToken("t", hashed("one"), ("a", "b", "c")))
     world.done(AclPutToken("t", hashed("one"), ("a", "b")))
 
 
-def test_unused_policies_may_go(world: World) -> None:
+def test_unused_policies_may_go(world: StateHarness) -> None:
     world.done(AclPutPolicy("p", "{}"))
     world.done(AclDeletePolicy("p"))
     world.done(AclDeletePolicy("p"))
@@ -277,7 +277,7 @@ C_TOO = ("c", "read"), ("c", "write")
         (ServersRequest(), []),
     ],
 )
-def test_what_a_request_needs(world: World, item: Command | Query | Body, needed: list[Permission]) -> None:
+def test_what_a_request_needs(world: StateHarness, item: Command | Query | Body, needed: list[Permission]) -> None:
     checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
     world.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=checks))
     world.done(CreateSession("s1", "n1", node_checks=()))
@@ -293,7 +293,7 @@ def test_what_a_request_needs(world: World, item: Command | Query | Body, needed
         ('{"node": {"n1": "read"}, "service": {"web": "write"}}', False),
     ],
 )
-def test_permission_to_remove_a_node_covers_its_contents(world: World, rules: str, allowed: bool) -> None:
+def test_permission_to_remove_a_node_covers_its_contents(world: StateHarness, rules: str, allowed: bool) -> None:
     check = CheckDefinition("up", "", "passing", "db1")
     world.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
     for item in (Deregister("n1", service_id="db1"), Deregister("n1", check_id="up")):
@@ -301,7 +301,7 @@ def test_permission_to_remove_a_node_covers_its_contents(world: World, rules: st
 
 
 @pytest.mark.parametrize("item", [SetNodeStatus(1, ()), ExpireSessions(1, ()), ExpireClients(1, ())])
-def test_clients_cannot_send_leader_only_commands(world: World, item: Command) -> None:
+def test_clients_cannot_send_leader_only_commands(world: StateHarness, item: Command) -> None:
     (permission,) = world.machine.required(item)
     for one in (Authorizer(management=True), Authorizer(enabled=False)):
         assert not permission.granted(one)
@@ -317,7 +317,7 @@ def test_clients_cannot_send_leader_only_commands(world: World, item: Command) -
     ],
     ids=repr,
 )
-def test_different_case_does_not_bypass_a_rule(world: World, item: Command, rule: str) -> None:
+def test_different_case_does_not_bypass_a_rule(world: StateHarness, item: Command, rule: str) -> None:
     """Whoever asks for the service "web" is told of those called "WEB" too."""
     anything = '"service_prefix": {"": "write"}, "node_prefix": {"": "write"}, "session_prefix": {"": "write"}'
     needed = world.machine.required(item)
@@ -335,7 +335,7 @@ def test_keys_and_locks_keep_their_case() -> None:
 
 
 @pytest.fixture
-def full(world: World) -> World:
+def full(world: StateHarness) -> StateHarness:
     for node in ("n1", "n2"):
         services = (ServiceDefinition("web1", "web", ("t",)), ServiceDefinition("db1", "db", ("u",)))
         checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
@@ -370,16 +370,16 @@ QUERIES: list[Query] = [
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
-def test_without_rules_nothing_is_seen(full: World, query: Query) -> None:
+def test_without_rules_nothing_is_seen(full: StateHarness, query: Query) -> None:
     nothing = full.value(query, Authorizer())
     for name in ("web", "db", "n1", "n2", "app", "s-n1", "l1", "t"):
         assert f"'{name}" not in repr(nothing)
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
-def test_hidden_rows_look_like_missing_rows(world: World, full: World, query: Query) -> None:
+def test_hidden_rows_look_like_missing_rows(world: StateHarness, full: StateHarness, query: Query) -> None:
     """Also in the mark that says so: it follows from the token's rules, not from the rows."""
-    empty = World()
+    empty = StateHarness()
     for authorizer in (Authorizer(), only('{"key": {"app/none": "read"}, "node": {"n9": "read"}}')):
         there, absent = full.ask(query, authorizer), empty.ask(query, authorizer)
         assert (there.value, there.filtered) == (absent.value, absent.filtered)
@@ -407,7 +407,7 @@ def test_hidden_rows_look_like_missing_rows(world: World, full: World, query: Qu
     ids=repr,
 )
 def test_lists_show_what_the_rules_allow(
-    full: World, query: Query, rules: str, seen: list[str], hidden: list[str]
+    full: StateHarness, query: Query, rules: str, seen: list[str], hidden: list[str]
 ) -> None:
     answer = full.ask(query, only(rules))
     assert answer.filtered

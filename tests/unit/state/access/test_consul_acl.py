@@ -34,7 +34,7 @@ from coordd.messages.query import ListPolicies, ListTokens, Policies, Tokens
 from coordd.state.access.permissions import Permission
 from coordd.state.access.schema import TokenDetailsRow, TokenRow
 from coordd.state.limits import Limits
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 NOTHING = Grants()
 
@@ -43,24 +43,24 @@ def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def of(world: World, secret: str = "t") -> Authorizer:
+def of(world: StateHarness, secret: str = "t") -> Authorizer:
     found = world.machine.authorizer(secret)
     assert found is not None
     return found[1]
 
 
-def token(world: World, grants: Grants = NOTHING, *, secret: str = "t", **given: object) -> None:
+def token(world: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", **given: object) -> None:
     world.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **given))  # type: ignore[arg-type]
 
 
 @pytest.fixture
-def started(world: World) -> World:
+def started(world: StateHarness) -> StateHarness:
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
     world.done(acl.AclStart("root", hashed("root"), "Bootstrap Token"))
     return world
 
 
-def test_a_role_gives_its_policies_identities_and_management(started: World) -> None:
+def test_a_role_gives_its_policies_identities_and_management(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "keys", '{"key_prefix": {"app/": "write"}}'))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("keys",), (ServiceIdentity("web"),))))
     token(started, roles=("r",))
@@ -104,14 +104,14 @@ def test_a_role_gives_its_policies_identities_and_management(started: World) -> 
     ],
 )
 def test_identities_and_built_in_policies(
-    started: World, grants: Grants, allowed: list[tuple[str, str, Access]], denied: list[tuple[str, str, Access]]
+    started: StateHarness, grants: Grants, allowed: list[tuple[str, str, Access]], denied: list[tuple[str, str, Access]]
 ) -> None:
     token(started, grants)
     assert [one for one in allowed if not of(started).allows(*one)] == []
     assert [one for one in denied if of(started).allows(*one)] == []
 
 
-def test_tokens_expire_by_the_leaders_command_of_this_term_and_this_creation(started: World) -> None:
+def test_tokens_expire_by_the_leaders_command_of_this_term_and_this_creation(started: StateHarness) -> None:
     token(started, secret="short", expires=50)
     token(started, secret="long", expires=60)
     token(started, secret="endless")
@@ -126,7 +126,7 @@ def test_tokens_expire_by_the_leaders_command_of_this_term_and_this_creation(sta
     assert started.machine.authorizer("long") is not None
 
 
-def test_a_second_bootstrap_needs_the_index_of_the_first(started: World) -> None:
+def test_a_second_bootstrap_needs_the_index_of_the_first(started: StateHarness) -> None:
     index = started.index
     again = acl.AclStart("root2", hashed("root2"))
     assert f"(reset index: {index})" in started.failed(again, "denied")
@@ -137,7 +137,7 @@ def test_a_second_bootstrap_needs_the_index_of_the_first(started: World) -> None
     started.failed(acl.AclStart("root3", hashed("root3"), reset=index), "denied")
 
 
-def test_enabled_without_a_token_the_default_holds_and_bootstrap_is_still_possible(world: World) -> None:
+def test_enabled_without_a_token_the_default_holds_and_bootstrap_is_still_possible(world: StateHarness) -> None:
     assert of(world, "").unrestricted
     world.done(acl.AclConfigure("allow"))
     assert of(world, "").allows("key", "a", "write")
@@ -150,7 +150,7 @@ def test_enabled_without_a_token_the_default_holds_and_bootstrap_is_still_possib
     assert of(world, "root").unrestricted
 
 
-def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: World) -> None:
+def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "old", '{"key": {"a": "read"}}'))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("old",))))
     token(started, Grants(("old",)))
@@ -164,13 +164,13 @@ def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: 
     assert not of(started, "by-role").allows("key", "a", "read")
 
 
-def test_a_policy_for_other_datacenters_rules_nothing_here(started: World) -> None:
+def test_a_policy_for_other_datacenters_rules_nothing_here(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "far", '{"key": {"a": "read"}}', datacenters=("dc9",), here=False))
     token(started, Grants(("far",)))
     assert not of(started).allows("key", "a", "read")
 
 
-def test_a_removed_auth_method_takes_its_rules_and_tokens_along(started: World) -> None:
+def test_a_removed_auth_method_takes_its_rules_and_tokens_along(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     started.done(acl.AclSetBindingRule("b", "sso", "role", "team"))
     token(started, method="sso")
@@ -181,7 +181,7 @@ def test_a_removed_auth_method_takes_its_rules_and_tokens_along(started: World) 
     assert "BindingRules(rules=())" in repr(started.value(ListBindingRules()))
 
 
-def test_an_auth_method_does_not_take_the_last_management_token_along(started: World) -> None:
+def test_an_auth_method_does_not_take_the_last_management_token_along(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     token(started, Grants((GLOBAL_MANAGEMENT,)), method="sso")
     started.done(AclDeleteToken("root"))
@@ -192,7 +192,7 @@ def test_an_auth_method_does_not_take_the_last_management_token_along(started: W
     assert started.machine.authorizer("t") is None
 
 
-def test_policies_of_level_1_have_an_id_and_keep_their_meaning(started: World) -> None:
+def test_policies_of_level_1_have_an_id_and_keep_their_meaning(started: StateHarness) -> None:
     """Reading `operator` included the lists of tokens and policies; writing it must not make tokens any more."""
     started.done(AclPutPolicy("ops", '{"operator": "write"}'))
     started.done(AclPutPolicy("blind", '{"operator": "write", "acl": "deny"}'))
@@ -207,7 +207,7 @@ def test_policies_of_level_1_have_an_id_and_keep_their_meaning(started: World) -
     assert not of(started, "ops").allows("operator", "", "read")
 
 
-def test_a_change_by_the_first_command_keeps_what_level_2_knows(started: World) -> None:
+def test_a_change_by_the_first_command_keeps_what_level_2_knows(started: StateHarness) -> None:
     token(started, Grants(services=(ServiceIdentity("web"),)), expires=70, local=True)
     started.done(AclPutToken("t", b"", (), "renamed"))
     shown = started.get(Tokens, ListTokens("t"))
@@ -236,12 +236,12 @@ def test_a_change_by_the_first_command_keeps_what_level_2_knows(started: World) 
     ],
     ids=repr,
 )
-def test_what_is_refused(started: World, command: Command, text: str) -> None:
+def test_what_is_refused(started: StateHarness, command: Command, text: str) -> None:
     assert text in started.failed(command)
 
 
 def test_what_one_command_names_is_bounded() -> None:
-    world = World(limits=Limits(policies_for_one_token=1, rows_for_one_command=1))
+    world = StateHarness(limits=Limits(policies_for_one_token=1, rows_for_one_command=1))
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
     for role in ("r1", "r2"):
         world.done(acl.AclSetRole(role, role))
@@ -252,7 +252,7 @@ def test_what_one_command_names_is_bounded() -> None:
     world.done(acl.AclSetToken("t", hashed("t"), grants=Grants(services=both.services), roles=("r1",)))
 
 
-def test_a_policy_that_a_role_uses_is_not_deleted_by_its_name(started: World) -> None:
+def test_a_policy_that_a_role_uses_is_not_deleted_by_its_name(started: StateHarness) -> None:
     for name in ("used", "free"):
         started.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("used",))))
@@ -260,7 +260,7 @@ def test_a_policy_that_a_role_uses_is_not_deleted_by_its_name(started: World) ->
     assert "role team uses policy 'used'" in started.failed(AclDeletePolicy("used"), "conflict")
 
 
-def test_a_removed_policy_leaves_other_policies_and_roles_as_they_are(started: World) -> None:
+def test_a_removed_policy_leaves_other_policies_and_roles_as_they_are(started: StateHarness) -> None:
     for name in ("a", "b"):
         started.done(acl.AclSetPolicy(f"id-{name}", name, f'{{"key": {{"{name}": "read"}}}}'))
         started.done(acl.AclSetRole(f"r-{name}", name, grants=Grants((name,))))
@@ -273,12 +273,12 @@ def test_a_removed_policy_leaves_other_policies_and_roles_as_they_are(started: W
 @pytest.mark.parametrize(
     "command", [acl.AclRemoveRole("x"), acl.AclRemoveMethod("x"), acl.AclRemoveBindingRule("x")], ids=repr
 )
-def test_removing_a_missing_object_wakes_no_watcher(started: World, command: Command) -> None:
+def test_removing_a_missing_object_wakes_no_watcher(started: StateHarness, command: Command) -> None:
     started.done(command)
     assert started.machine.changes == set()
 
 
-def test_a_removed_binding_rule_is_gone(started: World) -> None:
+def test_a_removed_binding_rule_is_gone(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     for rule in ("b1", "b2"):
         started.done(acl.AclSetBindingRule(rule, "sso", "role", "team"))
@@ -289,7 +289,7 @@ def test_a_removed_binding_rule_is_gone(started: World) -> None:
     assert "'b1'" not in shown
 
 
-def test_a_token_made_by_a_login_may_delete_itself_and_no_other_may(started: World) -> None:
+def test_a_token_made_by_a_login_may_delete_itself_and_no_other_may(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     token(started, secret="person", method="sso")
     token(started, secret="program")
@@ -300,7 +300,7 @@ def test_a_token_made_by_a_login_may_delete_itself_and_no_other_may(started: Wor
     assert started.machine.required(AclDeleteToken("program")) == (Permission("acl", "", "write"),)
 
 
-def test_a_role_that_a_restored_archive_lacks_gives_nothing(started: World) -> None:
+def test_a_role_that_a_restored_archive_lacks_gives_nothing(started: StateHarness) -> None:
     """Archives come from outside, and no restore looks into the lists of their rows."""
     row = TokenRow("t", hashed("t").hex(), "", "[]", 0, 1, 1)
     details = TokenDetailsRow("t", "[]", "[]", "[]", '["lost"]', 0, 0, 0, "", "", "")
@@ -310,7 +310,7 @@ def test_a_role_that_a_restored_archive_lacks_gives_nothing(started: World) -> N
     assert not of(started).allows("key", "a", "read")
 
 
-def test_rules_changed_by_the_first_command_are_not_shown_as_they_were_written_before(started: World) -> None:
+def test_rules_changed_by_the_first_command_are_not_shown_as_they_were_written_before(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "keys", "{}", text="# nothing yet"))
     started.done(AclPutPolicy("keys", '{"key": {"a": "read"}}'))
     shown = repr(started.value(ListPolicies("keys")))
@@ -328,11 +328,11 @@ def test_rules_changed_by_the_first_command_are_not_shown_as_they_were_written_b
     ],
     ids=repr,
 )
-def test_what_a_command_needs(started: World, command: Command, needed: list[tuple[str, str]]) -> None:
+def test_what_a_command_needs(started: StateHarness, command: Command, needed: list[tuple[str, str]]) -> None:
     assert started.machine.required(command) == tuple(Permission(kind, name, "write") for kind, name in needed)
 
 
-def test_session_from_before_access_control_needs_write_permission_on_what_it_holds(world: World) -> None:
+def test_session_from_before_access_control_needs_write_permission_on_what_it_holds(world: StateHarness) -> None:
     """Also to lock in its name, or to put keys on it."""
     for command in (
         RaiseFeatureLevel(world.term, levels.SUPPORTED),
@@ -353,7 +353,7 @@ def test_session_from_before_access_control_needs_write_permission_on_what_it_ho
         assert {one[:2] for one in world.machine.required(command)} == held | {more}
 
 
-def test_any_client_may_enable_access_control_while_it_is_off(world: World) -> None:
+def test_any_client_may_enable_access_control_while_it_is_off(world: StateHarness) -> None:
     assert world.machine.required(acl.AclConfigure("deny")) == ()
 
 
@@ -361,7 +361,7 @@ def test_any_client_may_enable_access_control_while_it_is_off(world: World) -> N
 def test_policies_of_a_token_keep_their_order_from_level_3_on(
     level: int, given: tuple[str, ...], renamed: tuple[str, ...]
 ) -> None:
-    world = World()
+    world = StateHarness()
     world.done(RaiseFeatureLevel(world.term, level))
     world.done(acl.AclStart("root", b"\1" * 32))
     for name in given:
@@ -379,7 +379,7 @@ def test_policies_of_a_token_keep_their_order_from_level_3_on(
     assert shown() == (renamed, renamed)
 
 
-def test_a_token_and_a_policy_are_changed_only_as_they_were_read(started: World) -> None:
+def test_a_token_and_a_policy_are_changed_only_as_they_were_read(started: StateHarness) -> None:
     """From level 7 on, and then a token may get another secret."""
     made = started.done(acl.AclSetToken("t", b"\x08" * 32, "one", sealed="s", key="k", cas=0)).index
     started.refused(acl.AclSetToken("t", b"", "two", cas=0))
@@ -399,7 +399,7 @@ def test_a_token_and_a_policy_are_changed_only_as_they_were_read(started: World)
     started.done(acl.AclSetPolicy("p", "renamed", "{}", cas=policy))
 
 
-def test_disabled_everything_is_allowed_until_it_is_enabled_again(started: World) -> None:
+def test_disabled_everything_is_allowed_until_it_is_enabled_again(started: StateHarness) -> None:
     token(started, Grants())
     assert not of(started).allows("key", "a", "read")
     started.done(acl.AclConfigure(disabled=True))
@@ -411,7 +411,7 @@ def test_disabled_everything_is_allowed_until_it_is_enabled_again(started: World
     started.failed(acl.AclStart("again", hashed("again")), "denied")
 
 
-def test_policies_name_ranges_of_keys_from_level_5_on(world: World) -> None:
+def test_policies_name_ranges_of_keys_from_level_5_on(world: StateHarness) -> None:
     policy = acl.AclSetPolicy("p", "etcd-web", '{"key_range": {"app/\\u0000app0": "read"}}')
     world.done(RaiseFeatureLevel(world.term, 4))
     assert "unknown part 'key_range'" in world.failed(policy, "invalid")

@@ -20,7 +20,7 @@ from coordd.messages.command import (
     Register,
     SetNodeStatus,
 )
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 def hashed(secret: str) -> bytes:
@@ -32,7 +32,7 @@ def enrol(node: str, by: str, *, accessor: str = "") -> AclEnrol:
 
 
 @pytest.fixture
-def started(world: World) -> World:
+def started(world: StateHarness) -> StateHarness:
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
     world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     world.done(AclSetToken("once", hashed("once"), method=JOIN_ONCE))
@@ -41,7 +41,7 @@ def started(world: World) -> World:
     return world
 
 
-def test_the_new_token_is_for_its_node_alone(started: World) -> None:
+def test_the_new_token_is_for_its_node_alone(started: StateHarness) -> None:
     started.done(enrol("h1", "once"))
     found = started.machine.authorizer("h1")
     assert found is not None
@@ -53,7 +53,7 @@ def test_the_new_token_is_for_its_node_alone(started: World) -> None:
     assert started.machine.authorizer("once") is None, "it worked once"
 
 
-def test_one_join_token_makes_one_or_many(started: World) -> None:
+def test_one_join_token_makes_one_or_many(started: StateHarness) -> None:
     started.done(enrol("h1", "once"))
     started.failed(enrol("h2", "once"), "denied")
     started.done(enrol("h2", "many"))
@@ -62,11 +62,11 @@ def test_one_join_token_makes_one_or_many(started: World) -> None:
 
 
 @pytest.mark.parametrize("by", ["", "plain", "root", "missing"])
-def test_no_other_token_enrols(started: World, by: str) -> None:
+def test_no_other_token_enrols(started: StateHarness, by: str) -> None:
     started.failed(enrol("h1", by), "denied")
 
 
-def test_certain_refusals_of_unauthenticated_clients_bypass_the_log(started: World) -> None:
+def test_certain_refusals_of_unauthenticated_clients_bypass_the_log(started: StateHarness) -> None:
     """They may send these commands, and would fill it."""
     hopeless = (enrol("h1", "plain"), AclStart("new", hashed("new")), AclBootstrap("new", hashed("new")))
     for command in hopeless:
@@ -77,11 +77,11 @@ def test_certain_refusals_of_unauthenticated_clients_bypass_the_log(started: Wor
     assert started.machine.refusal(Register("h1", "10.0.0.1")) is None
 
 
-def test_the_first_management_token_is_not_refused_beforehand(world: World) -> None:
+def test_the_first_management_token_is_not_refused_beforehand(world: StateHarness) -> None:
     assert world.machine.refusal(AclBootstrap("root", hashed("root"))) is None
 
 
-def test_a_name_that_is_taken_stays_its_owners(started: World) -> None:
+def test_a_name_that_is_taken_stays_its_owners(started: StateHarness) -> None:
     started.done(enrol("h1", "many"))
     started.failed(AclEnrol("x", hashed("x"), "H1", "dc1", by="many"), "conflict")
     started.done(AclDeleteToken("agent-h1"))
@@ -90,7 +90,7 @@ def test_a_name_that_is_taken_stays_its_owners(started: World) -> None:
     started.failed(enrol("h9", "many"), "conflict")
 
 
-def test_a_name_that_a_dead_node_or_a_token_has_is_taken(started: World) -> None:
+def test_a_name_that_a_dead_node_or_a_token_has_is_taken(started: StateHarness) -> None:
     started.node("h1")
     started.done(SetNodeStatus(started.term, (NodeStatus("h1", "critical"),)))
     assert "deregister it first" in started.failed(enrol("H1", "many"), "conflict")
@@ -103,7 +103,7 @@ def test_a_name_that_a_dead_node_or_a_token_has_is_taken(started: World) -> None
 RUN, PROOF = "5f0c" * 4, "a proof of the host"
 
 
-def known(world: World, *, dead: bool) -> None:
+def known(world: StateHarness, *, dead: bool) -> None:
     """The node h1, whose agent has a token of its own and runs on a host with a proof."""
     world.done(enrol("h1", "many"))
     marks = LaterFields("node", "", {FIELD: f"other {mark_of(PROOF)}"})
@@ -124,7 +124,7 @@ def known(world: World, *, dead: bool) -> None:
     ],
 )
 def test_the_host_of_a_dead_agent_and_the_agent_itself_get_the_name_back(
-    started: World, dead: bool, proofs: tuple[str, ...], admitted: bool
+    started: StateHarness, dead: bool, proofs: tuple[str, ...], admitted: bool
 ) -> None:
     """Its data folder was lost, or it was registered before there was access control."""
     known(started, dead=dead)
@@ -140,13 +140,13 @@ def test_the_host_of_a_dead_agent_and_the_agent_itself_get_the_name_back(
         assert ("lives" in told) == (not dead)
 
 
-def test_agent_that_gets_no_new_token_keeps_the_former_one(started: World) -> None:
+def test_agent_that_gets_no_new_token_keeps_the_former_one(started: StateHarness) -> None:
     known(started, dead=True)
     started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many", proofs=(PROOF,)), "conflict")
     assert started.machine.authorizer("h1") is not None
 
 
-def test_proofs_are_bounded_and_count_from_feature_level_9_on(world: World) -> None:
+def test_proofs_are_bounded_and_count_from_feature_level_9_on(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(world.term, 8))
     world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     world.done(AclSetToken("many", hashed("many"), method=JOIN))
@@ -158,7 +158,7 @@ def test_proofs_are_bounded_and_count_from_feature_level_9_on(world: World) -> N
     world.done(command)
 
 
-def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(world: World) -> None:
+def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(world.term, 3))
     world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     world.done(AclSetToken("many", hashed("many"), method=JOIN))
@@ -168,13 +168,13 @@ def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(world: World) -> 
     world.done(enrol("h1", "many"))
 
 
-def test_an_accessor_that_a_deleted_token_has_left_sessions_is_taken(started: World) -> None:
+def test_an_accessor_that_a_deleted_token_has_left_sessions_is_taken(started: StateHarness) -> None:
     started.session("s1", owner="deleted")
     for accessor in ("deleted", ANONYMOUS_ID):
         started.failed(enrol("h1", "many", accessor=accessor), "conflict")
 
 
-def test_a_join_token_changes_no_token_that_exists(started: World) -> None:
+def test_a_join_token_changes_no_token_that_exists(started: StateHarness) -> None:
     started.failed(enrol("h1", "many", accessor="root"), "conflict")
     started.failed(AclEnrol("root", b"", "h1", "dc1", by="many"), "invalid")
     started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many"), "conflict")
@@ -183,20 +183,20 @@ def test_a_join_token_changes_no_token_that_exists(started: World) -> None:
     assert found[1].unrestricted
 
 
-def test_it_allows_nothing_else(started: World) -> None:
+def test_it_allows_nothing_else(started: StateHarness) -> None:
     found = started.machine.authorizer("many")
     assert found is not None
     assert not any(found[1].allows(kind, "a", "read") for kind in ("key", "node", "service", "session", "acl"))
     assert AGENT not in (JOIN, JOIN_ONCE)
 
 
-def test_a_node_may_have_the_name_of_a_datacenter(started: World) -> None:
+def test_a_node_may_have_the_name_of_a_datacenter(started: StateHarness) -> None:
     started.done(enrol("h1", "many"))
     started.done(enrol("dc1", "many"))
     started.failed(AclEnrol("x", hashed("x"), "DC1", "dc1", by="many"), "conflict")
 
 
-def test_an_accessor_is_free_for_a_login_while_no_token_has_it(world: World) -> None:
+def test_an_accessor_is_free_for_a_login_while_no_token_has_it(world: StateHarness) -> None:
     assert world.machine.accessor_is_free("new")
     world.done(AclSetToken("new", b"n" * 32))
     assert not world.machine.accessor_is_free("new")

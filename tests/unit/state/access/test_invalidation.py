@@ -15,7 +15,7 @@ from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenRules, Tokens
 from coordd.state.access import invalidation, lookups
 from coordd.state.topics import ALL_TOKENS, PERMISSIONS, token_topic
-from tests.unit.state.world import World, entry
+from tests.unit.state.harness import StateHarness, entry
 
 NAMES = ("a", "b", "c", "d")
 
@@ -32,7 +32,7 @@ def token(name: str, *policies: str, roles: tuple[str, ...] = ()) -> a.AclSetTok
     return a.AclSetToken(name, hashed(name), grants=a.Grants(policies), roles=roles)
 
 
-def start(world: World) -> World:
+def start(world: StateHarness) -> StateHarness:
     world.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
     world.done(a.AclStart("root", hashed("root")))
     world.done(a.AclSetPolicy("p1", "web", rules("web")))
@@ -42,7 +42,7 @@ def start(world: World) -> World:
     return world
 
 
-def affected(world: World) -> set[str]:
+def affected(world: StateHarness) -> set[str]:
     assert ALL_TOKENS not in world.machine.changes
     return {name for name in ("", *NAMES) if token_topic(name) in world.machine.changes}
 
@@ -62,7 +62,7 @@ def affected(world: World) -> set[str]:
         (c.AclDeleteToken("a"), "a"),
     ],
 )
-def test_only_affected_tokens_are_invalidated(world: World, command: c.Command, tokens: str) -> None:
+def test_only_affected_tokens_are_invalidated(world: StateHarness, command: c.Command, tokens: str) -> None:
     start(world)
     before = {name: world.machine.authorizer(name) for name in "abc"}
     world.done(command)
@@ -91,7 +91,7 @@ def random_command(rng: random.Random) -> c.Command:
     )
 
 
-def decisions(world: World) -> dict[str, object]:
+def decisions(world: StateHarness) -> dict[str, object]:
     known = {secret: world.machine.authorizer(secret) for secret in ("", *NAMES)}
     return {
         secret: each and (each[0], [each[1].allows("key", key, "read") for key in NAMES])
@@ -100,7 +100,7 @@ def decisions(world: World) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_cached_authorizers_equal_fresh_ones_after_random_commands(world: World, seed: int) -> None:
+def test_cached_authorizers_equal_fresh_ones_after_random_commands(world: StateHarness, seed: int) -> None:
     rng, machine = random.Random(seed), start(world).machine
     before = decisions(world)
     for _ in range(300):
@@ -115,8 +115,8 @@ def test_cached_authorizers_equal_fresh_ones_after_random_commands(world: World,
 
 
 def test_lookups_are_rebuilt_on_open_and_equal_a_scan(tmp_path: Path) -> None:
-    start(World(str(tmp_path / "state.db"))).close()
-    rows = World(str(tmp_path / "state.db")).machine._rows
+    start(StateHarness(str(tmp_path / "state.db"))).close()
+    rows = StateHarness(str(tmp_path / "state.db")).machine._rows
     rows.tokens.put(rows.tokens.need("c")._replace(policies="malformed"))
     for rows.has_acl_lookups in (True, False):
         assert lookups.owners(rows, lookups.TOKENS_BY_POLICY, "web") == ["a"]
@@ -124,7 +124,7 @@ def test_lookups_are_rebuilt_on_open_and_equal_a_scan(tmp_path: Path) -> None:
         assert lookups.owners(rows, lookups.POLICIES_BY_DERIVED_ID, lookups.derived_policy_id("web")) == ["web"]
 
 
-def test_lookups_and_recent_changes_follow_a_rollback(world: World) -> None:
+def test_lookups_and_recent_changes_follow_a_rollback(world: StateHarness) -> None:
     machine, seen = start(world).machine, world.index
     machine.apply(world.index + 1, [(1, entry(c.AclDeleteToken("b")))], held=True)
     with pytest.raises(Exception, match="can't read"):
@@ -135,7 +135,7 @@ def test_lookups_and_recent_changes_follow_a_rollback(world: World) -> None:
 
 @pytest.mark.parametrize("through_roles", [False, True])
 def test_many_affected_tokens_are_reported_as_all(
-    world: World, monkeypatch: pytest.MonkeyPatch, through_roles: bool
+    world: StateHarness, monkeypatch: pytest.MonkeyPatch, through_roles: bool
 ) -> None:
     start(world)
     monkeypatch.setattr(invalidation, "_MAX_TOKENS", 1)
@@ -145,7 +145,7 @@ def test_many_affected_tokens_are_reported_as_all(
     assert {ALL_TOKENS, PERMISSIONS} <= world.machine.changes
 
 
-def test_prepared_queries_are_woken_only_for_their_lent_token(world: World) -> None:
+def test_prepared_queries_are_woken_only_for_their_lent_token(world: StateHarness) -> None:
     start(world).done(PutPreparedQuery("q", PreparedQuery("web", "lent"), secret_hash=hashed("a")))
     for command, wakes in (
         (c.AclDeleteToken("c"), False),
@@ -157,7 +157,7 @@ def test_prepared_queries_are_woken_only_for_their_lent_token(world: World) -> N
         assert (("prepared-queries",) in world.machine.changes) == wakes, command
 
 
-def test_recent_changes_name_tokens_until_the_list_overflows(world: World) -> None:
+def test_recent_changes_name_tokens_until_the_list_overflows(world: StateHarness) -> None:
     def changed(index: int) -> frozenset[int] | None:
         return changed_since(world.get(TokenRules, ResolveToken(with_changes=True)).changes, index)
 
@@ -178,7 +178,7 @@ def test_recent_changes_name_tokens_until_the_list_overflows(world: World) -> No
     assert changed(world.index - 1) is None
 
 
-def test_lists_select_by_id_and_by_name_in_any_case(world: World) -> None:
+def test_lists_select_by_id_and_by_name_in_any_case(world: StateHarness) -> None:
     start(world).done(c.AclPutPolicy("Old", "{}"))
     world.done(a.AclSetPolicy("p2", "WEB", "{}"))
     world.done(a.AclSetRole("r2", "other"))

@@ -11,7 +11,7 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, Done, RaiseFeatu
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd.state.access.permissions import ACL_WRITE
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 SECRET_HASH = sha256(b"lent").digest()
 RULES = '{"service": {"web": "read"}}'
@@ -24,7 +24,7 @@ EXTENDED: tuple[dict[str, Any], ...] = (
 )
 
 
-def lend(world: World, level: int) -> None:
+def lend(world: StateHarness, level: int) -> None:
     world.done(RaiseFeatureLevel(world.term, level))
     world.done(AclBootstrap("root", bytes(32)))
     world.done(AclPutPolicy("web", RULES))
@@ -37,7 +37,7 @@ def edit(**fields: Any) -> PutPreparedQuery:
 
 
 @pytest.mark.parametrize("fields", EXTENDED, ids=str)
-def test_editor_needs_the_secret_to_extend_failover(world: World, fields: dict[str, Any]) -> None:
+def test_editor_needs_the_secret_to_extend_failover(world: StateHarness, fields: dict[str, Any]) -> None:
     lend(world, 11)
     assert "by that token's secret alone" in world.failed(edit(**fields), "denied")
     world.done(replace(edit(**fields), secret_hash=SECRET_HASH))
@@ -45,14 +45,14 @@ def test_editor_needs_the_secret_to_extend_failover(world: World, fields: dict[s
 
 
 @pytest.mark.parametrize("fields", EXTENDED, ids=str)
-def test_below_level_11_the_leader_denies_extending_failover(world: World, fields: dict[str, Any]) -> None:
+def test_below_level_11_the_leader_denies_extending_failover(world: StateHarness, fields: dict[str, Any]) -> None:
     lend(world, 10)
     assert ACL_WRITE.permission in world.machine.required(edit(**fields))
     assert ACL_WRITE.permission not in world.machine.required(edit(ttl="1s"))
     world.done(edit(**fields))  # an entry of an earlier version keeps its effect
 
 
-def test_token_counts_as_deleted_from_its_expiry_on(world: World) -> None:
+def test_token_counts_as_deleted_from_its_expiry_on(world: StateHarness) -> None:
     lend(world, 11)
     machine, asked = world.machine, ServiceHealth("web", prepared="id")
     assert not machine.has_expired("lent", EXPIRES - 1)
@@ -63,13 +63,13 @@ def test_token_counts_as_deleted_from_its_expiry_on(world: World) -> None:
     assert not machine.expiring_tokens(EXPIRES, 1 << 64)
 
 
-def test_rules_of_a_token_are_found_by_its_accessor(world: World) -> None:
+def test_rules_of_a_token_are_found_by_its_accessor(world: StateHarness) -> None:
     lend(world, 11)
     assert world.machine.rules_of("lent").rules == (RULES,)
     assert world.machine.rules_of("").rules == ()
 
 
-def test_result_of_a_write_is_kept_by_client_and_number(world: World) -> None:
+def test_result_of_a_write_is_kept_by_client_and_number(world: StateHarness) -> None:
     world.done(RegisterClient("agent", 7))
     world.run(AclBootstrap("root", bytes(32)), 7, 1)
     clients = world.machine.clients

@@ -6,7 +6,7 @@ from coordd.access.builtin import ANONYMOUS
 from coordd.messages import acl
 from coordd.messages import command as c
 from coordd.messages.levels import SUPPORTED
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 DENY, READ = '{"node": {"n1": "deny"}}', '{"node_prefix": {"": "read"}}'
 
@@ -19,8 +19,8 @@ def role(name: str, *policies: str) -> acl.AclSetRole:
     return acl.AclSetRole(f"id-{name}", name, grants=acl.Grants(policies))
 
 
-def prepared(level: int = SUPPORTED) -> World:
-    world = World()
+def prepared(level: int = SUPPORTED) -> StateHarness:
+    world = StateHarness()
     world.done(c.RaiseFeatureLevel(world.term, level))
     world.done(c.AclBootstrap("root", bytes(32)))
     for name, rules in (("own", DENY), ("of-role", DENY), ("unused", READ)):

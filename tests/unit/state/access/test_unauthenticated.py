@@ -21,7 +21,7 @@ from coordd.messages.query import ListChecks, ListLocks, ListServices, Query, Se
 from coordd.messages.timeline import ListTimeline
 from coordd.state.events import timeline
 from tests.unit.server.requests.test_api import QUERIES
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 MORE = (
     ListServices(troubles=True),
@@ -35,7 +35,7 @@ MORE = (
 )
 
 
-def grow(world: World, first: int, end: int) -> None:
+def grow(world: StateHarness, first: int, end: int) -> None:
     for number in range(first, end):
         name = f"n{number}"
         service = ServiceDefinition("web", "web", tags=(name,))
@@ -48,7 +48,7 @@ def grow(world: World, first: int, end: int) -> None:
         world.done(KvPut(name, b"x"))
 
 
-def steps(world: World, query: Query) -> int:
+def steps(world: StateHarness, query: Query) -> int:
     """How many instructions SQLite runs for this query."""
     count = 0
 
@@ -68,7 +68,9 @@ def steps(world: World, query: Query) -> int:
     return count
 
 
-def test_unauthenticated_request_costs_no_more_with_many_rows(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unauthenticated_request_costs_no_more_with_many_rows(
+    world: StateHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(timeline, "_MAX_SCANNED", 10)
     world.done(RaiseFeatureLevel(world.term, 8))
     world.done(SetHistory(first_use=True))
@@ -88,7 +90,7 @@ def test_unauthenticated_request_costs_no_more_with_many_rows(world: World, monk
     assert not more
 
 
-def test_token_for_one_service_sees_no_other(world: World) -> None:
+def test_token_for_one_service_sees_no_other(world: StateHarness) -> None:
     services = tuple(ServiceDefinition(name, name) for name in ("web", "db"))
     world.done(Register("n1", "10.0.0.1", services=services))
     assert world.value(ListServices(), Authorizer([parse_rules('{"service": {"web": "read"}}')])) == ServiceNames(

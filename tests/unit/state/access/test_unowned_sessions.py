@@ -13,14 +13,14 @@ from coordd.messages import command as c
 from coordd.messages.keyspace import Choice, KvChange, Put, SetHistory, lease_session
 from coordd.messages.levels import SUPPORTED
 from coordd.state.access import permissions
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 LEASE = lease_session("1")
 PUT = KvChange(Put("a/new", b"", LEASE))
 
 
-def with_lease(keys: Iterable[str]) -> World:
-    world, puts = World(), [Put(key, b"", LEASE) for key in keys]
+def with_lease(keys: Iterable[str]) -> StateHarness:
+    world, puts = StateHarness(), [Put(key, b"", LEASE) for key in keys]
     world.done(c.RaiseFeatureLevel(1, SUPPORTED))
     world.done(SetHistory())
     world.session(LEASE, behavior="delete", lock_delay_ms=0)
@@ -30,7 +30,7 @@ def with_lease(keys: Iterable[str]) -> World:
     return world
 
 
-def token_with(world: World, prefixes: dict[str, str], keys: dict[str, str] | None = None) -> Authorizer:
+def token_with(world: StateHarness, prefixes: dict[str, str], keys: dict[str, str] | None = None) -> Authorizer:
     rules = {"session_prefix": {"": "write"}, "key_prefix": prefixes, "key": keys or {}}
     world.done(c.AclPutPolicy("policy", json.dumps(rules)))
     world.done(c.AclPutToken("token", hashlib.sha256(b"token").digest(), ("policy",)))
@@ -39,7 +39,7 @@ def token_with(world: World, prefixes: dict[str, str], keys: dict[str, str] | No
     return identity[1]
 
 
-def authorize(world: World, command: c.Command, authorizer: Authorizer) -> None:
+def authorize(world: StateHarness, command: c.Command, authorizer: Authorizer) -> None:
     for permission in world.machine.required(command):
         permission.require(authorizer)
 

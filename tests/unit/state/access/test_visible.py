@@ -20,7 +20,7 @@ from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries,
 from coordd.state.access import visible
 from coordd.state.access.scopes import narrowed
 from coordd.state.keys import transactions
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 NAMES = ("a", "A@", "a@x", "a[", "a_", "aa", "Ab", "abc", "b", "Z", "z1", "é")
 KINDS = ("key", "node", "service", "session", "event", "query")
@@ -33,7 +33,7 @@ def authorizer_with(rules: object) -> Authorizer:
 
 
 @pytest.fixture
-def catalog(world: World) -> World:
+def catalog(world: StateHarness) -> StateHarness:
     """Return a state in which each of `NAMES` names a row of each kind, and runs on each node."""
     world.done(c.RaiseFeatureLevel(world.term, SUPPORTED))
     services = tuple(c.ServiceDefinition(name, name, address="10.0.0.9") for name in NAMES)
@@ -51,7 +51,7 @@ def catalog(world: World) -> World:
     return world
 
 
-def expected(world: World, token: Authorizer, name: str) -> Iterator[tuple[q.Query, object]]:
+def expected(world: StateHarness, token: Authorizer, name: str) -> Iterator[tuple[q.Query, object]]:
     """Yield queries, each with the management token's response without the rows hidden from `token`."""
     yield q.ListNodes(), q.Nodes(tuple(one for one in world.get(q.Nodes, q.ListNodes()).nodes if token.sees(one.node)))
     for checks in (q.ListChecks(), q.ListChecks(name), q.ListChecks("", name), q.ListChecks(name, name, ids=(name,))):
@@ -87,7 +87,7 @@ def expected(world: World, token: Authorizer, name: str) -> Iterator[tuple[q.Que
     )
 
 
-def test_responses_equal_the_filtered_responses_of_management(catalog: World) -> None:
+def test_responses_equal_the_filtered_responses_of_management(catalog: StateHarness) -> None:
     @settings(max_examples=25)
     @given(RULES, st.sampled_from(NAMES))
     def compare(rules: dict[str, dict[str, str]], name: str) -> None:
@@ -110,7 +110,7 @@ def test_responses_equal_the_filtered_responses_of_management(catalog: World) ->
 )
 @pytest.mark.parametrize("max_ranges", [1, 2_000])
 def test_prefix_rules_select_exactly_their_names(
-    catalog: World, levels: dict[str, str], max_ranges: int, monkeypatch: pytest.MonkeyPatch
+    catalog: StateHarness, levels: dict[str, str], max_ranges: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(visible, "_MAX_RANGES", max_ranges)
     for nodes in (levels, {"": "read"}):
@@ -122,7 +122,7 @@ def test_prefix_rules_select_exactly_their_names(
 
 @pytest.mark.parametrize("max_ranges", [1, 2_000])
 def test_unhealthy_rows_between_readable_ranges_stay_hidden(
-    catalog: World, max_ranges: int, monkeypatch: pytest.MonkeyPatch
+    catalog: StateHarness, max_ranges: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(visible, "_MAX_RANGES", max_ranges)
     catalog.done(c.Register("healthy", "10.0.0.2", services=(c.ServiceDefinition("well", "well"),)))
@@ -135,7 +135,7 @@ def test_unhealthy_rows_between_readable_ranges_stay_hidden(
 
 
 @pytest.mark.parametrize("query", [q.NodeCatalog("a"), q.ListChecks("a"), q.ServiceHealth("", address="10.0.0.9")])
-def test_query_for_one_node_or_address_reads_no_other_instances(catalog: World, query: q.Query) -> None:
+def test_query_for_one_node_or_address_reads_no_other_instances(catalog: StateHarness, query: q.Query) -> None:
     token = authorizer_with({"node_prefix": {"": "read"}, "service_prefix": {"": "read", "z": "deny"}})
 
     def count_instructions() -> int:
@@ -153,7 +153,7 @@ def test_query_for_one_node_or_address_reads_no_other_instances(catalog: World, 
     assert count_instructions() < before + len(services)
 
 
-def test_prefixes_of_a_transaction_read_only_their_own_ranges(catalog: World) -> None:
+def test_prefixes_of_a_transaction_read_only_their_own_ranges(catalog: StateHarness) -> None:
     token = authorizer_with({"key_prefix": {"": "read", "ab": "deny"}})
     steps = tuple(c.Step(look=c.Look("key", prefix, prefix=True)) for prefix in ("a", "z"))
     keys = catalog.get(q.Transacted, q.ReadTransaction(steps), token).keys
@@ -180,7 +180,9 @@ def test_transaction_without_partly_hidden_prefixes_needs_no_later_feature_level
 
 
 @pytest.mark.parametrize(("level", "failed"), [(10, [4, 5]), (11, [4])])
-def test_transaction_stops_at_the_first_step_beyond_its_budget(world: World, level: int, failed: list[int]) -> None:
+def test_transaction_stops_at_the_first_step_beyond_its_budget(
+    world: StateHarness, level: int, failed: list[int]
+) -> None:
     world.done(c.RaiseFeatureLevel(world.term, level))
     world.done(c.KvPut("a", bytes(500_000)))
     steps = (c.Step(look=c.Look("key", "a")),) * 6
@@ -190,13 +192,13 @@ def test_transaction_stops_at_the_first_step_beyond_its_budget(world: World, lev
     assert [error.step for error in world.get(q.Transacted, q.ReadTransaction(steps)).errors] == [4]
 
 
-def test_index_of_an_overlong_prefix_is_not_cached(world: World) -> None:
+def test_index_of_an_overlong_prefix_is_not_cached(world: StateHarness) -> None:
     for prefix in ("a", "a" * 3_000):
         world.ask(q.ReadTransaction((c.Step(look=c.Look("key", prefix, prefix=True)),)))
     assert list(world.machine._rows.prefix_indexes.known) == ["a"]
 
 
-def test_ranges_of_many_rules_count_against_the_budget(world: World) -> None:
+def test_ranges_of_many_rules_count_against_the_budget(world: StateHarness) -> None:
     token = authorizer_with({"key": {f"k{number}": "read" for number in range(200)}})
     steps = (c.Step(look=c.Look("key", "", prefix=True)),) * 256
     (error,) = world.get(q.Transacted, q.ReadTransaction(steps), token).errors

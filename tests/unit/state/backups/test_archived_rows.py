@@ -16,7 +16,7 @@ from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
 from tests.unit.state import recording
 from tests.unit.state.backups.test_restore import rows
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 Row = tuple[Any, ...]
 
@@ -86,7 +86,7 @@ def test_tables_of_later_versions_are_left_to_the_state() -> None:
     require_readable((("later", ((1, 2),)),))
 
 
-def test_a_token_without_its_role_is_shown(world: World) -> None:
+def test_a_token_without_its_role_is_shown(world: StateHarness) -> None:
     """Its archive was made by hand."""
     world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, True)))
     token = ("t", "ff", "", "[]", 0, 1, 1)

@@ -45,8 +45,8 @@ from coordd.state.limits import Limits
 from coordd.state.schema import ARCHIVED
 from coordd.types import Configuration
 from tests.unit.state import recording
+from tests.unit.state.harness import StateHarness, rows
 from tests.unit.state.keys import test_two_phase as two_phase
-from tests.unit.state.world import World, rows
 
 FURTHER: list[Command] = [
     Register(
@@ -77,9 +77,9 @@ OF_TWO_PHASE_COMMIT = {"intents", "commits", "commit_pauses"}
 
 
 @pytest.fixture
-def full(tmp_path: Path) -> Iterator[World]:
+def full(tmp_path: Path) -> Iterator[StateHarness]:
     """A state with rows in every table that a command can fill."""
-    world = World(str(tmp_path / "full.db"))
+    world = StateHarness(str(tmp_path / "full.db"))
     recorded = recording.load(recording.file_of(levels.SUPPORTED))
     first_removal = recording.index_of(AclRemovePolicy("p1"))
     world.machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded[: first_removal - 1]])
@@ -101,7 +101,7 @@ def full(tmp_path: Path) -> Iterator[World]:
     world.close()
 
 
-def _follow(world: World) -> None:
+def _follow(world: StateHarness) -> None:
     """Begin a copy that sets a key aside, and has another one in doubt."""
     for key in ("copied/1", "copied/2"):
         world.done(KvPut(key, b"own"))
@@ -125,7 +125,7 @@ def tables_of(found: list[bytes]) -> list[str]:
     return [name for one in found for name, _ in msgspec.msgpack.decode(one)]
 
 
-def test_state_loaded_from_all_chunks_is_equal_and_continues_alike(full: World, tmp_path: Path) -> None:
+def test_state_loaded_from_all_chunks_is_equal_and_continues_alike(full: StateHarness, tmp_path: Path) -> None:
     empty = {name for name, count in full.machine.row_counts.items() if not count and not name.startswith("restored_")}
     assert empty == OF_TWO_PHASE_COMMIT, "FURTHER lacks a command that fills these tables"
     with closing(load(tmp_path / "new.db", chunks(tmp_path / "full.db", whole=True))) as loaded:
@@ -143,7 +143,7 @@ def test_transaction_in_progress_is_loaded_whole(tmp_path: Path) -> None:
     root.done(PauseCommits("backup", 10_000))
     filled = set()
     for name, world in (("main", root), ("metrics", group)):
-        with closing(World(str(tmp_path / f"{name}.db"))) as on_disk:
+        with closing(StateHarness(str(tmp_path / f"{name}.db"))) as on_disk:
             configuration = encode_configuration(Configuration(f"id-of-{name}", name, (two_phase.member(1),)))
             on_disk.machine.apply(1, [(1, configuration), *world.log])
             with closing(load(tmp_path / f"new-{name}.db", chunks(tmp_path / f"{name}.db", whole=True))) as loaded:
@@ -152,7 +152,9 @@ def test_transaction_in_progress_is_loaded_whole(tmp_path: Path) -> None:
     assert filled >= OF_TWO_PHASE_COMMIT
 
 
-def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(full: World, tmp_path: Path) -> None:
+def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(
+    full: StateHarness, tmp_path: Path
+) -> None:
     path = tmp_path / "full.db"
     archived = chunks(path)
     assert set(tables_of(archived)) == {name for name in ARCHIVED if full.machine.row_counts[name]}
@@ -165,7 +167,7 @@ def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(
 
 @pytest.mark.parametrize(("count", "size", "expected"), [(2_001, 0, [2_000, 1]), (4, 300_000, [2, 2])])
 def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     for number in range(count):
         world.done(KvPut(f"k{number}", bytes(size)))
     world.close()
@@ -175,7 +177,7 @@ def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: in
 
 def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
     """Or a restore could not send it back in one command."""
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
         world.done(KvPut(key, bytes(size)))
     world.close()
@@ -187,7 +189,7 @@ def test_a_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with pytest.raises(StorageError, match=r"state\.db can't be read"):
         Export(path)
-    World(str(path)).close()
+    StateHarness(str(path)).close()
     with pytest.raises(StorageError, match=r"state\.db holds no state yet"):
         Export(path)
     path.write_bytes(b"no database" * 1_000)
@@ -197,7 +199,7 @@ def test_a_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
 
 def test_an_export_ends_where_the_file_is_damaged(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
-    world = World(str(path))
+    world = StateHarness(str(path))
     world.done(KvPut("a", b"1"))
     world.close()
     with closing(sqlite3.connect(path)) as connection:
@@ -234,5 +236,5 @@ def test_rows_that_exclude_each_other_leave_the_file_empty(tmp_path: Path) -> No
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
     with pytest.raises(InvalidError, match="exclude each other"):
         load(path, [chunk("kv", ("a", 0, 1, 1, 0, 1, "", b"")), chunk("tokens", *twins)])
-    world = World(str(path))
+    world = StateHarness(str(path))
     assert not any(world.machine.row_counts.values())

@@ -49,26 +49,26 @@ from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED
 from coordd.state.topics import Topic
 from coordd.types import Configuration
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 INFO = ArchiveInfo(1, 1, 0, 1, False)
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[World]:
+def disk(tmp_path: Path) -> Iterator[StateHarness]:
     """A state in a file: an export reads it."""
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     yield world
     assert world.machine.verify()
     world.close()
 
 
-def path_of(world: World) -> str:
+def path_of(world: StateHarness) -> str:
     """The file that its connection uses."""
     return str(world.machine._connection.execute("PRAGMA database_list").fetchone()[2])
 
 
-def archive(world: World) -> tuple[ArchiveInfo, list[bytes]]:
+def archive(world: StateHarness) -> tuple[ArchiveInfo, list[bytes]]:
     export = Export(Path(path_of(world)))
     try:
         return export.info, list(iter(export.next, b""))
@@ -76,7 +76,7 @@ def archive(world: World) -> tuple[ArchiveInfo, list[bytes]]:
         export.close()
 
 
-def restore(world: World, info: ArchiveInfo, chunks: Iterable[bytes]) -> tuple[Done, set[Topic]]:
+def restore(world: StateHarness, info: ArchiveInfo, chunks: Iterable[bytes]) -> tuple[Done, set[Topic]]:
     world.done(BeginRestore("r", info))
     number = 0
     for number, data in enumerate(chunks, start=1):
@@ -87,7 +87,7 @@ def restore(world: World, info: ArchiveInfo, chunks: Iterable[bytes]) -> tuple[D
     return done, changes
 
 
-def clear(world: World) -> int:
+def clear(world: StateHarness) -> int:
     """How many commands it takes."""
     count = 1
     while world.run(ClearRestore()) != Done(world.index, ok=False):
@@ -95,22 +95,22 @@ def clear(world: World) -> int:
     return count
 
 
-def values(world: World) -> dict[str, bytes]:
+def values(world: StateHarness) -> dict[str, bytes]:
     return {pair.key: pair.value for pair in world.get(KvPairs, KvList("")).pairs}
 
 
-def locks(world: World) -> tuple[LockInfo, ...]:
+def locks(world: StateHarness) -> tuple[LockInfo, ...]:
     return world.get(Locks, ListLocks()).locks
 
 
-def fill(world: World) -> None:
+def fill(world: StateHarness) -> None:
     service = ServiceDefinition("web1", "web", ("v1",), port=80)
     world.done(Register("n", "10.0.0.1", services=(service,), checks=(CheckDefinition("c", "c", "passing", "web1"),)))
     world.done(KvPut("a", b"1", flags=(1 << 64) - 1))
     world.done(KvPut("b", b"2"))
 
 
-def test_every_table_is_archived_or_has_a_reason_not_to_be(world: World) -> None:
+def test_every_table_is_archived_or_has_a_reason_not_to_be(world: StateHarness) -> None:
     """Whoever adds one decides."""
     of_the_log = {
         "meta",
@@ -132,7 +132,7 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(world: World) -> None
     assert tables == ARCHIVED | of_the_log | of_the_moment | of_the_cluster
 
 
-def test_the_state_is_what_it_was(disk: World) -> None:
+def test_the_state_is_what_it_was(disk: StateHarness) -> None:
     fill(disk)
     saved = archive(disk)
     before = disk.content()
@@ -149,7 +149,7 @@ def test_the_state_is_what_it_was(disk: World) -> None:
     assert pair.flags == (1 << 64) - 1
 
 
-def test_the_text_of_a_ttl_comes_back_with_its_session(disk: World) -> None:
+def test_the_text_of_a_ttl_comes_back_with_its_session(disk: StateHarness) -> None:
     disk.done(RaiseFeatureLevel(disk.term, 3))
     disk.session("s1", ttl="10.0s")
     saved = archive(disk)
@@ -159,7 +159,7 @@ def test_the_text_of_a_ttl_comes_back_with_its_session(disk: World) -> None:
     assert session.ttl == "10.0s"
 
 
-def test_rule_93_a_later_table_is_not_restored_below_its_level(world: World) -> None:
+def test_rule_93_a_later_table_is_not_restored_below_its_level(world: StateHarness) -> None:
     """A server of an older version lacks it and refuses such rows: all servers have to do the same."""
     data = rows(session_details=[("s1", "1m")])
     world.done(RaiseFeatureLevel(world.term, 2))
@@ -170,7 +170,7 @@ def test_rule_93_a_later_table_is_not_restored_below_its_level(world: World) -> 
     assert "session_details in the archive belongs to nothing in sessions" in world.failed(FinishRestore("r", 1))
 
 
-def test_an_export_sees_one_moment(disk: World) -> None:
+def test_an_export_sees_one_moment(disk: StateHarness) -> None:
     for number in range(3_000):
         disk.done(KvPut(f"k{number}", b"old"))
     export = Export(Path(path_of(disk)))
@@ -183,7 +183,7 @@ def test_an_export_sees_one_moment(disk: World) -> None:
     assert set(values(disk).values()) == {b"old"}
 
 
-def test_old_rows_go_some_at_a_time(world: World) -> None:
+def test_old_rows_go_some_at_a_time(world: StateHarness) -> None:
     for number in range(1_001):
         world.done(KvPut(f"k{number}", b""))
     world.done(BeginRestore("r", INFO))
@@ -193,7 +193,7 @@ def test_old_rows_go_some_at_a_time(world: World) -> None:
     assert clear(world) == 3
 
 
-def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: World) -> None:
+def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: StateHarness) -> None:
     fill(disk)
     info, chunks = archive(disk)
     disk.done(BeginRestore("new", info))
@@ -206,7 +206,7 @@ def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: World) -> No
     assert disk.machine.restore_leftovers() is None
 
 
-def test_staged_rows_are_reported_with_their_restore(world: World) -> None:
+def test_staged_rows_are_reported_with_their_restore(world: StateHarness) -> None:
     world.done(KvPut("old", b""))
     world.done(BeginRestore("r", INFO))
     assert world.machine.restore_leftovers() is None
@@ -218,7 +218,7 @@ def test_staged_rows_are_reported_with_their_restore(world: World) -> None:
     assert world.machine.restore_leftovers() is None
 
 
-def test_indexes_never_go_back(disk: World) -> None:
+def test_indexes_never_go_back(disk: StateHarness) -> None:
     """Also not those of a key that was changed while the archive was on its way."""
     fill(disk)
     info, chunks = archive(disk)
@@ -235,7 +235,7 @@ def test_indexes_never_go_back(disk: World) -> None:
     assert disk.ask(KvGet("a")).index == disk.index
 
 
-def test_lock_holder_loses_the_lock_with_its_delay(disk: World) -> None:
+def test_lock_holder_loses_the_lock_with_its_delay(disk: StateHarness) -> None:
     fill(disk)
     saved = archive(disk)
     holder, other = disk.session("holder", lock_delay_ms=5_000), "other"
@@ -248,7 +248,7 @@ def test_lock_holder_loses_the_lock_with_its_delay(disk: World) -> None:
     assert disk.run(LockAcquire("native", other)).token == 0  # type: ignore[union-attr]
 
 
-def test_holders_are_expired_in_batches_first(world: World) -> None:
+def test_holders_are_expired_in_batches_first(world: StateHarness) -> None:
     """And no lock passes from one that ends to one that ends next."""
     world.done(RaiseFeatureLevel(world.term, 2))
     for number in range(250):
@@ -267,7 +267,7 @@ def test_holders_are_expired_in_batches_first(world: World) -> None:
     assert [one.id for one in world.machine.sessions_alive()] == ["idle"]
 
 
-def test_no_session_is_ended_for_a_restore_that_will_be_refused(world: World) -> None:
+def test_no_session_is_ended_for_a_restore_that_will_be_refused(world: StateHarness) -> None:
     world.run(LockAcquire("lock", world.session("holder")))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
@@ -286,7 +286,7 @@ def test_no_session_is_ended_for_a_restore_that_will_be_refused(world: World) ->
         clear(world)
 
 
-def test_sessions_and_their_keys_come_back(disk: World) -> None:
+def test_sessions_and_their_keys_come_back(disk: StateHarness) -> None:
     session = disk.session("s")
     disk.done(KvPut("lock", b"", acquire=session))
     saved = archive(disk)
@@ -297,7 +297,7 @@ def test_sessions_and_their_keys_come_back(disk: World) -> None:
     assert disk.machine.sessions_alive()[0].create_index < disk.index
 
 
-def test_no_session_lives_through_a_restore(disk: World) -> None:
+def test_no_session_lives_through_a_restore(disk: StateHarness) -> None:
     """Whoever had one in the archive would renew it, and believe to hold what others can take."""
     disk.done(RaiseFeatureLevel(disk.term, 4))
     holder, deleting = disk.session("holder", ttl="10s"), disk.session("deleting", behavior="delete")
@@ -327,7 +327,7 @@ def test_no_session_lives_through_a_restore(disk: World) -> None:
 )
 @pytest.mark.parametrize("ends_before", [True, False])
 def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
-    world: World, given: dict[str, Any], seconds: int, ends_before: bool
+    world: StateHarness, given: dict[str, Any], seconds: int, ends_before: bool
 ) -> None:
     """The holder trusts its last renewal, however it is told that the session has ended."""
     world.done(RaiseFeatureLevel(world.term, 4))
@@ -351,7 +351,7 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
     world.done(KvPut("key", b"", acquire=other))
 
 
-def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(world: World) -> None:
+def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(world: StateHarness) -> None:
     """Not even by the key NAME/.lock, which Consul's clients change by compare-and-set."""
     world.done(RaiseFeatureLevel(world.term, 4))
     flags = 0xE0F69A2BAA414DE0
@@ -371,7 +371,7 @@ def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore
     world.done(take)
 
 
-def test_all_sessions_are_expired_in_batches_first(world: World) -> None:
+def test_all_sessions_are_expired_in_batches_first(world: StateHarness) -> None:
     """Also those that hold nothing."""
     world.done(RaiseFeatureLevel(world.term, 4))
     for name in ("idle", "holder", "waiter"):
@@ -383,7 +383,7 @@ def test_all_sessions_are_expired_in_batches_first(world: World) -> None:
     assert [id for id, _ in command.sessions] == ["waiter", "holder", "idle"]
 
 
-def test_dropped_sessions_of_an_archive_are_not_validated(world: World) -> None:
+def test_dropped_sessions_of_an_archive_are_not_validated(world: StateHarness) -> None:
     """A key may belong to one that the archive lacks."""
     world.done(RaiseFeatureLevel(world.term, 4))
     world.session("idle")
@@ -394,14 +394,14 @@ def test_dropped_sessions_of_an_archive_are_not_validated(world: World) -> None:
     assert world.value(KvGet("a")).pairs[0].session == ""  # type: ignore[union-attr]
 
 
-def test_deduplication_results_survive(disk: World) -> None:
+def test_deduplication_results_survive(disk: StateHarness) -> None:
     client = disk.run(RegisterClient()).index
     first = disk.run(KvPut("a", b"1"), client, 1)
     restore(disk, *archive(disk))
     assert disk.run(KvPut("a", b"1"), client, 1) == first
 
 
-def test_access_control_comes_only_from_an_archive_that_has_it(disk: World, world: World) -> None:
+def test_access_control_comes_only_from_an_archive_that_has_it(disk: StateHarness, world: StateHarness) -> None:
     fill(disk)
     without = archive(disk)
     disk.done(AclBootstrap("root", bytes(32)))
@@ -415,7 +415,9 @@ def test_access_control_comes_only_from_an_archive_that_has_it(disk: World, worl
 
 
 @pytest.mark.parametrize("level", [6, 7])
-def test_passwords_are_salted_as_in_the_cluster_that_made_them(disk: World, world: World, level: int) -> None:
+def test_passwords_are_salted_as_in_the_cluster_that_made_them(
+    disk: StateHarness, world: StateHarness, level: int
+) -> None:
     """An archive of an earlier level says in which cluster it was made."""
     for one, name in ((disk, "old"), (world, "new")):
         configuration = Configuration(name, "dc1", ())
@@ -431,7 +433,7 @@ def test_passwords_are_salted_as_in_the_cluster_that_made_them(disk: World, worl
     assert salt(world) == "old", "without access control users stay as they are"
 
 
-def salt(world: World) -> str:
+def salt(world: StateHarness) -> str:
     return world.get(TokenRules, ResolveToken()).salt
 
 
@@ -454,12 +456,12 @@ KEY = ("a", 0, 1, 1, 0, 1, "", b"")
         (rows(kv=[KEY] * 10_001), "too many rows"),
     ],
 )
-def test_invalid_chunks_are_refused(world: World, data: bytes, text: str) -> None:
+def test_invalid_chunks_are_refused(world: StateHarness, data: bytes, text: str) -> None:
     world.done(BeginRestore("r", INFO))
     assert text in world.failed(RestoreRows("r", 0, data))
 
 
-def test_what_does_not_fit_together_changes_nothing(world: World) -> None:
+def test_what_does_not_fit_together_changes_nothing(world: StateHarness) -> None:
     world.done(KvPut("a", b"1"))
     world.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
@@ -473,7 +475,7 @@ def test_what_does_not_fit_together_changes_nothing(world: World) -> None:
     assert values(world) == {"a": b"1"}
 
 
-def test_the_order_of_a_restore(world: World) -> None:
+def test_the_order_of_a_restore(world: StateHarness) -> None:
     world.done(BeginRestore("r", INFO))
     assert "0 portions of this restore are here, not 1" in world.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")
     world.done(RestoreRows("r", 0, rows(kv=[KEY])))
@@ -489,7 +491,7 @@ def test_the_order_of_a_restore(world: World) -> None:
     world.done(BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)))
 
 
-def test_a_restart_in_the_middle_loses_nothing(disk: World) -> None:
+def test_a_restart_in_the_middle_loses_nothing(disk: StateHarness) -> None:
     fill(disk)
     info, chunks = archive(disk)
     disk.done(KvPut("a", b"other"))
@@ -507,7 +509,7 @@ def test_a_restart_in_the_middle_loses_nothing(disk: World) -> None:
     assert disk.machine.query(KvGet("a"), ALLOW_ALL).index == done.index
 
 
-def test_tokens_of_joined_datacenters_outlive_a_restore(disk: World) -> None:
+def test_tokens_of_joined_datacenters_outlive_a_restore(disk: StateHarness) -> None:
     disk.done(RaiseFeatureLevel(disk.term, 9))
     disk.done(AclBootstrap("root", sha256(b"root").digest()))
     disk.done(AclPutToken("twin", sha256(b"of dc4").digest(), ()))
@@ -529,7 +531,7 @@ def test_tokens_of_joined_datacenters_outlive_a_restore(disk: World) -> None:
 
 
 @pytest.mark.parametrize(("level", "owned"), [(12, ["archived", "later"]), (13, ["archived"])])
-def test_node_that_the_archive_lacks_loses_its_owner(disk: World, level: int, owned: list[str]) -> None:
+def test_node_that_the_archive_lacks_loses_its_owner(disk: StateHarness, level: int, owned: list[str]) -> None:
     disk.done(RaiseFeatureLevel(disk.term, level))
     disk.done(Register("archived", "10.0.0.1", run=AgentRun("run1")))
     saved = archive(disk)

@@ -23,7 +23,7 @@ from coordd.messages.mirror import CopiedTo, FollowKeys, ListCopies, PromoteKeys
 from coordd.messages.query import ListPolicies, ListTokens
 from coordd.state.datacenters.datacenters import join_permissions
 from coordd.types import Configuration
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 KEY, OTHER = "k" * 40, "o" * 40
 SECRET = b"secret"
@@ -34,15 +34,15 @@ def joining(name: str = "dc2", cluster_id: str = "c2", key: str = KEY, **given: 
     return JoinDatacenter(name, cluster_id, (ServerElsewhere("10.0.0.2:8311", key),), **fields)
 
 
-def invited(world: World) -> None:
+def invited(world: StateHarness) -> None:
     world.done(InviteDatacenter(sha256(SECRET).digest(), world.time + 10 * SECOND))
 
 
-def known(world: World) -> list[tuple[str, str, str]]:
+def known(world: StateHarness) -> list[tuple[str, str, str]]:
     return [(row.name, row.cluster_id, servers[0].public_key) for row, servers in world.machine.datacenters()]
 
 
-def test_a_joined_cluster_is_known_until_it_is_left(world: World) -> None:
+def test_a_joined_cluster_is_known_until_it_is_left(world: StateHarness) -> None:
     assert not world.machine.has_datacenters
     world.done(joining())
     assert world.machine.has_datacenters
@@ -56,7 +56,7 @@ def test_a_joined_cluster_is_known_until_it_is_left(world: World) -> None:
     assert known(world) == []
 
 
-def test_names_and_clusters_are_joined_once(world: World) -> None:
+def test_names_and_clusters_are_joined_once(world: StateHarness) -> None:
     world.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
     world.done(joining())
     assert "leave that first" in world.failed(joining("DC2", "c3"), "conflict")
@@ -81,11 +81,11 @@ def test_names_and_clusters_are_joined_once(world: World) -> None:
         InviteDatacenter(bytes(32), 1),
     ],
 )
-def test_what_makes_no_sense_is_refused(world: World, wrong: Any) -> None:
+def test_what_makes_no_sense_is_refused(world: StateHarness, wrong: Any) -> None:
     world.failed(wrong)
 
 
-def test_an_invitation_is_for_one_cluster_and_for_some_time(world: World) -> None:
+def test_an_invitation_is_for_one_cluster_and_for_some_time(world: StateHarness) -> None:
     guest = joining(secret=SECRET)
     assert world.machine.refusal(guest) is not None  # no stranger can fill the log
     world.failed(guest, "denied")
@@ -102,7 +102,7 @@ def test_an_invitation_is_for_one_cluster_and_for_some_time(world: World) -> Non
     assert world.machine.row_counts["invitations"] == 1
 
 
-def test_no_guest_takes_the_place_of_a_joined_cluster(world: World) -> None:
+def test_no_guest_takes_the_place_of_a_joined_cluster(world: StateHarness) -> None:
     world.done(joining())
     invited(world)
     assert "other keys" in world.failed(joining(key=OTHER, secret=SECRET), "conflict")
@@ -110,7 +110,7 @@ def test_no_guest_takes_the_place_of_a_joined_cluster(world: World) -> None:
     world.done(joining(key=OTHER, secret=SECRET))  # by now it has shown the secret
 
 
-def test_the_leader_keeps_the_servers_of_a_joined_cluster(world: World) -> None:
+def test_the_leader_keeps_the_servers_of_a_joined_cluster(world: StateHarness) -> None:
     renewed = ServerElsewhere("10.0.0.9:8311", OTHER)
     world.refused(RenewDatacenter("dc2", "c2", (renewed,)))
     world.done(joining())
@@ -121,7 +121,7 @@ def test_the_leader_keeps_the_servers_of_a_joined_cluster(world: World) -> None:
     assert (row.token, row.known_as) == ("t", "dc1")
 
 
-def test_there_are_limits(world: World) -> None:
+def test_there_are_limits(world: StateHarness) -> None:
     for number in range(64):
         world.done(joining(f"x{number}", f"c{number}"))
         assert isinstance(world.run(InviteDatacenter(bytes([number] * 32), world.time + SECOND)), Done)
@@ -129,7 +129,7 @@ def test_there_are_limits(world: World) -> None:
     world.failed(InviteDatacenter(b"x" * 32, world.time + SECOND), "busy")
 
 
-def test_invitation_needs_no_token(world: World) -> None:
+def test_invitation_needs_no_token(world: StateHarness) -> None:
     assert [needed.resource for needed in world.machine.required(joining())] == ["operator"]
     assert not world.machine.required(joining(secret=SECRET))
 
@@ -141,7 +141,7 @@ OFFER = Offer(ACCESSOR, '{"key_prefix": {"app/": "write"}}')
 
 
 @pytest.fixture
-def present(world: World) -> World:
+def present(world: StateHarness) -> StateHarness:
     """A cluster named dc1, with access control and an open invitation."""
     world.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
     world.done(RaiseFeatureLevel(world.term, 9))
@@ -154,17 +154,17 @@ def guest(name: str = "dc2", **given: Any) -> JoinDatacenter:
     return joining(name, **{"secret": SECRET, "shown_hash": sha256(SHOWN).digest(), **given})
 
 
-def permissions(world: World, token: bytes) -> Authorizer | None:
+def permissions(world: StateHarness, token: bytes) -> Authorizer | None:
     """What a token may do, or None if there is none."""
     found = world.machine.authorizer(token.decode())
     return found[1] if found is not None else None
 
 
-def accessors(world: World) -> list[str]:
+def accessors(world: StateHarness) -> list[str]:
     return [token.accessor for token in world.ask(ListTokens()).value.tokens]
 
 
-def test_token_of_a_joined_datacenter_lives_from_join_to_leave(present: World) -> None:
+def test_token_of_a_joined_datacenter_lives_from_join_to_leave(present: StateHarness) -> None:
     assert permissions(present, SECRET) is None
     assert accessors(present) == ["root"]  # an open invitation gives nothing
     present.done(guest())
@@ -179,7 +179,7 @@ def test_token_of_a_joined_datacenter_lives_from_join_to_leave(present: World) -
     assert not [policy for policy in present.ask(ListPolicies()).value.policies if "datacenter" in policy.name]
 
 
-def test_no_agent_gets_the_accessor_that_speaks_for_a_datacenter(present: World) -> None:
+def test_no_agent_gets_the_accessor_that_speaks_for_a_datacenter(present: StateHarness) -> None:
     """Whoever has a join token, or logs in, names the accessor of the new token."""
     present.done(guest())
     present.done(AclDeleteToken(ACCESSOR))
@@ -188,7 +188,7 @@ def test_no_agent_gets_the_accessor_that_speaks_for_a_datacenter(present: World)
     assert present.machine.accessor_is_free(ACCESSOR)
 
 
-def test_an_invitation_ends_by_the_clocks_whatever_the_replicated_time_is(present: World) -> None:
+def test_an_invitation_ends_by_the_clocks_whatever_the_replicated_time_is(present: StateHarness) -> None:
     """The cluster was founded while a clock was a month behind, and whoever invites has a right one."""
     month = 30 * 24 * 3600 * SECOND
     present.done(NoteLeader(present.term, "s1", month))
@@ -198,12 +198,12 @@ def test_an_invitation_ends_by_the_clocks_whatever_the_replicated_time_is(presen
     present.done(guest(secret=b"new"))
 
 
-def test_a_guest_of_an_earlier_version_shows_the_secret(present: World) -> None:
+def test_a_guest_of_an_earlier_version_shows_the_secret(present: StateHarness) -> None:
     present.done(guest(shown_hash=b""))
     assert permissions(present, SECRET) is not None
 
 
-def test_the_token_of_an_invitation_from_before_the_upgrade_stays(present: World) -> None:
+def test_the_token_of_an_invitation_from_before_the_upgrade_stays(present: StateHarness) -> None:
     earlier = "12345678-0000-0000-0000-000000000000"
     present.done(InviteDatacenter(sha256(b"earlier").digest(), present.time + 10 * SECOND))
     present.done(AclSetPolicy(earlier, "datacenter-12345678", "{}"))
@@ -212,7 +212,7 @@ def test_the_token_of_an_invitation_from_before_the_upgrade_stays(present: World
     assert earlier in accessors(present)
 
 
-def test_an_invitation_adds_a_new_name_and_changes_no_row(present: World) -> None:
+def test_an_invitation_adds_a_new_name_and_changes_no_row(present: StateHarness) -> None:
     present.done(joining("dc3", "c3"))
     before = present.content()
     for wrong in (
@@ -230,7 +230,7 @@ def test_an_invitation_adds_a_new_name_and_changes_no_row(present: World) -> Non
     assert "used" in present.failed(guest(), "denied")  # it is good for one time
 
 
-def test_an_operator_may_change_what_a_joined_cluster_may_do(present: World) -> None:
+def test_an_operator_may_change_what_a_joined_cluster_may_do(present: StateHarness) -> None:
     present.done(joining(offer=OFFER, shown_hash=sha256(SHOWN).digest()))
     present.done(joining(token="", offer=Offer("unused", '{"key": {"b": "read"}}')))
     found = permissions(present, SHOWN)
@@ -242,7 +242,7 @@ def test_an_operator_may_change_what_a_joined_cluster_may_do(present: World) -> 
 
 
 @pytest.mark.parametrize("offer", [Offer("root"), Offer("a/b"), Offer("new", "no rules")])
-def test_an_offer_is_checked_when_it_is_made(present: World, offer: Offer) -> None:
+def test_an_offer_is_checked_when_it_is_made(present: StateHarness, offer: Offer) -> None:
     present.failed(
         InviteDatacenter(bytes(32), present.time + SECOND, offer), "conflict" if offer.accessor == "root" else "invalid"
     )
@@ -252,23 +252,23 @@ def test_an_offer_is_checked_when_it_is_made(present: World, offer: Offer) -> No
         )
 
 
-def test_an_offer_changes_no_policy_that_is_there(present: World) -> None:
+def test_an_offer_changes_no_policy_that_is_there(present: StateHarness) -> None:
     present.done(AclSetPolicy("an-id", "limits", '{"key": {"secret": "deny"}}'))
     present.failed(joining(offer=Offer("an-id"), shown_hash=bytes(32)), "conflict")
 
 
-def test_granting_permissions_requires_acl_write(world: World) -> None:
+def test_granting_permissions_requires_acl_write(world: StateHarness) -> None:
     for command in (InviteDatacenter(bytes(32), 1, OFFER), joining(offer=OFFER)):
         assert [needed.resource for needed in world.machine.required(command)] == ["operator", "acl"]
     assert [needed.resource for needed in world.machine.required(joining(offer=Offer("a")))] == ["operator"]
 
 
-def allowed(world: World, command: Command, accessor: str, rules: str = OFFER.rules) -> bool:
+def allowed(world: StateHarness, command: Command, accessor: str, rules: str = OFFER.rules) -> bool:
     authorizer = Authorizer([parse_rules(rules)], accessor=accessor)
     return all(needed.granted(authorizer) for needed in world.machine.required(command))
 
 
-def test_only_a_datacenter_itself_says_what_it_does(present: World) -> None:
+def test_only_a_datacenter_itself_says_what_it_does(present: StateHarness) -> None:
     present.done(guest())
     taken, moved = YieldKeys("app/", "dc2", 1 << 40, "c2", "l"), RenewDatacenter("dc2", "c2", joining().servers)
     for said in (taken, moved):
@@ -282,7 +282,7 @@ def test_only_a_datacenter_itself_says_what_it_does(present: World) -> None:
         present.machine.required(moved)[0].require(Authorizer())
 
 
-def test_the_tokens_of_datacenters_that_joined_earlier_are_known_by_their_policy(present: World) -> None:
+def test_the_tokens_of_datacenters_that_joined_earlier_are_known_by_their_policy(present: StateHarness) -> None:
     earlier = "12345678-0000-0000-0000-000000000000"
     present.done(joining("dc3", "c3"))
     present.done(AclSetPolicy(earlier, "datacenter-12345678", "{}"))
@@ -300,7 +300,7 @@ def test_the_tokens_of_datacenters_that_joined_earlier_are_known_by_their_policy
     assert set(accessors(present)) == {"root", "12345678-other", ACCESSOR}
 
 
-def test_mirror_reports_whether_the_remote_side_could_follow_back(present: World) -> None:
+def test_mirror_reports_whether_the_remote_side_could_follow_back(present: StateHarness) -> None:
     present.done(guest())
     for prefix, answer in (("app/", True), ("other/", False)):
         present.done(FollowKeys(prefix, "dc2"))
@@ -311,7 +311,7 @@ def test_mirror_reports_whether_the_remote_side_could_follow_back(present: World
     assert present.ask(ListCopies("third/")).value.copies[0].returns
 
 
-def test_a_promotion_begins_the_history_that_the_other_side_follows(present: World) -> None:
+def test_a_promotion_begins_the_history_that_the_other_side_follows(present: StateHarness) -> None:
     present.done(guest())
     present.done(FollowKeys("app/", "dc2"))
     assert present.machine.begins_to_follow(FollowKeys("b/", "dc2"))
@@ -322,7 +322,7 @@ def test_a_promotion_begins_the_history_that_the_other_side_follows(present: Wor
 
 
 @pytest.mark.parametrize("offer", [Offer("other-accessor", ""), None])
-def test_changing_the_token_of_a_joined_datacenter_requires_acl_write(world: World, offer: Offer | None) -> None:
+def test_changing_the_token_of_a_joined_datacenter_requires_acl_write(world: StateHarness, offer: Offer | None) -> None:
     def required(command: JoinDatacenter) -> set[str]:
         return {permission.resource for permission in join_permissions(world.machine._rows, command)}
 

@@ -35,26 +35,26 @@ from coordd.messages.query import KvList, KvPairs
 from coordd.state.access.permissions import Permission
 from coordd.state.datacenters import mirror, mirror_rules
 from coordd.types import Configuration
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 APP = "app/"
 
 
-def pairs(world: World, prefix: str = APP) -> dict[str, tuple[bytes, int]]:
+def pairs(world: StateHarness, prefix: str = APP) -> dict[str, tuple[bytes, int]]:
     return {pair.key: (pair.value, pair.flags) for pair in world.get(KvPairs, KvList(prefix)).pairs}
 
 
-def info(world: World, prefix: str = APP) -> MirrorInfo:
+def info(world: StateHarness, prefix: str = APP) -> MirrorInfo:
     found = world.get(Mirrors, ListCopies())
     (one,) = [copy for copy in found.copies if copy.prefix == prefix]
     return one
 
 
-def part(here: World, there: World, prefix: str = APP) -> CopyPart:
+def part(here: StateHarness, there: StateHarness, prefix: str = APP) -> CopyPart:
     return there.get(CopyPart, ReadCopy(prefix, info(here, prefix).position))
 
 
-def pull(here: World, there: World, prefix: str = APP, maximum: int = 1000) -> None:
+def pull(here: StateHarness, there: StateHarness, prefix: str = APP, maximum: int = 1000) -> None:
     """Copy until nothing is left to copy."""
     for _ in range(maximum):
         one = part(here, there, prefix)
@@ -64,8 +64,8 @@ def pull(here: World, there: World, prefix: str = APP, maximum: int = 1000) -> N
             return
 
 
-def cluster(name: str) -> World:
-    world = World()
+def cluster(name: str) -> StateHarness:
+    world = StateHarness()
     world.machine.apply(1, [(1, encode_configuration(Configuration(name, name, ())))])
     world.done(c.RaiseFeatureLevel(1, 7))
     for other in ("dc1", "dc2", "dc3"):
@@ -73,17 +73,17 @@ def cluster(name: str) -> World:
     return world
 
 
-def tell(here: World, there: World, name: str, prefix: str = APP) -> c.CommandResult:
+def tell(here: StateHarness, there: StateHarness, name: str, prefix: str = APP) -> c.CommandResult:
     row = there.machine._rows.copies.need(prefix)
     return here.run(mirror_rules.claim(row, name, mirror.lineage(there.machine._rows)))
 
 
-def aside(world: World, prefix: str = APP) -> dict[str, bytes | None]:
+def aside(world: StateHarness, prefix: str = APP) -> dict[str, bytes | None]:
     return {one.key: one.value for one in world.get(Conflicts, ListAside(prefix)).keys}
 
 
 @pytest.fixture
-def there() -> World:
+def there() -> StateHarness:
     world = cluster("one")
     world.done(k.SetHistory())
     for number in range(3):
@@ -93,26 +93,28 @@ def there() -> World:
 
 
 @pytest.fixture
-def here() -> World:
+def here() -> StateHarness:
     world = cluster("two")
     world.done(c.KvPut("own", b"1"))
     return world
 
 
 @pytest.fixture
-def copy(here: World, there: World) -> World:
+def copy(here: StateHarness, there: StateHarness) -> StateHarness:
     here.done(FollowKeys(APP, "dc1"))
     pull(here, there)
     return here
 
 
-def test_times_are_those_of_the_clock(copy: World, there: World) -> None:
+def test_times_are_those_of_the_clock(copy: StateHarness, there: StateHarness) -> None:
     """The replicated time stands still without a leader."""
     copy.done(CopyKeys(APP, "dc1", part(copy, there), at=copy.time + 7))
     assert (info(copy).heard_at, info(copy).current_at) == (copy.time + 7, copy.time + 7)
 
 
-def test_changes_are_read_once_for_a_part(copy: World, there: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_are_read_once_for_a_part(
+    copy: StateHarness, there: StateHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     there.done(c.KvPut("app/1", b"new"))
     asked, events = [], mirror.mvcc_reads.events
     monkeypatch.setattr(mirror.mvcc_reads, "events", lambda *given: asked.append(given[1]) or events(*given))
@@ -120,7 +122,7 @@ def test_changes_are_read_once_for_a_part(copy: World, there: World, monkeypatch
     assert len(asked) == 1
 
 
-def test_one_write_is_one_change(copy: World, there: World) -> None:
+def test_one_write_is_one_change(copy: StateHarness, there: StateHarness) -> None:
     operation = k.Choice(success=tuple(k.Put(f"app/{number}", b"together") for number in range(50)))
     there.run(k.KvChange(operation))
     there.done(c.KvPut("app/1", b"after"))
@@ -128,7 +130,7 @@ def test_one_write_is_one_change(copy: World, there: World) -> None:
     assert pairs(copy) == pairs(there)
 
 
-def test_a_large_deletion_arrives_together(copy: World, there: World) -> None:
+def test_a_large_deletion_arrives_together(copy: StateHarness, there: StateHarness) -> None:
     for times in range(10):
         puts = tuple(k.Put(f"app/x{times}{number:03}", b"") for number in range(128))
         there.run(k.KvChange(k.Choice(success=puts)))
@@ -158,12 +160,12 @@ WRITES: list[c.Command] = [
 
 
 @pytest.mark.parametrize("command", WRITES, ids=str)
-def test_every_write_to_a_mirror_is_refused(copy: World, command: c.Command) -> None:
+def test_every_write_to_a_mirror_is_refused(copy: StateHarness, command: c.Command) -> None:
     copy.done(k.SetHistory())
     assert "datacenter 'dc1': write there" in copy.failed(command, "conflict")
 
 
-def test_steps_of_transactions_are_refused(copy: World) -> None:
+def test_steps_of_transactions_are_refused(copy: StateHarness) -> None:
     before = copy.content()
     result = copy.run(c.Transaction((c.Step(change=c.KvPut("free", b"")), c.Step(change=c.KvPut("app/1", b"x")))))
     assert [error.text for error in result.errors] == [
@@ -172,13 +174,13 @@ def test_steps_of_transactions_are_refused(copy: World) -> None:
     assert copy.content() == before
 
 
-def test_other_keys_are_written_as_before(copy: World) -> None:
+def test_other_keys_are_written_as_before(copy: StateHarness) -> None:
     copy.done(k.SetHistory())
     for command in (c.KvPut("apple", b""), c.KvDeleteTree("own"), k.KvChange(k.DeleteRange("", "app/"))):
         assert not isinstance(copy.run(command), c.Failure)
 
 
-def test_expiring_session_leaves_the_mirror_unchanged(here: World, there: World) -> None:
+def test_expiring_session_leaves_the_mirror_unchanged(here: StateHarness, there: StateHarness) -> None:
     here.done(c.CreateSession("s", "", ttl_ms=10_000, behavior="delete", node_checks=()))
     here.done(c.KvPut("app/1", b"mine", acquire="s"))
     here.done(FollowKeys(APP, "dc1"))
@@ -186,7 +188,7 @@ def test_expiring_session_leaves_the_mirror_unchanged(here: World, there: World)
     assert pairs(here) == {"app/1": (b"mine", 0)}
 
 
-def test_what_ends_with_a_process_here_stays_until_then(here: World, there: World) -> None:
+def test_what_ends_with_a_process_here_stays_until_then(here: StateHarness, there: StateHarness) -> None:
     """As on a site that comes back after the other one was promoted."""
     here.done(c.RaiseFeatureLevel(1, 10))
     for number in range(3):
@@ -205,7 +207,7 @@ def test_what_ends_with_a_process_here_stays_until_then(here: World, there: Worl
     assert pairs(here) == pairs(there)
 
 
-def test_at_level_9_a_mirror_counts_and_keeps_local_ephemeral_keys(here: World, there: World) -> None:
+def test_at_level_9_a_mirror_counts_and_keeps_local_ephemeral_keys(here: StateHarness, there: StateHarness) -> None:
     """Servers of that level apply the same log."""
     here.done(c.RaiseFeatureLevel(1, 9))
     here.done(c.CreateSession("s", "", ttl_ms=10_000, behavior="delete", node_checks=()))
@@ -219,7 +221,7 @@ def test_at_level_9_a_mirror_counts_and_keeps_local_ephemeral_keys(here: World, 
 
 @pytest.mark.parametrize("level", [9, 10])
 def test_locked_key_is_kept_as_a_conflict_although_its_session_ends_first(
-    copy: World, there: World, level: int
+    copy: StateHarness, there: StateHarness, level: int
 ) -> None:
     there.done(c.RaiseFeatureLevel(1, level))
     there.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
@@ -237,7 +239,7 @@ def test_locked_key_is_kept_as_a_conflict_although_its_session_ends_first(
     assert aside(there) == ({"app/late": b"only there"} if level >= 10 else {})
 
 
-def test_ephemeral_keys_are_not_mirrored(copy: World, there: World) -> None:
+def test_ephemeral_keys_are_not_mirrored(copy: StateHarness, there: StateHarness) -> None:
     for session in ("process", "gone", "lock"):
         behavior: c.SessionBehavior = "release" if session == "lock" else "delete"
         there.done(c.CreateSession(session, "", ttl_ms=10_000, behavior=behavior, node_checks=()))
@@ -258,7 +260,7 @@ def test_ephemeral_keys_are_not_mirrored(copy: World, there: World) -> None:
     assert pairs(copy) == expected
 
 
-def test_local_locks_write_no_keys_into_the_mirror(copy: World) -> None:
+def test_local_locks_write_no_keys_into_the_mirror(copy: StateHarness) -> None:
     copy.done(k.SetHistory())
     before = pairs(copy)
     copy.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
@@ -269,7 +271,7 @@ def test_local_locks_write_no_keys_into_the_mirror(copy: World) -> None:
     assert pairs(copy) == before
 
 
-def test_a_part_is_applied_once(copy: World, there: World) -> None:
+def test_a_part_is_applied_once(copy: StateHarness, there: StateHarness) -> None:
     there.done(c.KvPut("app/1", b"new"))
     one = part(copy, there)
     copy.done(CopyKeys(APP, "dc1", one))
@@ -278,7 +280,7 @@ def test_a_part_is_applied_once(copy: World, there: World) -> None:
     copy.refused(CopyKeys(APP, "dc3", one))
 
 
-def test_keys_that_do_not_belong_there_are_not_taken(copy: World) -> None:
+def test_keys_that_do_not_belong_there_are_not_taken(copy: StateHarness) -> None:
     at = info(copy).position
     for key, reason in (("own", "not below the prefix"), ("app/\0", "no NUL")):
         copy.run(CopyKeys(APP, "dc1", CopyPart(at, at, 0, "z", (CopiedKey(key, b"x"),))))
@@ -286,7 +288,7 @@ def test_keys_that_do_not_belong_there_are_not_taken(copy: World) -> None:
     assert pairs(copy, "own") == {"own": (b"1", 0)}
 
 
-def test_local_keys_become_conflicts_after_confirmation(here: World, there: World) -> None:
+def test_local_keys_become_conflicts_after_confirmation(here: StateHarness, there: StateHarness) -> None:
     here.done(c.KvPut("app/1", b"mine"))
     here.done(c.KvPut("app/9", b"mine"))
     here.done(FollowKeys(APP, "dc1"))
@@ -302,7 +304,7 @@ def test_local_keys_become_conflicts_after_confirmation(here: World, there: Worl
     assert aside(here) == {}
 
 
-def test_few_deletions_after_a_gap_need_no_question(here: World, there: World) -> None:
+def test_few_deletions_after_a_gap_need_no_question(here: StateHarness, there: StateHarness) -> None:
     for number in range(3, 20):
         there.done(c.KvPut(f"app/{number}", b""))
     here.done(FollowKeys(APP, "dc1"))
@@ -316,7 +318,7 @@ def test_few_deletions_after_a_gap_need_no_question(here: World, there: World) -
     assert aside(here) == {}  # they were copies
 
 
-def test_an_emptied_source_empties_nothing(copy: World, there: World) -> None:
+def test_an_emptied_source_empties_nothing(copy: StateHarness, there: StateHarness) -> None:
     before = pairs(copy)
     there.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     there.done(FinishRestore("r", 0))
@@ -329,7 +331,7 @@ def test_an_emptied_source_empties_nothing(copy: World, there: World) -> None:
     assert aside(copy) == {key: value for key, (value, _) in before.items()}
 
 
-def test_restored_mirror_is_compared(copy: World, there: World) -> None:
+def test_restored_mirror_is_compared(copy: StateHarness, there: StateHarness) -> None:
     copy.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     copy.done(FinishRestore("r", 0))
     assert not info(copy).whole
@@ -338,7 +340,7 @@ def test_restored_mirror_is_compared(copy: World, there: World) -> None:
 
 
 @pytest.mark.parametrize("level", [7, 9, 10])
-def test_after_a_promotion_the_other_side_follows(copy: World, there: World, level: int) -> None:
+def test_after_a_promotion_the_other_side_follows(copy: StateHarness, there: StateHarness, level: int) -> None:
     if level > 7:
         there.done(c.RaiseFeatureLevel(1, level))
     copy.done(k.SetHistory())
@@ -366,14 +368,14 @@ def test_after_a_promotion_the_other_side_follows(copy: World, there: World, lev
     assert (info(copy).epoch, info(copy).in_charge) == (2, False)
 
 
-def test_incomplete_mirror_is_promoted_only_by_force(here: World) -> None:
+def test_incomplete_mirror_is_promoted_only_by_force(here: StateHarness) -> None:
     here.done(FollowKeys(APP, "dc1"))
     assert "not complete" in here.failed(PromoteKeys(APP), "conflict")
     here.done(PromoteKeys(APP, incomplete=True))
     here.done(c.KvPut("app/1", b""))
 
 
-def test_unfollowed_mirror_stays_and_can_be_written(copy: World) -> None:
+def test_unfollowed_mirror_stays_and_can_be_written(copy: StateHarness) -> None:
     before = pairs(copy)
     copy.done(UnfollowKeys(APP))
     assert pairs(copy) == before
@@ -381,14 +383,14 @@ def test_unfollowed_mirror_stays_and_can_be_written(copy: World) -> None:
     copy.failed(UnfollowKeys(APP), "not-found")
 
 
-def test_no_other_datacenter_takes_over(copy: World) -> None:
+def test_no_other_datacenter_takes_over(copy: StateHarness) -> None:
     copy.failed(YieldKeys(APP, "dc9", 1, "x", ""), "not-found")
     at = info(copy).position
     copy.run(CopyKeys(APP, "dc1", CopyPart(at, at, 0, "z" * 1000)))
     assert "makes no sense" in info(copy).trouble
 
 
-def test_a_refused_deletion_takes_one_entry(copy: World, there: World) -> None:
+def test_a_refused_deletion_takes_one_entry(copy: StateHarness, there: StateHarness) -> None:
     for number in range(600):
         there.done(c.KvPut(f"app/x{number}", b""))
     pull(copy, there)
@@ -397,11 +399,11 @@ def test_a_refused_deletion_takes_one_entry(copy: World, there: World) -> None:
     assert there.machine.preceding(c.KvDeleteTree("app/x"), 1)
 
 
-def test_only_joined_datacenters_are_followed(here: World) -> None:
+def test_only_joined_datacenters_are_followed(here: StateHarness) -> None:
     assert "'dc9'" in here.failed(FollowKeys(APP, "dc9"), "not-found")
 
 
-def test_much_is_left_of_a_comparison(here: World, there: World) -> None:
+def test_much_is_left_of_a_comparison(here: StateHarness, there: StateHarness) -> None:
     for number in range(600):
         here.done(c.KvPut(f"app/x{number}", b""))
     here.done(FollowKeys(APP, "dc1", deletions=True))
@@ -411,7 +413,7 @@ def test_much_is_left_of_a_comparison(here: World, there: World) -> None:
     assert here.machine.row_counts["copy_doubts"] == 0
 
 
-def test_prefixes_do_not_overlap(copy: World) -> None:
+def test_prefixes_do_not_overlap(copy: StateHarness) -> None:
     for prefix in ("app/x", "a", ""):
         assert "overlaps" in copy.failed(FollowKeys(prefix, "dc1"), "conflict")
     copy.failed(FollowKeys(APP, "dc3"), "conflict")
@@ -421,12 +423,12 @@ def test_prefixes_do_not_overlap(copy: World) -> None:
     copy.failed(FollowKeys("more", "dc1"), "busy")
 
 
-def test_why_nothing_comes_is_shown(copy: World) -> None:
+def test_why_nothing_comes_is_shown(copy: StateHarness) -> None:
     copy.done(CopyKeys(APP, "dc1", trouble="No path to datacenter"))
     assert info(copy).trouble == "No path to datacenter"
 
 
-def test_a_list_leaves_out_what_a_token_may_not_read(copy: World) -> None:
+def test_a_list_leaves_out_what_a_token_may_not_read(copy: StateHarness) -> None:
     copy.done(FollowKeys("open/", "dc1"))
     authorizer = Authorizer([parse_rules('{"key_prefix": {"open/": "read", "app/x": "read"}}')])
     found = copy.ask(ListCopies(), authorizer)
@@ -435,7 +437,7 @@ def test_a_list_leaves_out_what_a_token_may_not_read(copy: World) -> None:
 
 
 def test_nothing_is_mirrored_without_a_history() -> None:
-    world = World()
+    world = StateHarness()
     world.done(c.RaiseFeatureLevel(1, 7))
     with pytest.raises(HistoryOffError):
         world.ask(ReadCopy(APP, CopiedTo()))
@@ -445,7 +447,7 @@ def test_nothing_is_mirrored_without_a_history() -> None:
 def test_at_random(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Small pages, writes of all kinds between them, lost answers and lost histories."""
     monkeypatch.setattr(mirror_rules, "KEYS_AT_ONCE", 3)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     there, here = cluster("one"), cluster("two")
     for world in (there, here):
         world.done(k.SetHistory())
@@ -453,23 +455,23 @@ def test_at_random(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     here.done(FollowKeys(APP, "dc1", deletions=True))
     states = [pairs(there)]
     for _ in range(150):
-        key, value = chance.choice(names), b"%d" % there.index
+        key, value = rng.choice(names), b"%d" % there.index
         there.run(
-            chance.choice(
+            rng.choice(
                 (
-                    c.KvPut(key, value, flags=chance.randrange(3)),
+                    c.KvPut(key, value, flags=rng.randrange(3)),
                     k.KvChange(k.Put(key, value)),
                     c.KvDelete(key),
                     k.KvChange(k.DeleteRange("app/3", "app/5")),
-                    k.KvChange(k.Choice(success=tuple(k.Put(one, value) for one in chance.sample(names, 5)))),
+                    k.KvChange(k.Choice(success=tuple(k.Put(one, value) for one in rng.sample(names, 5)))),
                 )
             )
         )
-        if chance.random() < 0.02:
+        if rng.random() < 0.02:
             there.done(k.SetHistory(enabled=False))
             there.done(k.SetHistory())
         states.append(pairs(there))
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             here.run(CopyKeys(APP, "dc1", part(here, there)))
             if info(here).stopped:
                 here.done(FollowKeys(APP, "dc1", deletions=True))
@@ -482,21 +484,21 @@ def test_at_random(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert info(here).whole
 
 
-def test_a_restored_side_in_charge_stays_so(copy: World) -> None:
+def test_a_restored_side_in_charge_stays_so(copy: StateHarness) -> None:
     copy.done(PromoteKeys(APP))
     copy.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     copy.done(FinishRestore("r", 0))
     assert (info(copy).in_charge, info(copy).whole, info(copy).position) == (True, False, CopiedTo())
 
 
-def test_a_source_that_has_forgotten_a_promotion_is_not_followed(copy: World) -> None:
+def test_a_source_that_has_forgotten_a_promotion_is_not_followed(copy: StateHarness) -> None:
     at = info(copy).position
     copy.done(CopyKeys(APP, "dc1", CopyPart(at, at, 5, "z")))
     copy.done(CopyKeys(APP, "dc1", CopyPart(at, at, 4, "z")))
     assert "dc1 has forgotten a promotion (epoch 4, here 5)" in info(copy).stopped
 
 
-def test_suspect_keys_of_an_earlier_comparison_are_cleared_in_batches(here: World, there: World) -> None:
+def test_suspect_keys_of_an_earlier_comparison_are_cleared_in_batches(here: StateHarness, there: StateHarness) -> None:
     for number in range(3 * mirror_rules.KEYS_AT_ONCE):
         here.done(c.KvPut(f"app/x{number:04}", b""))
     here.done(FollowKeys(APP, "dc1", deletions=True))
@@ -508,18 +510,18 @@ def test_suspect_keys_of_an_earlier_comparison_are_cleared_in_batches(here: Worl
     assert info(here).position.upto == APP
 
 
-def test_epochs_end_before_the_numbers_do(here: World) -> None:
+def test_epochs_end_before_the_numbers_do(here: StateHarness) -> None:
     here.done(YieldKeys(APP, "dc1", MAX_EPOCHS, "x", ""))
     assert "unfollow" in here.failed(PromoteKeys(APP, incomplete=True))
 
 
-def test_wrong_flags_are_not_taken(copy: World) -> None:
+def test_wrong_flags_are_not_taken(copy: StateHarness) -> None:
     at = info(copy).position
     copy.run(CopyKeys(APP, "dc1", CopyPart(at, at, 0, "z", (CopiedKey("app/1", b"x", -1),))))
     assert "flags" in info(copy).trouble
 
 
-def test_large_values_come_in_several_parts(here: World, there: World) -> None:
+def test_large_values_come_in_several_parts(here: StateHarness, there: StateHarness) -> None:
     for number in range(3):
         for world in (here, there):
             world.done(c.KvPut(f"app/{number}", bytes([world is here]) * 500_000))
@@ -532,11 +534,13 @@ def test_large_values_come_in_several_parts(here: World, there: World) -> None:
     assert (len(found.keys), found.more) == (2, True)
 
 
-def test_mirror_needs_read_permission_on_the_whole_prefix(there: World) -> None:
+def test_mirror_needs_read_permission_on_the_whole_prefix(there: StateHarness) -> None:
     assert there.machine.required(ReadCopy(APP, CopiedTo())) == (Permission("key", APP, "read", prefix=True),)
 
 
-def test_constantly_written_prefix_is_mirrored_too(here: World, there: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_constantly_written_prefix_is_mirrored_too(
+    here: StateHarness, there: StateHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mirror_rules, "KEYS_AT_ONCE", 5)
     for number in range(50):
         there.done(c.KvPut(f"app/{number:02}", b"0"))
@@ -549,7 +553,9 @@ def test_constantly_written_prefix_is_mirrored_too(here: World, there: World, mo
 
 
 @pytest.mark.parametrize("level", [10, 11])
-def test_leased_key_overwritten_after_a_promotion_is_kept_as_a_conflict(copy: World, there: World, level: int) -> None:
+def test_leased_key_overwritten_after_a_promotion_is_kept_as_a_conflict(
+    copy: StateHarness, there: StateHarness, level: int
+) -> None:
     there.done(c.RaiseFeatureLevel(1, level))
     there.done(c.CreateSession("lease", "", ttl_ms=10_000, behavior="delete", node_checks=()))
     for key in ("app/primary", "app/same", "app/untouched"):

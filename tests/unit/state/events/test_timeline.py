@@ -38,30 +38,30 @@ from coordd.messages.timeline import Before, BringPast, ListTimeline, Timeline
 from coordd.state.events import timeline, wall_clock
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
-from tests.unit.state.world import SECOND, World, rows
+from tests.unit.state.harness import SECOND, StateHarness, rows
 
 WEB = ServiceDefinition("web1", "web")
 _READERS = {"all": ALLOW_ALL, "none": Authorizer()}
 
 
 @pytest.fixture
-def newest(world: World) -> World:
+def newest(world: StateHarness) -> StateHarness:
     world.done(RaiseFeatureLevel(world.term, 7))
     return world
 
 
-def report(world: World, status: CheckStatus, output: str = "", node: str = "n1") -> None:
+def report(world: StateHarness, status: CheckStatus, output: str = "", node: str = "n1") -> None:
     world.time += SECOND
     world.done(
         Register(node, "10.0.0.1", services=(WEB,), checks=(CheckDefinition("http", "", status, "web1", output),))
     )
 
 
-def page(world: World, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> Timeline:
+def page(world: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> Timeline:
     return world.get(Timeline, ListTimeline(**asked), authorizer)
 
 
-def told(world: World, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> list[tuple[str, str, str]]:
+def told(world: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> list[tuple[str, str, str]]:
     return [(one.kind, one.name, one.what) for one in page(world, authorizer, **asked).rows]
 
 
@@ -69,7 +69,7 @@ def permissions(text: str) -> Authorizer:
     return Authorizer([parse_rules(text)])
 
 
-def test_service_timeline_includes_its_nodes(newest: World) -> None:
+def test_service_timeline_includes_its_nodes(newest: StateHarness) -> None:
     for node in ("n1", "n2"):
         newest.done(Register(node, "10.0.0.1", services=(WEB,) if node == "n1" else ()))
         newest.done(SetNodeStatus(1, (NodeStatus(node, "passing"),)))
@@ -85,7 +85,7 @@ def test_service_timeline_includes_its_nodes(newest: World) -> None:
     assert told(newest, node="N2") == [("node", "n2", "left"), ("node", "n2", "silent"), ("node", "n2", "joined")]
 
 
-def test_servers_and_leaders(newest: World) -> None:
+def test_servers_and_leaders(newest: StateHarness) -> None:
     def configured(*servers: tuple[str, bool]) -> None:
         members = tuple(
             Member(ServerId(f"{name}#0"), "10.0.0.1:1", "10.0.0.1:2", name, voter=voter) for name, voter in servers
@@ -107,7 +107,7 @@ def test_servers_and_leaders(newest: World) -> None:
     ]
 
 
-def test_locks_that_were_lost_and_all_holders_of_one(newest: World) -> None:
+def test_locks_that_were_lost_and_all_holders_of_one(newest: StateHarness) -> None:
     user = LockUser("h1", "me", 7, "nightly")
     for session in ("a", "b"):
         newest.session(session)
@@ -133,7 +133,7 @@ def test_locks_that_were_lost_and_all_holders_of_one(newest: World) -> None:
     assert told(newest, lock="other") == []
 
 
-def test_keys_come_from_their_history(newest: World) -> None:
+def test_keys_come_from_their_history(newest: StateHarness) -> None:
     with pytest.raises(CoorddError, match="keeps no history of keys"):
         page(newest, key="app/")
     newest.done(SetHistory(first_use=True))
@@ -148,7 +148,7 @@ def test_keys_come_from_their_history(newest: World) -> None:
     assert told(newest) == []  # and cost the table nothing
 
 
-def test_keys_that_live_in_a_group_have_moved(newest: World) -> None:
+def test_keys_that_live_in_a_group_have_moved(newest: StateHarness) -> None:
     member = Member(ServerId("a#0"), "10.0.0.1:8310", "10.0.0.1:8311", "a", voter=True)
     newest.machine.apply(newest.index + 1, [(1, encode_configuration(Configuration("c1", "c", (member,))))])
     newest.done(RaiseFeatureLevel(newest.term, 9))
@@ -163,7 +163,7 @@ def test_keys_that_live_in_a_group_have_moved(newest: World) -> None:
     assert page(newest, key="app/", limit=1).rows[0].text == "to another cluster"
 
 
-def test_a_restored_past_comes_before_all_else(newest: World) -> None:
+def test_a_restored_past_comes_before_all_else(newest: StateHarness) -> None:
     newest.done(RaiseFeatureLevel(newest.term, 9))
     report(newest, "passing")
     own = told(newest)
@@ -178,7 +178,7 @@ def test_a_restored_past_comes_before_all_else(newest: World) -> None:
         newest.failed(BringPast(1, (odd,)))
 
 
-def test_a_long_history_of_keys_is_searched_in_parts(newest: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_history_of_keys_is_searched_in_parts(newest: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeline, "_KEYS_SEARCHED", 5)
     newest.done(SetHistory(first_use=True))
     newest.done(KvPut("app/a", b"1"))
@@ -196,7 +196,9 @@ def test_a_long_history_of_keys_is_searched_in_parts(newest: World, monkeypatch:
 
 
 @pytest.mark.parametrize("of", [{}, {"lock": ""}, {"lock": "job"}, {"service": "web"}], ids=str)
-def test_page_scans_a_fixed_number_of_rows(newest: World, monkeypatch: pytest.MonkeyPatch, of: dict[str, Any]) -> None:
+def test_page_scans_a_fixed_number_of_rows(
+    newest: StateHarness, monkeypatch: pytest.MonkeyPatch, of: dict[str, Any]
+) -> None:
     """Whatever the token may see: pages may be empty, and all together have each row once."""
     for number in range(40):
         newest.session("s")
@@ -222,7 +224,7 @@ def test_page_scans_a_fixed_number_of_rows(newest: World, monkeypatch: pytest.Mo
 
 
 def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
-    newest: World, monkeypatch: pytest.MonkeyPatch
+    newest: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     newest.session("s")
     for names in (("first",), tuple("abcde"), ("last",)):
@@ -240,7 +242,7 @@ def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
     assert found == ["last", "e", "d", "c", "first"]
 
 
-def test_only_what_a_token_may_read_is_shown(newest: World) -> None:
+def test_only_what_a_token_may_read_is_shown(newest: StateHarness) -> None:
     for node in ("n1", "n2"):
         report(newest, "passing", node=node)
         report(newest, "critical", node=node)
@@ -270,7 +272,7 @@ def test_only_what_a_token_may_read_is_shown(newest: World) -> None:
     assert (needed.resource, needed.name, needed.access, needed.prefix) == ("key", "app/", "read", True)
 
 
-def test_a_service_that_may_not_be_read_is_as_good_as_missing(newest: World) -> None:
+def test_a_service_that_may_not_be_read_is_as_good_as_missing(newest: StateHarness) -> None:
     newest.done(Register("n1", "10.0.0.1", services=(WEB,)))
     newest.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
     may_see_nodes = permissions('{"node_prefix": {"": "read"}}')
@@ -279,7 +281,7 @@ def test_a_service_that_may_not_be_read_is_as_good_as_missing(newest: World) -> 
 
 
 @pytest.mark.parametrize("of", [{}, {"lock": ""}, {"key": ""}], ids=str)
-def test_pages_together_have_each_row_once(newest: World, of: dict[str, Any]) -> None:
+def test_pages_together_have_each_row_once(newest: StateHarness, of: dict[str, Any]) -> None:
     newest.done(SetHistory(first_use=True))
     for number in range(9):
         report(newest, "critical" if number % 2 else "passing")
@@ -305,7 +307,7 @@ def test_pages_together_have_each_row_once(newest: World, of: dict[str, Any]) ->
 
 
 @pytest.mark.parametrize("after", ["x", "1", "1 x", "-1 2", "9" * 30 + " 1", "² 1"])
-def test_a_wrong_mark_is_refused(newest: World, after: str) -> None:
+def test_a_wrong_mark_is_refused(newest: StateHarness, after: str) -> None:
     for of in ({}, {"lock": ""}):
         with pytest.raises(CoorddError, match="invalid page cursor"):
             page(newest, after=after, **of)
@@ -314,7 +316,7 @@ def test_a_wrong_mark_is_refused(newest: World, after: str) -> None:
 
 
 def test_the_oldest_rows_go_and_all_servers_agree() -> None:
-    world, other = World(limits=Limits(timeline=300)), World(limits=Limits(timeline=300))
+    world, other = StateHarness(limits=Limits(timeline=300)), StateHarness(limits=Limits(timeline=300))
     world.done(RaiseFeatureLevel(world.term, 7))
     for number in range(700):
         report(world, "critical" if number % 2 else "passing")
@@ -327,7 +329,7 @@ def test_the_oldest_rows_go_and_all_servers_agree() -> None:
         one.close()
 
 
-def test_timeline_watcher_is_woken_by_events_and_not_by_keys(newest: World) -> None:
+def test_timeline_watcher_is_woken_by_events_and_not_by_keys(newest: StateHarness) -> None:
     report(newest, "passing")
     before = newest.ask(ListTimeline()).index
     newest.done(KvPut("a", b""))
@@ -339,7 +341,7 @@ def test_timeline_watcher_is_woken_by_events_and_not_by_keys(newest: World) -> N
 
 
 @pytest.mark.parametrize("days", [41, -41])
-def test_dates_of_locks_and_tokens_are_those_of_the_wall_clock(newest: World, days: int) -> None:
+def test_dates_of_locks_and_tokens_are_those_of_the_wall_clock(newest: StateHarness, days: int) -> None:
     """The cluster was founded while a clock was wrong."""
     newest.time = 100 * 86_400 * SECOND
     newest.done(NoteLeader(newest.term, "a", ahead := days * 86_400 * SECOND))
@@ -356,7 +358,7 @@ def test_dates_of_locks_and_tokens_are_those_of_the_wall_clock(newest: World, da
     assert {*dates, token.details.created} == {newest.time + ahead}
 
 
-def test_times_are_those_of_the_wall_clock(newest: World) -> None:
+def test_times_are_those_of_the_wall_clock(newest: StateHarness) -> None:
     """The replicated time stood still for an hour, and catches up."""
     report(newest, "passing")
     hour = 3600 * SECOND
@@ -373,7 +375,7 @@ def test_times_are_those_of_the_wall_clock(newest: World) -> None:
     assert checks.checks[0].since == later.time
 
 
-def test_the_clock_keeps_a_limited_number_of_rows(newest: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_clock_keeps_a_limited_number_of_rows(newest: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     for number in range(300):
         newest.time += SECOND

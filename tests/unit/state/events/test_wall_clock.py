@@ -10,18 +10,18 @@ from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import ListTokens, Tokens
 from coordd.server.leader.state_time import StateTime
 from coordd.state.events import wall_clock
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 HOUR = 3600 * SECOND
 DAY = 24 * HOUR
 
 
-def date_of(world: World, time: int) -> int:
+def date_of(world: StateHarness, time: int) -> int:
     return wall_clock.WallClock(world.machine._rows)(time)
 
 
 def test_upgrade_after_downtime_keeps_the_dates_of_existing_tokens() -> None:
-    world = World()
+    world = StateHarness()
     world.done(RaiseFeatureLevel(1, 6))
     world.time = 100 * DAY
     world.done(AclStart("root", bytes(32)))
@@ -33,7 +33,7 @@ def test_upgrade_after_downtime_keeps_the_dates_of_existing_tokens() -> None:
 
 
 def test_downtime_does_not_shift_the_last_write_before_it() -> None:
-    world = World()
+    world = StateHarness()
     world.done(RaiseFeatureLevel(1, SUPPORTED))
     world.done(NoteLeader(world.term, "a", 0))
     last_write = world.time = 100 * DAY
@@ -46,7 +46,7 @@ def test_downtime_does_not_shift_the_last_write_before_it() -> None:
 def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most terms begin after a second without a leader, and a few after days."""
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
-    rng, world = random.Random(seed), World()
+    rng, world = random.Random(seed), StateHarness()
     world.done(RaiseFeatureLevel(1, SUPPORTED))
     ahead, dates = 0, {}
     for number in range(400):
@@ -62,7 +62,7 @@ def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: py
 def test_level_10_prunes_the_oldest_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers of that level apply the same log."""
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
-    world = World()
+    world = StateHarness()
     world.done(RaiseFeatureLevel(1, 10))
     for number in range(101):
         world.time += SECOND

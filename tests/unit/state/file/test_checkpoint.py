@@ -12,7 +12,7 @@ from coordd.state.file.checkpoint import checkpoint_file, log_bytes, pending_gro
 from coordd.state.machine import Machine
 from tests.support.descriptors import no_descriptors
 from tests.support.small_disk import fill, small_disk
-from tests.unit.state.world import entry as command_entry
+from tests.unit.state.harness import entry as command_entry
 
 
 def test_it_is_known_by_how_much_the_file_will_grow(tmp_path: Path) -> None:

@@ -20,8 +20,8 @@ from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
 from tests.support.small_disk import fill, small_disk
 from tests.unit.state import recording
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.test_properties import seeded
-from tests.unit.state.world import World
 
 
 def test_only_a_full_disk_may_be_waited_out() -> None:
@@ -44,7 +44,7 @@ def test_a_state_that_is_opened_on_a_full_disk_says_so(tmp_path: Path) -> None:
     uses: tuple[Callable[[str], object], ...] = (examine, Machine.open)
     with small_disk(tmp_path / "small", 2) as small:
         path = small / "state.db"
-        World(str(path)).close()
+        StateHarness(str(path)).close()
         fill(small)
         for use in uses:
             with pytest.raises(DiskFullError, match=f"no space left for {path}"):
@@ -83,7 +83,7 @@ def test_what_makes_no_sense_is_damage_and_what_can_not_be_read_is_not() -> None
 )
 def test_rows_that_make_no_sense_are_damage_and_nothing_else(tmp_path: Path, damage: str) -> None:
     """The first was found by seed 1969: a server with such a flipped bit ended at each start, and was not refilled."""
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     world.done(KvPut("key", b"value"))
     world.close()
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
@@ -98,7 +98,7 @@ def test_a_first_page_that_can_not_be_read_is_damage_like_any_other(
 ) -> None:
     """Its server was refused at every start, where it should have fetched another state."""
     path = str(tmp_path / "state.db")
-    World(path).close()
+    StateHarness(path).close()
     error = sqlite3.OperationalError("disk I/O error")
 
     def failing(rows: Rows) -> int:
@@ -116,7 +116,7 @@ def test_a_first_page_that_can_not_be_read_is_damage_like_any_other(
 def test_a_column_that_is_not_there_any_more_is_damage(tmp_path: Path) -> None:
     """Likewise."""
     path = tmp_path / "state.db"
-    world = World(str(path))
+    world = StateHarness(str(path))
     world.done(KvPut("key", b"value"))
     world.close()
     path.write_bytes(path.read_bytes().replace(b"applied_term", b"applied_tdrm"))
@@ -132,7 +132,7 @@ def inspected(path: Path) -> str | None:
 def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable[[Path], object]) -> None:
     """Found by seed 2077: what SQLite says of the schema repeats a byte of it that is no UTF-8, and Python stumbles over it."""
     path = tmp_path / "state.db"
-    world = World(str(path))
+    world = StateHarness(str(path))
     world.machine.checkpoint()
     path.write_bytes(path.read_bytes().replace(b"CREATE TABLE kv (key", b"CREATE TABLE kv (\xe5'\xe5"))
     (tmp_path / "state.db-wal").unlink()
@@ -151,9 +151,9 @@ def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable
         ("DROP TABLE digests", lambda world: world.run(KvPut("key", b"2"))),
     ],
 )
-def test_damage_that_is_met_in_use_has_a_name(damage: str, act: Callable[[World], object]) -> None:
+def test_damage_that_is_met_in_use_has_a_name(damage: str, act: Callable[[StateHarness], object]) -> None:
     """It ends the process; the next start finds it, and another server sends a whole state."""
-    world = World()
+    world = StateHarness()
     world.done(RegisterClient("a", 1))
     world.run(KvPut("key", b"1"), client=1, number=1)
     world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),)))
@@ -197,7 +197,7 @@ def test_a_bit_flipped_anywhere_is_damage_or_changes_nothing(tmp_path: Path) -> 
 
 def test_a_page_that_makes_no_sense_when_it_is_read_has_a_name(tmp_path: Path) -> None:
     """Of a state that is larger than its cache: its pages were verified at the start, and are read again."""
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     world.done(SetHistory())
     for number in range(2000):
         world.done(KvPut(f"key{number:05}", b"v" * 500))
@@ -217,7 +217,7 @@ def test_a_page_that_makes_no_sense_when_it_is_read_has_a_name(tmp_path: Path) -
 @pytest.mark.parametrize("damage", ["DELETE FROM digests WHERE name = 'kv'", "UPDATE digests SET digest = 'none'"])
 def test_damage_met_while_a_batch_is_rolled_back_has_a_name(tmp_path: Path, damage: str) -> None:
     """Found by seed 2509: a bit had turned round in the file, then the disk failed."""
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     world.done(KvPut("key", b"value"))
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute(damage)
@@ -228,4 +228,4 @@ def test_damage_met_while_a_batch_is_rolled_back_has_a_name(tmp_path: Path, dama
 
 def test_failed_select_over_several_tables_is_a_storage_error() -> None:
     with pytest.raises(StorageError, match="the replicated state"):
-        World().machine._rows.look("SELECT * FROM missing_table", ())
+        StateHarness().machine._rows.look("SELECT * FROM missing_table", ())

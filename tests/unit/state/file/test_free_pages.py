@@ -12,12 +12,12 @@ from coordd.errors import StorageError
 from coordd.messages.command import KvDeleteTree, KvPut
 from coordd.state.file import free_pages
 from coordd.state.machine import Machine
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 MIB = 1 << 20
 
 
-def fill_and_delete(world: World) -> None:
+def fill_and_delete(world: StateHarness) -> None:
     for number in range(8):
         world.done(KvPut(f"k{number}", bytes(MIB // 2)))
     world.done(KvDeleteTree("k"))
@@ -25,7 +25,7 @@ def fill_and_delete(world: World) -> None:
 
 def old_file(path: Path) -> int:
     """Create a file without incremental vacuum and the newest tables. Return its digest."""
-    world = World(str(path))
+    world = StateHarness(str(path))
     world.done(KvPut("stays", b"value"))
     world.close()
     with closing(sqlite3.connect(path)) as connection:
@@ -36,7 +36,7 @@ def old_file(path: Path) -> int:
 
 
 def test_usage_excludes_free_pages_and_release_drops_them(tmp_path: Path) -> None:
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     fill_and_delete(world)
     before = world.machine.file_usage()
     assert before.used < 2 * MIB < 4 * MIB <= before.reclaimable
@@ -47,7 +47,7 @@ def test_usage_excludes_free_pages_and_release_drops_them(tmp_path: Path) -> Non
 
 def test_old_file_is_converted_when_it_is_opened(tmp_path: Path) -> None:
     digest = old_file(tmp_path / "state.db")
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     assert (world.machine.digest, world.machine.verify()) == (digest, True)
     fill_and_delete(world)
     assert world.machine.file_usage().reclaimable >= 4 * MIB
@@ -56,7 +56,7 @@ def test_old_file_is_converted_when_it_is_opened(tmp_path: Path) -> None:
 def test_old_file_is_not_converted_without_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old_file(tmp_path / "state.db")
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=1, f_frsize=4096))
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     fill_and_delete(world)
     assert world.machine.file_usage().reclaimable == 0
 

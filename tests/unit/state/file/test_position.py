@@ -9,13 +9,13 @@ from coordd.errors import DamagedError, UnsupportedError
 from coordd.messages.command import KvPut
 from coordd.messages.entry import encode_configuration
 from coordd.state.file.position import Position, read_position
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.test_machine import CONFIGURATION, checksums
-from tests.unit.state.world import World
 
 
 def snapshot(directory: Path, *, configured: bool = True) -> Path:
     """A copy as the snapshot store makes it, of a state at index 3."""
-    world = World(str(directory / "state.db"))
+    world = StateHarness(str(directory / "state.db"))
     world.done(KvPut("a", b""))
     world.term = 2
     if configured:

@@ -16,14 +16,14 @@ from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state.file.scrub import Inspection, Scrub
 from coordd.state.machine import Machine
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 KEYS = 300
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    world = World(str(tmp_path / "state.db"))
+def world(tmp_path: Path) -> Iterator[StateHarness]:
+    world = StateHarness(str(tmp_path / "state.db"))
     for number in range(KEYS):
         world.done(KvPut(f"key{number}", b"value%06d" % number))
     world.session("s1")
@@ -54,7 +54,7 @@ def scrubbed(scrub: Scrub, rows: int = 50) -> tuple[str, int]:
             return found, slices
 
 
-def test_so_it_is_in_the_write_ahead_log_and_after_a_checkpoint(world: World, tmp_path: Path) -> None:
+def test_so_it_is_in_the_write_ahead_log_and_after_a_checkpoint(world: StateHarness, tmp_path: Path) -> None:
     """SQLite copies a page from there without looking at its checksum."""
     path = tmp_path / "state.db"
     world.done(KvPut("fresh", b"written lately"))
@@ -64,7 +64,7 @@ def test_so_it_is_in_the_write_ahead_log_and_after_a_checkpoint(world: World, tm
     assert "table kv" in scrubbed(Scrub(path, lambda: world.machine.digests))[0]
 
 
-def test_a_file_of_another_time_is_noticed(world: World, tmp_path: Path) -> None:
+def test_a_file_of_another_time_is_noticed(world: StateHarness, tmp_path: Path) -> None:
     """A write that the disk has lost, as a whole."""
     before = world.machine.digests
     world.done(KvPut("one", b"more"))
@@ -72,7 +72,7 @@ def test_a_file_of_another_time_is_noticed(world: World, tmp_path: Path) -> None
     assert "not the one that was written" in found
 
 
-def test_what_the_server_has_in_memory_is_not_read_again(world: World, tmp_path: Path) -> None:
+def test_what_the_server_has_in_memory_is_not_read_again(world: StateHarness, tmp_path: Path) -> None:
     """All keys are right after their bytes have changed in the file, and after a restart none is served."""
     path = tmp_path / "state.db"
     world.machine.close()
@@ -90,7 +90,7 @@ def test_what_the_server_has_in_memory_is_not_read_again(world: World, tmp_path:
         Machine.open(str(path), examined=True)
 
 
-def test_an_index_that_differs_from_its_table_is_found(world: World, tmp_path: Path) -> None:
+def test_an_index_that_differs_from_its_table_is_found(world: StateHarness, tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA writable_schema = ON")
@@ -102,7 +102,7 @@ def test_an_index_that_differs_from_its_table_is_found(world: World, tmp_path: P
     assert scrubbed(Scrub(path, lambda: world.machine.digests))[0] == ""
 
 
-def test_copy_is_checked_against_its_own_digests(world: World, tmp_path: Path) -> None:
+def test_copy_is_checked_against_its_own_digests(world: StateHarness, tmp_path: Path) -> None:
     copy = tmp_path / "copy.db"
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute("VACUUM INTO ?", (str(copy),))
@@ -135,7 +135,7 @@ def test_unreadable_structure_is_damage(tmp_path: Path) -> None:
 
 
 def test_integrity_check_can_be_stopped_by_another_thread(
-    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    world: StateHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on = threading.Event(), threading.Event()
     connect = sqlite3.connect

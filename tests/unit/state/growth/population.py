@@ -19,7 +19,7 @@ from coordd.state.limits import Limits
 from coordd.state.machine import Machine
 from coordd.types import Configuration
 from tests.unit.state import recording
-from tests.unit.state.world import SECOND, entry
+from tests.unit.state.harness import SECOND, entry
 
 TERM = 1
 NOW = SECOND

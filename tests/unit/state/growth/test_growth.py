@@ -31,7 +31,7 @@ from coordd.state.machine import Machine
 from tests.unit.state.growth import thresholds
 from tests.unit.state.growth.cases import COMMANDS, LEADER, QUERIES, REQUESTS, TWO_PHASE, Case, Lookup
 from tests.unit.state.growth.population import NOW, TERM, populated
-from tests.unit.state.world import entry
+from tests.unit.state.harness import entry
 
 SMALL, LARGE = 20, 200
 _SLACK = (LARGE - SMALL) // 2

@@ -35,7 +35,7 @@ from coordd.state.keys import mvcc_reads
 from coordd.state.topics import KV_PREFIX
 from coordd_agent.etcd.keys import range_of
 from tests.unit.agent.etcd.test_ranges import draw, draw_range, within
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 KEYS = 1_536
 LAYOUTS: dict[str, Callable[[int], bytes]] = {
@@ -47,26 +47,26 @@ LAYOUTS: dict[str, Callable[[int], bytes]] = {
 """Keys that sort like their numbers."""
 
 
-def with_history(path: str = ":memory:", level: int = levels.SUPPORTED) -> World:
-    world = World(path)
+def with_history(path: str = ":memory:", level: int = levels.SUPPORTED) -> StateHarness:
+    world = StateHarness(path)
     world.done(RaiseFeatureLevel(world.term, level))
     world.done(SetHistory())
     return world
 
 
-def put_all(world: World, keys: list[bytes], value: bytes = b"", lease: str = "") -> None:
+def put_all(world: StateHarness, keys: list[bytes], value: bytes = b"", lease: str = "") -> None:
     for first in range(0, len(keys), 128):
         puts = tuple(Put(text_of(key), value, lease) for key in keys[first : first + 128])
         assert isinstance(world.run(KvChange(Choice(success=puts))), KvOutcome)
 
 
-def read(world: World, operation: ReadRange) -> Range:
+def read(world: StateHarness, operation: ReadRange) -> Range:
     result = world.get(KvOutcome, KvRead(operation)).result
     assert isinstance(result, Range)
     return result
 
 
-def sqlite_steps(world: World, work: Callable[[], object]) -> int:
+def sqlite_steps(world: StateHarness, work: Callable[[], object]) -> int:
     steps = list[None]()
     world.machine._connection.set_progress_handler(lambda: steps.append(None), 1)
     work()
@@ -75,10 +75,10 @@ def sqlite_steps(world: World, work: Callable[[], object]) -> int:
 
 
 def test_sql_expression_decodes_every_key() -> None:
-    chance = random.Random(1)
+    rng = random.Random(1)
     alphabet = [*range(256), *b"\xf4\x8f\xb8\xb9\xba\xbb\xfb\x48\x4f" * 30]
-    keys = [text_of(bytes(chance.choices(alphabet, k=chance.randint(1, 9)))) for _ in range(3_000)]
-    keys += [text_of(draw(chance)) for _ in range(1_000)] + [chr(BYTES + byte) for byte in range(256)]
+    keys = [text_of(bytes(rng.choices(alphabet, k=rng.randint(1, 9)))) for _ in range(3_000)]
+    keys += [text_of(draw(rng)) for _ in range(1_000)] + [chr(BYTES + byte) for byte in range(256)]
     with closing(sqlite3.connect(":memory:")) as connection:
         for key in keys:
             (digits,) = connection.execute(f"SELECT {byte_order('?1')}", (key,)).fetchone()
@@ -119,22 +119,22 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc_reads, "_FEW_EVENTS", few_events)
-    chance, world = random.Random(seed), with_history()
+    rng, world = random.Random(seed), with_history()
     states: dict[int, dict[bytes, bytes]] = {}
     state: dict[bytes, bytes] = {}
     for step in range(150):
-        key, end = draw_range(chance)
-        if chance.random() < 0.1:
+        key, end = draw_range(rng)
+        if rng.random() < 0.1:
             world.run(KvChange(DeleteRange(*range_of(key, end))))
             state = {one: state[one] for one in state.keys() - within(set(state), key, end)}
         else:
-            key = chance.choice([key, *list(state)[:1], draw(chance)])
+            key = rng.choice([key, *list(state)[:1], draw(rng)])
             put_all(world, [key], b"%d" % step)
             state = state | {key: b"%d" % step}
         states[world.get(KvOutcome, KvRead(ReadRange("a"))).revision] = state
 
-        key, end = draw_range(chance)
-        revision, limit, descending = chance.choice(list(states)), chance.choice([0, 2]), chance.random() < 0.3
+        key, end = draw_range(rng)
+        revision, limit, descending = rng.choice(list(states)), rng.choice([0, 2]), rng.random() < 0.3
         past, (first, last) = states[revision], range_of(key, end)
         expected = [(one, past[one]) for one in within(set(past), key, end)][:: -1 if descending else 1]
         result = read(world, ReadRange(first, last, revision=revision, limit=limit, descending=descending))
@@ -147,11 +147,11 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
 
 
 def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
-    chance, world = random.Random(2), with_history()
+    rng, world = random.Random(2), with_history()
     assert world.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1")))[0] == (KV_PREFIX, text_of(b"dir\0"))
-    keys = {draw(chance) for _ in range(500)}
+    keys = {draw(rng) for _ in range(500)}
     for _ in range(500):
-        key, end = draw_range(chance)
+        key, end = draw_range(rng)
         _, prefix = world.machine.topics(ListKvEvents(*range_of(key, end)))[0]
         assert all(
             text_of(one).startswith(prefix) for one in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)
@@ -188,7 +188,7 @@ def test_state_file_without_byte_order_indexes_is_migrated(tmp_path: Path) -> No
     with closing(sqlite3.connect(path, isolation_level=None)) as plain:
         for index in ("kv_by_bytes", "restored_kv_by_bytes", "key_events_by_bytes"):
             plain.execute(f"DROP INDEX {index}")
-    world = World(path)
+    world = StateHarness(path)
     assert world.machine.digest == digest
     assert [bytes_of(pair.key) for pair in read(world, ReadRange("a", "b")).pairs] == keys
     world.close()

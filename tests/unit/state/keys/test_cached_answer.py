@@ -3,16 +3,16 @@
 from coordd.messages.command import KvDelete, KvPut
 from coordd.messages.query import KvGet, KvList
 from coordd.state.schema import HomeRow
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def test_cached_answer_equals_the_query_after_each_write(world: World) -> None:
+def test_cached_answer_equals_the_query_after_each_write(world: StateHarness) -> None:
     for command in (KvPut("a", b"1"), KvPut("a", b"1"), KvPut("b", b""), KvPut("a", b"2", flags=(1 << 64) - 1)):
         world.done(command)
         assert world.machine.cached_answer(KvGet("a")) == world.ask(KvGet("a"))
 
 
-def test_missing_keys_and_other_queries_have_no_cached_answer(world: World) -> None:
+def test_missing_keys_and_other_queries_have_no_cached_answer(world: StateHarness) -> None:
     world.done(KvPut("a", b"1"))
     assert world.machine.cached_answer(KvList("a")) is None
     world.done(KvDelete("a"))
@@ -20,7 +20,7 @@ def test_missing_keys_and_other_queries_have_no_cached_answer(world: World) -> N
     assert world.machine.cached_answer(KvGet("never written")) is None
 
 
-def test_cached_answer_never_reads_the_file(world: World) -> None:
+def test_cached_answer_never_reads_the_file(world: StateHarness) -> None:
     world.done(KvPut("a", b"1"))
     world.machine._rows.kv.forget()
     assert world.machine.cached_answer(KvGet("a")) is None
@@ -28,7 +28,7 @@ def test_cached_answer_never_reads_the_file(world: World) -> None:
     assert world.machine.cached_answer(KvGet("a")) == answer
 
 
-def test_key_of_another_group_has_no_cached_answer(world: World) -> None:
+def test_key_of_another_group_has_no_cached_answer(world: StateHarness) -> None:
     world.done(KvPut("metrics/a", b"1"))
     world.machine._rows.homes.put(HomeRow("metrics/", "metrics", 0, 1, world.index))
     assert world.machine.cached_answer(KvGet("metrics/a")) is None

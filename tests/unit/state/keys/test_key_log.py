@@ -36,18 +36,18 @@ from coordd.state.keys.schema import KvRow
 from coordd.state.stream import key_log, keys
 from coordd.state.stream.feeds import has_feed
 from coordd.state.stream.key_log import KeyLog
-from tests.unit.state.world import World, entry
+from tests.unit.state.harness import StateHarness, entry
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
+def world() -> StateHarness:
+    world = StateHarness()
     world.done(RaiseFeatureLevel(world.term, SUPPORTED))
     return world
 
 
 def delta(
-    world: World, after: int = AFTER_ALL_REVISIONS, key: str = "a/", end: str | None = "a0", **more: Any
+    world: StateHarness, after: int = AFTER_ALL_REVISIONS, key: str = "a/", end: str | None = "a0", **more: Any
 ) -> KeyDelta:
     return world.get(KeyDelta, ListKvEvents(key, end, after_index=after, **more))
 
@@ -56,7 +56,7 @@ def written(result: KeyDelta) -> list[str]:
     return [change.pair.key for change in result.changes]
 
 
-def random_command(world: World, rng: random.Random, session: str) -> Command:
+def random_command(world: StateHarness, rng: random.Random, session: str) -> Command:
     key, value = rng.choice("ab") + "/" + rng.choice("xyz"), rng.choice((b"1", b"2"))
     failing = Step(expect=Expect("key", "missing", index=world.index))
     return rng.choice(
@@ -76,7 +76,7 @@ def random_command(world: World, rng: random.Random, session: str) -> Command:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_deltas_rebuild_the_range_and_match_the_history(world: World, seed: int) -> None:
+def test_deltas_rebuild_the_range_and_match_the_history(world: StateHarness, seed: int) -> None:
     rng = random.Random(seed)
     world.done(SetHistory())
     world.node()
@@ -102,7 +102,7 @@ def test_deltas_rebuild_the_range_and_match_the_history(world: World, seed: int)
         position = result
 
 
-def test_identical_put_is_reported_without_the_history(world: World) -> None:
+def test_identical_put_is_reported_without_the_history(world: StateHarness) -> None:
     world.done(KvPut("a/x", b"1"))
     start = delta(world).index
     world.done(KvPut("a/x", b"1"))
@@ -111,13 +111,13 @@ def test_identical_put_is_reported_without_the_history(world: World) -> None:
     assert (change.is_identical, change.pair.version, change.previous, result.revision) == (True, 2, None, 0)
 
 
-def test_writes_before_the_first_query_are_a_gap(world: World) -> None:
+def test_writes_before_the_first_query_are_a_gap(world: StateHarness) -> None:
     start = world.index
     world.done(KvPut("a/x", b"1"))
     assert delta(world, start).after == world.index
 
 
-def test_only_keys_of_the_range_are_reported(world: World) -> None:
+def test_only_keys_of_the_range_are_reported(world: StateHarness) -> None:
     start = delta(world, key="a/m", end="a/p").index
     delta(world, key="a/n", end=None)
     for key in ("a/l", "a/n", "a/nn", "a/p", "b"):
@@ -126,7 +126,7 @@ def test_only_keys_of_the_range_are_reported(world: World) -> None:
     assert written(delta(world, start, "a/n", None)) == ["a/n"]
 
 
-def test_busy_range_does_not_displace_a_quiet_one(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_range_does_not_displace_a_quiet_one(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_log, "MAX_BYTES", 4096)
     start = delta(world).index
     delta(world, key="b/", end="b0")
@@ -141,7 +141,7 @@ def test_busy_range_does_not_displace_a_quiet_one(world: World, monkeypatch: pyt
     assert delta(world, world.index - 3, "c/", "c0").after == world.index, "an unread range is not logged any more"
 
 
-def test_number_of_ranges_is_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_ranges_is_bounded(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_log, "MAX_RANGE_BYTES", 2500)
     start = world.index
     for key in "xyz":
@@ -151,7 +151,7 @@ def test_number_of_ranges_is_bounded(world: World, monkeypatch: pytest.MonkeyPat
     assert [delta(world, start, key, None).after for key in "zyx"] == [start, start, world.index]
 
 
-def test_delta_ends_with_a_whole_command(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delta_ends_with_a_whole_command(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "PAGE_BYTES", 1)
     start = delta(world).index
     world.run(Transaction((Step(change=KvPut("a/x", b"")), Step(change=KvPut("a/y", b"")))))
@@ -166,7 +166,7 @@ def test_delta_ends_with_a_whole_command(world: World, monkeypatch: pytest.Monke
     [(keys, "MAX_COMMAND_BYTES", 2000), (key_log, "MAX_BYTES", 2000), (key_log, "MAX_PENDING", 5)],
 )
 def test_large_command_is_a_gap(
-    world: World, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int
+    world: StateHarness, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(keys, "PAGE_BYTES", 1)
     monkeypatch.setattr(module, limit, value)
@@ -179,7 +179,7 @@ def test_large_command_is_a_gap(
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_BYTES", 2000), ("MAX_PENDING", 5)])
 def test_large_command_leaves_other_ranges_complete(
-    world: World, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+    world: StateHarness, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(key_log, limit, value)
     for number in range(10):
@@ -195,7 +195,7 @@ def test_large_command_leaves_other_ranges_complete(
     assert written(delta(world, start)) == ["a/x"]
 
 
-def test_restore_is_a_gap(world: World) -> None:
+def test_restore_is_a_gap(world: StateHarness) -> None:
     world.done(KvPut("a/x", b""))
     start = delta(world).index
     info = ArchiveInfo(1, 1, 0, 1, False)
@@ -204,7 +204,7 @@ def test_restore_is_a_gap(world: World) -> None:
     assert ((result := delta(world, start)).after, result.restored) == (world.index, world.index)
 
 
-def test_rollback_neither_loses_nor_repeats_writes(world: World) -> None:
+def test_rollback_neither_loses_nor_repeats_writes(world: StateHarness) -> None:
     start, machine = delta(world).index, world.machine
     machine.apply(start + 1, [(world.term, entry(KvPut("a/held", b"")))], held=True)
 
@@ -226,7 +226,7 @@ def test_range_opened_during_a_command_detects_a_gap() -> None:
     assert log.open(selector, 4).floor == 5
 
 
-def test_subscription_starts_at_the_present(world: World) -> None:
+def test_subscription_starts_at_the_present(world: StateHarness) -> None:
     query, feeds = ListKvEvents("a/", "a0", after_index=1), world.machine.feeds
     assert has_feed(query)
     assert not has_feed(ListKvEvents("a/", "a0"))
@@ -242,7 +242,7 @@ def test_subscription_starts_at_the_present(world: World) -> None:
 
 
 def test_no_deltas_before_ranges_are_in_byte_order() -> None:
-    world = World()
+    world = StateHarness()
     world.done(RaiseFeatureLevel(world.term, 6))
     world.done(SetHistory())
     assert isinstance(world.value(ListKvEvents("a", revision=AFTER_ALL_REVISIONS, after_index=1)), KvEvents)

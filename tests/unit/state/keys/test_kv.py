@@ -15,21 +15,21 @@ from coordd.messages.command import (
 from coordd.messages.key_bytes import bytes_of, spelled, text_of
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd.state.limits import Limits
-from tests.unit.state.world import SECOND, World, entry
+from tests.unit.state.harness import SECOND, StateHarness, entry
 
 
-def pair(world: World, key: str) -> KvPair | None:
+def pair(world: StateHarness, key: str) -> KvPair | None:
     value = world.get(KvPairs, KvGet(key))
     return value.pairs[0] if value.pairs else None
 
 
-def present(world: World, key: str) -> KvPair:
+def present(world: StateHarness, key: str) -> KvPair:
     found = pair(world, key)
     assert found is not None
     return found
 
 
-def test_index_of_a_key_never_goes_back(world: World) -> None:
+def test_index_of_a_key_never_goes_back(world: StateHarness) -> None:
     assert world.ask(KvGet("a")).index == 1
     world.done(KvPut("a", b"1"))
     world.done(KvPut("b", b"1"))
@@ -44,7 +44,7 @@ def test_index_of_a_key_never_goes_back(world: World) -> None:
 
 
 def test_delete_tree_is_capped() -> None:
-    world = World(limits=Limits(rows_for_one_command=3))
+    world = StateHarness(limits=Limits(rows_for_one_command=3))
     for number in range(4):
         world.done(KvPut(f"a{number}", b""))
     assert "smaller parts" in world.failed(KvDeleteTree("a"))
@@ -54,7 +54,7 @@ def test_delete_tree_is_capped() -> None:
     world.done(KvDeleteTree("a"))
 
 
-def test_list_order_and_separator(world: World) -> None:
+def test_list_order_and_separator(world: StateHarness) -> None:
     for key in ("b", "a/2/x", "a/1", "a/2/y", "é", "a\U0010ffffz", "z\ud7ff"):
         world.done(KvPut(key, key.encode()))
     assert world.value(KvList("", keys_only=True)) == Keys(
@@ -66,7 +66,7 @@ def test_list_order_and_separator(world: World) -> None:
         assert world.value(KvList(prefix, keys_only=True)) == Keys((expected,))
 
 
-def test_keys_are_found_by_any_part(world: World) -> None:
+def test_keys_are_found_by_any_part(world: StateHarness) -> None:
     for key in ("app/Limits/web", "app/limits/db", "app/limit", "delimiter", "limits/a/b", "other"):
         world.done(KvPut(key, b""))
     found = KvList("", keys_only=True, containing="LIMIT")
@@ -76,7 +76,7 @@ def test_keys_are_found_by_any_part(world: World) -> None:
     assert world.value(KvList("limits/", keys_only=True, containing="limit")) == Keys(())
 
 
-def test_a_list_must_fit_into_a_reply(world: World) -> None:
+def test_a_list_must_fit_into_a_reply(world: StateHarness) -> None:
     for number in range(9):
         world.done(KvPut(f"a{number}", bytes(512 * 1024)))
     with pytest.raises(InvalidError, match="longer prefix"):
@@ -86,7 +86,7 @@ def test_a_list_must_fit_into_a_reply(world: World) -> None:
     assert keys(world, "a") == ()
 
 
-def test_keys_are_counted_in_bytes(world: World) -> None:
+def test_keys_are_counted_in_bytes(world: StateHarness) -> None:
     long = "\U0001f511" * 125
     world.machine.apply(1, [(1, entry(KvPut(f"{long}{number}", b""))) for number in range(9_000)])
     for keys_only in (True, False):
@@ -94,22 +94,22 @@ def test_keys_are_counted_in_bytes(world: World) -> None:
             world.ask(KvList("", keys_only))
 
 
-def keys(world: World, prefix: str) -> tuple[str, ...]:
+def keys(world: StateHarness, prefix: str) -> tuple[str, ...]:
     return world.get(Keys, KvList(prefix, keys_only=True)).keys
 
 
 @pytest.mark.parametrize("key", ["", "a\0b", "x" * 513, "é" * 257])
-def test_impossible_keys(world: World, key: str) -> None:
+def test_impossible_keys(world: StateHarness, key: str) -> None:
     assert "512 bytes" in world.failed(KvPut(key, b""))
 
 
-def test_keys_are_longer_from_level_3_on(world: World) -> None:
+def test_keys_are_longer_from_level_3_on(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(world.term, 3))
     world.done(KvPut("é" * 1024, b""))
     assert "2048 bytes" in world.failed(KvPut("é" * 1024 + "x", b""))
 
 
-def test_limits_of_value_and_flags(world: World) -> None:
+def test_limits_of_value_and_flags(world: StateHarness) -> None:
     world.done(KvPut("a", bytes(512 * 1024)))
     world.failed(KvPut("a", bytes(512 * 1024 + 1)))
     world.failed(KvPut("a", b"", flags=-1))
@@ -119,7 +119,7 @@ def test_limits_of_value_and_flags(world: World) -> None:
 # --- session locks on keys ------------------------------------------------------------------------------------------------
 
 
-def test_sessions_that_are_none(world: World) -> None:
+def test_sessions_that_are_none(world: StateHarness) -> None:
     assert world.failed(KvPut("k", b"", acquire="nobody")).startswith("invalid session")
     assert world.failed(KvPut("k", b"", acquire="")).startswith("missing session")
     assert world.failed(KvPut("k", b"", release="")).startswith("missing session")
@@ -128,7 +128,7 @@ def test_sessions_that_are_none(world: World) -> None:
 
 
 def test_keys_of_one_session_are_capped() -> None:
-    world = World(limits=Limits(held_by_one_session=2))
+    world = StateHarness(limits=Limits(held_by_one_session=2))
     one = world.session()
     for key in "ab":
         world.done(KvPut(key, b"", acquire=one))
@@ -140,7 +140,7 @@ def test_keys_of_one_session_are_capped() -> None:
 
 
 def test_tombstones_are_bounded_and_indexes_stay() -> None:
-    world = World(limits=Limits(topics=16))
+    world = StateHarness(limits=Limits(topics=16))
     seen: dict[str, int] = {}
     for number in range(100):
         key = f"k{number % 40}"
@@ -158,7 +158,7 @@ def test_tombstones_are_bounded_and_indexes_stay() -> None:
     assert world.machine.verify()
 
 
-def test_no_key_passes_for_another_one_in_etcd(world: World) -> None:
+def test_no_key_passes_for_another_one_in_etcd(world: StateHarness) -> None:
     """Who may write `a/` but not `a/b/` could make a key that etcd's clients see beneath `a/b/`."""
     forged = f"a/{spelled(b'b/c')}"
     assert bytes_of(forged) == b"a/b/c"
@@ -169,7 +169,7 @@ def test_no_key_passes_for_another_one_in_etcd(world: World) -> None:
         world.done(KvPut(text_of(key), b"1"))
 
 
-def test_a_key_of_a_lost_session_is_free_after_its_delay_which_is_then_forgotten(world: World) -> None:
+def test_a_key_of_a_lost_session_is_free_after_its_delay_which_is_then_forgotten(world: StateHarness) -> None:
     one, two = world.session("s1"), world.session("s2")
     world.done(KvPut("k", b"1", acquire=one))
     world.done(DestroySession(one))

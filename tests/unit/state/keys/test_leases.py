@@ -25,13 +25,13 @@ from coordd.messages.query import KvGet, KvList
 from coordd.state.file.tables import CACHED_VALUE_BYTES
 from coordd.state.keys import kv
 from coordd.state.limits import Limits
-from tests.unit.state.world import World, entry
+from tests.unit.state.harness import StateHarness, entry
 
 ONE, TWO = lease_session("1"), lease_session("2")
 
 
-def with_leases(level: int = SUPPORTED, **limits: int) -> World:
-    world = World(limits=Limits(**limits))
+def with_leases(level: int = SUPPORTED, **limits: int) -> StateHarness:
+    world = StateHarness(limits=Limits(**limits))
     world.done(c.RaiseFeatureLevel(1, level))
     world.done(SetHistory())
     for lease in (ONE, TWO):
@@ -59,7 +59,7 @@ def random_command(rng: random.Random) -> c.Command:
     return KvChange(put) if rng.random() < 0.6 else rng.choice((*others, lease_command(lease)))
 
 
-def assert_counts_match_keys(world: World) -> None:
+def assert_counts_match_keys(world: StateHarness) -> None:
     content = world.content()
     sessions = [row[6] for row in content["kv"] if row[6]]
     assert {row[:2] for row in content["held_keys"]} == {(session, sessions.count(session)) for session in sessions}
@@ -77,7 +77,7 @@ def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monk
     content, expected = world.content(), old.content()
     for table in ("kv", "key_events", "key_history", "topics", "locks"):
         assert content[table] == expected[table]
-    replica = World()
+    replica = StateHarness()
     replica.machine.apply(1, world.log)
     assert (replica.machine.digest, replica.machine.verify()) == (world.machine.digest, True)
 

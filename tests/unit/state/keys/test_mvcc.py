@@ -50,44 +50,44 @@ from coordd.messages.keyspace import (
 )
 from coordd.state.keys import etcd_operations, mvcc_reads
 from coordd.state.limits import Limits
+from tests.unit.state.harness import SECOND, StateHarness
 from tests.unit.state.keys.history_model import HistoryModel, Wrong
 from tests.unit.state.test_properties import seeded
-from tests.unit.state.world import SECOND, World
 
 MINUTE = 60 * SECOND
 
 
 @pytest.fixture
-def kept(world: World) -> World:
+def kept(world: StateHarness) -> StateHarness:
     """With a history."""
     world.done(RaiseFeatureLevel(world.term, 5))
     world.done(SetHistory())
     return world
 
 
-def change(world: World, operation: Operation) -> OperationResult:
+def change(world: StateHarness, operation: Operation) -> OperationResult:
     outcome = world.run(KvChange(operation))
     assert isinstance(outcome, KvOutcome), outcome
     assert outcome.index == world.index
     return outcome.result
 
 
-def read(world: World, operation: Operation) -> OperationResult:
+def read(world: StateHarness, operation: Operation) -> OperationResult:
     return world.get(KvOutcome, KvRead(operation)).result
 
 
-def keys(world: World, key: str = "", end: str | None = "", **given: object) -> list[str]:
+def keys(world: StateHarness, key: str = "", end: str | None = "", **given: object) -> list[str]:
     found = read(world, replace(ReadRange(key, end), **given))
     assert isinstance(found, Range)
     return [pair.key for pair in found.pairs]
 
 
-def page(world: World, query: ListKvEvents) -> KvEvents:
+def page(world: StateHarness, query: ListKvEvents) -> KvEvents:
     return world.get(KvEvents, query)
 
 
 def events(
-    world: World, key: str = "", end: str | None = "", revision: int = 0, previous: bool = True
+    world: StateHarness, key: str = "", end: str | None = "", revision: int = 0, previous: bool = True
 ) -> list[KvEvent]:
     """All pages."""
     found = list[KvEvent]()
@@ -100,7 +100,7 @@ def events(
         query = replace(query, revision=one.revision, place=one.place)
 
 
-def info(world: World) -> HistoryInfo:
+def info(world: StateHarness) -> HistoryInfo:
     return world.get(HistoryInfo, GetHistory())
 
 
@@ -119,50 +119,48 @@ LEASES = ["l1", "l2"]
 ENDS = [None, None, "", "a0", "b", "a", *BYTES]
 
 
-def draw_operation(chance: random.Random, model: HistoryModel, depth: int = 0) -> Operation:
-    key, end = chance.choice(NAMES), chance.choice(ENDS)
-    match chance.randrange(8 if depth < 3 else 6):
+def draw_operation(rng: random.Random, model: HistoryModel, depth: int = 0) -> Operation:
+    key, end = rng.choice(NAMES), rng.choice(ENDS)
+    match rng.randrange(8 if depth < 3 else 6):
         case 0 | 1 | 2:
-            value = chance.choice([None, *VALUES])
-            return Put(key, value, chance.choice([None, "", "", *LEASES]), chance.random() < 0.5)
+            value = rng.choice([None, *VALUES])
+            return Put(key, value, rng.choice([None, "", "", *LEASES]), rng.random() < 0.5)
         case 3:
-            return DeleteRange(key, end, chance.random() < 0.5)
+            return DeleteRange(key, end, rng.random() < 0.5)
         case 4 | 5:
-            return draw_read(chance, model)
+            return draw_read(rng, model)
         case _:
-            lists = [
-                tuple(draw_operation(chance, model, depth + 1) for _ in range(chance.randrange(3))) for _ in range(2)
-            ]
-            return Choice(tuple(draw_comparison(chance, model) for _ in range(chance.randrange(3))), *lists)
+            lists = [tuple(draw_operation(rng, model, depth + 1) for _ in range(rng.randrange(3))) for _ in range(2)]
+            return Choice(tuple(draw_comparison(rng, model) for _ in range(rng.randrange(3))), *lists)
 
 
-def draw_comparison(chance: random.Random, model: HistoryModel) -> Compare:
-    number = chance.choice([0, 1, 2, model.revision, model.revision - 1])
+def draw_comparison(rng: random.Random, model: HistoryModel) -> Compare:
+    number = rng.choice([0, 1, 2, model.revision, model.revision - 1])
     return Compare(
-        chance.choice(NAMES),
-        chance.choice(["version", "create", "modify", "value", "lease"]),
-        chance.choice(["=", "!=", ">", "<"]),
+        rng.choice(NAMES),
+        rng.choice(["version", "create", "modify", "value", "lease"]),
+        rng.choice(["=", "!=", ">", "<"]),
         number,
-        chance.choice(VALUES),
-        chance.choice(["", *LEASES]),
-        chance.choice(ENDS),
+        rng.choice(VALUES),
+        rng.choice(["", *LEASES]),
+        rng.choice(ENDS),
     )
 
 
-def draw_read(chance: random.Random, model: HistoryModel) -> ReadRange:
+def draw_read(rng: random.Random, model: HistoryModel) -> ReadRange:
     def some(*minimum: int) -> int:
-        return chance.choice([0, 0, 0, *minimum, chance.randint(max(0, model.compacted - 2), model.revision + 1)])
+        return rng.choice([0, 0, 0, *minimum, rng.randint(max(0, model.compacted - 2), model.revision + 1)])
 
     return ReadRange(
-        chance.choice(["", *NAMES]),
-        chance.choice(ENDS),
+        rng.choice(["", *NAMES]),
+        rng.choice(ENDS),
         some(),
-        chance.choice([0, 0, 1, 2]),
-        chance.choice([0, 0, 1]),
-        chance.choice(["key", "key", "version", "create", "modify", "value"]),
-        chance.random() < 0.3,
-        chance.random() < 0.2,
-        chance.random() < 0.1,
+        rng.choice([0, 0, 1, 2]),
+        rng.choice([0, 0, 1]),
+        rng.choice(["key", "key", "version", "create", "modify", "value"]),
+        rng.random() < 0.3,
+        rng.random() < 0.2,
+        rng.random() < 0.1,
         some(),
         some(),
         some(),
@@ -170,11 +168,11 @@ def draw_read(chance: random.Random, model: HistoryModel) -> ReadRange:
     )
 
 
-def draw_command(chance: random.Random, model: HistoryModel) -> Command:
-    key = chance.choice(NAMES)
-    match chance.randrange(12):
+def draw_command(rng: random.Random, model: HistoryModel) -> Command:
+    key = rng.choice(NAMES)
+    match rng.randrange(12):
         case 0:
-            return KvPut(key, chance.choice(VALUES))
+            return KvPut(key, rng.choice(VALUES))
         case 1:
             return KvDelete(key)
         case 2:
@@ -182,11 +180,11 @@ def draw_command(chance: random.Random, model: HistoryModel) -> Command:
                 (Step(change=KvPut(key, b"1")), Step(change=KvDelete(key)), Step(change=KvPut(key, b"2")))
             )
         case 3:
-            return DestroySession(chance.choice(LEASES))
+            return DestroySession(rng.choice(LEASES))
         case 4:
-            return CompactHistory(chance.randint(model.compacted - 1, model.revision + 1))
+            return CompactHistory(rng.randint(model.compacted - 1, model.revision + 1))
         case _:
-            return KvChange(draw_operation(chance, model))
+            return KvChange(draw_operation(rng, model))
 
 
 def run_in_model(model: HistoryModel, command: Command) -> OperationResult | None:
@@ -213,19 +211,19 @@ def run_in_model(model: HistoryModel, command: Command) -> OperationResult | Non
 
 
 @pytest.mark.parametrize("level", [5, 7])
-def test_a_plain_model_agrees(kept: World, level: int) -> None:
+def test_a_plain_model_agrees(kept: StateHarness, level: int) -> None:
     """Random changes of all kinds, reads at revisions, comparisons, compactions, and events from any point."""
     if level > 5:
         kept.done(RaiseFeatureLevel(kept.term, level))
         kept.done(SetHistory(enabled=False))
         kept.done(SetHistory())
-    chance, model = seeded(), HistoryModel(kept.index, by_bytes=level >= 7)
+    rng, model = seeded(), HistoryModel(kept.index, by_bytes=level >= 7)
     for _ in range(400):
         for lease in LEASES:
             if lease not in model.leases:
                 kept.session(lease, behavior="delete", lock_delay_ms=0)
                 model.leases.add(lease)
-        command = draw_command(chance, model)
+        command = draw_command(rng, model)
         model.at(kept.index + 1)
         result = kept.run(command)
         if isinstance(result, Failure) and "duplicate key" in result.text:
@@ -238,26 +236,26 @@ def test_a_plain_model_agrees(kept: World, level: int) -> None:
             assert not isinstance(result, Failure), (command, result)
             if isinstance(result, KvOutcome):
                 assert (result.result, result.revision) == (expected, model.revision), command
-        compare_reads(kept, chance, model)
+        compare_reads(kept, rng, model)
     assert kept.machine.verify()
 
 
-def compare_reads(world: World, chance: random.Random, model: HistoryModel) -> None:
-    wanted = draw_read(chance, model)
+def compare_reads(world: StateHarness, rng: random.Random, model: HistoryModel) -> None:
+    wanted = draw_read(rng, model)
     try:
         expected = model.read(wanted)
     except Wrong:
         assert code(lambda: read(world, wanted)) in ("compacted", "future")
     else:
         assert read(world, wanted) == expected, wanted
-    revision, key, end = chance.randint(model.compacted - 1, model.revision), chance.choice(NAMES), chance.choice(ENDS)
+    revision, key, end = rng.randint(model.compacted - 1, model.revision), rng.choice(NAMES), rng.choice(ENDS)
     assert events(world, key, end, revision) == model.behind(revision, key, end)
 
 
 # --- the history --------------------------------------------------------------------------------------------------------
 
 
-def test_history_is_off_until_first_use(world: World) -> None:
+def test_history_is_off_until_first_use(world: StateHarness) -> None:
     world.done(KvPut("a", b"1"))
     assert info(world) == HistoryInfo(enabled=False)
     assert world.failed(KvChange(Put("a", b"")), "no-history").startswith("the cluster keeps no history of keys")
@@ -270,7 +268,7 @@ def test_history_is_off_until_first_use(world: World) -> None:
     assert keys(world) == ["a"]  # what was there before needs no event
 
 
-def test_an_operator_who_has_switched_it_off_is_not_overruled(kept: World) -> None:
+def test_an_operator_who_has_switched_it_off_is_not_overruled(kept: StateHarness) -> None:
     kept.done(KvPut("a", b"1"))
     kept.done(SetHistory(enabled=False))
     assert info(kept) == HistoryInfo(enabled=False)
@@ -281,7 +279,7 @@ def test_an_operator_who_has_switched_it_off_is_not_overruled(kept: World) -> No
     assert info(kept).compacted == kept.index
 
 
-def test_its_bounds_can_be_changed_and_are_checked(kept: World) -> None:
+def test_its_bounds_can_be_changed_and_are_checked(kept: StateHarness) -> None:
     kept.done(KvPut("a", b"1"))
     kept.done(SetHistory(keep_ms=60_000, keep_bytes=1 << 20))
     known = info(kept)
@@ -290,7 +288,7 @@ def test_its_bounds_can_be_changed_and_are_checked(kept: World) -> None:
     kept.failed(SetHistory(keep_bytes=1))
 
 
-def test_every_change_is_an_event_whatever_api_makes_it(kept: World) -> None:
+def test_every_change_is_an_event_whatever_api_makes_it(kept: StateHarness) -> None:
     session = kept.session(behavior="delete", lock_delay_ms=0)
     begin = kept.index
     kept.done(KvPut("k", b"1", flags=1 << 63))
@@ -324,7 +322,7 @@ def test_every_change_is_an_event_whatever_api_makes_it(kept: World) -> None:
     assert events(kept, "k", None, previous=False)[-1].previous is None
 
 
-def test_old_events_go_with_later_changes(kept: World) -> None:
+def test_old_events_go_with_later_changes(kept: StateHarness) -> None:
     for number in range(300):
         kept.done(KvPut(f"old/{number % 7}", b"%d" % number))
     old = kept.index
@@ -341,7 +339,7 @@ def test_old_events_go_with_later_changes(kept: World) -> None:
     assert kept.machine.verify()
 
 
-def test_the_oldest_events_go_when_there_are_too_many_bytes(kept: World) -> None:
+def test_the_oldest_events_go_when_there_are_too_many_bytes(kept: StateHarness) -> None:
     kept.done(SetHistory(keep_bytes=1 << 20))
     for _ in range(20):
         kept.done(KvPut("a", b"%d" % kept.index + bytes(100_000)))
@@ -357,7 +355,7 @@ def test_the_oldest_events_go_when_there_are_too_many_bytes(kept: World) -> None
     assert info(kept).events == 4  # those of the last revision stay, however large they are
 
 
-def test_a_change_that_is_larger_than_the_history_is_shown_whole_or_not(kept: World) -> None:
+def test_a_change_that_is_larger_than_the_history_is_shown_whole_or_not(kept: StateHarness) -> None:
     """Its first events may go while somebody reads the others."""
     kept.done(SetHistory(keep_bytes=1 << 20))
     names = [f"k{number:02}" for number in range(30)]
@@ -372,7 +370,7 @@ def test_a_change_that_is_larger_than_the_history_is_shown_whole_or_not(kept: Wo
         page(kept, replace(query, revision=found.revision, place=found.place))
 
 
-def test_compacted_events_are_kept_for_followers(kept: World) -> None:
+def test_compacted_events_are_kept_for_followers(kept: StateHarness) -> None:
     begin = kept.index
     for _ in range(255):
         kept.done(KvPut("a", b"%d" % kept.index))
@@ -393,7 +391,7 @@ def test_compacted_events_are_kept_for_followers(kept: World) -> None:
     assert code(lambda: events(kept, revision=begin)) == "compacted"
 
 
-def test_follower_of_quiet_keys_loses_nothing(kept: World) -> None:
+def test_follower_of_quiet_keys_loses_nothing(kept: StateHarness) -> None:
     """Their last change may be older than the history."""
     kept.done(KvPut("quiet/a", b"1"))
     kept.done(KvPut("quiet/b", b"1"))
@@ -415,7 +413,7 @@ def test_follower_of_quiet_keys_loses_nothing(kept: World) -> None:
         assert code(lambda key=key: events(kept, key, None, seen - 3)) == "compacted"
 
 
-def test_events_come_in_bounded_pages(kept: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_come_in_bounded_pages(kept: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc_reads, "_SEARCHED_AT_ONCE", 10)
     monkeypatch.setattr(mvcc_reads, "_MAX_EVENTS", 4)
     begin = kept.index
@@ -431,7 +429,7 @@ def test_events_come_in_bounded_pages(kept: World, monkeypatch: pytest.MonkeyPat
     assert [one.pair.key for one in page(kept, ListKvEvents("", "", kept.index, 1)).events] == ["b"]
 
 
-def test_a_page_holds_some_large_values(kept: World) -> None:
+def test_a_page_holds_some_large_values(kept: StateHarness) -> None:
     begin = kept.index
     for number in range(5):
         kept.done(KvPut("a", b"%d" % number + bytes(400_000)))
@@ -440,7 +438,7 @@ def test_a_page_holds_some_large_values(kept: World) -> None:
     assert len(events(kept, "a", None, begin)) == 5
 
 
-def test_history_restarts_after_a_restore(kept: World) -> None:
+def test_history_restarts_after_a_restore(kept: StateHarness) -> None:
     kept.done(KvPut("a", b"1"))
     before = kept.index
     kept.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
@@ -454,7 +452,7 @@ def test_history_restarts_after_a_restore(kept: World) -> None:
 # --- operations ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_put_is_always_a_change_and_keeps_a_lock(kept: World) -> None:
+def test_a_put_is_always_a_change_and_keeps_a_lock(kept: StateHarness) -> None:
     holder, lease = kept.session("holder"), kept.session("lease", behavior="delete")
     kept.done(KvPut("a", b"1", acquire=holder))
     assert change(kept, Put("a", b"1")) == PutDone()
@@ -476,7 +474,7 @@ def test_a_put_is_always_a_change_and_keeps_a_lock(kept: World) -> None:
     assert keys(kept) == ["a", "l/.lock"]
 
 
-def test_a_lease_has_a_bounded_number_of_keys(kept: World) -> None:
+def test_a_lease_has_a_bounded_number_of_keys(kept: StateHarness) -> None:
     lease = kept.session(behavior="delete")
     puts = [Put(f"k/{number}", b"", lease) for number in range(1025)]
     for at in range(0, 1024, 128):
@@ -489,7 +487,7 @@ def test_a_lease_has_a_bounded_number_of_keys(kept: World) -> None:
     assert info(kept).events == 1024 + 1 + 1024
 
 
-def test_what_one_run_would_do_twice_is_refused(kept: World) -> None:
+def test_what_one_run_would_do_twice_is_refused(kept: StateHarness) -> None:
     put, other = Put("a", b""), Put("b", b"")
     for wrong in (
         (put, put),
@@ -508,7 +506,7 @@ def test_what_one_run_would_do_twice_is_refused(kept: World) -> None:
         assert isinstance(change(kept, Choice(success=right)), TxnResult)
 
 
-def test_transactions_are_bounded(kept: World) -> None:
+def test_transactions_are_bounded(kept: StateHarness) -> None:
     look = ReadRange("a")
     kept.failed(KvChange(Choice(success=(look,) * 129)))
     kept.failed(KvChange(Choice((Compare("a", "version", "="),) * 129)))
@@ -520,7 +518,7 @@ def test_transactions_are_bounded(kept: World) -> None:
     assert isinstance(change(kept, nested.success[0]), TxnResult)
 
 
-def test_the_ranges_of_a_transaction_are_bounded_together(kept: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_ranges_of_a_transaction_are_bounded_together(kept: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd_operations, "_MAX_SCANNED", 10)
     for key in "abcde":
         change(kept, Put(key, b"1"))
@@ -541,7 +539,7 @@ def test_the_ranges_of_a_transaction_are_bounded_together(kept: World, monkeypat
 
 
 def test_the_work_of_an_operation_is_bounded_by_the_size_of_values(
-    kept: World, monkeypatch: pytest.MonkeyPatch
+    kept: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A few large ones, compared a thousand times, took all servers half a minute."""
     monkeypatch.setattr(etcd_operations, "_MAX_COMPARED_BYTES", 2500)
@@ -561,7 +559,7 @@ def test_the_work_of_an_operation_is_bounded_by_the_size_of_values(
 
 
 def test_the_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
-    kept: World, monkeypatch: pytest.MonkeyPatch
+    kept: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand ranges of a few large values took all servers a minute, although they showed nothing of them."""
     monkeypatch.setattr(etcd_operations, "_MAX_PASSED_BYTES", 4500)
@@ -579,7 +577,7 @@ def test_the_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
             assert code(lambda refused=refused: read(kept, refused)) == "invalid"  # type: ignore[misc]
 
 
-def test_a_range_is_deleted_as_one_change_of_bounded_size(kept: World) -> None:
+def test_a_range_is_deleted_as_one_change_of_bounded_size(kept: StateHarness) -> None:
     for number in range(9):
         kept.done(KvPut(f"k/{number}", bytes(500_000)))
     assert "previous values" in kept.failed(KvChange(DeleteRange("k/", "k0", previous=True)))
@@ -591,7 +589,7 @@ def test_a_range_is_deleted_as_one_change_of_bounded_size(kept: World) -> None:
     assert change(kept, DeleteRange("k/1", "")) == Deleted(6)
 
 
-def test_long_answer_is_paged(kept: World) -> None:
+def test_long_answer_is_paged(kept: StateHarness) -> None:
     for number in range(5):
         kept.done(KvPut(f"k/{number}", bytes(400_000)))
     whole = ReadRange("k/", "k0")
@@ -616,12 +614,12 @@ def test_long_answer_is_paged(kept: World) -> None:
     assert found == 5000
 
 
-def test_a_query_changes_nothing(kept: World) -> None:
+def test_a_query_changes_nothing(kept: StateHarness) -> None:
     assert code(lambda: read(kept, Put("a", b""))) == "invalid"
     assert code(lambda: read(kept, Choice(failure=(DeleteRange("a"),)))) == "invalid"
 
 
-def test_repeated_write_reports_which_branch_was_taken(kept: World) -> None:
+def test_repeated_write_reports_which_branch_was_taken(kept: StateHarness) -> None:
     client = kept.done(RegisterClient()).index
     for number, (operation, ok) in enumerate(
         [(Put("a", b"1"), True), (Choice((Compare("a", "version", ">", 5),)), False), (Choice(), True)], 1
@@ -630,7 +628,7 @@ def test_repeated_write_reports_which_branch_was_taken(kept: World) -> None:
         assert kept.run(KvChange(operation), client, number, 1) == Done(kept.index - 1, ok=ok)
 
 
-def test_the_keys_of_a_lease_are_found(kept: World) -> None:
+def test_the_keys_of_a_lease_are_found(kept: StateHarness) -> None:
     lease = kept.session("l", behavior="delete")
     for key in ("a", "b", "c"):
         change(kept, Put(key, b"", lease if key != "b" else ""))
@@ -641,7 +639,7 @@ def test_the_keys_of_a_lease_are_found(kept: World) -> None:
     assert keys(kept, lease=lease, revision=then) == ["a", "c"]
 
 
-def test_an_operation_takes_larger_values_than_consul(kept: World) -> None:
+def test_an_operation_takes_larger_values_than_consul(kept: StateHarness) -> None:
     maximum = Limits().large_value_bytes_below_11
     change(kept, Put("large", bytes(maximum)))
     assert isinstance(kept.run(KvChange(Put("large", bytes(maximum + 1)))), Failure)

@@ -12,19 +12,19 @@ from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import DeleteRange, KvChange, KvOutcome, KvRead, Put, Range, ReadRange, SetHistory
 from coordd.state.keys import mvcc_reads
 from coordd.state.keys.range_counts import RangeCounts
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 KEYS = [text_of(bytes((first, second))) for first in b"ab\xc3\xff" for second in b"\0a\xa9\xff"]
 
 
 @pytest.fixture
-def keyed(world: World) -> World:
+def keyed(world: StateHarness) -> StateHarness:
     world.done(RaiseFeatureLevel(1, levels.SUPPORTED))
     world.done(SetHistory())
     return world
 
 
-def test_random_ranges_agree_with_commands(keyed: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_ranges_agree_with_commands(keyed: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc_reads, "_UNCACHED_KEYS", 0)
     rng, revisions = random.Random(1), [0]
     for _ in range(30):
@@ -43,7 +43,7 @@ def test_random_ranges_agree_with_commands(keyed: World, monkeypatch: pytest.Mon
             assert keyed.get(KvOutcome, KvRead(read)).result == expected.result, read
 
 
-def test_keys_only_reads_no_values(keyed: World) -> None:
+def test_keys_only_reads_no_values(keyed: StateHarness) -> None:
     for key in "abc":
         keyed.run(KvChange(Put(key, b"old")))
     past = keyed.index

@@ -10,7 +10,7 @@ from coordd.messages.command import Command, CreateSession, KvDelete, KvPut, Reg
 from coordd.state.file.tables import READ_AT_ONCE
 from coordd.state.keys import read_ahead
 from coordd.state.machine import Machine
-from tests.unit.state.world import entry
+from tests.unit.state.harness import entry
 
 KEYS = [f"key/{number}" for number in range(12 * READ_AT_ONCE)]
 ODD_KEYS = ["ü", "'", "a\0b", "", "x" * 3000]
@@ -88,16 +88,16 @@ def test_after_rows_that_are_not_there_it_pauses(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize("seed", range(5))
 def test_the_state_is_the_same_with_and_without(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     plain, ahead = opened(tmp_path / "a"), opened(tmp_path / "b")
 
     def command() -> Command:
-        key = chance.choice(KEYS + ODD_KEYS)
-        put = KvPut(key, chance.randbytes(chance.choice((0, 20, 5000))), cas=chance.choice((None, None, 0, 5)))
-        return chance.choice((put, put, put, KvDelete(key), Register("n", "10.0.0.1"), CreateSession("s", "n")))
+        key = rng.choice(KEYS + ODD_KEYS)
+        put = KvPut(key, rng.randbytes(rng.choice((0, 20, 5000))), cas=rng.choice((None, None, 0, 5)))
+        return rng.choice((put, put, put, KvDelete(key), Register("n", "10.0.0.1"), CreateSession("s", "n")))
 
     for _ in range(10):
-        batch = entries(*(command() for _ in range(chance.randrange(1, 200))))
+        batch = entries(*(command() for _ in range(rng.randrange(1, 200))))
         first = plain.applied + 1
         assert ahead.apply(first, ahead.read_ahead(first, batch), held=True) == plain.apply(first, batch, held=True)
         assert ahead.digest == plain.digest

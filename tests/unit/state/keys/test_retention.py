@@ -25,7 +25,7 @@ from coordd.messages.keyspace import (
 )
 from coordd.messages.levels import SUPPORTED
 from coordd.state.limits import Limits
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 MIB = 1 << 20
 MINUTE = 60 * SECOND
@@ -33,25 +33,25 @@ LEASE = lease_session("1")
 TICK = c.ExpireClients(1, ())
 
 
-def with_history(level: int = SUPPORTED, **limits: int) -> World:
-    world = World(limits=Limits(topics=16, **limits))
+def with_history(level: int = SUPPORTED, **limits: int) -> StateHarness:
+    world = StateHarness(limits=Limits(topics=16, **limits))
     world.done(c.RaiseFeatureLevel(1, level))
     world.done(SetHistory(keep_bytes=MIB))
     world.session(LEASE, behavior="delete", lock_delay_ms=0)
     return world
 
 
-def put(world: World, keys: Iterable[str], size: int = 0, lease: str = "") -> None:
+def put(world: StateHarness, keys: Iterable[str], size: int = 0, lease: str = "") -> None:
     for key in keys:
         world.run(KvChange(Put(key, bytes(size), lease)))
 
 
-def put_large(world: World, prefix: str = "big/") -> None:
+def put_large(world: StateHarness, prefix: str = "big/") -> None:
     """Put 3 MiB, which is more than the history keeps."""
     put(world, (f"{prefix}{number:02}" for number in range(48)), MIB // 16, LEASE)
 
 
-def churn(world: World, keys: Iterable[str]) -> None:
+def churn(world: StateHarness, keys: Iterable[str]) -> None:
     """Create and delete keys, and let the history drop their events."""
     for key in keys:
         put(world, [key])
@@ -61,11 +61,11 @@ def churn(world: World, keys: Iterable[str]) -> None:
         put(world, ["~filler"], MIB // 2)
 
 
-def history(world: World) -> HistoryInfo:
+def history(world: StateHarness) -> HistoryInfo:
     return world.get(HistoryInfo, GetHistory())
 
 
-def watch(world: World, revision: int, key: str, end: str | None = None) -> list[str] | None:
+def watch(world: StateHarness, revision: int, key: str, end: str | None = None) -> list[str] | None:
     """Return the keys of the events after a revision, or None if the watch is cancelled."""
     try:
         return [event.pair.key for event in world.get(KvEvents, ListKvEvents(key, end, revision)).events]
@@ -73,7 +73,7 @@ def watch(world: World, revision: int, key: str, end: str | None = None) -> list
         return None
 
 
-def run_leader(world: World, duration: int) -> int:
+def run_leader(world: StateHarness, duration: int) -> int:
     """Let time pass, and apply the leader's entries as they become due. Return their number."""
     start, end = world.index, world.time + duration
     while (due := world.machine.lock_deadlines()) is not None and due <= end:

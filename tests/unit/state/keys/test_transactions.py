@@ -31,8 +31,8 @@ from coordd.messages.command import (
 from coordd.messages.query import KvList, KvPairs, ReadTransaction, StepError, Transacted
 from coordd.state.access.permissions import Permission, refused_steps
 from coordd.state.limits import Limits
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.test_properties import MODELLED, OTHERS
-from tests.unit.state.world import World
 
 
 def change(command: Any) -> Step:
@@ -43,13 +43,13 @@ def get(key: str, **given: Any) -> Step:
     return Step(look=Look("key", key, **given))
 
 
-def transact(world: World, *steps: Step) -> Transacted:
+def transact(world: StateHarness, *steps: Step) -> Transacted:
     result = world.run(Transaction(steps))
     assert isinstance(result, Transacted)
     return result
 
 
-def errors(world: World, *steps: Step) -> list[tuple[int, str]]:
+def errors(world: StateHarness, *steps: Step) -> list[tuple[int, str]]:
     """It changes nothing and names every step that fails."""
     before, digest = world.content(), {k: v for k, v in world.machine.digests.items() if k != "meta"}
     changes = world.machine.changes
@@ -61,7 +61,7 @@ def errors(world: World, *steps: Step) -> list[tuple[int, str]]:
     return [(one.step, one.text) for one in result.errors]
 
 
-def test_a_node_is_found_by_any_spelling_and_by_its_id(world: World) -> None:
+def test_a_node_is_found_by_any_spelling_and_by_its_id(world: StateHarness) -> None:
     identity = "11111111-2222-3333-4444-555555555555"
     world.done(Register("Web", "10.0.0.1", identity, services=(ServiceDefinition("s", "s"),)))
     looks = (
@@ -79,7 +79,7 @@ def test_a_node_is_found_by_any_spelling_and_by_its_id(world: World) -> None:
     assert Permission("node", "WEB", "read") in known
 
 
-def test_setting_a_service_needs_no_read_permission_on_its_node(world: World) -> None:
+def test_setting_a_service_needs_no_read_permission_on_its_node(world: StateHarness) -> None:
     world.done(Register("n", "10.0.0.1"))
     authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
     there = Step(Expect("node", "n", exists=True))
@@ -99,7 +99,7 @@ def test_setting_a_service_needs_no_read_permission_on_its_node(world: World) ->
         assert refused(Step(thing), web("n")) == [0], "a registration elsewhere tells nothing of it"
 
 
-def test_a_check_belongs_to_the_service_that_an_earlier_step_registers(world: World) -> None:
+def test_a_check_belongs_to_the_service_that_an_earlier_step_registers(world: StateHarness) -> None:
     world.done(Register("n", "10.0.0.1"))
     authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
     web = change(Register("n", "", services=(ServiceDefinition("s", "web"),), skip_node_update=True))
@@ -122,7 +122,9 @@ def test_a_check_belongs_to_the_service_that_an_earlier_step_registers(world: Wo
     assert refused(web, check) == [1], "it is the node's until then"
 
 
-def test_a_node_removed_by_an_earlier_step_takes_no_id_of_a_node_that_the_token_may_not_write(world: World) -> None:
+def test_a_node_removed_by_an_earlier_step_takes_no_id_of_a_node_that_the_token_may_not_write(
+    world: StateHarness,
+) -> None:
     """Nor one that is removed between judging and applying."""
     identity = "11111111-2222-3333-4444-555555555555"
     world.done(Register("mine", "10.0.0.1", external=True))
@@ -136,7 +138,7 @@ def test_a_node_removed_by_an_earlier_step_takes_no_id_of_a_node_that_the_token_
     assert errors(world, Step(look=Look("node", "other"))) == [(0, 'node "other" doesn\'t exist')]
 
 
-def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(world: World) -> None:
+def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(world: StateHarness) -> None:
     mine, other = "11111111-2222-3333-4444-555555555555", "21111111-2222-3333-4444-555555555555"
     world.done(RaiseFeatureLevel(world.term, 3))
     world.done(Register("mine", "10.0.0.1", mine))
@@ -148,7 +150,7 @@ def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(world: World) -
     assert answer.errors[0].text == answer.errors[1].text
 
 
-def test_all_steps_take_effect_at_one_index(world: World) -> None:
+def test_all_steps_take_effect_at_one_index(world: StateHarness) -> None:
     result = transact(
         world,
         change(KvPut("a", b"1")),
@@ -166,7 +168,7 @@ def test_all_steps_take_effect_at_one_index(world: World) -> None:
     assert {("kv", "a"), ("nodes",), ("service", "web")} <= world.machine.changes
 
 
-def test_one_failure_undoes_everything_and_all_failures_are_reported(world: World) -> None:
+def test_one_failure_undoes_everything_and_all_failures_are_reported(world: StateHarness) -> None:
     world.done(KvPut("a", b"old"))
     assert errors(
         world,
@@ -184,9 +186,9 @@ def test_one_failure_undoes_everything_and_all_failures_are_reported(world: Worl
     ]
 
 
-def test_a_transaction_sees_what_its_batch_did_before(world: World) -> None:
+def test_a_transaction_sees_what_its_batch_did_before(world: StateHarness) -> None:
     """The overlay of the row layer, flushed or not, is behind the savepoint."""
-    from tests.unit.state.world import entry
+    from tests.unit.state.harness import entry
 
     world.done(KvPut("a", b"0"))
     good = Transaction((change(KvPut("a", b"2", cas=2)), get("a")))
@@ -213,12 +215,12 @@ def test_a_transaction_sees_what_its_batch_did_before(world: World) -> None:
         (Expect("check", "n", "c", index=9), 'failed to check index, check "c" on node "n" doesn\'t exist'),
     ],
 )
-def test_conditions_that_do_not_hold(world: World, expect: Expect, text: str) -> None:
+def test_conditions_that_do_not_hold(world: StateHarness, expect: Expect, text: str) -> None:
     world.done(KvPut("a", b""))
     assert errors(world, change(KvPut("x", b"")), Step(expect, KvPut("y", b""))) == [(1, text)]
 
 
-def test_locks_on_keys(world: World) -> None:
+def test_locks_on_keys(world: StateHarness) -> None:
     one, other = world.session("one"), world.session("other", lock_delay_ms=5_000)
     take, leave = KvPut("l", b"", acquire=one), KvPut("l", b"", release=one)
     assert not transact(world, change(take), Step(Expect("key", "l", session=one))).errors
@@ -233,14 +235,14 @@ def test_locks_on_keys(world: World) -> None:
     assert errors(world, change(take)) == [(0, 'failed to lock key "l" due to lock delay')]
 
 
-def test_a_key_that_changed_meanwhile_is_not_deleted(world: World) -> None:
+def test_a_key_that_changed_meanwhile_is_not_deleted(world: StateHarness) -> None:
     world.done(KvPut("a", b"1"))
     assert errors(world, change(KvDelete("a", cas=9))) == [(0, 'failed to delete key "a", index is stale')]
     assert not transact(world, change(KvDelete("a", cas=1))).errors
     assert world.value(KvList("")) == KvPairs(())
 
 
-def test_looking_at_the_catalog(world: World) -> None:
+def test_looking_at_the_catalog(world: StateHarness) -> None:
     services, checks = (ServiceDefinition("s", "web"),), (CheckDefinition("c", "Web answers", "passing", "s"),)
     world.done(Register("n", "10.0.0.1", services=services, checks=checks))
     looks = (Step(look=Look("check", "n", "c")), Step(look=Look("node", "gone", optional=True)))
@@ -251,7 +253,7 @@ def test_looking_at_the_catalog(world: World) -> None:
 
 
 def test_the_rows_that_one_transaction_touches_are_capped() -> None:
-    world = World(limits=Limits(rows_for_one_command=4))
+    world = StateHarness(limits=Limits(rows_for_one_command=4))
     for name in ("a/1", "a/2", "b/1", "b/2", "b/3"):
         world.done(KvPut(name, b""))
     trees = change(KvDeleteTree("a/")), change(KvDeleteTree("b/"))
@@ -260,7 +262,7 @@ def test_the_rows_that_one_transaction_touches_are_capped() -> None:
     assert not transact(world, *trees).errors
 
 
-def test_too_many_steps_and_too_much_to_show(world: World) -> None:
+def test_too_many_steps_and_too_much_to_show(world: StateHarness) -> None:
     assert "at most 256 steps" in world.failed(Transaction((get("a", optional=True),) * 257))
     world.done(KvPut("a", bytes(500_000)))
     assert [step for step, _ in errors(world, *(get("a"),) * 6)] == [4, 5]
@@ -270,7 +272,7 @@ def test_too_many_steps_and_too_much_to_show(world: World) -> None:
     assert (step, text) == (0, "more than 4 MiB of keys begin so; ask for a longer prefix")
 
 
-def test_repeated_transaction_learns_whether_it_took_effect(world: World) -> None:
+def test_repeated_transaction_learns_whether_it_took_effect(world: StateHarness) -> None:
     client = world.run(RegisterClient()).index
     good, bad = Transaction((change(KvPut("a", b"1", cas=0)), get("a"))), Transaction((get("b"),))
     assert isinstance(world.run(good, client, 1), Transacted)
@@ -279,7 +281,7 @@ def test_repeated_transaction_learns_whether_it_took_effect(world: World) -> Non
     assert world.run(bad, client, 2, lowest=1) == Done(3, ok=False)
 
 
-def test_reading_alone_is_a_query(world: World) -> None:
+def test_reading_alone_is_a_query(world: StateHarness) -> None:
     world.done(KvPut("a/1", b"1"))
     world.done(KvPut("a/2", b"2"))
     steps = (get("a/", prefix=True), Step(Expect("key", "a/1", index=1)), get("b", optional=True))
@@ -296,7 +298,7 @@ def test_reading_alone_is_a_query(world: World) -> None:
         world.ask(ReadTransaction(steps * 100))
 
 
-def test_what_a_token_may_not_see_is_left_out_and_what_it_may_not_do_is_named(world: World) -> None:
+def test_what_a_token_may_not_see_is_left_out_and_what_it_may_not_do_is_named(world: StateHarness) -> None:
     world.done(Register("n", "10.0.0.1", services=(ServiceDefinition("s", "db"),)))
     world.done(KvPut("a", b""))
     world.done(KvPut("secret", b""))
@@ -337,7 +339,7 @@ PARTS = st.one_of(*MODELLED, *OTHERS).filter(lambda one: isinstance(one, Step.__
 )
 def test_it_does_what_its_steps_do_one_by_one_or_nothing(before: Any, parts: Any, after: Any) -> None:
     """Without the indexes, which differ: one entry has one."""
-    together, apart = World(), World()
+    together, apart = StateHarness(), StateHarness()
     for world in (together, apart):
         for command in before:
             world.run(command)

@@ -18,13 +18,13 @@ from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ReadPart
 from coordd.messages.two_phase import ForgetCommits, ListIntents, PauseCommits, ResolveIntent, ResumeCommits
 from coordd.server.requests.two_phase import split
 from coordd.state.keys import commits, intents
+from tests.unit.state.harness import SECOND, StateHarness
 from tests.unit.state.test_groups import ADD, GROUPS_SERVER, SECRET, cluster, member, move
-from tests.unit.state.world import SECOND, World
 
 A, B = "metrics/a", "metrics/b"
 
 
-def clusters(level: int = 12) -> tuple[World, World]:
+def clusters(level: int = 12) -> tuple[StateHarness, StateHarness]:
     """Return a root cluster, and a group that owns `metrics/`."""
     root, group = cluster("main", member(1)), cluster("metrics", member(1))
     root.done(ADD)
@@ -38,32 +38,32 @@ def clusters(level: int = 12) -> tuple[World, World]:
 
 
 @pytest.fixture
-def root() -> World:
+def root() -> StateHarness:
     return clusters()[0]
 
 
 @pytest.fixture
-def group() -> World:
+def group() -> StateHarness:
     return clusters()[1]
 
 
-def values(world: World, prefix: str = "metrics/") -> dict[str, bytes]:
+def values(world: StateHarness, prefix: str = "metrics/") -> dict[str, bytes]:
     return {pair.key: pair.value for pair in world.get(KvPairs, KvList(prefix)).pairs}
 
 
-def transacted(world: World, command: c.Command) -> Transacted:
+def transacted(world: StateHarness, command: c.Command) -> Transacted:
     result = world.run(command)
     assert isinstance(result, Transacted), result
     return result
 
 
-def prepare(group: World, id: str, *steps: c.Step) -> int:
+def prepare(group: StateHarness, id: str, *steps: c.Step) -> int:
     result = transacted(group, c.PrepareTransaction(id, steps))
     assert not result.errors
     return result.index
 
 
-def decision(root: World, *steps: c.Step, id: str = "t") -> c.DecideTransaction:
+def decision(root: StateHarness, *steps: c.Step, id: str = "t") -> c.DecideTransaction:
     numbers = tuple(range(10, 10 + len(steps)))
     return c.DecideTransaction(id, 1, root.machine.two_phase.shard_map_index, (("metrics", 7),), steps, numbers)
 
@@ -71,7 +71,7 @@ def decision(root: World, *steps: c.Step, id: str = "t") -> c.DecideTransaction:
 # --- in a group ---------------------------------------------------------------------------------------------------------
 
 
-def test_writes_are_invisible_until_resolved(group: World) -> None:
+def test_writes_are_invisible_until_resolved(group: StateHarness) -> None:
     for key in (B, "metrics/tree/1"):
         group.done(c.KvPut(key, b"old"))
     tree = c.Step(change=c.KvDeleteTree("metrics/tree/"))
@@ -87,21 +87,21 @@ def test_writes_are_invisible_until_resolved(group: World) -> None:
 
 
 @pytest.mark.parametrize("prepared", [0, 1])
-def test_intent_is_dropped_without_a_matching_commit(group: World, prepared: int) -> None:
+def test_intent_is_dropped_without_a_matching_commit(group: StateHarness, prepared: int) -> None:
     prepare(group, "t", put(A, "new"))
     group.done(ResolveIntent("t", prepared))
     assert values(group) == {}
     group.done(c.KvPut(A, b"free"))
 
 
-def test_failed_condition_leaves_no_intent(group: World) -> None:
+def test_failed_condition_leaves_no_intent(group: StateHarness) -> None:
     before = group.content()
     result = transacted(group, c.PrepareTransaction("t", (put(A, "new"), if_key(B, exists=True))))
     assert [error.step for error in result.errors] == [1]
     assert group.content() == before
 
 
-def test_compare_and_swap_on_an_earlier_step_survives_the_new_index(group: World) -> None:
+def test_compare_and_swap_on_an_earlier_step_survives_the_new_index(group: StateHarness) -> None:
     second = c.Step(change=c.KvPut(A, b"2", cas=group.index + 1))
     group.done(ResolveIntent("t", prepare(group, "t", put(A, "1"), second)))
     assert values(group) == {A: b"2"}
@@ -122,20 +122,20 @@ def test_compare_and_swap_on_an_earlier_step_survives_the_new_index(group: World
     ],
     ids=lambda command: type(command).__name__,
 )
-def test_intent_refuses_every_kind_of_write(group: World, locked: c.Step, command: c.Command) -> None:
+def test_intent_refuses_every_kind_of_write(group: StateHarness, locked: c.Step, command: c.Command) -> None:
     prepare(group, "t", locked)
     assert "locked" in group.failed(command, "moved")
     group.done(c.KvPut(B, b"another key"))
 
 
-def test_reads_share_a_lock(group: World) -> None:
+def test_reads_share_a_lock(group: StateHarness) -> None:
     prepare(group, "first", get(A), put(B, ""))
     prepare(group, "second", get(A))
     state = group.machine.two_phase
     assert [state.blocks(query) for query in (KvGet(A), KvGet(B), KvList(""))] == [False, True, True]
 
 
-def test_prefix_read_does_not_lock_keys_that_the_token_cannot_see(group: World) -> None:
+def test_prefix_read_does_not_lock_keys_that_the_token_cannot_see(group: StateHarness) -> None:
     steps = (c.Step(look=c.Look("key", "metrics/", prefix=True)), get("metrics/c"))
     transacted(group, c.PrepareTransaction("t", steps, readable=((A, B),)))
     group.done(c.KvPut(B, b"hidden"))
@@ -143,7 +143,7 @@ def test_prefix_read_does_not_lock_keys_that_the_token_cannot_see(group: World) 
         group.failed(c.KvPut(key, b""), "moved")
 
 
-def test_only_a_group_prepares_and_only_its_own_keys(root: World, group: World) -> None:
+def test_only_a_group_prepares_and_only_its_own_keys(root: StateHarness, group: StateHarness) -> None:
     root.failed(c.PrepareTransaction("t", (put("app", ""),)), "no-path")
     for steps in ((put("app", ""),), (put(A, ""), put("app", "")), (put(A, "", fence=c.Fence("lock", 1)),)):
         group.failed(c.PrepareTransaction("t", steps), "no-path")
@@ -152,7 +152,7 @@ def test_only_a_group_prepares_and_only_its_own_keys(root: World, group: World) 
         group.ask(ReadPart((get("app"),)))
 
 
-def test_intents_are_bounded(group: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_intents_are_bounded(group: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intents, "MAX_INTENTS", 2)
     monkeypatch.setattr(intents, "MAX_BYTES", 1000)
     prepare(group, "first", put(A, bytes(600)))
@@ -162,13 +162,13 @@ def test_intents_are_bounded(group: World, monkeypatch: pytest.MonkeyPatch) -> N
     group.failed(c.PrepareTransaction("third", (put("metrics/c", ""),)), "busy")
 
 
-def test_only_a_group_knows_the_root_secret(root: World, group: World) -> None:
+def test_only_a_group_knows_the_root_secret(root: StateHarness, group: StateHarness) -> None:
     assert [group.machine.two_phase.is_root_secret(token) for token in (SECRET, "", "other")] == [True, False, False]
     assert not root.machine.two_phase.is_root_secret(SECRET)
     assert root.machine.has_shard_map
 
 
-def test_parts_of_a_read(root: World, group: World) -> None:
+def test_parts_of_a_read(root: StateHarness, group: StateHarness) -> None:
     group.done(c.KvPut(A, b"1"))
     assert [pair.key for _, pair in group.get(Transacted, ReadPart((get(A),)), DENY_ALL).keys] == [A]
     state = root.machine.two_phase
@@ -181,7 +181,7 @@ def test_parts_of_a_read(root: World, group: World) -> None:
 SPANNING = (get(A), get("app"))
 
 
-def test_spanning_requests_are_redirected_to_the_coordinator(root: World, group: World) -> None:
+def test_spanning_requests_are_redirected_to_the_coordinator(root: StateHarness, group: StateHarness) -> None:
     for world in (root, group):
         world.failed(c.Transaction(SPANNING), "moved")
         world.failed(c.KvPut(A, b"", fence=c.Fence("lock", 1)), "moved")
@@ -200,7 +200,7 @@ def test_level_11_keeps_its_refusals() -> None:
             world.ask(ReadPart((get(A),)))
 
 
-def test_etcd_transaction_is_refused_with_the_reason(root: World) -> None:
+def test_etcd_transaction_is_refused_with_the_reason(root: StateHarness) -> None:
     both = k.KvChange(k.Choice(success=(k.Put(A, b""), k.Put("app", b""))))
     assert "etcd's API has one revision counter" in root.failed(both, "conflict")
 
@@ -208,7 +208,7 @@ def test_etcd_transaction_is_refused_with_the_reason(root: World) -> None:
 # --- in the root cluster ------------------------------------------------------------------------------------------------
 
 
-def test_commit_applies_the_root_steps_and_is_recorded(root: World) -> None:
+def test_commit_applies_the_root_steps_and_is_recorded(root: StateHarness) -> None:
     index = transacted(root, decision(root, put("app", "1"))).index
     state = root.machine.two_phase
     assert values(root, "app") == {"app": b"1"}
@@ -218,7 +218,7 @@ def test_commit_applies_the_root_steps_and_is_recorded(root: World) -> None:
     assert (state.has_commits, state.last_commit_index) == (False, index)
 
 
-def test_error_in_any_cluster_aborts(root: World) -> None:
+def test_error_in_any_cluster_aborts(root: StateHarness) -> None:
     before = root.content()
     in_group = replace(decision(root, put("app", "1")), errors=((3, "conflict", "no"),))
     assert [error.step for error in transacted(root, in_group).errors] == [3]
@@ -227,7 +227,7 @@ def test_error_in_any_cluster_aborts(root: World) -> None:
     assert root.content() == before
 
 
-def test_fenced_write_has_the_results_of_a_single_command(root: World) -> None:
+def test_fenced_write_has_the_results_of_a_single_command(root: StateHarness) -> None:
     token = root.grant(c.LockAcquire("lock", root.session())).token
 
     def fenced(token: int, *errors: tuple[int, str, str]) -> c.DecideTransaction:
@@ -240,7 +240,7 @@ def test_fenced_write_has_the_results_of_a_single_command(root: World) -> None:
     assert root.done(fenced(token)).index == 7
 
 
-def test_late_decision_is_refused(root: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_decision_is_refused(root: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     late = decision(root)
     root.failed(replace(late, began_in=2), "moved")
     root.done(MoveKeys("app/", "metrics"))
@@ -250,14 +250,14 @@ def test_late_decision_is_refused(root: World, monkeypatch: pytest.MonkeyPatch) 
     assert "unresolved" in root.failed(decision(root, id="second"), "moved")
 
 
-def test_retry_does_not_commit_again(root: World) -> None:
+def test_retry_does_not_commit_again(root: StateHarness) -> None:
     client = root.done(c.RegisterClient()).index
     first = root.run(decision(root), client, 1)
     assert root.run(decision(root, id="retry"), client, 1) == c.Done(first.index)
     assert root.machine.two_phase.commit_ids() == {"metrics": ["t"]}
 
 
-def test_pause_holds_back_commits(root: World) -> None:
+def test_pause_holds_back_commits(root: StateHarness) -> None:
     root.done(PauseCommits("backup", 1000))
     assert root.machine.two_phase.paused_until == 2 * SECOND
     assert "paused" in root.failed(decision(root), "moved")
@@ -267,7 +267,7 @@ def test_pause_holds_back_commits(root: World) -> None:
     transacted(root, decision(root))
 
 
-def test_owner_learns_that_its_pause_has_lapsed(root: World) -> None:
+def test_owner_learns_that_its_pause_has_lapsed(root: StateHarness) -> None:
     root.done(PauseCommits("backup", 1000))
     root.time += SECOND
     transacted(root, decision(root))
@@ -275,7 +275,7 @@ def test_owner_learns_that_its_pause_has_lapsed(root: World) -> None:
     root.refused(ResumeCommits("backup"))
 
 
-def test_pauses_are_bounded(root: World) -> None:
+def test_pauses_are_bounded(root: StateHarness) -> None:
     for ttl_ms in (0, 60_001):
         root.failed(PauseCommits("backup", ttl_ms))
     for number in range(commits.MAX_PAUSES):
@@ -286,7 +286,7 @@ def test_pauses_are_bounded(root: World) -> None:
     root.refused(ResumeCommits("backup-0"))
 
 
-def test_restore_ends_pauses_and_running_transactions(root: World) -> None:
+def test_restore_ends_pauses_and_running_transactions(root: StateHarness) -> None:
     running = decision(root)
     root.done(PauseCommits("restore", 60_000))
     root.done(BeginRestore("restore", ArchiveInfo(1, 1, 1, 12, False)))
@@ -313,7 +313,7 @@ def random_step(rng: random.Random) -> c.Step:
     return c.Step(expect, rng.choices(changes, (6, 1, 1, 1, 1))[0], rng.choice(looks))
 
 
-def run_split(root: World, group: World, transaction: c.Transaction) -> Transacted:
+def run_split(root: StateHarness, group: StateHarness, transaction: c.Transaction) -> Transacted:
     plan = split.split(transaction, root.machine.two_phase.shard_map)
     results = {name: transacted(group, c.PrepareTransaction("t", part.steps)) for name, part in plan.groups.items()}
     errors = tuple((error.step, error.code, error.text) for error in split.errors_of(plan, results))
@@ -329,7 +329,7 @@ def run_split(root: World, group: World, transaction: c.Transaction) -> Transact
 
 
 def test_split_transactions_agree_with_one_cluster() -> None:
-    (root, group), whole, rng = clusters(), World(), random.Random(56)
+    (root, group), whole, rng = clusters(), StateHarness(), random.Random(56)
     whole.done(c.RaiseFeatureLevel(1, 12))
     committed = 0
     for _ in range(300):
@@ -372,7 +372,7 @@ def test_footprints_conflict_exactly_if_their_keys_do() -> None:
     assert footprint(c.Transaction((c.Step(expect=c.Expect("node", "n1")),))) == Footprint()
 
 
-def test_key_of_a_deleting_session_is_not_persistent(root: World) -> None:
+def test_key_of_a_deleting_session_is_not_persistent(root: StateHarness) -> None:
     root.done(c.CreateSession("deleting", "", ttl_ms=60_000, behavior="delete", node_checks=()))
     pair = KvPair("app", b"", 0, 1, 1, 0, 1)
     assert root.machine.two_phase.is_persistent(pair)

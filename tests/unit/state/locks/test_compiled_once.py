@@ -9,11 +9,11 @@ from coordd.messages.command import AcquireLocks, KvPut, RaiseFeatureLevel, Rele
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.lock import AcquiredLocks, WantedLock
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 @pytest.mark.parametrize("history", [False, True])
-def test_lock_cycle_compiles_no_statement_about_keys(world: World, history: bool) -> None:
+def test_lock_cycle_compiles_no_statement_about_keys(world: StateHarness, history: bool) -> None:
     world.done(RaiseFeatureLevel(world.term, SUPPORTED))
     if history:
         world.done(SetHistory())

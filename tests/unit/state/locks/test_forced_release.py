@@ -16,19 +16,19 @@ from coordd.messages.command import (
 )
 from coordd.messages.lock import LostLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
+from tests.unit.state.harness import SECOND, StateHarness
 from tests.unit.state.locks.test_shared_locks import ask, holders, many, of, queued, release, take
-from tests.unit.state.world import SECOND, World
 
 __all__ = ["many"]
 
 
-def pass_time(world: World, seconds: int) -> None:
+def pass_time(world: StateHarness, seconds: int) -> None:
     world.time += seconds * SECOND
     world.done(ExpireClients(world.term, ()))
 
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])
-def test_the_next_one_gets_the_lock_when_the_holder_must_know(many: World, kind: str) -> None:
+def test_the_next_one_gets_the_lock_when_the_holder_must_know(many: StateHarness, kind: str) -> None:
     token = take(many, "s1", kind).token
     take(many, "s2", "l/1" if kind == "l/1" else "l")
     many.done(ForceLockRelease("l", "it hangs"))
@@ -48,7 +48,7 @@ def test_the_next_one_gets_the_lock_when_the_holder_must_know(many: World, kind:
 
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])
-def test_a_holder_that_answers_makes_way_at_once(many: World, kind: str) -> None:
+def test_a_holder_that_answers_makes_way_at_once(many: StateHarness, kind: str) -> None:
     take(many, "s1", kind)
     take(many, "s2", "l/1" if kind == "l/1" else "l")
     many.done(ForceLockRelease("l", "it hangs"))
@@ -57,7 +57,7 @@ def test_a_holder_that_answers_makes_way_at_once(many: World, kind: str) -> None
     assert take(many, "s1", "l/1" if kind == "l/1" else "l").position == 1, "it may ask again"
 
 
-def test_the_reason_is_kept_with_the_last_holders(many: World) -> None:
+def test_the_reason_is_kept_with_the_last_holders(many: StateHarness) -> None:
     take(many, "s1", "l")
     many.done(ForceLockRelease("l", "it hangs"))
     value = many.get(Locks, ListLocks("l", past=True))
@@ -65,7 +65,7 @@ def test_the_reason_is_kept_with_the_last_holders(many: World) -> None:
     assert (past.holder.session, past.how, past.reason, past.until) == ("s1", "forced", "it hangs", many.time)
 
 
-def test_one_of_several_holders(many: World) -> None:
+def test_one_of_several_holders(many: StateHarness) -> None:
     one, two = take(many, "s1", "l+").token, take(many, "s2", "l+").token
     many.refused(ForceLockRelease("l", "why", two + 1))
     many.done(ForceLockRelease("l", "why", two))
@@ -75,7 +75,7 @@ def test_one_of_several_holders(many: World) -> None:
 
 
 @pytest.mark.parametrize("command", [LockAcquire("l", "s1"), KvPut("l/.lock", b"", acquire="s1")], ids=["old", "key"])
-def test_holder_that_only_watches_its_renewals_loses_its_session(many: World, command: Command) -> None:
+def test_holder_that_only_watches_its_renewals_loses_its_session(many: StateHarness, command: Command) -> None:
     many.run(command)
     token = holders(many)["s1"]
     take(many, "s2", "l")
@@ -87,7 +87,7 @@ def test_holder_that_only_watches_its_renewals_loses_its_session(many: World, co
     assert list(holders(many)) == ["s2"]
 
 
-def test_an_answer_that_comes_late_ends_no_other_delay(many: World) -> None:
+def test_an_answer_that_comes_late_ends_no_other_delay(many: StateHarness) -> None:
     many.session("slow", lock_delay_ms=30_000)
     take(many, "s1", "l")
     many.done(ForceLockRelease("l", "it hangs"))
@@ -99,6 +99,6 @@ def test_an_answer_that_comes_late_ends_no_other_delay(many: World) -> None:
 
 
 @pytest.mark.parametrize("reason", ["", "x" * 257, "a\nb"])
-def test_a_reason_is_given(many: World, reason: str) -> None:
+def test_a_reason_is_given(many: StateHarness, reason: str) -> None:
     take(many, "s1", "l")
     many.failed(ForceLockRelease("l", reason))

@@ -15,7 +15,7 @@ from coordd.state import machine as machine_module
 from coordd.state.file.connections import storage_error
 from coordd.state.machine import Machine
 from tests.unit.state import recording
-from tests.unit.state.world import entry, rows
+from tests.unit.state.harness import entry, rows
 
 GARBAGE = [(1, b"no entry")]
 

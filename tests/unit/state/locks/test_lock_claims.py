@@ -7,7 +7,7 @@ from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease
 from coordd.messages.lock import AcquiredLocks, WantedLock
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
 from coordd.state.limits import Limits
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 LEASES = "123"
@@ -15,14 +15,14 @@ JOB, SHARED, PLACE = WantedLock("job"), WantedLock("job", shared=True), WantedLo
 
 
 @pytest.fixture
-def mixed(world: World) -> World:
+def mixed(world: StateHarness) -> StateHarness:
     """Sessions `a` to `d`, and the leases 1 to 3."""
     raised(world, 6)
     world.done(SetHistory())
     return world
 
 
-def raised(world: World, level: int) -> None:
+def raised(world: StateHarness, level: int) -> None:
     world.done(RaiseFeatureLevel(world.term, level))
     for name in "abcd":
         world.session(name, lock_delay_ms=0)
@@ -30,7 +30,7 @@ def raised(world: World, level: int) -> None:
         world.session(lease_session(number), behavior="delete", lock_delay_ms=0)
 
 
-def want(world: World, who: str, *wanted: WantedLock) -> bool:
+def want(world: StateHarness, who: str, *wanted: WantedLock) -> bool:
     """Whether it is granted at once. A number claims the lock as etcd's clients do."""
     wanted = wanted or (JOB,)
     if who in LEASES:
@@ -41,18 +41,18 @@ def want(world: World, who: str, *wanted: WantedLock) -> bool:
     return bool(found.tokens)
 
 
-def give_back(world: World, who: str, name: str = "job") -> None:
+def give_back(world: StateHarness, who: str, name: str = "job") -> None:
     world.done(KvDelete(f"{name}/{who}") if who in LEASES else ReleaseLocks(who, (name,)))
 
 
-def oldest(world: World, name: str = "job") -> str:
+def oldest(world: StateHarness, name: str = "job") -> str:
     """Who has the lock for etcd's clients."""
     value = world.get(KvPairs, KvList(f"{name}/"))
     key = min(value.pairs, key=lambda pair: pair.create_index, default=None)
     return key.key.removeprefix(f"{name}/") if key is not None else ""
 
 
-def holders(world: World, name: str = "job") -> str:
+def holders(world: StateHarness, name: str = "job") -> str:
     """Who has it for all others; it must look the same to etcd's clients."""
     value = world.get(Locks, ListLocks(name))
     found = [one.session for lock in value.locks for one in lock.holders]
@@ -62,7 +62,7 @@ def holders(world: World, name: str = "job") -> str:
 
 
 @pytest.mark.parametrize("order", ["1a2b3c", "a1b2c3", "12ab3c", "ab12c3"])
-def test_each_has_its_turn_in_the_order_in_which_they_came(mixed: World, order: str) -> None:
+def test_each_has_its_turn_in_the_order_in_which_they_came(mixed: StateHarness, order: str) -> None:
     for who in order:
         assert want(mixed, who) == (who == order[0])
     for who in order:
@@ -72,7 +72,7 @@ def test_each_has_its_turn_in_the_order_in_which_they_came(mixed: World, order: 
 
 
 @pytest.mark.parametrize("wanted", [SHARED, PLACE])
-def test_claim_is_not_overtaken_by_shared_holders(mixed: World, wanted: WantedLock) -> None:
+def test_claim_is_not_overtaken_by_shared_holders(mixed: StateHarness, wanted: WantedLock) -> None:
     assert want(mixed, "a", wanted)
     assert not want(mixed, "1")
     assert not want(mixed, "b", wanted)
@@ -88,7 +88,7 @@ def test_claim_is_not_overtaken_by_shared_holders(mixed: World, wanted: WantedLo
 
 def test_waiter_for_a_lock_delay_precedes_a_request_that_arrives_when_it_ends() -> None:
     """Consul's clients ask for the lock's key. Time has freed more locks than one entry looks at."""
-    world = World(limits=Limits(portion=1))
+    world = StateHarness(limits=Limits(portion=1))
     raised(world, 6)
     world.done(SetHistory())
     world.session("slow", lock_delay_ms=5_000)
@@ -102,7 +102,7 @@ def test_waiter_for_a_lock_delay_precedes_a_request_that_arrives_when_it_ends() 
     assert holders(world) == "1"
 
 
-def test_what_an_earlier_leader_has_written_does_not_keep_claims_out(mixed: World) -> None:
+def test_what_an_earlier_leader_has_written_does_not_keep_claims_out(mixed: StateHarness) -> None:
     want(mixed, "a")
     want(mixed, "1")
     mixed.done(KvPut("job/.lock", b"host a", LOCK_FLAGS, acquire="a"))
@@ -111,7 +111,7 @@ def test_what_an_earlier_leader_has_written_does_not_keep_claims_out(mixed: Worl
 
 
 @pytest.mark.parametrize("flags", [0, SEMAPHORE_FLAGS])
-def test_ordinary_key_keeps_claims_out_and_no_waiter_waits_for_them(mixed: World, flags: int) -> None:
+def test_ordinary_key_keeps_claims_out_and_no_waiter_waits_for_them(mixed: StateHarness, flags: int) -> None:
     mixed.done(KvPut("job/.lock", b"data", flags))
     assert not want(mixed, "1")
     assert holders(mixed) == ""
@@ -120,7 +120,7 @@ def test_ordinary_key_keeps_claims_out_and_no_waiter_waits_for_them(mixed: World
         assert want(mixed, "b", SHARED)
 
 
-def test_a_younger_key_with_data_does_not_let_a_claim_in_beside_the_holder(mixed: World) -> None:
+def test_a_younger_key_with_data_does_not_let_a_claim_in_beside_the_holder(mixed: StateHarness) -> None:
     for who in "1a2":
         want(mixed, who)
     mixed.done(KvPut("job/.lock", b"data"))
@@ -130,7 +130,7 @@ def test_a_younger_key_with_data_does_not_let_a_claim_in_beside_the_holder(mixed
     assert holders(mixed) == "2"
 
 
-def test_holder_keeps_the_lock_when_the_order_changes(world: World) -> None:
+def test_holder_keeps_the_lock_when_the_order_changes(world: StateHarness) -> None:
     """Below level 6 claims went first."""
     raised(world, 5)
     world.done(SetHistory())
@@ -149,7 +149,7 @@ def test_holder_keeps_the_lock_when_the_order_changes(world: World) -> None:
     assert holders(world, "free") == "c"
 
 
-def test_locks_that_are_kept_are_closed_when_the_history_begins(world: World) -> None:
+def test_locks_that_are_kept_are_closed_when_the_history_begins(world: StateHarness) -> None:
     raised(world, 6)
     want(world, "a")
     want(world, "b", JOB, WantedLock("free"))
@@ -158,7 +158,7 @@ def test_locks_that_are_kept_are_closed_when_the_history_begins(world: World) ->
     assert not want(world, "1", WantedLock("free"))
 
 
-def test_order_changes_without_scanning_each_shared_lock(world: World) -> None:
+def test_order_changes_without_scanning_each_shared_lock(world: StateHarness) -> None:
     """There may be more than a server can look at in its election timeout."""
     raised(world, 5)
     world.done(SetHistory())

@@ -22,13 +22,13 @@ from coordd.messages.command import (
 from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease_session
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, ListLocks, LockInfo, Locks, Transacted
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 KEY, LOCK_FLAGS, SEMAPHORE_FLAGS = "job/.lock", 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 
 
 @pytest.fixture
-def both(world: World) -> World:
+def both(world: StateHarness) -> StateHarness:
     """Two sessions, at level 2."""
     world.done(RaiseFeatureLevel(world.term, 2))
     world.session("ours")
@@ -36,17 +36,17 @@ def both(world: World) -> World:
     return world
 
 
-def pair(world: World) -> KvPair | None:
+def pair(world: StateHarness) -> KvPair | None:
     found = world.get(KvPairs, KvGet(KEY))
     return found.pairs[0] if found.pairs else None
 
 
-def lock(world: World) -> LockInfo | None:
+def lock(world: StateHarness) -> LockInfo | None:
     found = world.get(Locks, ListLocks("job"))
     return found.locks[0] if found.locks else None
 
 
-def test_a_lock_shows_in_its_key_and_keeps_others_out(both: World) -> None:
+def test_a_lock_shows_in_its_key_and_keeps_others_out(both: StateHarness) -> None:
     grant = both.grant(LockAcquire("job", "ours"))
     shown = pair(both)
     assert shown is not None
@@ -57,7 +57,7 @@ def test_a_lock_shows_in_its_key_and_keeps_others_out(both: World) -> None:
     both.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
 
 
-def test_a_key_that_is_taken_is_a_lock_that_is_held(both: World) -> None:
+def test_a_key_that_is_taken_is_a_lock_that_is_held(both: StateHarness) -> None:
     both.done(KvPut(KEY, b"who", LOCK_FLAGS, acquire="consuls"))
     held = lock(both)
     assert held is not None
@@ -76,7 +76,7 @@ def test_a_key_that_is_taken_is_a_lock_that_is_held(both: World) -> None:
     assert lock(both) is None
 
 
-def test_a_deleted_key_frees_only_the_lock_that_was_taken_by_it(both: World) -> None:
+def test_a_deleted_key_frees_only_the_lock_that_was_taken_by_it(both: StateHarness) -> None:
     both.done(KvPut(KEY, b"", acquire="consuls"))
     both.done(KvDelete(KEY))
     assert lock(both) is None
@@ -88,7 +88,7 @@ def test_a_deleted_key_frees_only_the_lock_that_was_taken_by_it(both: World) -> 
     both.refused(KvPut(KEY, b"", acquire="consuls"))
 
 
-def test_the_delay_of_a_lost_key_holds_for_the_lock(both: World) -> None:
+def test_the_delay_of_a_lost_key_holds_for_the_lock(both: StateHarness) -> None:
     both.done(KvPut(KEY, b"", acquire="consuls"))
     both.done(DestroySession("consuls"))
     assert both.grant(LockAcquire("job", "ours")).token == 0
@@ -96,7 +96,7 @@ def test_the_delay_of_a_lost_key_holds_for_the_lock(both: World) -> None:
     assert both.grant(LockAcquire("job", "ours")).token == both.index
 
 
-def test_the_session_of_a_lock_takes_its_key_along(both: World) -> None:
+def test_the_session_of_a_lock_takes_its_key_along(both: StateHarness) -> None:
     both.grant(LockAcquire("job", "ours"))
     both.done(DestroySession("ours"))
     assert pair(both) is None
@@ -105,12 +105,12 @@ def test_the_session_of_a_lock_takes_its_key_along(both: World) -> None:
     assert not held.holder
 
 
-def test_consul_semaphore_is_not_a_lock(both: World) -> None:
+def test_consul_semaphore_is_not_a_lock(both: StateHarness) -> None:
     both.done(KvPut(KEY, b'{"Limit":3,"Holders":{}}', SEMAPHORE_FLAGS))
     assert "semaphore" in both.failed(LockAcquire("job", "ours"), "conflict")
 
 
-def test_keys_and_locks_that_were_held_before_the_level_are_known(world: World) -> None:
+def test_keys_and_locks_that_were_held_before_the_level_are_known(world: StateHarness) -> None:
     world.session("ours")
     world.session("consuls")
     world.done(KvPut(KEY, b"", acquire="consuls"))
@@ -120,7 +120,7 @@ def test_keys_and_locks_that_were_held_before_the_level_are_known(world: World) 
     world.refused(KvPut("other/.lock", b"", acquire="consuls"))
 
 
-def test_a_key_that_another_session_took_before_the_level_outlives_the_lock(world: World) -> None:
+def test_a_key_that_another_session_took_before_the_level_outlives_the_lock(world: StateHarness) -> None:
     world.session("ours")
     world.session("consuls")
     grant = world.grant(LockAcquire("job", "ours"))
@@ -133,7 +133,7 @@ def test_a_key_that_another_session_took_before_the_level_outlives_the_lock(worl
     assert (shown.session, held.holder) == ("consuls", "consuls")
 
 
-def test_one_transaction_hands_a_key_from_session_to_session(both: World) -> None:
+def test_one_transaction_hands_a_key_from_session_to_session(both: StateHarness) -> None:
     both.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
     steps = Step(change=KvPut(KEY, b"", release="consuls")), Step(change=KvPut(KEY, b"", acquire="ours"))
     assert both.run(Transaction(steps)) == Transacted(both.index)
@@ -142,7 +142,7 @@ def test_one_transaction_hands_a_key_from_session_to_session(both: World) -> Non
     assert (held.holder, held.token) == ("ours", both.index)
 
 
-def test_a_lock_whose_key_would_be_too_long_is_held_without_it(both: World) -> None:
+def test_a_lock_whose_key_would_be_too_long_is_held_without_it(both: StateHarness) -> None:
     name = "\N{LOCK}" * 128  # 512 bytes, as many as a key may have
     grant = both.grant(LockAcquire(name, "ours"))
     assert grant.token == both.index
@@ -152,7 +152,7 @@ def test_a_lock_whose_key_would_be_too_long_is_held_without_it(both: World) -> N
     assert both.grant(LockAcquire(name, "consuls")).token == both.index
 
 
-def test_value_written_to_the_key_outlives_the_lock(both: World) -> None:
+def test_value_written_to_the_key_outlives_the_lock(both: StateHarness) -> None:
     grant = both.grant(LockAcquire("job", "ours"))
     both.done(KvDelete(KEY))
     both.done(KvPut(KEY, b"note"))
@@ -162,7 +162,7 @@ def test_value_written_to_the_key_outlives_the_lock(both: World) -> None:
 
 
 @pytest.mark.parametrize(("level", "left"), [(4, b"first"), (5, b"")])
-def test_what_a_holder_proclaimed_is_not_taken_for_the_next_ones(both: World, level: int, left: bytes) -> None:
+def test_what_a_holder_proclaimed_is_not_taken_for_the_next_ones(both: StateHarness, level: int, left: bytes) -> None:
     both.done(RaiseFeatureLevel(both.term, level))
     first = both.grant(LockAcquire("job", "ours"))
     both.done(KvPut(KEY, b"first", LOCK_FLAGS, acquire="ours"))
@@ -177,7 +177,7 @@ def test_what_a_holder_proclaimed_is_not_taken_for_the_next_ones(both: World, le
 
 
 @pytest.fixture
-def claimed(world: World) -> World:
+def claimed(world: StateHarness) -> StateHarness:
     """Two leases, of which the first has the lock `job` by its claim, and the second waits."""
     world.done(RaiseFeatureLevel(world.term, 5))
     world.done(SetHistory())
@@ -189,16 +189,16 @@ def claimed(world: World) -> World:
     return world
 
 
-def claim(world: World, name: str, number: str) -> None:
+def claim(world: StateHarness, name: str, number: str) -> None:
     assert isinstance(world.run(KvChange(Put(f"{name}/{number}", b"", lease_session(number)))), KvOutcome)
 
 
-def holder(world: World, name: str = "job") -> str:
+def holder(world: StateHarness, name: str = "job") -> str:
     locks = world.get(Locks, ListLocks(name))
     return locks.locks[0].holder if locks.locks else ""
 
 
-def test_lock_request_waits_for_claims_and_blocks_later_ones(claimed: World) -> None:
+def test_lock_request_waits_for_claims_and_blocks_later_ones(claimed: StateHarness) -> None:
     waits = claimed.run(LockAcquire("job", "s", 60_000))
     assert isinstance(waits, LockGrant)
     assert not waits.token
@@ -212,7 +212,7 @@ def test_lock_request_waits_for_claims_and_blocks_later_ones(claimed: World) -> 
     assert holder(claimed) == "s"
 
 
-def test_other_keys_of_a_lease_are_not_claims(claimed: World) -> None:
+def test_other_keys_of_a_lease_are_not_claims(claimed: StateHarness) -> None:
     lease = lease_session("1f")
     for key in ("free/other", "free/deep/2f", "1f", "/1f"):
         assert isinstance(claimed.run(KvChange(Put(key, b"", lease))), KvOutcome)
@@ -223,7 +223,7 @@ def test_other_keys_of_a_lease_are_not_claims(claimed: World) -> None:
     assert free.token
 
 
-def test_a_lock_that_is_released_by_force_takes_the_claim_away(claimed: World) -> None:
+def test_a_lock_that_is_released_by_force_takes_the_claim_away(claimed: StateHarness) -> None:
     claimed.done(ForceLockRelease("job", "it hangs"))
     assert holder(claimed) != lease_session("1f")
     value = claimed.get(KvPairs, KvGet("job/1f"))
@@ -231,7 +231,7 @@ def test_a_lock_that_is_released_by_force_takes_the_claim_away(claimed: World) -
 
 
 @pytest.mark.parametrize("wanted", [WantedLock("l"), WantedLock("l", shared=True), WantedLock("l", places=2)])
-def test_claims_wait_until_a_holder_must_know_that_it_lost_the_lock(claimed: World, wanted: WantedLock) -> None:
+def test_claims_wait_until_a_holder_must_know_that_it_lost_the_lock(claimed: StateHarness, wanted: WantedLock) -> None:
     claimed.run(AcquireLocks("s", (wanted,)))
     claim(claimed, "l", "1f")
     claimed.done(ForceLockRelease("l", "it hangs"))
@@ -241,7 +241,7 @@ def test_claims_wait_until_a_holder_must_know_that_it_lost_the_lock(claimed: Wor
     assert (holder(claimed, "l"), oldest(claimed, "l/")) == (lease_session("1f"), "l/1f")
 
 
-def test_the_next_claim_waits_for_a_holder_that_lost_its_own_by_force(claimed: World) -> None:
+def test_the_next_claim_waits_for_a_holder_that_lost_its_own_by_force(claimed: StateHarness) -> None:
     claimed.done(ForceLockRelease("job", "it hangs"))
     assert (holder(claimed), oldest(claimed, "job/")) == ("", "job/.lock")
     claimed.time += 10 * SECOND
@@ -249,7 +249,7 @@ def test_the_next_claim_waits_for_a_holder_that_lost_its_own_by_force(claimed: W
     assert (holder(claimed), oldest(claimed, "job/")) == (lease_session("2f"), "job/2f")
 
 
-def test_a_holder_that_begins_to_share_lets_in_no_claim(claimed: World) -> None:
+def test_a_holder_that_begins_to_share_lets_in_no_claim(claimed: StateHarness) -> None:
     claimed.run(AcquireLocks("s", (WantedLock("l"),)))
     claim(claimed, "l", "1f")
     claimed.run(AcquireLocks("s", (WantedLock("l", shared=True),)))
@@ -260,7 +260,7 @@ def test_a_holder_that_begins_to_share_lets_in_no_claim(claimed: World) -> None:
     assert holder(claimed, "l") == lease_session("1f")
 
 
-def test_claims_wait_for_holders_from_before_a_restore(claimed: World) -> None:
+def test_claims_wait_for_holders_from_before_a_restore(claimed: StateHarness) -> None:
     claimed.run(AcquireLocks("s", (WantedLock("l"),)))
     claimed.done(BeginRestore("r", ArchiveInfo(0, 0, 0, 5, access_control=False)))
     claimed.done(FinishRestore("r", 0))
@@ -269,5 +269,5 @@ def test_claims_wait_for_holders_from_before_a_restore(claimed: World) -> None:
     assert (holder(claimed, "l"), oldest(claimed, "l/")) == ("", "l/.lock")
 
 
-def oldest(world: World, prefix: str) -> str:
+def oldest(world: StateHarness, prefix: str) -> str:
     return min(world.get(KvPairs, KvList(prefix)).pairs, key=lambda pair: pair.create_index).key

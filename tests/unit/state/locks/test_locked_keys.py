@@ -18,11 +18,11 @@ from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.pages import next_page
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd.state import pages
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 @pytest.fixture
-def held(world: World) -> World:
+def held(world: StateHarness) -> StateHarness:
     """`app/leader` is held by the session "consul" on n1, and the lock `job` by "ours"."""
     world.done(RaiseFeatureLevel(world.term, 7))
     world.done(Register("n1", "10.0.0.1"))
@@ -36,7 +36,7 @@ def held(world: World) -> World:
 ALL = ListLocks(keys=True)
 
 
-def listed(world: World, query: ListLocks = ALL, authorizer: Authorizer = ALLOW_ALL) -> list[LockInfo]:
+def listed(world: StateHarness, query: ListLocks = ALL, authorizer: Authorizer = ALLOW_ALL) -> list[LockInfo]:
     return list(world.get(Locks, query, authorizer).locks)
 
 
@@ -44,7 +44,7 @@ def permissions(text: str) -> Authorizer:
     return Authorizer([parse_rules(text)])
 
 
-def test_keys_of_locks_and_leases_are_not_listed(held: World) -> None:
+def test_keys_of_locks_and_leases_are_not_listed(held: StateHarness) -> None:
     held.done(KvPut("old/.lock", b"", acquire="consul"))
     held.done(SetHistory(first_use=True))
     held.session(lease_session("7"))
@@ -55,7 +55,7 @@ def test_keys_of_locks_and_leases_are_not_listed(held: World) -> None:
     assert listed(held, ListLocks("of/etcd", keys=True)) == []
 
 
-def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: World) -> None:
+def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: StateHarness) -> None:
     held.done(KvPut("secret", b"", acquire="consul"))
     (key,) = listed(held, authorizer=permissions('{"key_prefix": {"app/": "read"}}'))
     assert (key.name, key.session_name, key.session_node) == ("app/leader", "", "")
@@ -67,7 +67,7 @@ def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: World) -> Non
     assert not held.ask(ListLocks(), permissions('{"lock_prefix": {"": "read"}}')).filtered
 
 
-def test_pages_continue_from_locks_to_keys(held: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pages_continue_from_locks_to_keys(held: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "MAX_LOCKS", 2)
     for name in ("zz", "b", "c"):
         held.grant(LockAcquire(name, "ours"))
@@ -97,7 +97,7 @@ def test_pages_continue_from_locks_to_keys(held: World, monkeypatch: pytest.Monk
     ],
     ids=lambda change: type(change).__name__,
 )
-def test_list_watcher_is_woken_when_a_key_changes_holder(held: World, change: KvPut) -> None:
+def test_list_watcher_is_woken_when_a_key_changes_holder(held: StateHarness, change: KvPut) -> None:
     before = held.ask(ListLocks(keys=True)).index
     held.done(KvPut("app/leader", b"still web-1"))
     held.done(KvPut("other", b""))
@@ -107,7 +107,7 @@ def test_list_watcher_is_woken_when_a_key_changes_holder(held: World, change: Kv
     assert ("locked-keys",) in held.machine.changes
 
 
-def test_an_operator_frees_a_key_and_its_holder_must_notice_first(held: World) -> None:
+def test_an_operator_frees_a_key_and_its_holder_must_notice_first(held: StateHarness) -> None:
     held.done(ForceLockRelease("app/leader", "it hangs", of_key=True))
     assert [one.name for one in listed(held)] == ["job"]
     held.failed(KvPut("app/leader", b"", acquire="consul"))  # the session has ended
@@ -116,7 +116,7 @@ def test_an_operator_frees_a_key_and_its_holder_must_notice_first(held: World) -
     held.done(KvPut("app/leader", b"", acquire="ours"))
 
 
-def test_unlocked_key_is_not_released(held: World) -> None:
+def test_unlocked_key_is_not_released(held: StateHarness) -> None:
     held.done(KvPut("plain", b""))
     for name in ("plain", "missing", "job", "job/.lock"):
         held.refused(ForceLockRelease(name, "why", of_key=True))
@@ -125,7 +125,7 @@ def test_unlocked_key_is_not_released(held: World) -> None:
     held.failed(ForceLockRelease("app/leader", "", of_key=True))
 
 
-def test_the_list_reads_no_other_keys(held: World) -> None:
+def test_the_list_reads_no_other_keys(held: StateHarness) -> None:
     from coordd.state.file.indexes import LOCKED_KEY
 
     plan = held.machine._connection.execute(

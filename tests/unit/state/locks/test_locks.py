@@ -12,28 +12,28 @@ from coordd.messages.command import (
 )
 from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 WAIT = 60_000
 
 
-def lock(world: World, name: str = "l") -> LockInfo | None:
+def lock(world: StateHarness, name: str = "l") -> LockInfo | None:
     value = world.get(Locks, ListLocks(name))
     return value.locks[0] if value.locks else None
 
 
-def held(world: World, name: str = "l") -> tuple[str, int]:
+def held(world: StateHarness, name: str = "l") -> tuple[str, int]:
     found = lock(world, name)
     return (found.holder, found.token) if found is not None else ("", 0)
 
 
-def tick(world: World, seconds: float) -> None:
+def tick(world: StateHarness, seconds: float) -> None:
     """Time passes, and the leader proposes something of no effect."""
     world.time += int(seconds * SECOND)
     world.done(ExpireClients(world.term, ()))
 
 
-def test_first_come_first_served(world: World) -> None:
+def test_first_come_first_served(world: StateHarness) -> None:
     one, two, three = (world.session(name) for name in ("s1", "s2", "s3"))
     assert world.grant(LockAcquire("l", one)) == LockGrant(4, token=4, holder=one)
     assert world.grant(LockAcquire("l", two, WAIT)) == LockGrant(5, position=1, holder=one)
@@ -49,7 +49,7 @@ def test_first_come_first_served(world: World) -> None:
     assert world.ask(ListLocks("l")).index == 10
 
 
-def test_asking_again_without_waiting_leaves_the_queue(world: World) -> None:
+def test_asking_again_without_waiting_leaves_the_queue(world: StateHarness) -> None:
     one, two = world.session("s1"), world.session("s2")
     world.grant(LockAcquire("l", one))
     world.grant(LockAcquire("l", two, WAIT))
@@ -59,7 +59,7 @@ def test_asking_again_without_waiting_leaves_the_queue(world: World) -> None:
     assert found.waiters == ()
 
 
-def test_deadline_of_a_waiter_is_replicated(world: World) -> None:
+def test_deadline_of_a_waiter_is_replicated(world: StateHarness) -> None:
     one, two, three = (world.session(name) for name in ("s1", "s2", "s3"))
     world.grant(LockAcquire("l", one))
     world.grant(LockAcquire("l", two, wait_ms=2_000))
@@ -74,7 +74,7 @@ def test_deadline_of_a_waiter_is_replicated(world: World) -> None:
     assert world.machine.lock_deadlines() is None
 
 
-def test_lock_delay_after_the_end_of_a_session(world: World) -> None:
+def test_lock_delay_after_the_end_of_a_session(world: StateHarness) -> None:
     one, two, three = (world.session(name, lock_delay_ms=5_000) for name in ("s1", "s2", "s3"))
     world.grant(LockAcquire("l", one))
     world.grant(LockAcquire("l", two, WAIT))
@@ -89,13 +89,13 @@ def test_lock_delay_after_the_end_of_a_session(world: World) -> None:
     assert held(world) == (two, world.index)
 
 
-def test_delay_is_at_most_a_minute(world: World) -> None:
+def test_delay_is_at_most_a_minute(world: StateHarness) -> None:
     world.grant(LockAcquire("l", world.session(lock_delay_ms=10 * WAIT)))
     world.done(DestroySession("s1"))
     assert world.machine.lock_deadlines() == world.time + 60 * SECOND
 
 
-def test_cancel(world: World) -> None:
+def test_cancel(world: StateHarness) -> None:
     one, two, three = (world.session(name) for name in ("s1", "s2", "s3"))
     world.grant(LockAcquire("l", one))
     world.grant(LockAcquire("l", two, WAIT))
@@ -107,13 +107,13 @@ def test_cancel(world: World) -> None:
     world.refused(LockCancel("nothing", one))
 
 
-def test_session_must_be_alive(world: World) -> None:
+def test_session_must_be_alive(world: StateHarness) -> None:
     assert world.failed(LockAcquire("l", "nobody")).startswith("invalid session")
     world.failed(LockAcquire("l", world.session(), wait_ms=-1))
 
 
 def test_queue_and_locks_of_a_session_are_bounded() -> None:
-    world = World(limits=Limits(waiters_for_one_lock=2, held_by_one_session=2))
+    world = StateHarness(limits=Limits(waiters_for_one_lock=2, held_by_one_session=2))
     for number in range(4):
         world.session(f"s{number}")
     world.grant(LockAcquire("l", "s0"))
@@ -127,7 +127,7 @@ def test_queue_and_locks_of_a_session_are_bounded() -> None:
 
 
 def test_waiters_whose_deadline_has_passed_leave_a_few_at_a_time_and_are_granted_nothing() -> None:
-    world = World(limits=Limits(rows_for_one_command=1))
+    world = StateHarness(limits=Limits(rows_for_one_command=1))
     one, two, three, four = (world.session(f"s{number}") for number in range(4))
     world.grant(LockAcquire("l", one))
     for waiter in (two, three, four):
@@ -143,13 +143,13 @@ def test_waiters_whose_deadline_has_passed_leave_a_few_at_a_time_and_are_granted
 
 
 @pytest.mark.parametrize("name", ["", "x" * 129, "a\nb"])
-def test_impossible_names(world: World, name: str) -> None:
+def test_impossible_names(world: StateHarness, name: str) -> None:
     world.failed(LockAcquire(name, world.session()))
 
 
 def test_a_refused_acquire_that_finds_a_lock_unwanted_is_seen() -> None:
     """More delays end at once than one command notes (10,000 in production)."""
-    world = World(limits=Limits(rows_for_one_command=1, held_by_one_session=2))
+    world = StateHarness(limits=Limits(rows_for_one_command=1, held_by_one_session=2))
     holder, full = world.session("s1", lock_delay_ms=3_000), world.session("s2", ttl_ms=60_000)
     for name in ("l1", "l2"):
         world.grant(LockAcquire(name, holder))

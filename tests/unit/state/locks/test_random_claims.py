@@ -11,24 +11,24 @@ from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, Fin
 from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
 from coordd.state.machine import Machine
+from tests.unit.state.harness import SECOND, entry
 from tests.unit.state.locks.test_random_locks import LIMITS, command, delayed, locks
 from tests.unit.state.test_properties import seeded
-from tests.unit.state.world import SECOND, entry
 
 STEPS = 3_000
 NAMES, LEASES = "abc", "123"
 
 
-def draw(chance: random.Random, tokens: dict[str, int]) -> c.Command:
-    name, number = chance.choice(NAMES), chance.choice(LEASES)
+def draw(rng: random.Random, tokens: dict[str, int]) -> c.Command:
+    name, number = rng.choice(NAMES), rng.choice(LEASES)
     lease = lease_session(number)
-    return chance.choice(
+    return rng.choice(
         [
-            *3 * [command(chance, tokens)],
+            *3 * [command(rng, tokens)],
             *2 * [KvChange(Put(f"{name}/{number}", b"", lease))],
             c.KvDelete(f"{name}/{number}"),
             c.CreateSession(lease, "", ttl_ms=5_000, lock_delay_ms=0, behavior="delete", node_checks=()),
-            chance.choice([c.DestroySession(lease), c.ForceLockRelease(name, "why")]),
+            rng.choice([c.DestroySession(lease), c.ForceLockRelease(name, "why")]),
         ]
     )
 
@@ -58,7 +58,7 @@ def judge(held: set[str], before: dict[str, int], after: dict[str, int], holders
 
 @pytest.mark.parametrize("level", [5, 6])
 def test_oldest_key_holds_the_lock_exclusively(level: int) -> None:
-    chance, time, claims = seeded(), SECOND, 0
+    rng, time, claims = seeded(), SECOND, 0
     machine, tokens = Machine.open(":memory:", limits=LIMITS), dict[str, int]()
     first: list[c.Command] = [c.RaiseFeatureLevel(1, level), SetHistory()]
     restore: list[c.Command] = []
@@ -66,9 +66,9 @@ def test_oldest_key_holds_the_lock_exclusively(level: int) -> None:
     for index in range(1, STEPS):
         if index % 500 == 0:
             restore = [FinishRestore("r", 0), BeginRestore("r", ArchiveInfo(0, 0, 0, 5, False)), *4 * [ClearRestore()]]
-        one = first.pop(0) if first else restore.pop() if restore else draw(chance, tokens)
-        if level >= 6 and index > 2 and not restore and chance.random() < 0.05:
-            one = c.KvDelete(f"{chance.choice(NAMES)}/.lock")
+        one = first.pop(0) if first else restore.pop() if restore else draw(rng, tokens)
+        if level >= 6 and index > 2 and not restore and rng.random() < 0.05:
+            one = c.KvDelete(f"{rng.choice(NAMES)}/.lock")
         (applied,) = machine.apply(index, [(1, entry(one, time))])
         assert not (isinstance(one, FinishRestore) and isinstance(applied.result, c.Failure)), applied
         known = locks(machine)
@@ -85,7 +85,7 @@ def test_oldest_key_holds_the_lock_exclusively(level: int) -> None:
                 assert name not in delayed(machine, time), (index, one)
             if lock is not None:
                 tokens[name] = max([tokens.get(name, 0), *(held.token for held in lock.holders)])
-        time += chance.choice([0, 0, 0, 1, 2]) * SECOND
+        time += rng.choice([0, 0, 0, 1, 2]) * SECOND
     assert claims > STEPS / 20
     assert machine.verify()
     machine.close()

@@ -12,9 +12,9 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, LockHolder, Ses
 from coordd.messages.query import ListLocks, LockInfo, Locks, Query
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
+from tests.unit.state.harness import SECOND, covers, entry, rows
 from tests.unit.state.model import Model, plain
 from tests.unit.state.test_properties import seeded
-from tests.unit.state.world import SECOND, covers, entry, rows
 
 SESSIONS, NAMES = "stuvwx", "abc"
 PLACES = {"a": 0, "b": 0, "c": 2}
@@ -23,24 +23,24 @@ LIMITS = Limits(held_by_one_session=6, past_holders_of_one_lock=2, lock_holders=
 QUERIES: list[Query] = [ListLocks(), GetLockGraph(), *map(ListSessionLocks, SESSIONS)]
 
 
-def command(chance: random.Random, tokens: dict[str, int]) -> c.Command:
-    name, session = chance.choice(NAMES), chance.choice(SESSIONS)
+def command(rng: random.Random, tokens: dict[str, int]) -> c.Command:
+    name, session = rng.choice(NAMES), rng.choice(SESSIONS)
     wanted = [
-        WantedLock(one, shared=not PLACES[one] and chance.random() < 0.5, places=PLACES[one])
-        for one in chance.sample(NAMES, chance.choice([1, 1, 1, 2, 3]))
+        WantedLock(one, shared=not PLACES[one] and rng.random() < 0.5, places=PLACES[one])
+        for one in rng.sample(NAMES, rng.choice([1, 1, 1, 2, 3]))
     ]
-    wait_ms = chance.choice([0, 3_000, 60_000, 60_000])
-    acquire = c.AcquireLocks(session, tuple(wanted), wait_ms, refuse_circle=chance.random() < 0.3)
-    release = c.ReleaseLocks(session, tuple(chance.sample(NAMES, 3)))
-    return chance.choice(
+    wait_ms = rng.choice([0, 3_000, 60_000, 60_000])
+    acquire = c.AcquireLocks(session, tuple(wanted), wait_ms, refuse_circle=rng.random() < 0.3)
+    release = c.ReleaseLocks(session, tuple(rng.sample(NAMES, 3)))
+    return rng.choice(
         [
             *3 * [acquire],
             *2 * [release],
             c.LockAcquire(name, session, wait_ms),
-            c.LockRelease(name, tokens.get(name, 1) - chance.choice([0, 0, 1])),
+            c.LockRelease(name, tokens.get(name, 1) - rng.choice([0, 0, 1])),
             c.LockCancel(name, session),
-            *3 * [c.CreateSession(session, "", ttl_ms=5_000, lock_delay_ms=chance.choice([0, 3_000]), node_checks=())],
-            chance.choice([c.DestroySession(session), c.ForceLockRelease(name, "why"), release, acquire]),
+            *3 * [c.CreateSession(session, "", ttl_ms=5_000, lock_delay_ms=rng.choice([0, 3_000]), node_checks=())],
+            rng.choice([c.DestroySession(session), c.ForceLockRelease(name, "why"), release, acquire]),
             c.KvPut(f"{name}/.lock", b"", acquire=session),
             c.KvPut(f"{name}/.lock", b"", release=session),
         ]
@@ -101,7 +101,7 @@ def shown(answer: QueryAnswer) -> object:
 
 
 def test_locks_of_all_kinds_under_random_requests(tmp_path: Path) -> None:
-    chance = seeded()
+    rng = seeded()
     path = str(tmp_path / "state.db")
     machine, restarted = Machine.open(":memory:", limits=LIMITS), Machine.open(path, limits=LIMITS)
     tokens: dict[str, int] = {}
@@ -112,7 +112,7 @@ def test_locks_of_all_kinds_under_random_requests(tmp_path: Path) -> None:
     for index in range(1, STEPS):
         results = machine.apply(index, [(1, one)])
         assert restarted.apply(index, [(1, one)]) == results
-        if chance.random() < 0.02:
+        if rng.random() < 0.02:
             restarted.close()
             restarted = Machine.open(path, limits=LIMITS)
         assert restarted.digest == machine.digest
@@ -127,8 +127,8 @@ def test_locks_of_all_kinds_under_random_requests(tmp_path: Path) -> None:
                 assert answer.index == index, (query, old, answer)
                 assert any(covers(mine, one) for mine in machine.topics(query) for one in machine.changes), query
             answers[query] = answer
-        time += chance.choice([0, 0, 0, 1, 2]) * SECOND
-        one = entry(command(chance, tokens), time)
+        time += rng.choice([0, 0, 0, 1, 2]) * SECOND
+        one = entry(command(rng, tokens), time)
     assert grants > STEPS / 20
     assert rows(machine) == rows(restarted)
     assert machine.verify()
@@ -138,16 +138,16 @@ def test_locks_of_all_kinds_under_random_requests(tmp_path: Path) -> None:
 
 def test_a_plain_model_agrees() -> None:
     """On each answer and on who holds what. Its locks are taken by `AcquireLocks` alone."""
-    chance, time = seeded(), SECOND
+    rng, time = seeded(), SECOND
     machine, model, tokens = Machine.open(":memory:"), Model(), dict[str, int]()
     machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 6), time))])
     for index in range(2, 2 * STEPS):
-        one = command(chance, tokens)
+        one = command(rng, tokens)
         if not isinstance(
             one, c.AcquireLocks | c.ReleaseLocks | c.ForceLockRelease | c.CreateSession | c.DestroySession
         ):
             continue
-        time += chance.choice([0, 0, 0, 1, 2]) * SECOND
+        time += rng.choice([0, 0, 0, 1, 2]) * SECOND
         one = replace(one, refuse_circle=False) if isinstance(one, c.AcquireLocks) else one
         (applied,) = machine.apply(machine.applied + 1, [(1, entry(one, time))])
         assert plain(applied.result) == model.apply(machine.applied, time, one, 0, 0, 0), (index, one, applied)

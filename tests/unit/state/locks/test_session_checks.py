@@ -8,11 +8,11 @@ from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages import query as q
 from tests.unit.state.backups.test_restore import archive, restore
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 def add_check(
-    world: World, check: str, session_name: str, *, node: str = "n", status: c.CheckStatus = "critical"
+    world: StateHarness, check: str, session_name: str, *, node: str = "n", status: c.CheckStatus = "critical"
 ) -> None:
     definition = c.CheckDefinition(check, check, status, type="session")
     details = c.CheckDetails(check, f'{{"SessionName":"{session_name}"}}')
@@ -20,12 +20,12 @@ def add_check(
     world.done(c.Register(node, "10.0.0.1", checks=(definition,), check_details=(details,), later_fields=later))
 
 
-def statuses(world: World) -> dict[str, str]:
+def statuses(world: StateHarness) -> dict[str, str]:
     return {f"{one.node}/{one.check.id}": one.check.status for one in world.get(q.Checks, q.ListChecks()).checks}
 
 
-def at_level(level: int = levels.SUPPORTED) -> World:
-    world = World()
+def at_level(level: int = levels.SUPPORTED) -> StateHarness:
+    world = StateHarness()
     world.done(c.RaiseFeatureLevel(1, level))
     return world
 
@@ -82,7 +82,7 @@ def test_removing_the_node_leaves_no_check_or_session() -> None:
 
 
 def test_restored_session_check_is_critical_because_sessions_are_not_restored(tmp_path: Path) -> None:
-    world = World(str(tmp_path / "state.db"))
+    world = StateHarness(str(tmp_path / "state.db"))
     world.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
     add_check(world, "unnamed", "", status="passing")
     add_check(world, "c", "job")

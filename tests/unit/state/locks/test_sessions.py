@@ -23,14 +23,14 @@ from coordd.messages.query import KvGet, KvList, KvPairs, ListSessions, SessionI
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Limits
 from coordd.state.locks.sessions import SessionAlive
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def ids(world: World, query: ListSessions | None = None) -> list[str]:
+def ids(world: StateHarness, query: ListSessions | None = None) -> list[str]:
     return [session.id for session in world.get(Sessions, query or ListSessions()).sessions]
 
 
-def test_create_and_list(world: World) -> None:
+def test_create_and_list(world: StateHarness) -> None:
     world.node()
     world.done(CreateSession("s2", "n1", "web", ttl_ms=10_000, lock_delay_ms=1, behavior="delete"))
     world.session("s1")
@@ -44,7 +44,7 @@ def test_create_and_list(world: World) -> None:
     assert world.ask(ListSessions(id="s2")).index == 3
 
 
-def test_sessions_without_ttl_have_no_timer(world: World) -> None:
+def test_sessions_without_ttl_have_no_timer(world: StateHarness) -> None:
     world.node()
     world.done(CreateSession("s1", "n1"))
     assert world.machine.sessions_alive() == world.machine.sessions_alive({"s1"}) == []
@@ -69,13 +69,13 @@ def test_sessions_without_ttl_have_no_timer(world: World) -> None:
         (CreateSession("s", "n1", node_checks=("x",) * 65), "at most"),
     ],
 )
-def test_what_can_not_be_created(world: World, command: CreateSession, reason: str) -> None:
+def test_what_can_not_be_created(world: StateHarness, command: CreateSession, reason: str) -> None:
     world.node()
     world.done(Register("n1", "10.0.0.1", checks=(CheckDefinition("bad", "bad", "critical"),)))
     assert reason in world.failed(command)
 
 
-def test_expire_names_a_session_instance_and_a_term(world: World) -> None:
+def test_expire_names_a_session_instance_and_a_term(world: StateHarness) -> None:
     world.session("s1")
     world.refused(ExpireSessions(2, (("s1", 1),)))
     world.done(ExpireSessions(1, (("s1", 9), ("nobody", 1))))
@@ -85,7 +85,7 @@ def test_expire_names_a_session_instance_and_a_term(world: World) -> None:
 
 
 def test_sessions_in_one_command_and_at_all_are_bounded() -> None:
-    world = World(limits=Limits(rows_for_one_command=2, sessions=2))
+    world = StateHarness(limits=Limits(rows_for_one_command=2, sessions=2))
     world.session("s1")
     world.session("s2")
     world.failed(CreateSession("s3", "", ttl_ms=2_000, node_checks=()), "busy")
@@ -96,7 +96,7 @@ def test_sessions_in_one_command_and_at_all_are_bounded() -> None:
     assert ids(world) == ["s2", "s3"]
 
 
-def bound(world: World) -> None:
+def bound(world: StateHarness) -> None:
     """s1 hangs on serfHealth, s2 on a service's check, s3 on nothing but the node."""
     world.node()
     web = ServiceDefinition("web1", "web")
@@ -120,7 +120,9 @@ def bound(world: World) -> None:
         (Deregister("n1"), []),
     ],
 )
-def test_what_ends_a_session(world: World, command: SetNodeStatus | Register | Deregister, left: list[str]) -> None:
+def test_what_ends_a_session(
+    world: StateHarness, command: SetNodeStatus | Register | Deregister, left: list[str]
+) -> None:
     bound(world)
     world.done(command)
     assert ids(world) == left
@@ -128,7 +130,7 @@ def test_what_ends_a_session(world: World, command: SetNodeStatus | Register | D
     assert value.pairs[0].session == ("s1" if "s1" in left else "")
 
 
-def test_a_check_of_the_node_may_be_named_as_one_of_a_service(world: World) -> None:
+def test_a_check_of_the_node_may_be_named_as_one_of_a_service(world: StateHarness) -> None:
     world.node()
     world.done(Register("n1", "10.0.0.1", checks=(CheckDefinition("disk", "disk", "passing"),)))
     world.done(CreateSession("s", "n1", node_checks=(), service_checks=("disk",)))
@@ -136,7 +138,7 @@ def test_a_check_of_the_node_may_be_named_as_one_of_a_service(world: World) -> N
     assert ids(world) == []
 
 
-def test_key_without_a_session_does_not_block_a_restore(world: World) -> None:
+def test_key_without_a_session_does_not_block_a_restore(world: StateHarness) -> None:
     """An archive comes from outside: its keys may be held by sessions that it lacks."""
     info, held = ArchiveInfo(1, 1, 0, 1, access_control=False), KvRow("k", 0, 1, 1, 1, 1, "lost", b"")
     world.done(BeginRestore("first", info))
@@ -150,24 +152,24 @@ def test_key_without_a_session_does_not_block_a_restore(world: World) -> None:
     assert world.value(KvGet("k")) == KvPairs(())
 
 
-def holding(world: World, sessions: int, keys: int) -> None:
+def holding(world: StateHarness, sessions: int, keys: int) -> None:
     for session in range(sessions):
         world.session(f"s{session}", behavior="delete", lock_delay_ms=0)
         for key in range(keys):
             world.done(KvPut(f"k/{session}/{key}", b"", acquire=f"s{session}"))
 
 
-def kept(world: World) -> int:
+def kept(world: StateHarness) -> int:
     return len(world.get(KvPairs, KvList("k/")).pairs)
 
 
-def expire_all(world: World) -> None:
+def expire_all(world: StateHarness) -> None:
     alive = world.machine.sessions_alive()
     world.done(ExpireSessions(world.term, tuple((one.id, one.create_index) for one in alive)))
 
 
 def test_one_command_ends_no_more_sessions_than_it_has_time_for() -> None:
-    world = World(limits=Limits(portion=5))
+    world = StateHarness(limits=Limits(portion=5))
     world.done(RaiseFeatureLevel(1, 4))
     holding(world, sessions=6, keys=2)
     expire_all(world)
@@ -187,7 +189,7 @@ def test_one_command_ends_no_more_sessions_than_it_has_time_for() -> None:
 @pytest.mark.parametrize("portion", [1, 2])
 def test_session_marked_for_early_loss_is_treated_so_however_it_ends(portion: int) -> None:
     """Its holder may not know of the restore, even if its node is gone too before there was time to end the session."""
-    world = World(limits=Limits(portion=portion))
+    world = StateHarness(limits=Limits(portion=portion))
     world.done(RaiseFeatureLevel(1, 4))
     world.node()
     for name in ("s1", "s2", "s3", "s4"):
@@ -203,7 +205,7 @@ def test_session_marked_for_early_loss_is_treated_so_however_it_ends(portion: in
 
 
 def test_a_restore_ends_those_too_that_were_about_to_end() -> None:
-    world = World(limits=Limits(portion=1))
+    world = StateHarness(limits=Limits(portion=1))
     world.done(RaiseFeatureLevel(1, 4))
     holding(world, sessions=3, keys=0)
     world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 4, False)))

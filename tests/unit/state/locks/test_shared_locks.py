@@ -37,14 +37,14 @@ from coordd.messages.lock import (
 from coordd.messages.query import KvGet, KvPairs, ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from coordd.state.locks import deadlock as lock_graph
-from tests.unit.state.world import SECOND, World
+from tests.unit.state.harness import SECOND, StateHarness
 
 WAIT = 60_000
 ME, NOBODY = LockUser("host", "me", 7, "test"), LockUser()
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 
 
-def raised(world: World, sessions: int = 6, **given: int) -> World:
+def raised(world: StateHarness, sessions: int = 6, **given: int) -> StateHarness:
     world.done(RaiseFeatureLevel(world.term, 5))
     for number in range(1, sessions + 1):
         world.session(f"s{number}", **{"lock_delay_ms": 0, **given})
@@ -52,7 +52,7 @@ def raised(world: World, sessions: int = 6, **given: int) -> World:
 
 
 @pytest.fixture
-def many(world: World) -> World:
+def many(world: StateHarness) -> StateHarness:
     """At level 5, with sessions s1 to s6 without a lock delay."""
     return raised(world)
 
@@ -66,32 +66,32 @@ def ask(session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, re
     return AcquireLocks(session, tuple(wanted), wait, user, refuse)
 
 
-def take(world: World, session: str, *locks: str, wait: int = WAIT) -> AcquiredLocks:
+def take(world: StateHarness, session: str, *locks: str, wait: int = WAIT) -> AcquiredLocks:
     result = world.run(ask(session, *locks, wait=wait))
     assert isinstance(result, AcquiredLocks), result
     return result
 
 
-def info(world: World, name: str = "l") -> LockInfo | None:
+def info(world: StateHarness, name: str = "l") -> LockInfo | None:
     value = world.get(Locks, ListLocks(name))
     return value.locks[0] if value.locks else None
 
 
-def holders(world: World, name: str = "l") -> dict[str, int]:
+def holders(world: StateHarness, name: str = "l") -> dict[str, int]:
     found = info(world, name)
     return {one.session: one.token for one in found.holders} if found is not None else {}
 
 
-def queued(world: World, name: str = "l") -> list[str]:
+def queued(world: StateHarness, name: str = "l") -> list[str]:
     found = info(world, name)
     return [one.session for one in found.waiters] if found is not None else []
 
 
-def of(world: World, session: str) -> SessionLocks:
+def of(world: StateHarness, session: str) -> SessionLocks:
     return world.get(SessionLocks, ListSessionLocks(session))
 
 
-def release(world: World, session: str, *names: str) -> CommandResult:
+def release(world: StateHarness, session: str, *names: str) -> CommandResult:
     return world.run(ReleaseLocks(session, names or ("l",)))
 
 
@@ -99,7 +99,7 @@ def release(world: World, session: str, *names: str) -> CommandResult:
 
 
 def test_tokens_rise_also_where_one_entry_makes_many_grants() -> None:
-    many = raised(World(limits=Limits(past_holders_of_one_lock=1, lock_holders=1)))
+    many = raised(StateHarness(limits=Limits(past_holders_of_one_lock=1, lock_holders=1)))
     take(many, "s1", "l")
     for session in ("s2", "s3", "s4"):
         take(many, session, "l+")
@@ -114,7 +114,7 @@ def test_tokens_rise_also_where_one_entry_makes_many_grants() -> None:
 
 def test_a_token_is_not_given_again_by_the_entry_whose_number_it_has() -> None:
     """From level 6 on, where so many hold locks that past holders are forgotten at once."""
-    world = raised(World(limits=Limits(lock_holders=1)))
+    world = raised(StateHarness(limits=Limits(lock_holders=1)))
     world.done(RaiseFeatureLevel(world.term, 6))
     take(world, "s6", "other")
     for session, lock in (("s1", "l"), ("s2", "l+"), ("s3", "l+"), ("s4", "l")):
@@ -125,11 +125,11 @@ def test_a_token_is_not_given_again_by_the_entry_whose_number_it_has() -> None:
     assert holders(world)["s4"] > max(before.values())
 
 
-def created(world: World) -> list[tuple[str, int]]:
+def created(world: StateHarness) -> list[tuple[str, int]]:
     return [(one.id, one.create_index) for one in world.machine.sessions_alive()]
 
 
-def test_each_holder_writes_under_its_own_token(many: World) -> None:
+def test_each_holder_writes_under_its_own_token(many: StateHarness) -> None:
     one, two = take(many, "s1", "l+").token, take(many, "s2", "l+").token
     for token in (one, two):
         many.done(KvPut("k", b"", fence=Fence("l", token)))
@@ -139,7 +139,7 @@ def test_each_holder_writes_under_its_own_token(many: World) -> None:
     many.refused(LockRelease("l", one))
 
 
-def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: World) -> None:
+def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: StateHarness) -> None:
     one = take(many, "s1", "l+").token
     take(many, "s2", "l+")
     take(many, "s3", "l")
@@ -158,7 +158,7 @@ def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: Wor
     assert list(holders(many)) == ["s3"]
 
 
-def test_an_upgrade_without_others_is_granted_at_once(many: World) -> None:
+def test_an_upgrade_without_others_is_granted_at_once(many: StateHarness) -> None:
     take(many, "s1", "l+")
     assert take(many, "s1", "l", wait=0).token == many.index
     assert holders(many) == {"s1": many.index}
@@ -169,7 +169,7 @@ def test_an_upgrade_without_others_is_granted_at_once(many: World) -> None:
 
 def test_an_upgrade_whose_deadline_has_passed_unnoticed_is_forgotten_when_asked_again() -> None:
     """One command notes a bounded number of deadlines."""
-    world = raised(World(limits=Limits(portion=1)))
+    world = raised(StateHarness(limits=Limits(portion=1)))
     take(world, "s1", "l+")
     take(world, "s2", "l+")
     take(world, "s3", "a")
@@ -181,7 +181,7 @@ def test_an_upgrade_whose_deadline_has_passed_unnoticed_is_forgotten_when_asked_
     assert queued(world) == []
 
 
-def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(world: World) -> None:
+def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(world: StateHarness) -> None:
     token = world.run(LockAcquire("l", world.session("old"))).token  # type: ignore[union-attr]
     world.session("waits")
     world.run(LockAcquire("l", "waits", WAIT))
@@ -204,7 +204,7 @@ def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(world: World)
 # --- places ------------------------------------------------------------------------------------------------------------
 
 
-def test_all_holders_must_give_the_same_limit(many: World) -> None:
+def test_all_holders_must_give_the_same_limit(many: StateHarness) -> None:
     take(many, "s1", "l/2")
     assert "has 2 places" in many.failed(ask("s2", "l/3"), "conflict")
     assert "has 2 places" in many.failed(ask("s2", "l+"), "conflict")
@@ -220,7 +220,7 @@ def test_all_holders_must_give_the_same_limit(many: World) -> None:
 # --- several at once ---------------------------------------------------------------------------------------------------
 
 
-def test_all_or_none(many: World) -> None:
+def test_all_or_none(many: StateHarness) -> None:
     take(many, "s1", "b")
     assert take(many, "s2", "a", "b", "c", wait=0) == AcquiredLocks(many.index, holder="s1", lock="b")
     assert info(many, "a") is None
@@ -235,7 +235,7 @@ def test_all_or_none(many: World) -> None:
     assert many.value(ListLocks()) == Locks(())
 
 
-def test_grant_of_several_locks_advances_several_queues(many: World) -> None:
+def test_grant_of_several_locks_advances_several_queues(many: StateHarness) -> None:
     take(many, "s1", "a")
     take(many, "s2", "a+", "b+")
     take(many, "s3", "b+")
@@ -246,7 +246,7 @@ def test_grant_of_several_locks_advances_several_queues(many: World) -> None:
     assert list(holders(many, "a")) == ["s2", "s4"]
 
 
-def test_leaving_one_queue_leaves_all(many: World) -> None:
+def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
     take(many, "s1", "a", "b")
     take(many, "s2", "a", "b")
     many.done(LockCancel("b", "s2"))
@@ -261,7 +261,7 @@ def test_leaving_one_queue_leaves_all(many: World) -> None:
     assert release(many, "s2", "a") == Done(many.index, ok=False)
 
 
-def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: World) -> None:
+def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: StateHarness) -> None:
     take(many, "s1", "a")
     many.failed(ask("s1", "a", "b"), "conflict")
     many.failed(ask("s1", "a+", "b"), "conflict")
@@ -287,12 +287,12 @@ def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: Worl
     ],
     ids=lambda command: repr(command)[:60],
 )
-def test_requests_that_make_no_sense(many: World, command: AcquireLocks | ReleaseLocks) -> None:
+def test_requests_that_make_no_sense(many: StateHarness, command: AcquireLocks | ReleaseLocks) -> None:
     many.failed(command)
 
 
 def test_queues_and_sessions_are_bounded() -> None:
-    world = raised(World(limits=Limits(waiters_for_one_lock=1, held_by_one_session=3, holders_of_one_lock=2)))
+    world = raised(StateHarness(limits=Limits(waiters_for_one_lock=1, held_by_one_session=3, holders_of_one_lock=2)))
     take(world, "s1", "a+", "b+")
     world.failed(ask("s1", "c", "d"), "busy")
     take(world, "s1", "c")
@@ -306,7 +306,7 @@ def test_queues_and_sessions_are_bounded() -> None:
 # --- the end of a session ----------------------------------------------------------------------------------------------
 
 
-def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(world: World) -> None:
+def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(world: StateHarness) -> None:
     raised(world, lock_delay_ms=5_000)
     world.done(RaiseFeatureLevel(world.term, 6))
     take(world, "s1", "l/2")
@@ -322,7 +322,7 @@ def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(world: W
     assert list(holders(world)) == ["s2", "s1"]
 
 
-def test_a_session_that_ends_leaves_all_queues_and_locks(many: World) -> None:
+def test_a_session_that_ends_leaves_all_queues_and_locks(many: StateHarness) -> None:
     take(many, "s1", "a+", "b")
     take(many, "s2", "a+")
     take(many, "s3", "b", "c")
@@ -336,7 +336,7 @@ def test_a_session_that_ends_leaves_all_queues_and_locks(many: World) -> None:
 # --- Consul's clients --------------------------------------------------------------------------------------------------
 
 
-def test_consuls_clients_are_kept_out_of_a_lock_that_several_hold(many: World) -> None:
+def test_consuls_clients_are_kept_out_of_a_lock_that_several_hold(many: StateHarness) -> None:
     take(many, "s1", "l+")
     take(many, "s2", "l+")
     pairs = many.get(KvPairs, KvGet("l/.lock"))
@@ -352,7 +352,7 @@ def test_consuls_clients_are_kept_out_of_a_lock_that_several_hold(many: World) -
     assert list(holders(many)) == ["s1"]
 
 
-def test_a_lock_that_was_taken_by_its_key_can_be_given_back_as_a_lock(many: World) -> None:
+def test_a_lock_that_was_taken_by_its_key_can_be_given_back_as_a_lock(many: StateHarness) -> None:
     many.done(KvPut("b/.lock", b"who", acquire="s1"))
     take(many, "s2", "a", "b+")
     release(many, "s1", "b")
@@ -361,12 +361,12 @@ def test_a_lock_that_was_taken_by_its_key_can_be_given_back_as_a_lock(many: Worl
     assert pairs.pairs[0].session == "", "it would take the lock again"
 
 
-def test_consul_semaphore_is_not_a_counting_lock(many: World) -> None:
+def test_consul_semaphore_is_not_a_counting_lock(many: StateHarness) -> None:
     many.done(KvPut("l/.lock", b"{}", SEMAPHORE_FLAGS))
     many.failed(ask("s1", "l/3"), "conflict")
 
 
-def test_a_key_that_is_taken_holds_up_a_request_for_several_locks(many: World) -> None:
+def test_a_key_that_is_taken_holds_up_a_request_for_several_locks(many: StateHarness) -> None:
     many.done(KvPut("b/.lock", b"", acquire="s1"))
     take(many, "s2", "a", "b")
     many.refused(KvPut("a/.lock", b"", acquire="s3"))
@@ -377,7 +377,7 @@ def test_a_key_that_is_taken_holds_up_a_request_for_several_locks(many: World) -
 # --- what is told ------------------------------------------------------------------------------------------------------
 
 
-def test_a_session_is_woken_by_its_own_locks_alone(many: World) -> None:
+def test_a_session_is_woken_by_its_own_locks_alone(many: StateHarness) -> None:
     take(many, "s1", "l")
     take(many, "s2", "l")
     take(many, "s3", "l")
@@ -391,7 +391,7 @@ def test_a_session_is_woken_by_its_own_locks_alone(many: World) -> None:
     assert of(many, "s3") == SessionLocks((SessionLock("l", many.index),))
 
 
-def test_holders_waiters_and_past_holders(many: World) -> None:
+def test_holders_waiters_and_past_holders(many: StateHarness) -> None:
     since = many.time
     many.run(ask("s1", "l+", user=ME))
     token = many.index
@@ -418,7 +418,7 @@ def test_holders_waiters_and_past_holders(many: World) -> None:
 
 
 def test_few_past_holders_are_kept() -> None:
-    world = raised(World(limits=Limits(past_holders_of_one_lock=2, lock_holders=5)))
+    world = raised(StateHarness(limits=Limits(past_holders_of_one_lock=2, lock_holders=5)))
     for name in ("a", "b", "c"):
         for session in ("s1", "s2", "s3"):
             take(world, session, name)
@@ -433,11 +433,11 @@ def test_few_past_holders_are_kept() -> None:
 # --- who waits for whom ------------------------------------------------------------------------------------------------
 
 
-def graph(world: World, prefix: str = "") -> LockGraph:
+def graph(world: StateHarness, prefix: str = "") -> LockGraph:
     return world.get(LockGraph, GetLockGraph(prefix))
 
 
-def test_wait_graph_names_holders_predecessors_and_deadlocks(many: World) -> None:
+def test_wait_graph_names_holders_predecessors_and_deadlocks(many: StateHarness) -> None:
     take(many, "s1", "a")
     take(many, "s2", "b+")
     take(many, "s3", "b+")
@@ -458,7 +458,7 @@ def test_wait_graph_names_holders_predecessors_and_deadlocks(many: World) -> Non
     assert graph(many, "a") == LockGraph((LockWait("a", "s4", ("s1",)), LockWait("a", "s2", ("s1", "s4"))))
 
 
-def test_a_long_graph_says_that_it_is_not_all(many: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_graph_says_that_it_is_not_all(many: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     take(many, "s1", "a+")
     take(many, "s2", "a+")
     take(many, "s3", "a")
@@ -470,7 +470,7 @@ def test_a_long_graph_says_that_it_is_not_all(many: World, monkeypatch: pytest.M
     assert graph(many).partial
 
 
-def test_wait_that_would_deadlock_is_refused_on_request(many: World) -> None:
+def test_wait_that_would_deadlock_is_refused_on_request(many: StateHarness) -> None:
     take(many, "s1", "a")
     take(many, "s2", "b")
     take(many, "s3", "c")
@@ -483,13 +483,13 @@ def test_wait_that_would_deadlock_is_refused_on_request(many: World) -> None:
     assert graph(many).circles == (("s1", "s2", "s3"),)
 
 
-def test_deadlock_may_involve_a_waiter_for_several_locks(many: World) -> None:
+def test_deadlock_may_involve_a_waiter_for_several_locks(many: StateHarness) -> None:
     take(many, "s1", "b")
     take(many, "s2", "a", "b")
     assert "circle" in many.failed(ask("s1", "a", refuse=True), "conflict")
 
 
-def test_deadlock_of_others_neither_refuses_a_wait_nor_stalls_the_search(many: World) -> None:
+def test_deadlock_of_others_neither_refuses_a_wait_nor_stalls_the_search(many: StateHarness) -> None:
     take(many, "s1", "a")
     take(many, "s2", "b")
     take(many, "s1", "b")
@@ -498,7 +498,7 @@ def test_deadlock_of_others_neither_refuses_a_wait_nor_stalls_the_search(many: W
     assert isinstance(many.run(ask("s3", "a", refuse=True)), AcquiredLocks)
 
 
-def test_deadlock_is_undecided_with_too_many_waiters(many: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deadlock_is_undecided_with_too_many_waiters(many: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_graph, "_MAX_SESSIONS", 2)
     take(many, "s1", "a")
     take(many, "s5", "b")

@@ -21,12 +21,12 @@ from coordd.messages.command import (
 )
 from coordd.messages.query import ReadTransaction, Transacted
 from coordd.state.services.catalog import MAX_PARTS
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
+def world() -> StateHarness:
+    world = StateHarness()
     services = tuple(ServiceDefinition(one, "web") for one in ("web-1", "WEB-2", "web-2"))
     world.done(Register("n1", "10.1.1.1", services=services, checks=(CheckDefinition("up", "Up"),)))
     return world
@@ -48,11 +48,11 @@ def world() -> World:
         Transaction((Step(Expect("key", "WEB-1")), Step(look=Look("node", "N1")))),
     ],
 )
-def test_a_command_that_names_what_is_known_or_new_stays_as_it_is(world: World, command) -> None:
+def test_a_command_that_names_what_is_known_or_new_stays_as_it_is(world: StateHarness, command) -> None:
     assert world.machine.known_ids(command) is command
 
 
-def test_a_registration_means_the_services_and_checks_that_are_there(world: World) -> None:
+def test_a_registration_means_the_services_and_checks_that_are_there(world: StateHarness) -> None:
     given = Register(
         "N1",
         "10.1.1.1",
@@ -76,7 +76,7 @@ def test_a_registration_means_the_services_and_checks_that_are_there(world: Worl
     assert [one.id for one in meant.later_fields] == ["web-1", "up", ""]
 
 
-def test_a_service_or_check_is_removed_by_any_spelling(world: World) -> None:
+def test_a_service_or_check_is_removed_by_any_spelling(world: StateHarness) -> None:
     for given, known in (
         (Deregister("N1", "WEB-1", external=True), Deregister("N1", "web-1", external=True)),
         (Deregister("N1", check_id="UP", external=True), Deregister("N1", check_id="up", external=True)),
@@ -86,7 +86,7 @@ def test_a_service_or_check_is_removed_by_any_spelling(world: World) -> None:
         assert transaction == Transaction((Step(change=known),))
 
 
-def test_transaction_finds_ids_in_any_case(world: World) -> None:
+def test_transaction_finds_ids_in_any_case(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(1, levels.SUPPORTED))
     steps = (Step(Expect("service", "N1", "WEB-1", exists=True)), Step(look=Look("check", "N1", "UP")))
     found = world.machine.query(ReadTransaction(steps), ALLOW_ALL).value

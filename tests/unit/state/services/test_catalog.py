@@ -43,7 +43,7 @@ from coordd.messages.query import (
 from coordd.state.limits import Limits
 from coordd.state.queries import is_common
 from coordd.state.topics import Topic
-from tests.unit.state.world import World, entry
+from tests.unit.state.harness import StateHarness, entry
 
 WEB = ServiceDefinition(
     "web1", "web", ("a", "b"), "10.1.1.1", 80, {"v": "2"}, {"wan": ("1.1.1.1", 8080)}, 5, 0, enable_tag_override=True
@@ -52,15 +52,15 @@ ALIVE = CheckDefinition("alive", "Web answers", "passing", "web1", "ok", "notes"
 DISK = CheckDefinition("disk", "Disk", "passing")
 
 
-def health(world: World, service: str = "web") -> Health:
+def health(world: StateHarness, service: str = "web") -> Health:
     return world.get(Health, ServiceHealth(service))
 
 
-def catalog(world: World, node: str = "n1") -> Catalog:
+def catalog(world: StateHarness, node: str = "n1") -> Catalog:
     return world.get(Catalog, NodeCatalog(node))
 
 
-def test_the_same_registration_again_changes_nothing(world: World) -> None:
+def test_the_same_registration_again_changes_nothing(world: StateHarness) -> None:
     command = Register("n1", "10.0.0.1", "id-1", {"a": "1", "b": "2"}, {}, (WEB,), (ALIVE,))
     world.done(command)
     before = world.content()
@@ -69,7 +69,7 @@ def test_the_same_registration_again_changes_nothing(world: World) -> None:
     assert world.machine.changes == set()
 
 
-def test_what_is_not_named_stays(world: World) -> None:
+def test_what_is_not_named_stays(world: StateHarness) -> None:
     world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     world.done(Register("n1", "10.0.0.2", meta={"x": "y"}))
     (entry,) = health(world).entries
@@ -109,7 +109,7 @@ def test_what_is_not_named_stays(world: World) -> None:
         (Register("n3", "10.0.0.3"), {("nodes",), ("node", "n3")}),
     ],
 )
-def test_whom_a_change_wakes(world: World, command: Register | Deregister, topics: set[Topic]) -> None:
+def test_whom_a_change_wakes(world: StateHarness, command: Register | Deregister, topics: set[Topic]) -> None:
     plain = ServiceDefinition("web1", "web")
     world.done(Register("n1", "10.0.0.1", services=(plain, ServiceDefinition("db1", "db"))))
     world.done(Register("n2", "10.0.0.2", services=(ServiceDefinition("cache1", "cache"),)))
@@ -120,7 +120,7 @@ def test_whom_a_change_wakes(world: World, command: Register | Deregister, topic
 @pytest.mark.parametrize(
     "changed", [ServiceDefinition("web1", "web", ("new",)), ServiceDefinition("web1", "www")], ids=repr
 )
-def test_a_list_of_checks_shows_names_and_tags_of_services(world: World, changed: ServiceDefinition) -> None:
+def test_a_list_of_checks_shows_names_and_tags_of_services(world: StateHarness, changed: ServiceDefinition) -> None:
     world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),), checks=(ALIVE,)))
     before = world.ask(ListChecks())
     world.done(Register("n1", "10.0.0.1", services=(changed,)))
@@ -129,7 +129,7 @@ def test_a_list_of_checks_shows_names_and_tags_of_services(world: World, changed
     assert (before.index, after.index) == (1, 2)
 
 
-def test_indexes_survive_removal_and_return(world: World) -> None:
+def test_indexes_survive_removal_and_return(world: StateHarness) -> None:
     world.done(Register("n1", "10.0.0.1", services=(WEB,)))
     world.done(Register("n2", "10.0.0.2"))
     world.done(Deregister("n1", service_id="web1"))
@@ -144,21 +144,21 @@ def test_indexes_survive_removal_and_return(world: World) -> None:
     assert world.ask(ServiceHealth("web")).index == 5
 
 
-def test_everything_on_a_node_goes_with_it(world: World) -> None:
+def test_everything_on_a_node_goes_with_it(world: StateHarness) -> None:
     world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     world.done(Deregister("n1"))
     for table in ("nodes", "services", "checks"):
         assert world.content()[table] == []
 
 
-def test_a_service_takes_its_checks_along(world: World) -> None:
+def test_a_service_takes_its_checks_along(world: StateHarness) -> None:
     world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     world.done(Deregister("n1", service_id="web1"))
     value = world.get(Checks, ListChecks())
     assert [check.check.id for check in value.checks] == ["disk"]
 
 
-def test_names_are_the_same_in_any_case_when_asked_for(world: World) -> None:
+def test_names_are_the_same_in_any_case_when_asked_for(world: StateHarness) -> None:
     world.done(Register("Node-1", "10.0.0.1", services=(ServiceDefinition("a", "Web"), ServiceDefinition("b", "web"))))
     assert [entry.service.service.name for entry in health(world, "WEB").entries] == ["Web", "web"]
     assert catalog(world, "NODE-1").entries[0].node.node == "Node-1"
@@ -166,7 +166,7 @@ def test_names_are_the_same_in_any_case_when_asked_for(world: World) -> None:
     world.failed(Register("node-1", "10.0.0.2"), "conflict")
 
 
-def test_checks_by_node_service_and_status(world: World) -> None:
+def test_checks_by_node_service_and_status(world: StateHarness) -> None:
     world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     world.done(Register("n2", "10.0.0.2", checks=(CheckDefinition("disk", "Disk", "warning"),)))
 
@@ -184,7 +184,7 @@ def test_checks_by_node_service_and_status(world: World) -> None:
         asked(ListChecks(ids=("disk",) * 101))
 
 
-def test_node_status(world: World) -> None:
+def test_node_status(world: StateHarness) -> None:
     world.done(Register("n1", "10.0.0.1", services=(WEB,)))
     world.refused(SetNodeStatus(2, (NodeStatus("n1", "passing"),)))
     world.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"), NodeStatus("n9", "passing"))))
@@ -195,14 +195,14 @@ def test_node_status(world: World) -> None:
 
 
 def test_statuses_of_nodes_in_one_command_are_bounded() -> None:
-    world = World(limits=Limits(rows_for_one_command=2))
+    world = StateHarness(limits=Limits(rows_for_one_command=2))
     for name in ("n1", "n2", "n3"):
         world.done(Register(name, "10.0.0.1"))
     world.failed(SetNodeStatus(1, tuple(NodeStatus(name, "passing") for name in ("n1", "n2", "n3"))))
     world.done(SetNodeStatus(1, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))))
 
 
-def test_which_nodes_are_alive(world: World) -> None:
+def test_which_nodes_are_alive(world: StateHarness) -> None:
     """A node without an agent is neither alive nor dead; another check than `serfHealth` says nothing of it."""
     world.done(Register("bare", "10.0.0.1", checks=(CheckDefinition("disk", "Disk", "critical"),)))
     for status in (NodeStatus("dead", "critical"), NodeStatus("ill", "warning"), NodeStatus("well", "passing")):
@@ -211,14 +211,14 @@ def test_which_nodes_are_alive(world: World) -> None:
     assert world.machine.nodes_alive() == {"bare": None, "dead": False, "ill": False, "well": True}
 
 
-def test_a_check_that_moves_to_another_service_wakes_both(world: World) -> None:
+def test_a_check_that_moves_to_another_service_wakes_both(world: StateHarness) -> None:
     db = ServiceDefinition("db1", "db")
     world.done(Register("n1", "10.0.0.1", services=(WEB, db, ServiceDefinition("x", "x")), checks=(ALIVE,)))
     world.done(Register("n1", "10.0.0.1", checks=(msgspec.structs.replace(ALIVE, service_id="db1"),)))
     assert world.machine.changes == {("checks",), ("node", "n1"), ("service", "web"), ("service", "db")}
 
 
-def test_an_instance_without_its_node_is_a_contradiction(world: World) -> None:
+def test_an_instance_without_its_node_is_a_contradiction(world: StateHarness) -> None:
     """No command leaves one behind; such a row can only come from damage, and is not shown as if it were healthy."""
     world.done(Register("n1", "10.0.0.1", services=(WEB,)))
     rows = world.machine._rows
@@ -228,7 +228,7 @@ def test_an_instance_without_its_node_is_a_contradiction(world: World) -> None:
     rows.nodes.flush()
 
 
-def test_a_node_name_is_taken_over_only_from_the_dead(world: World) -> None:
+def test_a_node_name_is_taken_over_only_from_the_dead(world: StateHarness) -> None:
     world.done(Register("n1", "10.0.0.1", "id-1"))
     world.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
     assert "reserved" in world.failed(Register("n1", "10.0.0.2", "id-2"), "conflict")
@@ -279,7 +279,7 @@ def test_a_node_name_is_taken_over_only_from_the_dead(world: World) -> None:
         ),
     ],
 )
-def test_what_can_not_be_registered(world: World, command: Register, reason: str) -> None:
+def test_what_can_not_be_registered(world: StateHarness, command: Register, reason: str) -> None:
     assert reason in world.failed(command)
 
 
@@ -292,14 +292,14 @@ def test_what_can_not_be_registered(world: World, command: Register, reason: str
     ],
     ids=["one tag", "tags", "id"],
 )
-def test_limits_are_higher_from_level_3(world: World, service: ServiceDefinition, reason: str) -> None:
+def test_limits_are_higher_from_level_3(world: StateHarness, service: ServiceDefinition, reason: str) -> None:
     command = Register("n", "1", services=(service,), checks=(CheckDefinition(f"service:{service.id}", "", "passing"),))
     assert reason in world.failed(command)
     world.done(RaiseFeatureLevel(world.term, 3))
     world.done(command)
 
 
-def test_a_node_without_an_agent_has_any_name_from_level_3_on(world: World) -> None:
+def test_a_node_without_an_agent_has_any_name_from_level_3_on(world: StateHarness) -> None:
     command = Register("10.1.1.1:80 ü", "10.1.1.1", external=True)
     assert "letters" in world.failed(command)
     world.done(RaiseFeatureLevel(world.term, 3))
@@ -308,7 +308,7 @@ def test_a_node_without_an_agent_has_any_name_from_level_3_on(world: World) -> N
     assert "control" in world.failed(msgspec.structs.replace(command, node="a\n"))
 
 
-def test_all_tags_of_a_service_have_a_limit(world: World) -> None:
+def test_all_tags_of_a_service_have_a_limit(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(world.term, 3))
     assert "65536 characters" in world.failed(
         Register("n", "1", services=(ServiceDefinition("a", "a", tags=("t" * 8000,) * 9),))
@@ -316,7 +316,7 @@ def test_all_tags_of_a_service_have_a_limit(world: World) -> None:
 
 
 def test_removal_of_a_node_is_capped() -> None:
-    world = World(limits=Limits(rows_for_one_command=3))
+    world = StateHarness(limits=Limits(rows_for_one_command=3))
     world.done(Register("n1", "1", services=tuple(ServiceDefinition(f"s{n}", "s") for n in range(4))))
     world.failed(Deregister("n1"))
     world.done(Deregister("n1", service_id="s0"))
@@ -342,7 +342,7 @@ def checks(status: CheckStatus, service: str = "") -> tuple[CheckDefinition, ...
     ],
     ids=["new and critical", "turning critical", "of a node with many services", "going with their node"],
 )
-def test_command_with_many_checks_reads_the_node_once(world: World, before: Register, command: Command) -> None:
+def test_command_with_many_checks_reads_the_node_once(world: StateHarness, before: Register, command: Command) -> None:
     """Not once for each check: that took a leader its office."""
     world.done(before)
     sessions = [CreateSession(f"s{n}", "n1", node_checks=()) for n in range(MANY)]
@@ -366,7 +366,7 @@ TCP = CheckDetails("alive", '{"TCP":"10.1.1.1:80"}')
 ID = "11111111-0000-0000-0000-000000000000"
 
 
-def test_a_registration_replaces_the_details_too(world: World) -> None:
+def test_a_registration_replaces_the_details_too(world: StateHarness) -> None:
     command = Register("n1", "1", services=(WEB,), checks=(ALIVE,), check_details=(TCP,))
     world.done(command)
     world.done(command)
@@ -377,7 +377,7 @@ def test_a_registration_replaces_the_details_too(world: World) -> None:
     assert ("service", "web") in world.machine.changes
 
 
-def test_later_fields_are_kept_as_they_come(world: World) -> None:
+def test_later_fields_are_kept_as_they_come(world: StateHarness) -> None:
     values: dict[str, FieldValue] = {"text": "a", "flag": True, "list": ("x", "y"), "map": {"k": "v"}, "number": 7}
     command = Register("n1", "1", services=(WEB,), later_fields=(LaterFields("service", "web1", values),))
     world.done(command)
@@ -396,7 +396,7 @@ def test_later_fields_are_kept_as_they_come(world: World) -> None:
     assert world.content()["later_fields"] == []
 
 
-def test_nodes_and_checks_have_later_fields_too(world: World) -> None:
+def test_nodes_and_checks_have_later_fields_too(world: StateHarness) -> None:
     fields = (LaterFields("node", "", {"zone": "a"}), LaterFields("check", "alive", {"new": 1}))
     command = Register("n1", "1", services=(WEB,), checks=(ALIVE,), later_fields=fields)
     world.done(command)
@@ -415,13 +415,13 @@ def test_nodes_and_checks_have_later_fields_too(world: World) -> None:
     assert world.content()["later_fields"] == []
 
 
-def test_too_many_later_fields_are_refused(world: World) -> None:
+def test_too_many_later_fields_are_refused(world: StateHarness) -> None:
     fields = LaterFields("service", "web1", {"text": "a" * 8192})
     failed = world.failed(Register("n1", "1", services=(WEB,), later_fields=(fields,)))
     assert failed == "JSON of the later fields of a service is longer than 8192 characters"
 
 
-def test_instances_in_the_mesh(world: World) -> None:
+def test_instances_in_the_mesh(world: StateHarness) -> None:
     world.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
     query = ServiceHealth("Web", mesh=True)
 
@@ -441,7 +441,7 @@ def test_instances_in_the_mesh(world: World) -> None:
 
 @pytest.mark.parametrize(("readable", "seen"), [(("web-proxy",), 0), (("web",), 0), (("web", "web-proxy"), 1)])
 def test_proxies_are_shown_to_tokens_that_may_read_them_and_the_service(
-    world: World, readable: tuple[str, ...], seen: int
+    world: StateHarness, readable: tuple[str, ...], seen: int
 ) -> None:
     world.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
     rules = Rules(exact={"node": {"n1": "read"}, "service": dict.fromkeys(readable, "read")})
@@ -449,7 +449,7 @@ def test_proxies_are_shown_to_tokens_that_may_read_them_and_the_service(
     assert len(found.entries) == seen
 
 
-def test_instances_by_their_address(world: World) -> None:
+def test_instances_by_their_address(world: StateHarness) -> None:
     query = ServiceHealth("", address="10.9.0.1")
 
     def register(address: str) -> None:
@@ -468,7 +468,7 @@ def test_instances_by_their_address(world: World) -> None:
     assert (found(), world.ask(query).index) == (["db"], 4)
 
 
-def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(world: World) -> None:
+def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(world: StateHarness) -> None:
     def told(port: int) -> bool:
         world.done(Register("n1", "1", services=(ServiceDefinition("db", "db", port=port),)))
         return ("services",) in world.machine.changes
@@ -479,14 +479,14 @@ def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(world: World) 
     assert [told(3), told(3)] == [True, False]
 
 
-def test_an_external_node_needs_no_address_and_has_one_spelling(world: World) -> None:
+def test_an_external_node_needs_no_address_and_has_one_spelling(world: StateHarness) -> None:
     world.done(Register("Ext", "", skip_node_update=True, services=(WEB,), external=True))
     world.done(Register("ext", "10.0.0.1", external=True))
     (entry,) = catalog(world, "ext").entries
     assert (entry.node.node, entry.node.address, len(entry.services)) == ("Ext", "10.0.0.1", 1)
 
 
-def test_another_spelling_of_an_external_node_needs_the_same_permissions(world: World) -> None:
+def test_another_spelling_of_an_external_node_needs_the_same_permissions(world: StateHarness) -> None:
     world.done(Register("Ext", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK), external=True))
 
     def needed(command: Command) -> set[tuple[str, str]]:
@@ -502,7 +502,7 @@ def test_another_spelling_of_an_external_node_needs_the_same_permissions(world: 
         assert needed(msgspec.structs.replace(command, node="ext")) == needed(command)
 
 
-def test_an_external_node_is_renamed_by_its_id(world: World) -> None:
+def test_an_external_node_is_renamed_by_its_id(world: StateHarness) -> None:
     world.done(Register("old", "10.0.0.1", ID, services=(WEB,), external=True))
     world.done(Register("old", "10.0.0.1", skip_node_update=True, external=True))
     required = world.machine.required(Register("new", "10.0.0.1", ID, external=True))
@@ -514,7 +514,7 @@ def test_an_external_node_is_renamed_by_its_id(world: World) -> None:
     assert "reserved" in world.failed(other, "conflict")
 
 
-def test_nodes_by_id_or_address_and_services_by_metadata_of_nodes(world: World) -> None:
+def test_nodes_by_id_or_address_and_services_by_metadata_of_nodes(world: StateHarness) -> None:
     world.done(Register("n1", "1", ID, {"rack": "1", "os": "linux"}, services=(WEB,)))
     world.done(Register("n2", "1", meta={"rack": "2"}, services=(ServiceDefinition("db", "db"),)))
     found = world.get(Nodes, ListNodes(ID))
@@ -526,7 +526,7 @@ def test_nodes_by_id_or_address_and_services_by_metadata_of_nodes(world: World) 
     assert world.value(ListServices((("rack", "1"), ("os", "bsd")))) == ServiceNames(())
 
 
-def test_coordinates_of_nodes(world: World) -> None:
+def test_coordinates_of_nodes(world: StateHarness) -> None:
     here = Coordinate((0.1,) * 8, 0.5, 0.0, 0.001)
     world.done(Register("n1", "1"))
     world.done(UpdateCoordinates((("n1", here), ("nobody", here))))
@@ -539,7 +539,7 @@ def test_coordinates_of_nodes(world: World) -> None:
     assert world.ask(ListCoordinates()).value == Coordinates(())
 
 
-def test_a_large_service_shows_the_same_checks_as_a_small_one(world: World) -> None:
+def test_a_large_service_shows_the_same_checks_as_a_small_one(world: StateHarness) -> None:
     """They are looked up in another way."""
     for number in range(12):
         name = "Web" if number % 3 else "web"
@@ -554,7 +554,7 @@ def test_a_large_service_shows_the_same_checks_as_a_small_one(world: World) -> N
         assert {check.service_name for check in shown.checks} == {"", shown.service.service.name}
 
 
-def test_an_external_node_that_is_there_keeps_its_record_and_id(world: World) -> None:
+def test_an_external_node_that_is_there_keeps_its_record_and_id(world: StateHarness) -> None:
     """With `skip_node_update` nobody is renamed."""
     world.done(Register("n1", "1", ID, external=True))
     world.done(Register("n2", "2", external=True))
@@ -562,7 +562,7 @@ def test_an_external_node_that_is_there_keeps_its_record_and_id(world: World) ->
     assert [entry.node.address for name in ("n1", "n2") for entry in catalog(world, name).entries] == ["1", "2"]
 
 
-def test_the_same_details_again_change_nothing(world: World) -> None:
+def test_the_same_details_again_change_nothing(world: StateHarness) -> None:
     command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
     world.done(command)
     before = world.content()
@@ -570,7 +570,7 @@ def test_the_same_details_again_change_nothing(world: World) -> None:
     assert world.content() == before
 
 
-def test_proxy_changes_wake_mesh_watchers_and_not_service_counters(world: World) -> None:
+def test_proxy_changes_wake_mesh_watchers_and_not_service_counters(world: StateHarness) -> None:
     command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
     world.done(command)
     other = msgspec.structs.replace(PROXY, mesh='{"Proxy":{"DestinationServiceName":"web","LocalServicePort":80}}')
@@ -581,11 +581,11 @@ def test_proxy_changes_wake_mesh_watchers_and_not_service_counters(world: World)
 
 
 def test_coordinates_in_one_command_are_bounded() -> None:
-    world = World(limits=Limits(rows_for_one_command=1))
+    world = StateHarness(limits=Limits(rows_for_one_command=1))
     world.failed(UpdateCoordinates((("n1", Coordinate()), ("n2", Coordinate()))))
 
 
-def test_index_is_known_without_the_answer_unless_permissions_are_restricted(world: World) -> None:
+def test_index_is_known_without_the_answer_unless_permissions_are_restricted(world: StateHarness) -> None:
     world.done(Register("n1", "1", services=(WEB,)))
     world.done(Register("n2", "1"))
     assert world.machine.index_of(ServiceHealth("web"), ALLOW_ALL) == world.ask(ServiceHealth("web")).index == 1
@@ -629,7 +629,7 @@ def with_address(address: str) -> tuple[Register, ...]:
     )
 
 
-def test_addresses_are_ips_or_names(world: World) -> None:
+def test_addresses_are_ips_or_names(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(world.term, 4))
     world.node()
     for address in NO_HOSTS:
@@ -640,7 +640,7 @@ def test_addresses_are_ips_or_names(world: World) -> None:
             world.done(command)
 
 
-def test_an_agent_keeps_the_addresses_that_it_had(world: World) -> None:
+def test_an_agent_keeps_the_addresses_that_it_had(world: StateHarness) -> None:
     """It judges new ones itself. Servers of lower levels take all, and their states must be the same."""
     for command in with_address("http://10.0.0.2")[:2]:
         world.done(command)

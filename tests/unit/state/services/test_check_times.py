@@ -11,27 +11,27 @@ from coordd.messages.command import (
     ServiceDefinition,
 )
 from coordd.messages.query import Checks, Health, ListChecks, ListServices, ServiceHealth, ServiceNames
-from tests.unit.state.world import SECOND, World, rows
+from tests.unit.state.harness import SECOND, StateHarness, rows
 
 
-def report(world: World, status: CheckStatus, node: str = "n1", output: str = "") -> None:
+def report(world: StateHarness, status: CheckStatus, node: str = "n1", output: str = "") -> None:
     """Ten seconds later the check of `web` on the node has this status."""
     world.time += 10 * SECOND
     check = CheckDefinition("http", "HTTP", status, "web", output)
     world.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(check,)))
 
 
-def since(world: World) -> list[int]:
+def since(world: StateHarness) -> list[int]:
     return [one.since // SECOND for one in world.get(Checks, ListChecks(times=True)).checks]
 
 
 @pytest.fixture
-def newest(world: World) -> World:
+def newest(world: StateHarness) -> StateHarness:
     world.done(RaiseFeatureLevel(world.term, 7))
     return world
 
 
-def test_only_another_status_changes_the_time(newest: World) -> None:
+def test_only_another_status_changes_the_time(newest: StateHarness) -> None:
     report(newest, "passing")
     assert since(newest) == [11]
     report(newest, "passing", output="200 OK")
@@ -46,13 +46,13 @@ def test_only_another_status_changes_the_time(newest: World) -> None:
     assert plain.entries[0].checks[0].since == 0  # subscriptions of agents are not made longer
 
 
-def test_the_time_goes_with_its_check(newest: World) -> None:
+def test_the_time_goes_with_its_check(newest: StateHarness) -> None:
     report(newest, "passing")
     newest.done(Deregister("n1", check_id="http"))
     assert rows(newest.machine)["check_times"] == []
 
 
-def test_before_the_feature_level_no_time_is_known(world: World) -> None:
+def test_before_the_feature_level_no_time_is_known(world: StateHarness) -> None:
     report(world, "passing")
     report(world, "critical")
     world.done(RaiseFeatureLevel(world.term, 7))
@@ -62,7 +62,7 @@ def test_before_the_feature_level_no_time_is_known(world: World) -> None:
     assert since(world) == [41]
 
 
-def test_a_service_is_down_since_its_last_instance_is(newest: World) -> None:
+def test_a_service_is_down_since_its_last_instance_is(newest: StateHarness) -> None:
     def shown() -> tuple[str, int]:
         found = newest.get(ServiceNames, ListServices(troubles=True))
         assert found.troubles is not None

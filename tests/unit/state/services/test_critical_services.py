@@ -14,7 +14,7 @@ from coordd.messages.command import (
 from coordd.server.leader.expiry import CriticalServiceTimers
 from coordd.state.services import health
 from coordd.state.services.health import CriticalService
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 LIMIT = '{"DeregisterCriticalServiceAfter":"1m30s"}'
 
@@ -27,11 +27,11 @@ def register(node: str, status: str, definition: str = LIMIT, service: str = "we
     )
 
 
-def agent_is(world: World, node: str, status: str) -> None:
+def agent_is(world: StateHarness, node: str, status: str) -> None:
     world.done(SetNodeStatus(world.term, (NodeStatus(node, status),)))  # type: ignore[arg-type]
 
 
-def test_the_agent_must_be_gone(world: World) -> None:
+def test_the_agent_must_be_gone(world: StateHarness) -> None:
     world.done(register("n1", "critical"))
     agent_is(world, "n1", "passing")
     assert world.machine.critical_services() == [], "it does so itself"
@@ -43,7 +43,7 @@ def test_the_agent_must_be_gone(world: World) -> None:
     assert world.machine.critical_services() == []
 
 
-def test_where_no_agent_ever_was_the_check_itself_must_be_critical(world: World) -> None:
+def test_where_no_agent_ever_was_the_check_itself_must_be_critical(world: StateHarness) -> None:
     world.done(register("n1", "critical"))
     assert world.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
     world.done(register("n1", "passing"))
@@ -54,7 +54,9 @@ def test_where_no_agent_ever_was_the_check_itself_must_be_critical(world: World)
     ("definition", "service"),
     [("", "web"), ('{"HTTP":"x"}', "web"), ('{"DeregisterCriticalServiceAfter":"soon"}', "web"), (LIMIT, "")],
 )
-def test_without_a_limit_or_a_service_nothing_is_deregistered(world: World, definition: str, service: str) -> None:
+def test_without_a_limit_or_a_service_nothing_is_deregistered(
+    world: StateHarness, definition: str, service: str
+) -> None:
     world.done(register("n1", "critical", definition, service))
     assert world.machine.critical_services() == []
 
@@ -78,7 +80,7 @@ def test_each_service_has_its_whole_time() -> None:
     assert timers.due(2000.0) == []
 
 
-def test_what_is_not_critical_takes_no_time(world: World) -> None:
+def test_what_is_not_critical_takes_no_time(world: StateHarness) -> None:
     """There may be very many definitions, and the leader answers nobody meanwhile."""
     sql = f"EXPLAIN QUERY PLAN SELECT * FROM check_details {health._CRITICAL_WITHOUT_AGENT}"
     plan = [str(row[3]) for row in world.machine._connection.execute(sql)]

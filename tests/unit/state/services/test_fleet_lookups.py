@@ -1,10 +1,10 @@
 """The lookups with which the leader follows the fleet."""
 
 from coordd.messages.command import AgentRun, CheckStatus, Deregister, NodeStatus, Register, SetNodeStatus
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def test_nodes_are_found_by_their_lower_case_names(world: World) -> None:
+def test_nodes_are_found_by_their_lower_case_names(world: StateHarness) -> None:
     for node in ("Web", "db", "cache"):
         world.done(Register(node, "10.0.0.1"))
     assert world.machine.node_names() == ["Web", "cache", "db"]
@@ -12,12 +12,12 @@ def test_nodes_are_found_by_their_lower_case_names(world: World) -> None:
     assert world.machine.topic_floor == 0
 
 
-def join(world: World, node: str, status: CheckStatus) -> None:
+def join(world: StateHarness, node: str, status: CheckStatus) -> None:
     world.done(Register(node, "10.0.0.2", f"id-{node}", run=AgentRun(f"run-{node}")))
     world.done(SetNodeStatus(world.term, (NodeStatus(node, status),)))
 
 
-def test_only_nodes_with_a_live_agent_are_counted(world: World) -> None:
+def test_only_nodes_with_a_live_agent_are_counted(world: StateHarness) -> None:
     world.done(Register("external", "10.0.0.1"))
     join(world, "h1", "passing")
     join(world, "h2", "critical")
@@ -29,7 +29,7 @@ def test_only_nodes_with_a_live_agent_are_counted(world: World) -> None:
     assert world.machine.agent_count == 0
 
 
-def test_cost_of_the_count_does_not_grow_with_dead_nodes(world: World) -> None:
+def test_cost_of_the_count_does_not_grow_with_dead_nodes(world: StateHarness) -> None:
     def steps_of_count() -> int:
         steps: list[None] = []
         world.machine._connection.set_progress_handler(lambda: steps.append(None), 1)

@@ -4,14 +4,14 @@ import pytest
 
 from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.query import ServiceHealth
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 INSTANCES = 20
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
+def world() -> StateHarness:
+    world = StateHarness()
     for name in ("one", "many"):
         count = INSTANCES if name == "many" else 1
         services = tuple(ServiceDefinition(f"{name}-{n}", name) for n in range(count))
@@ -21,7 +21,7 @@ def world() -> World:
     return world
 
 
-def plans(world: World, look: object) -> list[str]:
+def plans(world: StateHarness, look: object) -> list[str]:
     """How SQLite finds the checks that it is asked for meanwhile."""
     asked: list[str] = []
     connection = world.machine._connection
@@ -35,7 +35,7 @@ def plans(world: World, look: object) -> list[str]:
 
 
 @pytest.mark.parametrize(("name", "count"), [("one", 1), ("many", INSTANCES)])
-def test_a_service_has_its_own_checks_and_the_nodes(world: World, name: str, count: int) -> None:
+def test_a_service_has_its_own_checks_and_the_nodes(world: StateHarness, name: str, count: int) -> None:
     entries = world.ask(ServiceHealth(name)).value.entries
     assert [[one.check.id for one in entry.checks] for entry in entries] == [
         sorted(["disk", f"{entry.service.service.id}:alive"]) for entry in entries
@@ -44,13 +44,13 @@ def test_a_service_has_its_own_checks_and_the_nodes(world: World, name: str, cou
 
 
 @pytest.mark.parametrize("name", ["one", "many"])
-def test_looking_at_a_service(world: World, name: str) -> None:
+def test_looking_at_a_service(world: StateHarness, name: str) -> None:
     assert set(plans(world, lambda: world.ask(ServiceHealth(name)))) == {
         "SEARCH checks USING INDEX checks_by_owner (<expr>=?)"
     }
 
 
-def test_changing_and_removing_one(world: World) -> None:
+def test_changing_and_removing_one(world: StateHarness) -> None:
     changed = Register("k8s", "10.0.0.1", services=(ServiceDefinition("one-0", "one", ("v2",)),))
     for command in (changed, Deregister("k8s", service_id="one-0")):
         found = plans(world, lambda command=command: world.run(command))
@@ -58,7 +58,7 @@ def test_changing_and_removing_one(world: World) -> None:
         assert not [plan for plan in found if "checks_by_owner" not in plan]
 
 
-def test_finding_one_by_an_id_in_any_spelling(world: World) -> None:
+def test_finding_one_by_an_id_in_any_spelling(world: StateHarness) -> None:
     command = Deregister("K8S", check_id="ONE-0:alive", external=True)
     assert plans(world, lambda: world.machine.known_ids(command)) == [
         "SEARCH checks USING PRIMARY KEY (node=? AND id=?)",

@@ -7,17 +7,17 @@ from coordd.errors import InvalidError
 from coordd.messages import levels
 from coordd.messages.command import LaterFields, RaiseFeatureLevel, Register, ServiceDefinition
 from coordd.messages.query import ListNodes, Nodes
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def selected(world: World, *fields: tuple[str, str]) -> list[str]:
+def selected(world: StateHarness, *fields: tuple[str, str]) -> list[str]:
     result = world.machine.query(ListNodes(later=fields), ALLOW_ALL, "").value
     assert isinstance(result, Nodes)
     return [node.node for node in result.nodes]
 
 
 def test_nodes_match_any_of_the_fields() -> None:
-    world = World()
+    world = StateHarness()
     world.done(Register("a", "10.0.0.1"))
     assert selected(world, ("zone", "x")) == []
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))

@@ -32,20 +32,20 @@ from coordd.messages.prepared_query import (
 )
 from coordd.messages.query import Health, ServiceHealth
 from coordd.state.limits import Limits
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def put(world: World, query_id: str, service: str, name: str = "", **given: Any) -> None:
+def put(world: StateHarness, query_id: str, service: str, name: str = "", **given: Any) -> None:
     world.done(PutPreparedQuery(query_id, PreparedQuery(service, name, **given)))
 
 
-def found(world: World, name: str) -> str:
+def found(world: StateHarness, name: str) -> str:
     """The service that this name leads to; "" for none."""
     answer = world.get(PreparedQueries, FindPreparedQuery(name))
     return answer.queries[0].query.service if answer.queries else ""
 
 
-def test_what_is_stored_is_shown_with_its_indexes(world: World) -> None:
+def test_what_is_stored_is_shown_with_its_indexes(world: StateHarness) -> None:
     query = PreparedQuery("web", "a", tags=("x", "!y"), node_meta={"b": "2", "a": "1"}, ttl="10s")
     put(world, "id-1", "web", "a")
     world.done(PutPreparedQuery("id-1", query, create=False))
@@ -54,7 +54,7 @@ def test_what_is_stored_is_shown_with_its_indexes(world: World) -> None:
     assert world.ask(ListPreparedQueries()).index == 2
 
 
-def test_names_lead_to_one_query(world: World) -> None:
+def test_names_lead_to_one_query(world: StateHarness) -> None:
     put(world, "id-1", "web", "a")
     put(world, "id-2", "web", "a", template=True)
     put(world, "id-3", "web", "b")
@@ -83,24 +83,24 @@ def test_names_lead_to_one_query(world: World) -> None:
         (PreparedQuery("web", "a", node_meta={"x" * 129: ""}), "longer than 128 characters"),
     ],
 )
-def test_what_is_refused(world: World, query: PreparedQuery, text: str) -> None:
+def test_what_is_refused(world: StateHarness, query: PreparedQuery, text: str) -> None:
     assert text in world.failed(PutPreparedQuery("id-1", query))
 
 
-def test_what_is_not_there_is_neither_replaced_nor_deleted(world: World) -> None:
+def test_what_is_not_there_is_neither_replaced_nor_deleted(world: StateHarness) -> None:
     replace = PutPreparedQuery("id-1", PreparedQuery("web", "a"), create=False)
     assert world.failed(replace, "not-found") == "Cannot modify non-existent prepared query: 'id-1'"
     assert world.run(DeletePreparedQuery("id-1")) == Done(2, ok=False)
 
 
 def test_there_is_a_limit() -> None:
-    world = World(limits=Limits(prepared_queries=1))
+    world = StateHarness(limits=Limits(prepared_queries=1))
     put(world, "id-1", "web", "a")
     assert "too many" in world.failed(PutPreparedQuery("id-2", PreparedQuery("web", "b")), "busy")
     assert "exists already" in world.failed(PutPreparedQuery("id-1", PreparedQuery("web", "b")), "conflict")
 
 
-def test_a_query_goes_with_its_session(world: World) -> None:
+def test_a_query_goes_with_its_session(world: StateHarness) -> None:
     world.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     put(world, "id-1", "web", session="s1")
     put(world, "id-2", "web", "stays")
@@ -110,7 +110,7 @@ def test_a_query_goes_with_its_session(world: World) -> None:
     assert found(world, "stays") == "web"
 
 
-def test_permissions_to_see_and_change_queries(world: World) -> None:
+def test_permissions_to_see_and_change_queries(world: StateHarness) -> None:
     world.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     put(world, "id-1", "web", "a")
     put(world, "id-2", "web", session="s1")
@@ -139,7 +139,7 @@ OWNER = sha256(b"owner").digest()
 
 
 @pytest.fixture
-def lending(world: World) -> World:
+def lending(world: StateHarness) -> StateHarness:
     """The query `id-1` for `web` has the token `owner`; whoever has none may read nothing."""
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
     world.done(AclStart("root", sha256(b"root").digest()))
@@ -152,11 +152,11 @@ def lending(world: World) -> World:
     return world
 
 
-def instances(world: World, query: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
+def instances(world: StateHarness, query: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
     return [entry.service.service.name for entry in world.get(Health, query, authorizer).entries]
 
 
-def test_query_lends_its_token_only_for_what_it_selects(lending: World) -> None:
+def test_query_lends_its_token_only_for_what_it_selects(lending: StateHarness) -> None:
     assert instances(lending, ServiceHealth("web", prepared="id-1")) == ["web"]
     assert instances(lending, ServiceHealth("WEB", prepared="id-1")) == ["web"]
     for other in (
@@ -170,7 +170,7 @@ def test_query_lends_its_token_only_for_what_it_selects(lending: World) -> None:
         assert instances(lending, msgspec.structs.replace(other, prepared=""), ALLOW_ALL), "there is something to see"
 
 
-def test_query_lends_its_token_where_it_fails_over(lending: World) -> None:
+def test_query_lends_its_token_where_it_fails_over(lending: StateHarness) -> None:
     def lends(service: str = "web", datacenter: str = "dc2", *, mesh: bool = False) -> bool:
         asked = ServiceHealth(service, mesh, prepared="id-1")
         return lending.machine.failing_over(asked, datacenter) is not None
@@ -188,12 +188,12 @@ def test_query_lends_its_token_where_it_fails_over(lending: World) -> None:
     assert not lends(), "its token may no longer read the service"
 
 
-def test_a_query_without_a_token_lends_nothing(lending: World) -> None:
+def test_a_query_without_a_token_lends_nothing(lending: StateHarness) -> None:
     put(lending, "id-2", "web", "b")
     assert instances(lending, ServiceHealth("web", prepared="id-2")) == []
 
 
-def test_only_the_secret_gives_a_query_a_token(lending: World) -> None:
+def test_only_the_secret_gives_a_query_a_token(lending: StateHarness) -> None:
     def refused(code: str, query: PreparedQuery, secret_hash: bytes = b"") -> str:
         return lending.failed(PutPreparedQuery("id-2", query, secret_hash=secret_hash), code)
 
@@ -218,7 +218,7 @@ def test_only_the_secret_gives_a_query_a_token(lending: World) -> None:
     ],
     ids=lambda one: next(iter(one)),
 )
-def test_editing_a_query_lends_its_token_for_no_other_instances(lending: World, wider: dict[str, Any]) -> None:
+def test_editing_a_query_lends_its_token_for_no_other_instances(lending: StateHarness, wider: dict[str, Any]) -> None:
     narrow = PreparedQuery("web", "a", tags=("t",), only_passing=True, node_meta={"a": "b"}, service_meta={"a": "b"})
     lending.done(PutPreparedQuery("id-1", narrow, create=False, secret_hash=OWNER))
     kept = msgspec.structs.replace(narrow, token="owner", service="WEB", near="n1", ttl="1s")
@@ -230,7 +230,7 @@ def test_editing_a_query_lends_its_token_for_no_other_instances(lending: World, 
     lending.done(msgspec.structs.replace(change, owner=""))  # management can make such a token too
 
 
-def test_unselected_instances_are_not_shown_with_the_lent_token(lending: World) -> None:
+def test_unselected_instances_are_not_shown_with_the_lent_token(lending: StateHarness) -> None:
     checks = (CheckDefinition("bad", "", "critical", "bad"), CheckDefinition("old", "", "warning", "old"))
     services = (
         ServiceDefinition("new", "web", tags=("v2",)),
@@ -257,7 +257,7 @@ def test_unselected_instances_are_not_shown_with_the_lent_token(lending: World) 
     assert ("prepared-queries",) in topics
 
 
-def test_token_that_may_not_read_a_query_gets_its_outline(lending: World) -> None:
+def test_token_that_may_not_read_a_query_gets_its_outline(lending: StateHarness) -> None:
     lending.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     secret = {
         "session": "s1",
@@ -296,7 +296,7 @@ UUIDS = [f"00000000-0000-0000-0000-00000000000{digit}" for digit in "0123456789a
 
 
 def test_id_is_generated_and_differs_from_all_names() -> None:
-    world = World()
+    world = StateHarness()
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
     put(world, UUIDS[0], "web", "prod-db")
     put(world, UUIDS[1], "web", "geo-", template=True)
@@ -310,7 +310,7 @@ def test_id_is_generated_and_differs_from_all_names() -> None:
 
 
 def test_token_has_a_quota_and_the_last_slots_are_reserved_for_management() -> None:
-    world = World(limits=Limits(prepared_queries=16))
+    world = StateHarness(limits=Limits(prepared_queries=16))
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
 
     def made(number: int, owner: str) -> PutPreparedQuery:

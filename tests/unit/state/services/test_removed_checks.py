@@ -7,7 +7,7 @@ from coordd.messages import levels
 from coordd.messages.command import CheckDefinition, Deregister, RaiseFeatureLevel, Register, ServiceDefinition
 from coordd.messages.query import Checks, ListChecks, ListSessions, ServiceHealth, Sessions
 from coordd.state.services.catalog import MAX_PARTS
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
 def update(*checks: CheckDefinition, removed: tuple[str, ...]) -> Register:
@@ -15,8 +15,8 @@ def update(*checks: CheckDefinition, removed: tuple[str, ...]) -> Register:
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
+def world() -> StateHarness:
+    world = StateHarness()
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
     services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
     checks = tuple(CheckDefinition(f"{one.id}-old", "", "passing", one.id) for one in services)
@@ -24,25 +24,25 @@ def world() -> World:
     return world
 
 
-def test_checks_are_replaced_in_one_command(world: World) -> None:
+def test_checks_are_replaced_in_one_command(world: StateHarness) -> None:
     world.session(node="n1", service_checks=("web-old",))
     world.done(update(CheckDefinition("web-new", "", "critical", "web"), removed=("web-old", "web-old", "unknown")))
     assert [one.check.id for one in world.get(Checks, ListChecks()).checks] == ["db-old", "web-new"]
     assert world.get(Sessions, ListSessions()).sessions == ()
 
 
-def test_removal_wakes_watchers(world: World) -> None:
+def test_removal_wakes_watchers(world: StateHarness) -> None:
     world.done(update(removed=("web-old",)))
     assert world.ask(ServiceHealth("web")).index == world.ask(ListChecks()).index == world.index
 
 
-def test_invalid_removals_change_nothing(world: World) -> None:
+def test_invalid_removals_change_nothing(world: StateHarness) -> None:
     assert "missing check id" in world.failed(update(removed=("web-old", "")))
     assert "more than" in world.failed(update(removed=("web-old",) * (MAX_PARTS + 1)))
 
 
 @pytest.mark.parametrize("check_id", ["db-old", "unknown"])
-def test_removal_requires_the_permission_of_deregister(world: World, check_id: str) -> None:
+def test_removal_requires_the_permission_of_deregister(world: StateHarness, check_id: str) -> None:
     command = update(CheckDefinition("web-new", "", "critical", "web"), removed=(check_id,))
     required = world.machine.required
     alone = {*required(msgspec.structs.replace(command, removed_checks=()))}

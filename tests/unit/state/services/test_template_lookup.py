@@ -4,10 +4,10 @@ from itertools import product
 
 from coordd.messages.command import RaiseFeatureLevel
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, PreparedQuery, PutPreparedQuery
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 
-def test_longest_prefix_wins_in_any_case(world: World) -> None:
+def test_longest_prefix_wins_in_any_case(world: StateHarness) -> None:
     world.done(RaiseFeatureLevel(1, 4))
     templates = ("a", "aB", "ab_", "abBa", "B_", "_a")
     for number, name in enumerate(templates):

@@ -8,21 +8,21 @@ from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Re
 from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNames
 from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, status_of, trouble_of
 from coordd.state.queries import is_common
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.test_properties import seeded
-from tests.unit.state.world import World
 
 TROUBLES = ListServices(troubles=True)
 STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
 
 
-def troubles(world: World, authorizer: Authorizer = ALLOW_ALL) -> Troubles:
+def troubles(world: StateHarness, authorizer: Authorizer = ALLOW_ALL) -> Troubles:
     value = world.get(ServiceNames, TROUBLES, authorizer)
     assert value.services == ()
     assert value.troubles is not None
     return value.troubles
 
 
-def own_view(world: World, name: str) -> Trouble:
+def own_view(world: StateHarness, name: str) -> Trouble:
     """What follows from the service's own view."""
     value = world.get(Health, ServiceHealth(name))
     of_instances = [
@@ -33,23 +33,23 @@ def own_view(world: World, name: str) -> Trouble:
     return trouble_of(name, [status_of(of) for of in of_instances], next(iter(reasons), ""))
 
 
-def some_node(chance: random.Random, node: str) -> Register:
-    services = tuple(ServiceDefinition(name.lower(), name) for name in "aBcd" if chance.random() < 0.5)
+def some_node(rng: random.Random, node: str) -> Register:
+    services = tuple(ServiceDefinition(name.lower(), name) for name in "aBcd" if rng.random() < 0.5)
     owners = ["", *(one.id for one in services)]
-    checks = [CheckDefinition(f"c-{of}", "", chance.choice(STATUSES), of) for of in owners if chance.random() < 0.6]
+    checks = [CheckDefinition(f"c-{of}", "", rng.choice(STATUSES), of) for of in owners if rng.random() < 0.6]
     for of in owners:
-        if chance.random() < 0.1:
+        if rng.random() < 0.1:
             id = f"_service_maintenance:{of}" if of else "_node_maintenance"
             checks.append(CheckDefinition(id, "", "critical", of, notes=f"{node} {of}"))
     return Register(node, "10.0.0.1", services=services, checks=tuple(checks))
 
 
 def test_each_status_is_that_of_the_services_own_view() -> None:
-    chance = seeded()
+    rng = seeded()
     for _ in range(60):
-        world = World()
-        for number in range(chance.randrange(5)):
-            world.done(some_node(chance, f"n{number}"))
+        world = StateHarness()
+        for number in range(rng.randrange(5)):
+            world.done(some_node(rng, f"n{number}"))
         told = {one.name: one for one in troubles(world).services}
         for name in "aBcd":
             expected = own_view(world, name)
@@ -59,7 +59,7 @@ def test_each_status_is_that_of_the_services_own_view() -> None:
 
 
 def test_each_of_very_many_is_reported() -> None:
-    world = World()
+    world = StateHarness()
     services = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(300))
     world.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
     found = troubles(world)
@@ -69,7 +69,7 @@ def test_each_of_very_many_is_reported() -> None:
 
 
 def test_what_a_token_may_not_read_counts_nowhere() -> None:
-    world = World()
+    world = StateHarness()
     for node in ("n1", "n2"):
         services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
         world.done(Register(node, "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
@@ -82,7 +82,7 @@ def test_what_a_token_may_not_read_counts_nowhere() -> None:
 
 
 def test_long_reason_is_truncated() -> None:
-    world = World()
+    world = StateHarness()
     checks = tuple(
         CheckDefinition(id, "", "critical", of, notes="x" * 2 * LONGEST_REASON)
         for id, of in (("_node_maintenance", ""), ("_service_maintenance:web", "web"))
@@ -93,7 +93,7 @@ def test_long_reason_is_truncated() -> None:
 
 
 def test_its_index_moves_with_checks_and_instances() -> None:
-    world = World()
+    world = StateHarness()
     web = (ServiceDefinition("web", "web"),)
     for command in (
         Register("n1", "10.0.0.1", services=web),
@@ -107,7 +107,7 @@ def test_its_index_moves_with_checks_and_instances() -> None:
 
 
 def test_service_is_healthy_for_tokens_that_cannot_see_its_failing_instance() -> None:
-    world = World()
+    world = StateHarness()
     for node, status in (("n1", "critical"), ("n2", "passing")):
         checks = (CheckDefinition("up", "", status),)
         world.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))

@@ -17,7 +17,7 @@ from coordd.state.stream import catalog, changelog
 from coordd.state.stream.changelog import Changelog, Position, Touch
 from coordd.state.stream.feeds import has_feed
 from tests.unit.state.every_write import describe, every_command, field_changes
-from tests.unit.state.world import World
+from tests.unit.state.harness import StateHarness
 
 QUERIES = (ListNodes(), ServiceHealth("WEB"), ServiceHealth("web", mesh=True), ServiceHealth("db"), ServiceHealth(""))
 NARROW = Authorizer([parse_rules('{"service": {"web": "read", "proxy": "read"}, "node": {"n1": "read"}}')])
@@ -70,7 +70,7 @@ def proxy(name: str, mesh_for: str) -> c.Register:
 
 @pytest.mark.parametrize("after", [proxy("hidden", "web"), proxy("proxy", "db"), proxy("hidden", "db")])
 def test_proxy_that_is_renamed_or_reassigned_is_removed(after: c.Register) -> None:
-    world, reader = World(), Reader(ServiceHealth("web", mesh=True), NARROW)
+    world, reader = StateHarness(), Reader(ServiceHealth("web", mesh=True), NARROW)
     world.done(proxy("proxy", "web"))
     assert reader.read(world.machine) != Health(())
     world.done(after)
@@ -80,7 +80,7 @@ def test_proxy_that_is_renamed_or_reassigned_is_removed(after: c.Register) -> No
 @pytest.mark.parametrize("limit", ["MAX_ENTRIES", "MAX_BYTES"])
 def test_page_of_hidden_proxies_does_not_end_the_snapshot(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, limit, 1)
-    world, query = World(), ServiceHealth("web", mesh=True)
+    world, query = StateHarness(), ServiceHealth("web", mesh=True)
     for node in ("n0", "n1", "n2"):
         world.done(replace(proxy("proxy", "web"), node=node))
     assert Reader(query, NARROW).read(world.machine) == world.value(query, NARROW) != Health(())
@@ -89,7 +89,7 @@ def test_page_of_hidden_proxies_does_not_end_the_snapshot(limit: str, monkeypatc
 
 def test_large_backlog_is_read_in_chunks_without_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "MAX_TOUCHES", 100)
-    world, reader = World(), Reader(ServiceHealth("web"))
+    world, reader = StateHarness(), Reader(ServiceHealth("web"))
     reader.read(world.machine)
     for node in range(9):
         world.done(
@@ -99,7 +99,7 @@ def test_large_backlog_is_read_in_chunks_without_a_snapshot(monkeypatch: pytest.
 
 
 def test_copy_of_the_changelog_misses_later_touches_and_keeps_the_floor() -> None:
-    world, query = World(), ListNodes()
+    world, query = StateHarness(), ListNodes()
     world.node("a")
     copy = world.machine.feeds.copy_changelog(query)
     world.node("b")
@@ -142,7 +142,7 @@ def test_terms_are_known_from_the_start_on() -> None:
 
 
 def test_history_is_known_only_for_applied_entries() -> None:
-    world = World()
+    world = StateHarness()
     world.node()
     assert world.machine.feeds.history(world.index) is not None
     assert world.machine.feeds.history(world.index + 1) is None
@@ -159,11 +159,11 @@ def test_query_that_belongs_to_another_cluster_is_refused(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(groups, "require_here", refuse)
     with pytest.raises(MovedError):
-        World().machine.feeds.version(ListNodes())
+        StateHarness().machine.feeds.version(ListNodes())
 
 
 def test_identical_put_is_reported_although_it_changes_no_topic() -> None:
-    world = World()
+    world = StateHarness()
     for value, expected in ((b"1", False), (b"1", True), (b"2", False)):
         world.done(c.KvPut("a", value))
         assert (world.machine.rewritten_at == world.index) is expected

@@ -5,7 +5,7 @@ import pytest
 from coordd.messages import command as c
 from coordd.state.stream import topic_history
 from coordd.state.stream.topic_history import TopicHistory
-from tests.unit.state.world import World, entry
+from tests.unit.state.harness import StateHarness, entry
 
 NODES, CHECKS, PREFIX = ("nodes",), ("checks",), ("kv/", "app/")
 
@@ -46,7 +46,7 @@ def test_topic_is_dropped_with_its_last_user() -> None:
 
 
 def test_entries_of_one_batch_are_recorded_separately() -> None:
-    world = World()
+    world = StateHarness()
     machine, before = world.machine, world.index
     machine.topic_history.track((PREFIX, NODES), before)
     commands = (c.KvPut("app/a", b""), c.Register("n1", "10.0.0.1"), c.KvDelete("app/a"))

@@ -30,10 +30,10 @@ def entry(command: Command, time: int = 0, client: int = 0, number: int = 0, low
     return encode_command(CommandHeader(time, client, number, lowest), encode(command))
 
 
-class World:
+class StateHarness:
     """Applies one command at a time, at the index behind the last, in term 1, and remembers the log."""
 
-    opened: ClassVar[WeakSet["World"]] = WeakSet()
+    opened: ClassVar[WeakSet["StateHarness"]] = WeakSet()
 
     def __init__(self, path: str = ":memory:", limits: Limits | None = None) -> None:
         self.opened.add(self)
