@@ -3,12 +3,15 @@
 import random
 from typing import Any
 
+import msgspec
+
 from coordd.client.calls import Call
 from coordd.client.core import ClientCore
 from coordd.errors import RequestError
 from coordd.messages.client import (
     Body,
     Keepalive,
+    ReadResult,
     Reply,
     ReplyBody,
     Request,
@@ -19,7 +22,7 @@ from coordd.messages.client import (
     Written,
 )
 from coordd.messages.codec import decode_request, encode_reply
-from coordd.messages.command import Done, RegisterClient, command_decoder
+from coordd.messages.command import Done, KvPut, RegisterClient, command_decoder, encode
 from coordd.messages.query import KvGet, KvPairs
 
 PROBE = Keepalive(progress=True)
@@ -110,3 +113,10 @@ def view(request: Request, index: int, previous: int) -> View:
 def indexes(world: World) -> list[int]:
     """Of the views that are shown now."""
     return [each.index for _, each in world.core.take_views() if isinstance(each, View)]
+
+
+FOUND = ReadResult(5, KvPairs(()))
+
+
+def put(key: str = "k") -> Write:
+    return Write(msgspec.Raw(encode(KvPut(key, b"v"))))

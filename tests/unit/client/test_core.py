@@ -23,7 +23,6 @@ from coordd.messages.client import (
     Keepalive,
     Ok,
     Read,
-    ReadResult,
     RemoveServersRequest,
     Reply,
     Request,
@@ -38,19 +37,14 @@ from coordd.messages.client import (
     Written,
 )
 from coordd.messages.codec import decode_request, encode_reply, unwrap_forwarded, wrap_for_forwarding
-from coordd.messages.command import Done, Failure, KvPut, RegisterClient, command_decoder, encode
+from coordd.messages.command import Done, Failure, KvPut, RegisterClient, command_decoder
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import DeregisterService, ListLocalChecks, ListLocalServices, TraceQuestion
-from coordd.messages.query import KvGet, KvPairs
+from coordd.messages.query import KvGet
 from coordd.types import ServerId
-from tests.unit.client.core_harness import World, indexes, subscribe, view
+from tests.unit.client.core_harness import FOUND, World, indexes, put, subscribe, view
 
 READ = Read(KvGet("k"))
-FOUND = ReadResult(5, KvPairs(()))
-
-
-def put(key: str = "k") -> Write:
-    return Write(msgspec.Raw(encode(KvPut(key, b"v"))))
 
 
 def written(request: Request) -> Write:

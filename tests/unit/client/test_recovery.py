@@ -22,8 +22,7 @@ from coordd.messages.codec import decode_request, wrap_for_forwarding
 from coordd.messages.command import Done
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
-from tests.unit.client.core_harness import PROBE, World, subscribe
-from tests.unit.client.test_core import FOUND, put
+from tests.unit.client.core_harness import FOUND, PROBE, World, put, subscribe
 
 BLOCKING_READ = Read(KvGet("k"), index=5, wait_ms=30_000)
 DENIED = Error("denied", "ACL token not found")

@@ -3,6 +3,8 @@
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from pathlib import Path
 from uuid import UUID
 
 import msgspec
@@ -18,12 +20,11 @@ from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, ListChecks, Query, ServiceHealth
 from coordd.transport.pipe import Pipe
-from tests.unit.gateway.test_stale_cache import There, read, view
+from tests.unit.gateway.fake_link import There, read, view
+from tests.unit.server.acl_setup import ROOT, hashed, secured
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.conftest import make_desk as make_desk
-from tests.unit.server.requests.test_api import ROOT, hashed, secured
-from tests.unit.server.test_gateway import Stage, staged
+from tests.unit.server.gateway_harness import Stage, staged
+from tests.unit.server.support import RequestHarness
 from tests.unit.state.harness import StateHarness
 
 RULES = '{"service": {"db": "read", "db-proxy": "read"}, "node_prefix": {"": "read", "secret": "deny"}}'
@@ -59,16 +60,18 @@ def remote() -> Iterator[Remote]:
 
 
 @pytest.fixture
-def stage(make_desk: MakeDesk) -> Iterator[Stage]:
-    desk = secured(make_desk)
-    lending = PutPreparedQuery(
-        str(UUID(int=1)), PreparedQuery("db", "q", datacenters=("dc2",)), secret_hash=hashed("db")
-    )
-    for command in (c.AclPutPolicy("db", RULES), c.AclPutToken("db", hashed("db"), ("db",)), lending):
-        desk.answer(write(command), token=ROOT)
-    for one in staged(desk):
-        one.joined(token=ROOT).heard()
-        yield one
+def stage(tmp_path: Path) -> Iterator[Stage]:
+    with closing(RequestHarness(tmp_path / "server", 3)) as desk:
+        desk.lead()
+        secured(lambda: desk)
+        lending = PutPreparedQuery(
+            str(UUID(int=1)), PreparedQuery("db", "q", datacenters=("dc2",)), secret_hash=hashed("db")
+        )
+        for command in (c.AclPutPolicy("db", RULES), c.AclPutToken("db", hashed("db"), ("db",)), lending):
+            desk.answer(write(command), token=ROOT)
+        for one in staged(desk):
+            one.joined(token=ROOT).heard()
+            yield one
 
 
 async def instances(stage: Stage, remote: Remote, body: Read, token: str, prepared: str = "") -> list[tuple[str, str]]:

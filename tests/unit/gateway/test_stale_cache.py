@@ -2,78 +2,20 @@
 
 import asyncio
 import gc
-from collections.abc import AsyncGenerator
 from pathlib import Path
-from typing import Any, ClassVar
 
 import msgspec
 import pytest
 
-from coordd.errors import CoorddError, DeniedError, NoPathError
+from coordd.errors import DeniedError, NoPathError
 from coordd.gateway import stale_cache as module
 from coordd.gateway.stale_cache import StaleCache
-from coordd.messages import gateway as g
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import KvGet, KvPair, KvPairs, Query, ServiceHealth
+from coordd.messages.query import KvGet, KvPairs, ServiceHealth
+from tests.unit.gateway.fake_link import READ, There, read, view
 from tests.unit.state.harness import StateHarness
-
-READ = Read(KvGet("a"), "stale")
-
-
-def view(index: int, value: bytes = b"1") -> View:
-    return View(1, index, 0, KvPairs((KvPair("a", value, 0, 1, index, 0, 1),)))
-
-
-class There:
-    """A line whose other end the test plays."""
-
-    instances: ClassVar[list["There"]] = []
-    """Keeps the tasks of a replaced cache from the garbage collector until their event loop cancels them."""
-
-    def __init__(self) -> None:
-        self.instances.append(self)
-        self.joined = g.Joined("dc2", "c2", (), "")
-        self.up = True
-        self.silence = 0.0
-        self.client = self
-        self.asked: list[tuple[Query, str]] = []
-        self.views: list[asyncio.Queue[View | CoorddError]] = []
-
-    async def subscribe(self, query: Query, *, token: str) -> AsyncGenerator[View]:
-        self.asked.append((query, token))
-        queue: asyncio.Queue[View | CoorddError] = asyncio.Queue()
-        self.views.append(queue)
-        while True:
-            one = await queue.get()
-            if isinstance(one, CoorddError):
-                raise one
-            yield one
-
-    async def settled(self, budget: float) -> None:
-        pass
-
-    async def unless_down(self, reply: "asyncio.Future[Any]", *, has_effect: bool) -> Any:
-        return await reply
-
-    async def say(self, one: View | CoorddError, number: int = -1) -> None:
-        await rounds()
-        self.views[number].put_nowait(one)
-        await rounds()
-
-    def cut(self, silence: float) -> None:
-        self.up, self.silence = False, silence
-
-
-async def rounds() -> None:
-    """Let everything run that does not wait."""
-    for _ in range(5):
-        await asyncio.sleep(0)
-
-
-async def read(answers: StaleCache, there: There, body: Read = READ, token: str = "t") -> ReadResult:
-    return await answers.read(there, body, token, 10)
 
 
 def value(found: ReadResult) -> bytes:

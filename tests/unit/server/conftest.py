@@ -1,15 +1,12 @@
 """Servers for tests, closed at the end."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from coordd.server.settings import LimitSettings
-from tests.unit.server.support import RequestHarness, World, upgrade
-
-MakeDesk = Callable[..., RequestHarness]
-MakeWorld = Callable[..., World]
+from tests.unit.server.support import MakeDesk, MakeWorld, RequestHarness, World, upgrade
 
 
 @pytest.fixture

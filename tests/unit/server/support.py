@@ -7,15 +7,29 @@ The other servers are a script: they grant every vote and acknowledge everything
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
 
-from coordd.errors import DiskFullError
+from coordd.errors import CoorddError, DiskFullError
+from coordd.messages import command as c
 from coordd.messages import levels
-from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Request
+from coordd.messages import query as q
+from coordd.messages.client import (
+    PROTOCOL_VERSION,
+    Body,
+    Error,
+    Ok,
+    Read,
+    ReadResult,
+    ReplyBody,
+    Request,
+    View,
+    Written,
+)
 from coordd.messages.codec import encode_request
 from coordd.messages.command import Command
 from coordd.messages.peer import (
@@ -34,6 +48,7 @@ from coordd.messages.peer import (
     StateWanted,
     VoteResponse,
 )
+from coordd.messages.query import KvGet, KvPairs
 from coordd.messages.reports import ServerReport
 from coordd.raft.core import Raft
 from coordd.raft.events import Bootstrapped
@@ -186,15 +201,21 @@ class Wire:
 
 
 class Log:
-    """The events that were logged."""
-
     def __init__(self) -> None:
         self.events: list[str] = []
+        self.lines: list[tuple[str, str]] = []
+        """The level and event of each line."""
 
-    def info(self, event: str, **_: object) -> None:
+    def _log(self, level: str, event: str, **_: object) -> None:
         self.events.append(event)
+        self.lines.append((level, event))
 
-    debug = warning = error = info
+    debug, info, warning, error = (
+        partialmethod(_log, "debug"),
+        partialmethod(_log, "info"),
+        partialmethod(_log, "warning"),
+        partialmethod(_log, "error"),
+    )
 
 
 def ports(**given: Any) -> Deps:
@@ -592,3 +613,68 @@ def upgrade(desk: RequestHarness, level: int = levels.SUPPORTED) -> None:
             builders.key(server_name(server)), msgspec.structs.replace(builders.hello(server), level=level)
         )
     until(desk, lambda: desk.world.node.machine.feature_level >= level)
+
+
+MakeDesk = Callable[..., RequestHarness]
+MakeWorld = Callable[..., World]
+
+
+def raise_level(desk: RequestHarness) -> None:
+    """As the leader does once all servers support it."""
+    desk.side.writes.propose(c.RaiseFeatureLevel(desk.world.node.raft.replica.term, levels.SUPPORTED), desk.now)
+    desk.run()
+
+
+def code(body: ReplyBody) -> str:
+    if isinstance(body, Written) and isinstance(body.result, q.Transacted) and body.result.errors:
+        return body.result.errors[0].code
+    return body.code if isinstance(body, Error) else type(body).__name__
+
+
+def text(body: ReplyBody) -> str:
+    assert isinstance(body, Error | Ok)
+    return body.text
+
+
+def value(body: ReplyBody) -> bytes | None:
+    assert isinstance(body, ReadResult | View), body
+    assert isinstance(body.value, KvPairs)
+    return body.value.pairs[0].value if body.value.pairs else None
+
+
+def get(desk: RequestHarness, **given: object) -> ReplyBody:
+    return desk.answer(Read(KvGet("a"), **given))  # type: ignore[arg-type]
+
+
+class Socket:
+    def __init__(self, room: int = 1 << 30) -> None:
+        self.frames: list[bytes] = []
+        self._room = room
+
+    def send(self, connection: bytes, frame: bytes) -> bool:
+        if len(frame) > self._room:
+            return False
+        self.frames.append(frame)
+        return True
+
+    send_soon = send
+
+
+class Bench:
+    """Stands for the helper thread: work is done when the test turns it."""
+
+    def __init__(self) -> None:
+        self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None], Callable[[Exception], None]]] = []
+
+    def run(self, work: Callable[[], Any], then: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
+        self.jobs.append((work, then, failed))
+
+    def turn(self) -> None:
+        jobs, self.jobs = self.jobs, []
+        for work, then, failed in jobs:
+            try:
+                result = work()
+            except CoorddError as error:
+                failed(error)
+            else:
+                then(result)

@@ -4,7 +4,7 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.state import leader_queries
-from tests.unit.server.requests.test_stream import Subscriber, register, run
+from tests.unit.server.requests.subscriber import Subscriber, register, run
 from tests.unit.server.support import RequestHarness, until
 from tests.unit.server.work import WorkPerTurn
 

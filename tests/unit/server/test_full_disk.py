@@ -10,9 +10,7 @@ from coordd.messages.client import Error, Written
 from coordd.messages.command import KvPut
 from coordd.raft.output import Accepted
 from tests.unit.server.builders import expect, put, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_reads import get, value
-from tests.unit.server.support import World
+from tests.unit.server.support import MakeDesk, World, get, value
 
 
 def test_what_frees_space_is_taken_while_there_is_none(make_desk: MakeDesk) -> None:

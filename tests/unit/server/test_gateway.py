@@ -1,6 +1,5 @@
 """The server's side of the gateway: a process only if it is needed, requests that pass, and what happens when it is lost."""
 
-import socket
 from collections.abc import Iterator
 from uuid import UUID
 
@@ -9,13 +8,12 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.messages import gateway as g
-from coordd.messages.client import Error, ReadResult, ServersRequest, Unsubscribe, Written
+from coordd.messages.client import Error, Read, ReadResult, ServersRequest, Unsubscribe, Written
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.datacenter import (
     Datacenters,
     DatacentersRequest,
     InviteDatacenter,
-    JoinDatacenter,
     LeaveDatacenter,
     Offer,
     RenewDatacenter,
@@ -26,81 +24,12 @@ from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import KvGet, KvPairs, ListNodes, ServiceHealth
 from coordd.server import gateway
 from coordd.server.rpc.replies import Waiter
-from coordd.transport.pipe import Pipe
+from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import NOBODY, ROOT, Read, hashed, raise_level, secured
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.gateway_harness import DC2, Child, Stage, line, staged
+from tests.unit.server.support import MakeDesk
 
-DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
 ASKED = wrap_for_forwarding("dc2", Read(KvGet("a")))
-
-
-class Child:
-    """The process, as the test plays it."""
-
-    def __init__(self) -> None:
-        ours, theirs = map(Pipe, socket.socketpair())
-        self.server_end, self.pipe = ours, theirs
-        self.status: int | None = None
-        self.killed = False
-
-    def poll(self) -> int | None:
-        return self.status
-
-    def kill(self) -> None:
-        self.killed = True
-
-    def heard(self) -> list[g.ToGateway]:
-        return [g.to_gateway.decode(frame) for frame in self.pipe.receive()]
-
-    def say(self, message: g.FromGateway) -> None:
-        assert self.pipe.send(g.encode_gateway(message))
-
-
-class Stage:
-    """A server that leads, and its children."""
-
-    def __init__(self, desk: RequestHarness) -> None:
-        self.desk = desk
-        self.children: list[Child] = []
-        self.watched, self.logged = desk.world.watched, desk.world.log.events
-        desk.world.start_gateway = self._start
-        self.gateway = desk.side.gateway
-        raise_level(desk)
-
-    def _start(self) -> tuple[Pipe, Child]:
-        self.children.append(Child())
-        return self.children[-1].server_end, self.children[-1]
-
-    def tick(self, seconds: float = 0.0) -> None:
-        self.desk.world.now += seconds
-        self.gateway.take_in(self.desk.now)
-        self.gateway.tick(self.desk.now)
-        self.desk.run()
-
-    def joined(self, *, up: bool = True, token: str = "") -> Child:
-        assert isinstance(self.desk.answer(write(DC2), token=token), Written)
-        self.tick()
-        child = self.children[-1]
-        child.say(g.StatusReport((line(up=up),)))
-        self.tick()
-        return child
-
-    def code(self, request: int) -> list[str]:
-        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.desk.told.to(request)]
-
-
-def line(*, up: bool = True, key: str = "k" * 40) -> g.LinkStatus:
-    return g.LinkStatus("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
-
-
-def staged(desk: RequestHarness) -> Iterator[Stage]:
-    stage = Stage(desk)
-    yield stage
-    stage.gateway.close()
-    for child in stage.children:
-        child.pipe.close()
 
 
 @pytest.fixture

@@ -8,8 +8,7 @@ from coordd.messages.acl import AclConfigure
 from coordd.messages.command import RaiseFeatureLevel
 from coordd.server.notices import Notices
 from coordd.types import ServerId
-from tests.unit.server.conftest import MakeDesk, MakeWorld
-from tests.unit.server.support import World, ports
+from tests.unit.server.support import MakeDesk, MakeWorld, World, ports
 
 
 class Room:

@@ -14,11 +14,11 @@ from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings, core_settings
 from coordd.settings.config import load
 from tests.unit.server.support import RequestHarness
-from tests.unit.settings.test_server_settings import EXAMPLE
+from tests.unit.settings.examples import CONFIGS
 
 
 def test_rule_59_the_lease_leaves_a_tenth_of_the_election_timeout_to_clocks_that_drift() -> None:
-    core = core_settings(load(ServerSettings, EXAMPLE).raft)
+    core = core_settings(load(ServerSettings, CONFIGS / "server.toml").raft)
     assert 0 < core.lease_duration < 0.9 * core.election_timeout
 
 

@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import DamagedError, DiskFullError, StorageError
 from coordd.messages.command import Command, CommandResult, Done
 from coordd.messages.peer import (
@@ -17,32 +16,15 @@ from coordd.messages.peer import (
     StateWanted,
     VoteResponse,
 )
-from coordd.messages.query import KvGet, KvPairs
 from coordd.raft.events import SnapshotReceived
 from coordd.raft.output import Accepted, LogEvent, Refusal
-from coordd.state.file.position import read_position
 from coordd.state.machine import Machine
 from coordd.storage.reserve import Reserve
-from coordd.storage.writer import ChainFound, CompactLog, DiskFull, FindChain, InstallBase, Job, ReadLog, WriterFailed
-from coordd.types import Index, LogSlice, LogWrite, ServerId, SnapshotMeta, Term
+from coordd.storage.writer import CompactLog, DiskFull, InstallBase, Job, ReadLog, WriterFailed
+from coordd.types import Index, LogSlice, LogWrite, ServerId
 from tests.unit.server.builders import expect, put, sid
-from tests.unit.server.conftest import MakeWorld
-from tests.unit.server.support import World, healthy
-
-
-def value_of(machine: Machine, key: str) -> bytes | None:
-    found = expect(KvPairs, machine.query(KvGet(key), ALLOW_ALL).value)
-    return found.pairs[0].value if found.pairs else None
-
-
-def append(
-    world: World, term: Term, previous: tuple[Index, Term], entries: list[bytes], commit: Index
-) -> AppendEntries:
-    runs = ((previous[0] + 1, term),) if entries else ()
-    return AppendEntries(
-        term, world.peers[0], world.me, 1, previous[0], previous[1], commit, LogSlice(previous[0] + 1, entries, runs)
-    )
-
+from tests.unit.server.follower import append, snapshot_of, value_of
+from tests.unit.server.support import MakeWorld, World, healthy
 
 # --- the order of duties ----------------------------------------------------------------------------------------------
 
@@ -562,25 +544,6 @@ def test_one_log_compaction_at_a_time(world: World) -> None:
     world.node.compact(12, world.now)
     world.settle()
     assert world.node.raft.replica.log.base_index == 12
-
-
-def snapshot_of(world: World) -> tuple[SnapshotMeta, bytes]:
-    """A leader's snapshot as a follower gets it."""
-    file = world.files.build(world.node.state_file)
-    position = read_position(world.files.path(file.name))
-    world.disk.submit(FindChain(position.applied))
-    found = expect(ChainFound, *world.disk.perform())
-    assert found.chain is not None
-    meta = SnapshotMeta(
-        position.applied,
-        position.term,
-        found.chain,
-        position.configuration,
-        position.configuration_index,
-        file.size,
-        file.digest,
-    )
-    return meta, world.files.path(file.name).read_bytes()
 
 
 def test_heartbeats_are_answered_while_a_received_state_is_opened(make_world: MakeWorld) -> None:

@@ -8,8 +8,7 @@ from coordd.messages.query import KvGet
 from coordd.server.groups.root_link import Belonging
 from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
 from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import raise_level
+from tests.unit.server.support import MakeDesk, raise_level
 
 FIRST = FirstCluster(
     name="main",

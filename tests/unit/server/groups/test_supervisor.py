@@ -26,9 +26,7 @@ from coordd.transport.pipe import Pipe
 from coordd.transport.security import ClusterSecret, generate, load_key_file
 from coordd.types import Member, make_server_id
 from tests.unit.server.builders import write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import raise_level
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.support import MakeDesk, RequestHarness, raise_level
 
 SECRET = "s" * 64
 GROUP = GroupRow("metrics", 1, SECRET, "s2", "main", 7)

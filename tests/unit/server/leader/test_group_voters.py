@@ -26,8 +26,7 @@ from coordd.server.leader.auto_join import Membership, decide_admission
 from coordd.server.leader.autopilot import Advice, Server
 from coordd.server.leader.group_voters import follow_root, newest_status, removal_obstacle
 from tests.unit.server.builders import expect, hello, key, sid, write
-from tests.unit.server.requests.test_api import raise_level
-from tests.unit.server.support import RequestHarness, member, until
+from tests.unit.server.support import RequestHarness, member, raise_level, until
 
 A, B, C = (Server(sid(name), voter=True, stable=60) for name in "abc")
 D = Server(sid("d"), voter=False, standby=True, stable=60)

@@ -12,8 +12,7 @@ from coordd.server.leader.detection import DetectorClock, HeartbeatTimeout, hear
 from coordd.server.settings import ClientSettings
 from coordd.state.machine import Machine
 from tests.unit.server.builders import expect
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import Mailbox, RequestHarness, until, upgrade
+from tests.unit.server.support import Mailbox, MakeDesk, RequestHarness, until, upgrade
 
 
 def passing(desk: RequestHarness, node: str = "n1") -> bool | None:

@@ -11,8 +11,7 @@ from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.reports import ClusterStatus, LeaderMove, RootView, ServerCondition, ServerReport
 from coordd.raft.events import ChangeRequested, RemoveServers
 from coordd.types import ServerId, make_server_id
-from tests.unit.server.requests.test_api import raise_level
-from tests.unit.server.support import RequestHarness, healthy, upgrade
+from tests.unit.server.support import RequestHarness, healthy, raise_level, upgrade
 
 
 def sid(name: str) -> ServerId:

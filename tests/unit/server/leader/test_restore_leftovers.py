@@ -13,8 +13,7 @@ from coordd.messages.client import Error, Renewed, RenewSession, Written
 from coordd.messages.command import CreateSession, Done, Failure, KvPut, LockAcquire
 from coordd.server.leader.expiry import ABANDONED_SECONDS
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness, until
+from tests.unit.server.support import MakeDesk, RequestHarness, until
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from coordd.messages.diagnosis import problems_of
 from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.output import LogEvent
 from coordd.server.runtime.metrics import ServerMetrics, log_event
-from tests.unit.server.leader.test_server_health import Cluster
-from tests.unit.server.members.test_handshake import Log
+from tests.unit.server.leader.health_harness import Cluster
+from tests.unit.server.support import Log
 
 
 def test_healthy_and_older_servers_report_no_problem() -> None:

@@ -5,9 +5,8 @@ import pytest
 from coordd.messages.client import Read
 from coordd.messages.query import KvList
 from coordd.server.runtime.query_runner import CHECKPOINT_SECONDS, MAX_CHECKPOINT_SECONDS
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.maintenance.test_compaction import Room
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.maintenance.compaction_harness import Room
+from tests.unit.server.support import MakeDesk, RequestHarness
 
 
 @pytest.fixture

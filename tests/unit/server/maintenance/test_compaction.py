@@ -11,84 +11,21 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.errors import BusyError, CoorddError, DamagedError, DiskFullError, StorageError
-from coordd.messages.command import KvDeleteTree
 from coordd.messages.peer import Heartbeat, InstallSnapshot, PeerMessage, RaftMessage, SnapshotCredit
 from coordd.raft.output import SendSnapshot
 from coordd.server.maintenance import compaction
-from coordd.server.maintenance.compaction import Compaction
 from coordd.server.runtime.worker_thread import WorkerThread
-from coordd.server.settings import RaftSettings, StorageSettings
+from coordd.server.settings import RaftSettings
 from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.file import checkpoint
 from coordd.storage.reserve import Reserve
-from coordd.storage.writer import ChainFound, CompactLog, FindChain
+from coordd.storage.writer import ChainFound, FindChain
 from tests.unit.server import support
 from tests.unit.server.builders import put, sid
-from tests.unit.server.conftest import MakeWorld
-from tests.unit.server.snapshots.test_transfer import Bench
-from tests.unit.server.support import World, healthy, ports
-from tests.unit.state.harness import entry
+from tests.unit.server.maintenance.compaction_harness import Room
+from tests.unit.server.support import MakeWorld, World, healthy
 
 MIB = 1 << 20
-
-
-class Room:
-    def __init__(self, world: World, **raft: int) -> None:
-        self.world = world
-        self.bench, self.flusher = Bench(), Bench()
-        self.reports: list[str] = []
-        self.snapshots: list[int] = []
-        settings = replace(
-            world.settings,
-            raft=RaftSettings(**{"compact_after_entries": 20, "trailing_entries": 5, **raft}),
-            storage=StorageSettings(state_checkpoint_ms=10_000, state_checkpoint_entries=50),
-        )
-        around = ports(
-            settings=settings,
-            worker=self.bench,
-            flusher=self.flusher,
-            files=world.files,
-            report=lambda event, text: self.reports.append(f"{event}: {text}"),
-            clock=lambda: world.now,
-        )
-        self.compaction = Compaction(world.node, around, lambda: self.snapshots)
-
-    def write(self, count: int, size: int = 100) -> None:
-        self.world.node.propose([put(f"k{n}", bytes(size)) for n in range(count)], self.world.now)
-        before = len(self.world.batches)
-        self.world.settle()
-        for batch in self.world.batches[before:]:
-            self.compaction.applied(batch.size)
-
-    def turn(self) -> None:
-        self.compaction.turn(self.world.now)
-
-    def round(self) -> None:
-        """A whole checkpoint, if one is due."""
-        self.turn()
-        self.bench.turn()
-        self.turn()
-        self.flusher.turn()
-
-    def idle(self, seconds: float) -> None:
-        for _ in range(int(seconds * 10)):
-            self.world.now += 0.1
-            self.round()
-
-    def delete_all(self) -> None:
-        self.world.node.propose([entry(KvDeleteTree(""))], self.world.now)
-        self.world.settle()
-
-    def file_bytes(self) -> int:
-        return self.world.files.path(self.world.node.state_file).stat().st_size
-
-    @property
-    def cuts(self) -> list[int]:
-        return [job.base.index for job in self.world.disk.seen if isinstance(job, CompactLog)]
-
-    def wal(self) -> int:
-        path = self.world.files.path(self.world.node.state_file + "-wal")
-        return path.stat().st_size if path.exists() else 0
 
 
 class Sent:

@@ -19,11 +19,8 @@ from coordd.state.file import scrub
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
 from coordd.types import ServerId
 from tests.unit.server.builders import put
-from tests.unit.server.conftest import MakeWorld
-from tests.unit.server.consensus.test_node import append
-from tests.unit.server.snapshots.test_resync import following
-from tests.unit.server.snapshots.test_transfer import Bench
-from tests.unit.server.support import World, ports
+from tests.unit.server.follower import append, following
+from tests.unit.server.support import Bench, MakeWorld, World, ports
 
 INTERVAL = 60.0
 

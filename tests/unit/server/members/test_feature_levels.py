@@ -22,8 +22,7 @@ from coordd.messages.codec import decode_peer, encode_peer
 from coordd.messages.command import KvDeleteTree, KvPut, RaiseFeatureLevel
 from coordd.server.members.feature_levels import next_level
 from tests.unit.server.builders import expect, hello, key, sid, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness, until
+from tests.unit.server.support import MakeDesk, RequestHarness, until
 
 NEW, OLD = levels.SUPPORTED + 1, levels.FIRST
 

@@ -11,17 +11,9 @@ from coordd.server.members.handshake import Handshake
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member, ServerId
 from tests.unit.server.builders import hello, key, sid
-from tests.unit.server.support import ports
+from tests.unit.server.support import Log, ports
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
-
-
-class Log:
-    def __init__(self) -> None:
-        self.lines: list[tuple[str, str]] = []
-
-    def __getattr__(self, level: str) -> Any:
-        return lambda event, **facts: self.lines.append((level, event))
 
 
 class Around:

@@ -17,8 +17,7 @@ from coordd.server.peers.roster import Contact, Roster
 from coordd.transport.clients import Connection
 from coordd.types import Member
 from tests.unit.server.builders import key, literal, settings, sid
-from tests.unit.server.conftest import MakeWorld
-from tests.unit.server.support import World, ports
+from tests.unit.server.support import MakeWorld, World, ports
 
 FOUR = sid("s4")
 

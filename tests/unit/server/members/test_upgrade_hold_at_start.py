@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from coordd.messages import levels
-from tests.unit.server.conftest import MakeWorld
+from tests.unit.server.support import MakeWorld
 
 
 @pytest.mark.parametrize("is_member", [True, False])

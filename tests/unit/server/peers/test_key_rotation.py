@@ -13,8 +13,7 @@ from coordd.server.peers.key_rotation import announced, completed
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member
 from tests.unit.server.builders import expect, hello, key, sid
-from tests.unit.server.requests.test_operator import code, text
-from tests.unit.server.support import RequestHarness, finished, until, upgrade
+from tests.unit.server.support import RequestHarness, code, finished, text, until, upgrade
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
 OLD, NEW = key("s2"), key("new")

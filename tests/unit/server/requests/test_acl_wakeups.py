@@ -7,10 +7,9 @@ from coordd.messages.acl import AclSetToken, Grants
 from coordd.messages.client import Subscribe
 from coordd.messages.query import KvGet, ResolveToken
 from coordd.server.requests.watches import Watch
+from tests.unit.server.acl_setup import ROOT, hashed, secured
 from tests.unit.server.builders import write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import ROOT, code, hashed, secured
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.support import MakeDesk, RequestHarness, code
 
 
 class Watchers:

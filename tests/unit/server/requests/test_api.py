@@ -1,122 +1,64 @@
 """Every request kind through the one door: who may, what the answer is, and that nothing a client sends can hurt."""
 
 from collections.abc import Callable, Iterator
-from hashlib import sha256
 from typing import Any, get_args
 
 import msgspec
 import pytest
 
-from coordd.messages import acl, acl_query, archive, groups, keyspace, levels, mirror, two_phase
+from coordd.messages import acl, acl_query, archive, groups, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
-from coordd.messages.archive import FollowLog, SaveRequest
-from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
+from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.client import (
-    AddServerRequest,
     AgentBeat,
     Body,
-    BootstrapRequest,
-    ChangeKeyRequest,
     Credit,
     Error,
-    HealthRequest,
     HeartbeatAck,
     Info,
     InfoRequest,
     Keepalive,
     LogRequest,
     LogTail,
-    MoveServerRequest,
     Ok,
     Read,
     ReadResult,
-    RemoveServersRequest,
     Renewed,
     RenewSession,
-    ReplyBody,
     Request,
     Servers,
     ServersRequest,
     Subscribe,
-    TransferRequest,
     Unsubscribe,
-    UpgradeRequest,
     View,
     Write,
     Written,
 )
-from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_VALUE_BYTES, encode_request, wrap_for_forwarding
+from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_VALUE_BYTES, encode_request
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.datacenter import (
     DatacentersRequest,
     Elsewhere,
-    InviteDatacenter,
-    JoinDatacenter,
-    LeaveDatacenter,
-    RenewDatacenter,
-    ServerElsewhere,
 )
 from coordd.messages.entry import CommandHeader, encode_command
-from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, WantedLock
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
-from coordd.messages.timeline import BringPast, ListTimeline, NoteLeader, NoteLeaderMove
+from coordd.messages.timeline import NoteLeader, NoteLeaderMove
 from coordd.messages.usage import GetUsage
 from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.writes import RESET_FILE
 from coordd.state.locks.sessions import SessionAlive
 from coordd.types import LogSlice
 from tests.unit.server import support
-from tests.unit.server.builders import expect, hello, key, put, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness, healthy, until
+from tests.unit.server.acl_setup import NOBODY, ROOT, SECRETS, USER, hashed, secured
+from tests.unit.server.builders import expect, put, write
+from tests.unit.server.requests.examples import BODIES, COMMANDS, QUERIES
+from tests.unit.server.support import MakeDesk, RequestHarness, code, healthy, raise_level, until
 
-ROOT, NOBODY, USER = "root-secret-0001", "nobody-secret-0002", "user-secret-0003"
-SECRETS = (ROOT, NOBODY, USER)
 SUBSCRIBER = b"subscriber"
 """A connection: other tests on the same server ask from one without subscriptions."""
-RULES = '{"key_prefix": {"mine/": "write"}, "node": {"n1": "write"}, "session": {"n1": "write"}}'
-
-
-def hashed(secret: str) -> bytes:
-    return sha256(secret.encode()).digest()
-
-
-def secured(make_desk: MakeDesk) -> RequestHarness:
-    """ACLs are on. ROOT may do everything, NOBODY nothing, USER a little. There are a node, a service, a session, a key."""
-    desk: RequestHarness = make_desk()
-    for number, peer in enumerate(desk.world.peers, start=2):
-        said = msgspec.structs.replace(hello(peer), level=levels.SUPPORTED, boot=1)
-        desk.levels.heard(key(f"s{number}"), said)
-    desk.side.tick(desk.now)
-    desk.run()
-    assert desk.world.node.machine.feature_level == levels.SUPPORTED
-    commands: list[c.Command] = [
-        c.AclBootstrap("root", hashed(ROOT)),
-        c.AclPutPolicy("some", RULES),
-        c.AclPutToken("nobody", hashed(NOBODY)),
-        c.AclPutToken("user", hashed(USER), ("some",)),
-        c.Register("n1", "10.1.1.1", services=(c.ServiceDefinition("web1", "web"),)),
-        c.CreateSession("session1", "n1", ttl_ms=20_000, node_checks=()),
-        c.KvPut("mine/a", b"1"),
-        c.KvPut("other/a", b"1"),
-    ]
-    for command in commands:
-        body = expect(Written, desk.answer(write(command), token=ROOT))
-        assert isinstance(body.result, c.Done), body
-    raise_level(desk)
-    later: tuple[c.Command, ...] = (
-        p.PutPreparedQuery("query1", p.PreparedQuery("web", "some")),
-        FireEvent("event1", "deploy"),
-        UpdateCoordinates((("n1", Coordinate()),)),
-        keyspace.SetHistory(),
-        keyspace.KvChange(keyspace.Put("other/new", b"1")),
-    )
-    for command in later:
-        assert code(desk.answer(write(command), token=ROOT)) == "Written"
-    return desk
 
 
 @pytest.fixture(scope="module")
@@ -133,97 +75,6 @@ def guarded(make_desk: MakeDesk) -> RequestHarness:
     return secured(make_desk)
 
 
-def raise_level(desk: RequestHarness) -> None:
-    """As the leader does once all servers support it."""
-    desk.side.writes.propose(c.RaiseFeatureLevel(desk.world.node.raft.replica.term, levels.SUPPORTED), desk.now)
-    desk.run()
-
-
-def code(body: ReplyBody) -> str:
-    if isinstance(body, Written) and isinstance(body.result, q.Transacted) and body.result.errors:
-        return body.result.errors[0].code
-    return body.code if isinstance(body, Error) else type(body).__name__
-
-
-REMOTE = (ServerElsewhere("10.2.0.1:8311", key("s1")),)
-COMMANDS: dict[type, c.Command] = {
-    type(command): command
-    for command in (
-        c.KvPut("other/a", b"2"),
-        c.KvDelete("other/a"),
-        c.KvDeleteTree("mi"),  # everything beneath, not only what the token may write
-        c.Register("n2", "10.1.1.2"),
-        c.Deregister("n1"),
-        UpdateCoordinates((("n1", Coordinate()),)),
-        c.SetNodeStatus(1, (c.NodeStatus("n1", "passing"),)),
-        c.CreateSession("session2", "n1"),
-        c.DestroySession("session1"),
-        c.ExpireSessions(1, (("session1", 1),)),
-        c.LockAcquire("lock", "session1"),
-        c.LockRelease("lock", 1),
-        c.LockCancel("lock", "session1"),
-        c.AcquireLocks("session1", (WantedLock("lock"),)),
-        c.ReleaseLocks("session1", ("lock",)),
-        c.ForceLockRelease("lock", "reason"),
-        c.RegisterClient(),
-        c.ExpireClients(1, (1,)),
-        c.AclBootstrap("again", bytes(32)),
-        c.AclPutPolicy("p", "{}"),
-        c.AclDeletePolicy("some"),
-        c.AclPutToken("t", bytes(32)),
-        c.AclDeleteToken("root"),
-        c.RaiseFeatureLevel(1, 1),
-        c.Transaction((c.Step(change=c.KvPut("other/a", b"2")),)),
-        p.PutPreparedQuery("query2", p.PreparedQuery("web", "new")),
-        p.DeletePreparedQuery("query1"),
-        FireEvent("event2", "deploy"),
-        acl.AclConfigure("allow"),
-        acl.AclStart("again", bytes(32)),
-        acl.AclSetPolicy("p", "p", "{}"),
-        acl.AclRemovePolicy("some"),
-        acl.AclSetRole("r", "r"),
-        acl.AclRemoveRole("r"),
-        acl.AclSetToken("t", bytes(32)),
-        acl.AclEnrol("e", bytes(32), "n9"),
-        acl.AclExpireTokens(1, (("user", 1),)),
-        acl.AclSetMethod("m", "jwt"),
-        acl.AclRemoveMethod("m"),
-        acl.AclSetBindingRule("b", "m", "role", "r"),
-        acl.AclRemoveBindingRule("b"),
-        SetAutopilot(Autopilot()),
-        archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False)),
-        archive.RestoreRows("r", 0, b""),
-        archive.FinishRestore("r", 0),
-        archive.ClearRestore(),
-        keyspace.KvChange(keyspace.Put("other/a", b"2")),
-        keyspace.SetHistory(),
-        keyspace.CompactHistory(1),
-        InviteDatacenter(bytes(32), 1 << 62),
-        JoinDatacenter("dc2", "c2", REMOTE, "dc1"),
-        RenewDatacenter("dc2", "c2", REMOTE),
-        LeaveDatacenter("dc2"),
-        mirror.FollowKeys("other/", "dc2"),
-        mirror.PromoteKeys("other/"),
-        mirror.UnfollowKeys("other/"),
-        mirror.ForgetAside("other/"),
-        mirror.YieldKeys("other/", "dc2", 1, "x", "x:0"),
-        mirror.CopyKeys("other/", "dc2"),
-        NoteLeader(1, "s1"),
-        NoteLeaderMove("", "s2", "s1 has a slow disk"),
-        BringPast(1),
-        groups.AddGroup("metrics", "dc1", "a secret of the group"),
-        groups.RemoveGroup("metrics"),
-        groups.MoveKeys("other/", "metrics"),
-        groups.BelongTo("main", "c1", REMOTE, "metrics", "token"),
-        groups.EndMove("other/"),
-        c.PrepareTransaction("t", ()),
-        c.DecideTransaction("t", 1, 1, ()),
-        two_phase.ResolveIntent("t"),
-        two_phase.ForgetCommits("metrics", ("t",)),
-        two_phase.PauseCommits("backup", 1),
-        two_phase.ResumeCommits("backup"),
-    )
-}
 FREE_COMMANDS = {c.AclBootstrap, acl.AclStart, acl.AclEnrol}
 """It asks for no permission: it works once, and is refused when it is applied."""
 INTERNAL = {
@@ -243,47 +94,6 @@ INTERNAL = {
     two_phase.ForgetCommits,
 }
 
-QUERIES: dict[type, q.Query] = {
-    type(query): query
-    for query in (
-        q.KvGet("other/a"),
-        q.KvList(""),
-        q.ListNodes(),
-        q.NodeCatalog("n1"),
-        q.ListServices(),
-        q.ServiceHealth("web"),
-        q.ListChecks(),
-        q.ListCoordinates(),
-        q.ListSessions(),
-        q.ListLocks(),
-        ListSessionLocks("session1"),
-        GetLockGraph(),
-        q.ListPolicies(),
-        q.ListTokens(),
-        q.ResolveToken(),
-        q.ReadTransaction((c.Step(look=c.Look("key", "other/a")),)),
-        p.ListPreparedQueries(),
-        p.FindPreparedQuery("some"),
-        ListEvents(),
-        acl_query.ListRoles(),
-        acl_query.OwnToken(),
-        acl_query.ExplainTokens(),
-        acl_query.ListAuthMethods(),
-        acl_query.ListBindingRules(),
-        GetAutopilot(),
-        GetUsage(),
-        keyspace.KvRead(keyspace.ReadRange("other/a")),
-        keyspace.ListKvEvents("other/new"),
-        keyspace.GetHistory(),
-        mirror.ReadCopy("other/", mirror.CopiedTo()),
-        mirror.ListCopies(),
-        mirror.ListAside("other/"),
-        ListTimeline(),
-        groups.ListGroups(),
-        two_phase.ListIntents(),
-        q.ReadPart(()),
-    )
-}
 INTERNAL_QUERIES = {two_phase.ListIntents, q.ReadPart}
 ACL_QUERIES = {acl_query.ExplainTokens, acl_query.ListRoles, acl_query.ListAuthMethods, acl_query.ListBindingRules}
 KEYSPACE_QUERIES = {keyspace.KvRead, keyspace.ListKvEvents, keyspace.GetHistory, mirror.ReadCopy, mirror.ListAside}
@@ -291,34 +101,6 @@ ASKING = {q.KvGet, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens} | KEYSP
 """Queries that are refused without a permission; in the others the rows one may not see are left out."""
 OPEN = {q.ResolveToken, acl_query.OwnToken, p.FindPreparedQuery, groups.ListGroups}
 """Queries that everybody may ask."""
-
-BODIES: dict[type, tuple[Body, str]] = {
-    Write: (write(c.KvPut("other/a", b"2")), "denied"),
-    Read: (Read(q.KvGet("other/a")), "denied"),
-    Subscribe: (Subscribe(1, q.KvGet("other/a")), "denied"),
-    Credit: (Credit(1), ""),
-    Unsubscribe: (Unsubscribe(1), "Ok"),
-    Keepalive: (Keepalive(), "not-found"),
-    RenewSession: (RenewSession("session1"), "denied"),
-    AgentBeat: (AgentBeat("n1"), "denied"),
-    ServersRequest: (ServersRequest(), "Servers"),
-    InfoRequest: (InfoRequest(), "denied"),
-    BootstrapRequest: (BootstrapRequest(), "denied"),
-    AddServerRequest: (AddServerRequest("s4", "10.0.0.4:1", "10.0.0.4:2", key("s4")), "denied"),
-    RemoveServersRequest: (RemoveServersRequest(("s2",)), "denied"),
-    MoveServerRequest: (MoveServerRequest("s2", "10.1.0.2:1"), "denied"),
-    ChangeKeyRequest: (ChangeKeyRequest("s2", key("new")), "denied"),
-    UpgradeRequest: (UpgradeRequest(True), "denied"),
-    TransferRequest: (TransferRequest(), "denied"),
-    LogRequest: (LogRequest(), "denied"),
-    HealthRequest: (HealthRequest(), "denied"),
-    SaveRequest: (SaveRequest(), "denied"),
-    FollowLog: (FollowLog(0, 0), "denied"),
-    DatacentersRequest: (DatacentersRequest(), "Datacenters"),
-    Elsewhere: (wrap_for_forwarding("dc2", Read(q.KvGet("other/a"))), "no-path"),
-    acl_query.Login: (acl_query.Login("none", b"x", "a", bytes(32)), "denied"),
-}
-"""Each kind of request, and what somebody without rights is told."""
 
 
 def test_the_tables_name_every_kind() -> None:

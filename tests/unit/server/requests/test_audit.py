@@ -18,9 +18,9 @@ from coordd.messages.client import Read, RemoveServersRequest
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.processes.audit_file import AuditFile, AuditSettings, open_audit, require_writable
 from coordd.server.requests.audit import Audit
+from tests.unit.server.acl_setup import ROOT, SECRETS, USER, secured
 from tests.unit.server.builders import write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import ROOT, SECRETS, USER, secured
+from tests.unit.server.support import MakeDesk
 
 
 def audited(make_desk: MakeDesk, lines: list[bytes], *, reads: bool = False) -> Any:

@@ -10,8 +10,7 @@ from coordd.messages.client import Error, ReplyBody
 from coordd.messages.command import KvPut
 from coordd.server.requests.backup import IDLE_SECONDS, LONGEST_SECONDS, MOST
 from tests.unit.server.builders import write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.support import MakeDesk, RequestHarness
 
 
 @pytest.fixture

@@ -9,12 +9,11 @@ from coordd.messages import command as c
 from coordd.messages.client import Body, Read, Subscribe
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.query import KvGet, KvList, ListChecks, ListServices, ReadTransaction
+from tests.unit.server.acl_setup import ROOT, USER, secured
 from tests.unit.server.builders import write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import ROOT, USER, code, secured
-from tests.unit.server.rpc.test_delegated_acl import Host
-from tests.unit.server.support import RequestHarness
-from tests.unit.server.test_gateway import Stage, staged
+from tests.unit.server.gateway_harness import Stage, staged
+from tests.unit.server.rpc.group_harness import Host
+from tests.unit.server.support import MakeDesk, RequestHarness, code
 
 MIB = 1 << 20
 REQUESTS = 20

@@ -39,7 +39,7 @@ from coordd.server.requests.client_handler import ClientAnswers
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
 from tests.unit.server.builders import expect, sid
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.support import RequestHarness, Socket
 
 NO_UTF8 = b"\xff\xfe\xfd"
 NESTED = b"\x91" * 400_000 + b"\x01"
@@ -109,20 +109,6 @@ def test_no_bytes_raise_anything_but_a_transport_error(junk: bytes, at: int, fli
                 decode(data)
             except TransportError:
                 continue
-
-
-class Socket:
-    def __init__(self, room: int = 1 << 30) -> None:
-        self.frames: list[bytes] = []
-        self._room = room
-
-    def send(self, connection: bytes, frame: bytes) -> bool:
-        if len(frame) > self._room:
-            return False
-        self.frames.append(frame)
-        return True
-
-    send_soon = send
 
 
 def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:

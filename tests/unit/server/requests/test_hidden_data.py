@@ -21,8 +21,8 @@ from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
 from coordd.messages.timeline import ListTimeline
 from coordd.messages.usage import GetUsage
+from tests.unit.server.acl_setup import ROOT, hashed
 from tests.unit.server.builders import expect, write
-from tests.unit.server.requests.test_api import ROOT, hashed
 from tests.unit.server.support import RequestHarness, upgrade
 
 HIDDEN = 60

@@ -10,8 +10,7 @@ from coordd.messages.command import command_decoder as commands
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.levels import SUPPORTED
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness, until
+from tests.unit.server.support import MakeDesk, RequestHarness, until
 
 CHUNK = 5
 

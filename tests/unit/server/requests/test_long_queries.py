@@ -20,10 +20,10 @@ from coordd.messages.keyspace import KvRead, ReadRange
 from coordd.messages.query import KvGet, KvList, KvPairs, Query
 from coordd.server.runtime import query_runner
 from coordd.state.machine import Machine
+from tests.unit.server.acl_setup import ROOT, USER, hashed, secured
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import QUERIES, ROOT, USER, code, hashed, secured
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.requests.examples import QUERIES
+from tests.unit.server.support import MakeDesk, RequestHarness, code
 from tests.unit.server.work import WorkPerTurn
 
 KEYS = 384

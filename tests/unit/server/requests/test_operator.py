@@ -19,9 +19,7 @@ from coordd.messages.client import (
     LogRequest,
     LogTail,
     MoveServerRequest,
-    Ok,
     RemoveServersRequest,
-    ReplyBody,
     Servers,
     ServersRequest,
     TransferRequest,
@@ -34,19 +32,9 @@ from coordd.server.requests.log_text import log_record
 from coordd.storage.writer import ReadLog
 from coordd.types import LogSlice, ServerId, server_name
 from tests.unit.server.builders import expect, hello, key, put, sid, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness, finished, member, until, upgrade
+from tests.unit.server.support import MakeDesk, RequestHarness, code, finished, member, text, until, upgrade
 
 FOUR = sid("s4")
-
-
-def code(body: ReplyBody) -> str:
-    return body.code if isinstance(body, Error) else type(body).__name__
-
-
-def text(body: ReplyBody) -> str:
-    assert isinstance(body, Error | Ok)
-    return body.text
 
 
 def adding(name: str = "s4", **given: Any) -> AddServerRequest:

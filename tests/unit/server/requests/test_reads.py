@@ -21,7 +21,6 @@ from coordd.messages.client import (
     ReadResult,
     Renewed,
     RenewSession,
-    ReplyBody,
     Subscribe,
     Unsubscribe,
     View,
@@ -39,29 +38,12 @@ from coordd.messages.command import (
 )
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.peer import AppendEntries, Heartbeat, ReadIndexRequest, ReadIndexResponse
-from coordd.messages.query import KvGet, KvList, KvPairs, Query
+from coordd.messages.query import KvGet, KvList, Query
 from coordd.state.machine import QueryAnswer
 from coordd.types import LogSlice
 from tests.support.garbage import no_collector
 from tests.unit.server.builders import expect, put, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness
-
-
-def value(body: ReplyBody) -> bytes | None:
-    assert isinstance(body, ReadResult | View), body
-    assert isinstance(body.value, KvPairs)
-    return body.value.pairs[0].value if body.value.pairs else None
-
-
-def code(body: ReplyBody) -> str:
-    assert isinstance(body, Error), body
-    return body.code
-
-
-def get(desk: RequestHarness, **given: object) -> ReplyBody:
-    return desk.answer(Read(KvGet("a"), **given))  # type: ignore[arg-type]
-
+from tests.unit.server.support import MakeDesk, RequestHarness, code, get, value
 
 # --- while a leader is elected ----------------------------------------------------------------------------------------
 

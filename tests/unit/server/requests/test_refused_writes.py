@@ -7,10 +7,10 @@ from coordd.messages import command as c
 from coordd.messages.client import Written
 from coordd.messages.datacenter import JoinDatacenter
 from coordd.server.leader.token_quotas import Shares
+from tests.unit.server.acl_setup import ROOT, USER, hashed, secured
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import REMOTE, ROOT, USER, code, hashed, secured
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.requests.examples import REMOTE
+from tests.unit.server.support import MakeDesk, RequestHarness, code
 
 CLIENT = 77
 REFUSED = (

@@ -26,8 +26,7 @@ from coordd.messages.summary import described_request
 from coordd.server.requests import inbox
 from coordd.server.requests.audit import Audit
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.support import RequestHarness, until, upgrade
+from tests.unit.server.support import MakeDesk, RequestHarness, until, upgrade
 
 PUT = write(c.KvPut("a", b"1"))
 

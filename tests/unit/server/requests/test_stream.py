@@ -23,8 +23,7 @@ from coordd.state.stream import catalog, changelog
 from coordd.state.stream.feeds import Feeds
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.subscriber import ALL_NODES, ONE_NODE, WEB, Subscriber, grant, register, run
-from tests.unit.server.requests.test_garbage import Socket
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.support import RequestHarness, Socket
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KeyDelta, ListKvEvents
 from coordd.messages.query import Health, ServiceHealth
 from coordd.messages.stream import Delta
 from tests.unit.server.builders import expect
-from tests.unit.server.requests.test_stream import run
+from tests.unit.server.requests.subscriber import run
 from tests.unit.server.support import RequestHarness
 
 

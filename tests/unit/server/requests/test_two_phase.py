@@ -24,9 +24,8 @@ from coordd.server.requests.two_phase import coordinator, participants
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.file.meter import OverBudgetError
 from tests.unit.server.builders import write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.rpc.test_delegated_acl import Host
-from tests.unit.server.support import RequestHarness, upgrade
+from tests.unit.server.rpc.group_harness import Host
+from tests.unit.server.support import MakeDesk, RequestHarness, upgrade
 
 SECRET = "s" * 64
 ROOT, USER = "the secret of the operator", "the secret of the user"
@@ -303,7 +302,7 @@ def test_refusals_stay_below_level_12(
 ) -> None:
     root = make_desk(3)
     upgrade(root, 12 if is_root_upgraded else 11)
-    monkeypatch.setattr("tests.unit.server.rpc.test_delegated_acl.raise_level", partial(upgrade, level=11))
+    monkeypatch.setattr("tests.unit.server.rpc.group_harness.raise_level", partial(upgrade, level=11))
     clusters = add_group(root)
     for body, code in (
         (write(BOTH), "conflict"),

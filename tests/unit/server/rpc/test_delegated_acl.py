@@ -1,79 +1,23 @@
 """What a group knows of the first cluster's tokens: two servers on one host, and the pipe between them."""
 
-import socket
 from collections.abc import Callable, Iterator
-from functools import partial
 
 import pytest
 
 from coordd.messages import command as c
-from coordd.messages.client import Body, Error, Read, ReadResult, Reply, ReplyBody, Subscribe, Unsubscribe, Written
-from coordd.messages.codec import decode_request, encode_reply
-from coordd.messages.datacenter import JoinDatacenter, LeaveDatacenter, ServerElsewhere
+from coordd.messages.client import Read, ReadResult, Subscribe, Unsubscribe
+from coordd.messages.datacenter import LeaveDatacenter
 from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopiedTo, ReadCopy
 from coordd.messages.query import KvGet, KvList, ResolveToken, TokenRules
-from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
-from coordd.transport.pipe import Pipe
+from coordd.server.rpc.delegated_acl import KEPT_SECONDS
+from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 from tests.unit.server.builders import expect, write
-from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import NOBODY, ROOT, USER, raise_level, secured
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.rpc.group_harness import Host
+from tests.unit.server.support import MakeDesk, RequestHarness
 
 PUT = write(c.KvPut("mine/a", b"1"))
-
-
-class Host:
-    """A server of the first cluster, and the group's server beside it."""
-
-    def __init__(self, parent: RequestHarness, group: RequestHarness) -> None:
-        self.parent, self.group = parent, group
-        raise_level(group)
-        first = JoinDatacenter("main", "c2", (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "metrics", "s" * 64)
-        assert isinstance(group.answer(write(first)), Written)
-        self.pipe, theirs = map(Pipe, socket.socketpair())
-        self.told = group.side.reads.authority.delegated_acl = DelegatedAcl(theirs, group.clock)
-        self.answers = True
-        """Whether the first cluster's server does."""
-        self.asked: list[str] = []
-        """The tokens that it was asked for."""
-
-    def run(self) -> None:
-        for _ in range(6):
-            for frame in self.pipe.receive() if self.answers else ():
-                request = decode_request(frame)
-                self.asked.append(request.token)
-                self.parent.side.send_permissions(request, partial(self._say, request.id), self.parent.now)
-            self.parent.run()
-            self.told.take_in()
-            self.group.run()
-
-    def _say(self, number: int, body: ReplyBody) -> None:
-        self.pipe.send(encode_reply(Reply(number, body)))
-
-    def pass_time(self, seconds: float) -> None:
-        for _ in range(round(10 * seconds)):
-            for desk in (self.parent, self.group):
-                desk.pass_time(0.1)
-            self.told.tick()
-            self.run()
-
-    def begin(self, body: Body, token: str = "", connection: bytes = b"c") -> int:
-        return self.group.ask(body, token=token, connection=connection)
-
-    def codes(self, number: int) -> list[str]:
-        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.group.told.to(number)]
-
-    def ask(self, body: Body, token: str = "", connection: bytes = b"c") -> int:
-        """As `begin`, until nothing moves."""
-        number = self.begin(body, token, connection)
-        self.run()
-        return number
-
-    def code(self, body: Body, token: str = "", connection: bytes = b"c") -> str:
-        (found,) = self.codes(self.ask(body, token, connection))
-        return found
 
 
 @pytest.fixture

@@ -16,23 +16,8 @@ from coordd.storage.snapshot_store import EVIDENCE
 from coordd.storage.writer import CompactLog, DiskFull, InstallBase
 from coordd.types import SnapshotMeta
 from tests.unit.server.builders import expect, put
-from tests.unit.server.conftest import MakeWorld
-from tests.unit.server.consensus.test_node import append, snapshot_of, value_of
-from tests.unit.server.support import RequestHarness, World
-
-TERM = 5
-
-
-def following(world: World, count: int = 20) -> World:
-    """It follows s2 and has applied some entries of it."""
-    last = world.node.raft.replica.log.last
-    entries = [put(f"k{n}") for n in range(count)]
-    world.node.receive(
-        append(world, TERM, (last, world.node.raft.replica.log.last_term), entries, last + count), world.now
-    )
-    world.settle()
-    assert value_of(world.node.machine, "k0") == b"v"
-    return world
+from tests.unit.server.follower import TERM, append, following, snapshot_of, value_of
+from tests.unit.server.support import MakeWorld, RequestHarness, World
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from coordd.errors import CoorddError, DiskFullError, StorageError, UnsupportedError
+from coordd.errors import DiskFullError, StorageError, UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel, encode
 from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
@@ -32,7 +32,7 @@ from coordd.storage.writer import ChainFound, FindChain, Job
 from coordd.types import Configuration
 from tests.support.descriptors import no_descriptors
 from tests.unit.server.builders import expect, put, sid
-from tests.unit.server.support import member, ports
+from tests.unit.server.support import Bench, member, ports
 from tests.unit.storage.support import scribble
 
 LEADER, FOLLOWER, OTHER = sid("s1"), sid("s2"), sid("s3")
@@ -40,26 +40,6 @@ CHUNK = 4096
 IDLE_SECONDS, KEEP_SECONDS = 30.0, 60.0
 CHAIN = 77
 RAISE = RaiseFeatureLevel(1, 2)
-
-
-class Bench:
-    """Stands for the helper thread: work is done when the test turns it."""
-
-    def __init__(self) -> None:
-        self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None], Callable[[Exception], None]]] = []
-
-    def run(self, work: Callable[[], Any], then: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
-        self.jobs.append((work, then, failed))
-
-    def turn(self) -> None:
-        jobs, self.jobs = self.jobs, []
-        for work, then, failed in jobs:
-            try:
-                result = work()
-            except CoorddError as error:
-                failed(error)
-            else:
-                then(result)
 
 
 class Half:

@@ -1,0 +1,57 @@
+"""A leader with ACLs enabled, three tokens and some data."""
+
+from hashlib import sha256
+
+import msgspec
+
+from coordd.messages import command as c
+from coordd.messages import keyspace, levels
+from coordd.messages import prepared_query as p
+from coordd.messages.client import Written
+from coordd.messages.coordinate import Coordinate, UpdateCoordinates
+from coordd.messages.event import FireEvent
+from tests.unit.server.builders import expect, hello, key, write
+from tests.unit.server.support import MakeDesk, RequestHarness, code, raise_level
+
+ROOT, NOBODY, USER = "root-secret-0001", "nobody-secret-0002", "user-secret-0003"
+SECRETS = (ROOT, NOBODY, USER)
+RULES = '{"key_prefix": {"mine/": "write"}, "node": {"n1": "write"}, "session": {"n1": "write"}}'
+
+
+def hashed(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def secured(make_desk: MakeDesk) -> RequestHarness:
+    """ACLs are on. ROOT may do everything, NOBODY nothing, USER a little. There are a node, a service, a session, a key."""
+    desk: RequestHarness = make_desk()
+    for number, peer in enumerate(desk.world.peers, start=2):
+        said = msgspec.structs.replace(hello(peer), level=levels.SUPPORTED, boot=1)
+        desk.levels.heard(key(f"s{number}"), said)
+    desk.side.tick(desk.now)
+    desk.run()
+    assert desk.world.node.machine.feature_level == levels.SUPPORTED
+    commands: list[c.Command] = [
+        c.AclBootstrap("root", hashed(ROOT)),
+        c.AclPutPolicy("some", RULES),
+        c.AclPutToken("nobody", hashed(NOBODY)),
+        c.AclPutToken("user", hashed(USER), ("some",)),
+        c.Register("n1", "10.1.1.1", services=(c.ServiceDefinition("web1", "web"),)),
+        c.CreateSession("session1", "n1", ttl_ms=20_000, node_checks=()),
+        c.KvPut("mine/a", b"1"),
+        c.KvPut("other/a", b"1"),
+    ]
+    for command in commands:
+        body = expect(Written, desk.answer(write(command), token=ROOT))
+        assert isinstance(body.result, c.Done), body
+    raise_level(desk)
+    later: tuple[c.Command, ...] = (
+        p.PutPreparedQuery("query1", p.PreparedQuery("web", "some")),
+        FireEvent("event1", "deploy"),
+        UpdateCoordinates((("n1", Coordinate()),)),
+        keyspace.SetHistory(),
+        keyspace.KvChange(keyspace.Put("other/new", b"1")),
+    )
+    for command in later:
+        assert code(desk.answer(write(command), token=ROOT)) == "Written"
+    return desk

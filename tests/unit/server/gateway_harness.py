@@ -1,0 +1,80 @@
+"""A leader whose gateway processes are fakes."""
+
+import socket
+from collections.abc import Iterator
+
+from coordd.messages import gateway as g
+from coordd.messages.client import Error, Written
+from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
+from coordd.transport.pipe import Pipe
+from tests.unit.server.builders import write
+from tests.unit.server.support import RequestHarness, raise_level
+
+DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
+
+
+class Child:
+    """The process, as the test plays it."""
+
+    def __init__(self) -> None:
+        ours, theirs = map(Pipe, socket.socketpair())
+        self.server_end, self.pipe = ours, theirs
+        self.status: int | None = None
+        self.killed = False
+
+    def poll(self) -> int | None:
+        return self.status
+
+    def kill(self) -> None:
+        self.killed = True
+
+    def heard(self) -> list[g.ToGateway]:
+        return [g.to_gateway.decode(frame) for frame in self.pipe.receive()]
+
+    def say(self, message: g.FromGateway) -> None:
+        assert self.pipe.send(g.encode_gateway(message))
+
+
+class Stage:
+    """A server that leads, and its children."""
+
+    def __init__(self, desk: RequestHarness) -> None:
+        self.desk = desk
+        self.children: list[Child] = []
+        self.watched, self.logged = desk.world.watched, desk.world.log.events
+        desk.world.start_gateway = self._start
+        self.gateway = desk.side.gateway
+        raise_level(desk)
+
+    def _start(self) -> tuple[Pipe, Child]:
+        self.children.append(Child())
+        return self.children[-1].server_end, self.children[-1]
+
+    def tick(self, seconds: float = 0.0) -> None:
+        self.desk.world.now += seconds
+        self.gateway.take_in(self.desk.now)
+        self.gateway.tick(self.desk.now)
+        self.desk.run()
+
+    def joined(self, *, up: bool = True, token: str = "") -> Child:
+        assert isinstance(self.desk.answer(write(DC2), token=token), Written)
+        self.tick()
+        child = self.children[-1]
+        child.say(g.StatusReport((line(up=up),)))
+        self.tick()
+        return child
+
+    def code(self, request: int) -> list[str]:
+        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.desk.told.to(request)]
+
+
+def line(*, up: bool = True, key: str = "k" * 40) -> g.LinkStatus:
+    return g.LinkStatus("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
+
+
+def staged(desk: RequestHarness) -> Iterator[Stage]:
+    stage = Stage(desk)
+    yield stage
+    stage.gateway.close()
+    for child in stage.children:
+        child.pipe.close()
