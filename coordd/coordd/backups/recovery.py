@@ -23,6 +23,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from coordd.errors import ConflictError, DamagedError, InvalidError, NotFoundError, StorageError
+from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel, encode
 from coordd.messages.entry import COMMAND, CommandHeader, decode_command, encode_command, encode_configuration
 from coordd.processes.file_access import exists, is_directory, is_file
@@ -41,7 +42,6 @@ from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Me
 
 BACKUP_DIRECTORY = "before-recovery"
 """Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
-_KEEPS_SALT = 7
 _COPIED = ("identity.json", HIGH_WATER, JOURNAL, "raft.db*", "state-*")
 _TAIL_BYTES = 1 << 20
 _NEW_KEY = ", after `coordctl keygen generate --out KEY_FILE` and with the new public key in its config"
@@ -261,7 +261,9 @@ def _append(directory: Path, name: str, configuration: Configuration) -> None:
         recovered = store.recover()
         term = max(recovered.hard_state.term, recovered.last_term) + 1
         index = recovered.tail.last + 1
-        rise = encode_command(CommandHeader(0, 0, 0, 0), encode(RaiseFeatureLevel(term, _KEEPS_SALT)))
+        rise = encode_command(
+            CommandHeader(0, 0, 0, 0), encode(RaiseFeatureLevel(term, int(levels.STORED_PASSWORD_SALT)))
+        )
         entries = LogSlice(index, [rise, encode_configuration(configuration)], ((index, term),))
         store.write([LogWrite(1, HardState(term, None, recovered.hard_state.commit), entries)])
     finally:

@@ -47,6 +47,7 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
+from coordd.messages import levels
 from coordd.messages.archive import ArchiveInfo, FinishRestore, SaveRequest, StateChunk
 from coordd.messages.client import Consistency, Servers, ServersRequest
 from coordd.messages.command import Command
@@ -63,8 +64,6 @@ _SAVE_PAUSE_SECONDS = 20.0
 _RESTORE_PAUSE_SECONDS = _STEP_SECONDS + archives.CHUNK_SECONDS
 """Covers a renewal and the root cluster's switch, after which a lapse can't be detected."""
 _ATTEMPTS = 3
-_EMBEDDED_GROUPS_LEVEL = 12
-"""Every version with this feature level reads `FORMAT_WITH_GROUPS`."""
 _NO_SHARD_MAP = "the servers did not report their groups: try again"
 
 
@@ -297,7 +296,7 @@ def _save_once(
             meta = download.writer.finish(download.info, packed)
         described.append(replace(group, size=packed.tell() - start, meta=meta))
     root.writer.group_of, root.writer.groups = shards.root, tuple(described)
-    if not for_rollback or root.info.feature_level >= _EMBEDDED_GROUPS_LEVEL:
+    if not for_rollback or root.info.feature_level >= levels.EMBEDDED_GROUP_BACKUPS:
         return Saved(root.writer.finish(root.info, out, packed), errors)
     meta = root.writer.finish(root.info, out)
     packed.seek(0)

@@ -16,12 +16,13 @@ To add a kind of command, a field, a limit, or anything else that decides what a
    use never change (docs/upgrade.md lists them).
 2. Base a new kind on the shape of that level (`shapes.py`). Mark a new field with
    `since(level)` (`versioned_fields.py`).
-3. Where old commands now apply differently, ask `rows.feature_level` and keep the old way for
-   older logs.
+3. Where behaviour changes, declare a `Feature` below, and keep the old way for older logs:
+   `if rows.feature_level >= levels.BYTE_ORDER_RANGES`. The table in docs/upgrade.md is generated
+   from these rows.
 4. Record the log of the new level: `python -m tests.unit.state.recording`.
 """
 
-from typing import get_args
+from typing import Self, get_args
 
 from coordd.messages.command import Command
 from coordd.messages.versioned_fields import fields_level
@@ -29,8 +30,86 @@ from coordd.messages.versioned_fields import fields_level
 FIRST = 1
 SUPPORTED = 13
 """The highest level that this version knows. Read it as `levels.SUPPORTED`: tests raise it."""
-NAMES = 7
-"""From this level on, addresses in the cluster's configuration may have host names."""
+
+
+class Feature(int):
+    """The level at which a behaviour begins. It is an int, so that a gate costs no function call."""
+
+    description: str
+
+    def __new__(cls, level: int, description: str) -> Self:
+        feature = super().__new__(cls, level)
+        feature.description = description
+        return feature
+
+
+LOCK_KEYS = Feature(2, "A lock and its key `NAME/.lock` stay in sync, so `consul lock` contends for it.")
+BUILTIN_POLICIES = Feature(2, "The names of built-in policies are reserved, and rules cover more resources.")
+SESSION_OWNERS = Feature(2, "A session records the token that created it, for quotas.")
+NODE_OWNERS = Feature(2, "A node belongs to one run of one agent.")
+ADDRESS_WAKES_SERVICES = Feature(2, "A change of an instance's address wakes watchers of the service list.")
+STANDBYS = Feature(2, "A server can join as a standby.")
+KEY_ROTATION = Feature(2, "`change-key` replaces a server's key.")
+
+LONG_NAMES = Feature(3, "Keys, service ids, check ids and tags may be longer.")
+ANY_EXTERNAL_NODE_NAME = Feature(3, "The name of a node without an agent may have any printable character.")
+NODE_LOOKUP_BY_ID = Feature(3, "Transactions find a node by its id, or by its name in any case.")
+ORDERED_ACL_LINKS = Feature(3, "Tokens and roles keep their policies in the given order.")
+PORT_WAKES_SERVICES = Feature(3, "A change of an instance's port wakes watchers of the service list.")
+
+CHUNKED_WORK = Feature(4, "Large deletions and session invalidations are spread over several log entries.")
+RESTORE_INVALIDATES_SESSIONS = Feature(4, "A restore invalidates all sessions.")
+SEMAPHORE_LOCK_DELAY = Feature(4, "Lock delays apply to Consul's semaphores.")
+VALID_ADDRESSES = Feature(4, "Addresses of nodes and services must be IP addresses or host names.")
+PREPARED_QUERY_OWNERS = Feature(4, "Prepared queries have owners, and can't reveal or misuse their tokens.")
+STRICT_ENROLMENT = Feature(4, "A join token can't take an accessor or a node name that is in use.")
+
+LOCK_GRANTS = Feature(5, "Locks can be shared, limited and acquired together, and record their holders.")
+ETCD_CLAIMS = Feature(5, "etcd clients contend for the same locks as all other clients.")
+RANGE_RULES = Feature(5, "ACL rules can cover key ranges.")
+
+FIFO_ETCD_CLAIMS = Feature(6, "etcd clients wait for a lock in one FIFO order with all other clients.")
+STRICT_LOCK_GRANTS = Feature(6, "Fencing tokens and lock delays survive pruning and reused session ids.")
+
+BYTE_ORDER_RANGES = Feature(7, "Key ranges compare keys as bytes.")
+ETCD_WORK_LIMITS = Feature(7, "An etcd request may compare, scan and replace a limited number of bytes.")
+HOST_NAMES = Feature(7, "`add-peer` and `move-peer` accept host names, and addresses change automatically.")
+TIMELINE = Feature(7, "The cluster keeps a timeline of events, and the time of each check's last change.")
+LOCKED_KEYS_TOPIC = Feature(7, "The list of locked keys supports blocking queries.")
+STORED_PASSWORD_SALT = Feature(7, "The salt of etcd passwords survives a new cluster id.")
+AUTH_METHOD_LOCKOUT = Feature(7, "Deleting an auth method can't delete the last management token.")
+
+DATACENTER_TOKENS = Feature(9, "Each joined datacenter has its own token, and joining is idempotent.")
+HISTORY_OF_MOVES = Feature(9, "The key history tells moved keys from deleted keys, and starts with a promotion.")
+ENROLMENT_PROOFS = Feature(9, "An agent can enrol again by proving that it runs on the same host.")
+WALL_CLOCK_EXPIRY = Feature(9, "Expiry dates are compared with wall-clock time.")
+
+MIRRORS_SKIP_EPHEMERAL_KEYS = Feature(10, "Keys that expire with a session or lease are not mirrored.")
+UNCONFIRMED_STEP_DOWN = Feature(10, "A source that steps down to a mirror deletes keys without confirmation.")
+REPORTED_ADDRESSES = Feature(10, "Servers report the address at which they reach each other.")
+
+ETCD_LIMITS = Feature(11, "Values, deletions, leases and transactions have [etcd's limits](from-etcd.md#limits).")
+EXACT_REVISIONS = Feature(11, "Reads, transactions and watches see exact revisions around a compaction or write.")
+SESSION_CHECKS = Feature(11, "Checks of type `session` follow a session.")
+INSTANCE_TOPICS = Feature(11, "Changes of an instance wake watchers of the instance and check lists.")
+FAILOVER_NEEDS_TOKEN = Feature(11, "A prepared query keeps its token only if its failover is not extended.")
+EPHEMERAL_KEY_CONFLICTS = Feature(11, "A mirror saves a conflict before it overwrites a key with a session.")
+THINNED_CLOCK_HISTORY = Feature(11, "Old wall-clock offsets are thinned out instead of dropped.")
+
+TWO_PHASE_COMMIT = Feature(12, "Transactions and fenced writes can span Raft groups.")
+EMBEDDED_GROUP_BACKUPS = Feature(12, "A backup file embeds the backups of the Raft groups.")
+LEADER_REPORTS = Feature(12, "Leaders exchange reports, for leader placement beyond priorities.")
+GROWING_HEARTBEAT_TIMEOUT = Feature(12, "The agents' heartbeat timeout grows in large fleets.")
+
+ISOLATED_KEY_COMMANDS = Feature(13, "etcd transactions agree with their revision while leases expire.")
+BULK_DELETION = Feature(13, "Large deletions are faster, and cancel no watches of other keys.")
+HELD_KEY_COUNTS = Feature(13, "The keys of a session or lease are counted without a scan.")
+RESERVED_SESSIONS = Feature(13, "8,192 sessions are available beyond the limit for leases.")
+SNAPSHOT_DIGEST = Feature(13, "etcd snapshots end with a SHA-256 digest.")
+NODE_RESPELLING = Feature(13, "An agent can change the case of its node name.")
+RESTORE_DROPS_NODE_OWNERS = Feature(13, "A restore drops the owners of nodes that it removes.")
+PERMISSION_WAKEUPS = Feature(13, "Blocking queries wake when their token gains permissions.")
+NAMES = HOST_NAMES
 
 INTRODUCED: dict[type, int] = {kind: kind.introduced for kind in get_args(Command)}
 """The level of each kind of command, taken from its base class (`shapes.py`)."""

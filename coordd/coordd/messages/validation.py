@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from coordd.messages import levels
 from coordd.messages.command import CheckDefinition, CheckDetails, LaterFields, ServiceDefinition, ServiceDetails
 from coordd.settings.formats import is_host
 
@@ -39,7 +40,10 @@ class _Bounds(NamedTuple):
     """Characters of one tag. Programs such as Traefik keep their settings in tags."""
 
 
-_BOUNDS = {1: _Bounds(NAME_LENGTH, NAME_LENGTH, 128, 256), 3: _Bounds(512, 640, 512, TEXT_LENGTH)}
+_BOUNDS = {
+    levels.FIRST: _Bounds(NAME_LENGTH, NAME_LENGTH, 128, 256),
+    levels.LONG_NAMES: _Bounds(512, 640, 512, TEXT_LENGTH),
+}
 """Limits by the feature level from which on they apply."""
 _PRESENT = max(_BOUNDS)
 CHECK_ID_LENGTH = _BOUNDS[_PRESENT].check_id

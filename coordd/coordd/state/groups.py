@@ -10,6 +10,7 @@ from hashlib import sha256
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import ConflictError, InvalidError
+from coordd.messages import levels
 from coordd.messages.command import Command, Done
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.groups import (
@@ -57,10 +58,10 @@ def require_here(rows: Rows, item: Command | Query) -> None:
     if not rows.homes.count:
         return
     try:
-        cluster = rows.places.of(item, explain=rows.feature_level >= 12)
+        cluster = rows.places.of(item, explain=rows.feature_level >= levels.TWO_PHASE_COMMIT)
     except (ConflictError, InvalidError) as error:
         in_pages = isinstance(item, KvList) and item.after is not None  # clients merge such pages
-        is_redirected = in_pages or (rows.feature_level >= 12 and _goes_to_coordinator(rows, item))
+        is_redirected = in_pages or (rows.feature_level >= levels.TWO_PHASE_COMMIT and _goes_to_coordinator(rows, item))
         raise Refused("moved" if is_redirected else error.code, error.text) from error
     if cluster:
         raise Refused("moved", f"these keys live in {cluster[:64]!a}, which clients of this version find by themselves")

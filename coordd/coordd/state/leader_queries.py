@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from coordd.messages import levels
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod
 from coordd.messages.archive import FinishRestore
 from coordd.messages.client import Body
@@ -132,7 +133,9 @@ class LeaderQueries:
         match command:
             case FinishRestore():
                 return [*restore.preceding_expirations(rows, command, term)]
-            case KvDeleteTree(in_parts=False) if rows.feature_level >= 4 and not has_mirrors(rows, command.prefix):
+            case KvDeleteTree(in_parts=False) if rows.feature_level >= levels.CHUNKED_WORK and not has_mirrors(
+                rows, command.prefix
+            ):
                 chunks = _estimate_keys(rows, command.prefix) // rows.chunk
                 return [msgspec.structs.replace(command, in_parts=True)] * min(chunks, _MAX_PARTS)
             case AclRemoveMethod():

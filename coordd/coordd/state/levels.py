@@ -17,9 +17,9 @@ def raise_level(rows: Rows, command: RaiseFeatureLevel) -> Done:
         return Done(rows.index, ok=False)
     require_supported(f"entry {rows.index} of the log", command.level)
     rows.feature_level = command.level
-    if command.level >= 7:
+    if command.level >= levels.STORED_PASSWORD_SALT:
         keep_password_salt(rows.password_salts, rows.cluster_id())
-    if command.level >= 6 and rows.key_history.count:
+    if command.level >= levels.FIFO_ETCD_CLAIMS and rows.key_history.count:
         lock_claims.close_free_locks(rows)
     held_keys.recount(rows)
     return Done(rows.index)

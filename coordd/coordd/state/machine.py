@@ -42,6 +42,7 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.access.token_changes import RecentChanges
 from coordd.errors import DamagedError, DiskFullError, InternalError, InvariantError, StorageError, invariant
+from coordd.messages import levels
 from coordd.messages.archive import FinishRestore
 from coordd.messages.command import (
     Command,
@@ -367,14 +368,18 @@ class Machine(LeaderQueries):
         if header.state_time > self.state_time:
             self.state_time = header.state_time
         rows.now = self.state_time
-        is_isolated = type(command) in USING_KEYS and rows.feature_level >= 13
+        is_isolated = type(command) in USING_KEYS and rows.feature_level >= levels.ISOLATED_KEY_COMMANDS
         if rows.now >= rows.next_due:
             locks.note_due(rows, only_key_delays=is_isolated)
         known = self.clients.known_result(header) if header.client else None
         result = self._run(command) if known is None else known
         if is_tick := type(command) is ExpireClients:
             retention.clean_up(rows)
-        if rows.ending_sessions.count and not is_isolated and (is_tick or rows.released or rows.feature_level < 13):
+        if (
+            rows.ending_sessions.count
+            and not is_isolated
+            and (is_tick or rows.released or rows.feature_level < levels.ISOLATED_KEY_COMMANDS)
+        ):
             sessions.end_waiting(rows)
         if rows.unsettled:
             locks.settle(rows)

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from coordd.access.token_changes import RecentChanges
+from coordd.messages import levels
 from coordd.messages.footprint import Footprint
 from coordd.messages.levels import FIRST
 from coordd.messages.shard_map import ShardMap
@@ -185,7 +186,7 @@ class Rows(Tables):
     @property
     def chunk(self) -> int:
         """How many rows one command may change if later commands can continue its work."""
-        return self.limits.portion if self.feature_level >= 4 else self.limits.rows_for_one_command
+        return self.limits.portion if self.feature_level >= levels.CHUNKED_WORK else self.limits.rows_for_one_command
 
     @property
     def restored_at(self) -> Index:

@@ -11,7 +11,7 @@ from coordd.access.authorizer import Default
 from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, TEMPLATES, builtin
 from coordd.access.rules import FIRST_FORM, PRESENT_FORM, SECOND_FORM, parse_rules
 from coordd.errors import InvalidError
-from coordd.messages import acl
+from coordd.messages import acl, levels
 from coordd.messages.command import AclBootstrap, AclDeletePolicy, AclDeleteToken, AclPutPolicy, AclPutToken, Done
 from coordd.state.access import invalidation, lookups, permission_changes
 from coordd.state.access.schema import (
@@ -132,7 +132,7 @@ def put_policy(rows: Rows, command: AclPutPolicy) -> Done:
     check_text("description", command.description, 1024)
     _check_rules(rows, command.rules)
     old = rows.policies.get(command.name)
-    if old is None and rows.feature_level > 1 and builtin(command.name) is not None:
+    if old is None and rows.feature_level >= levels.BUILTIN_POLICIES and builtin(command.name) is not None:
         raise Refused("invalid", f"policy {command.name!a} is built in")
     _write_policy(rows, old, command.name, command.description, command.rules)
     details = rows.policy_details.get(command.name)
@@ -193,7 +193,13 @@ def remove_policy(rows: Rows, command: acl.AclRemovePolicy) -> Done:
 
 
 def _check_rules(rows: Rows, rules: str) -> None:
-    form = FIRST_FORM if rows.feature_level < 2 else SECOND_FORM if rows.feature_level < 5 else PRESENT_FORM
+    form = (
+        FIRST_FORM
+        if rows.feature_level < levels.BUILTIN_POLICIES
+        else SECOND_FORM
+        if rows.feature_level < levels.RANGE_RULES
+        else PRESENT_FORM
+    )
     try:
         parse_rules(rules, form)
     except InvalidError as error:
@@ -230,7 +236,7 @@ def _relink(rows: Rows, name: str, new: str) -> None:
 def links_column(rows: Rows, links: Iterable[str]) -> str:
     """Encode a list of policies or roles as a column, without duplicates. Order is preserved,
     except that the list is sorted up to feature level 2."""
-    return to_json(list(dict.fromkeys(links)) if rows.feature_level > 2 else sorted(set(links)))
+    return to_json(list(dict.fromkeys(links)) if rows.feature_level >= levels.ORDERED_ACL_LINKS else sorted(set(links)))
 
 
 def identity_columns(grants: acl.Grants) -> tuple[str, str, str]:

@@ -7,6 +7,7 @@ previous agent is dead. A join token alone is never sufficient.
 
 from coordd.access.builtin import AGENT, JOIN, JOIN_ONCE
 from coordd.access.host_proofs import FIELD, mark_of
+from coordd.messages import levels
 from coordd.messages.acl import AclEnrol, AclSetToken, Grants, NodeIdentity
 from coordd.messages.command import AclDeleteToken, Done
 from coordd.state.access import acl, lookups
@@ -17,8 +18,6 @@ from coordd.state.services import extension_fields
 from coordd.state.services.health import node_is_dead
 from coordd.state.topics import fold
 
-_PROOFS = 9
-"""The first feature level at which an agent can prove that it runs on the same host."""
 _MAX_PROOFS = 20
 _MAX_NAMED = 3
 
@@ -31,9 +30,9 @@ def enrol(rows: Rows, command: AclEnrol) -> Done:
     known = rows.tokens.get(command.accessor)
     if known is not None and known.secret_sha256 == command.secret_hash.hex():
         return Done(rows.index)
-    if rows.feature_level >= 4 and not acl.accessor_is_free(rows, command.accessor):
+    if rows.feature_level >= levels.STRICT_ENROLMENT and not acl.accessor_is_free(rows, command.accessor):
         raise Refused("conflict", "Provided AccessorID is already in use")
-    if rows.feature_level < _PROOFS:
+    if rows.feature_level < levels.ENROLMENT_PROOFS:
         _require_free(rows, command.node)
         return _create(rows, command, joining)
     with rows.all_or_nothing():
@@ -104,10 +103,10 @@ def _require_free(rows: Rows, node: str) -> None:
     """Raises: Refused if the node name is taken, because a join token must not impersonate an
     existing host. Below level 4 a name is also free if its node is dead or it appears only in
     manually created tokens."""
-    level_4 = rows.feature_level >= 4
-    holders = _details_for(rows, node, "" if level_4 else AGENT)
+    is_strict = rows.feature_level >= levels.STRICT_ENROLMENT
+    holders = _details_for(rows, node, "" if is_strict else AGENT)
     known = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (node,))
-    if rows.feature_level >= _PROOFS and (holders or known):
+    if rows.feature_level >= levels.ENROLMENT_PROOFS and (holders or known):
         is_dead = bool(known) and node_is_dead(rows, known[0].node)
         raise Refused("conflict", _explain(node, holders, bool(known), is_dead))
     if holders:
@@ -115,8 +114,8 @@ def _require_free(rows: Rows, node: str) -> None:
             "conflict",
             f"node {node!a} has the token {holders[0].accessor} already; delete it if that agent is no more",
         )
-    if known and (level_4 or not node_is_dead(rows, known[0].node)):
-        lives = "" if level_4 else ", and lives"
+    if known and (is_strict or not node_is_dead(rows, known[0].node)):
+        lives = "" if is_strict else ", and lives"
         raise Refused("conflict", f"node {node!a} is in the catalog{lives}; deregister it first")
 
 

@@ -6,6 +6,7 @@ settings. From feature level 13 they touch a topic, which counts for all tokens.
 """
 
 from coordd.access.builtin import ANONYMOUS
+from coordd.messages import levels
 from coordd.state.rows import Rows, from_json
 from coordd.types import Index
 
@@ -13,7 +14,7 @@ _TOPIC = "acl-relaxed"
 
 
 def record_relaxation(rows: Rows) -> None:
-    if rows.feature_level >= 13:
+    if rows.feature_level >= levels.PERMISSION_WAKEUPS:
         rows.touch(_TOPIC)
 
 

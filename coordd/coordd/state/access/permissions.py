@@ -15,7 +15,7 @@ import msgspec
 from coordd.access.authorizer import EVERYTHING, Access, Authorizer, Span
 from coordd.access.builtin import GROUP
 from coordd.errors import DeniedError
-from coordd.messages import acl, acl_query, archive, client, command, keyspace, lock, prepared_query, query
+from coordd.messages import acl, acl_query, archive, client, command, keyspace, levels, lock, prepared_query, query
 from coordd.messages.command import Command
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.summary import MEMBER_CHANGES
@@ -211,7 +211,9 @@ def _of_range(rows: Rows, key: str, end: str | None, access: Access) -> Permissi
     kind, name = topic_of_range(key, end)
     if kind != KV_PREFIX:
         return Permission("key", name, access)
-    in_order = rows.feature_level >= 7 or (key + (end or "")).isascii()  # below level 7, ranges compare as strings
+    in_order = (
+        rows.feature_level >= levels.BYTE_ORDER_RANGES or (key + (end or "")).isascii()
+    )  # below level 7, ranges compare as strings
     return Permission("key", name, access, prefix=True, within=(key, end or "") if in_order else EVERYTHING)
 
 
@@ -417,7 +419,7 @@ def _expect(rows: Rows, expect: command.Expect | None) -> Permissions:
     named = Permission("node", expect.name, "read")  # a denial with the stored spelling would reveal the node
     if not expect.id:
         return (named,)
-    node = spelled(rows, expect.name) if rows.feature_level >= 3 else expect.name
+    node = spelled(rows, expect.name) if rows.feature_level >= levels.NODE_LOOKUP_BY_ID else expect.name
     if expect.thing == "node":
         row = rows.nodes.get(node)
         if row is None or row.node_id != expect.id:  # the id may be another node's, which a denial would name
@@ -436,7 +438,9 @@ def prepared_query_put(rows: Rows, item: prepared_query.PutPreparedQuery) -> Per
         else SOME_WRITE(rows, item)
     )
     needed = ruled + prepared_query_delete(rows, prepared_query.DeletePreparedQuery(item.id))
-    if rows.feature_level < 11 and prepared_queries.extends_failover(rows, item):  # later the state refuses it
+    if rows.feature_level < levels.FAILOVER_NEEDS_TOKEN and prepared_queries.extends_failover(
+        rows, item
+    ):  # later the state refuses it
         return needed + ACL_WRITE(rows, item)
     return needed
 

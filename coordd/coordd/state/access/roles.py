@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from coordd.messages import acl
+from coordd.messages import acl, levels
 from coordd.messages.command import Done
 from coordd.messages.entry import UNREADABLE
 from coordd.state.access import invalidation, lookups, permission_changes
@@ -75,7 +75,7 @@ def remove_method(rows: Rows, command: acl.AclRemoveMethod) -> Done:
     if rows.auth_methods.get(command.name) is None:
         return Done(rows.index)
     tokens = set(map(str, rows.token_details.column("accessor", "WHERE method = ?", (command.name,))))
-    if rows.feature_level >= 7:
+    if rows.feature_level >= levels.AUTH_METHOD_LOCKOUT:
         require_other_management_token(rows, tokens)
     rows.auth_methods.delete(command.name)
     for rule in rows.binding_rules.select("WHERE method = ? ORDER BY id", (command.name,)):

@@ -31,6 +31,7 @@ Clients rely on monotonicity (rule 86), so some things are not taken from the ar
 import sqlite3
 from typing import Any, NamedTuple
 
+from coordd.messages import levels
 from coordd.messages.archive import BeginRestore, ClearRestore, FinishRestore, RestoreRows
 from coordd.messages.command import Done, ExpireSessions
 from coordd.messages.entry import UNREADABLE
@@ -111,19 +112,19 @@ def add(rows: Rows, command: RestoreRows) -> Done:
 def finish(rows: Rows, command: FinishRestore) -> Done:
     under_way = _under_way(rows, command.id, command.portions)
     with rows.all_or_nothing():
-        if rows.feature_level >= 4:
+        if rows.feature_level >= levels.RESTORE_INVALIDATES_SESSIONS:
             sessions.end_all(rows)
         else:
             sessions.end_holders(rows)
         with datacenters.keeping_tokens(rows):
             _exchange(rows, bool(under_way.access_control))
-        if rows.feature_level >= 13:
+        if rows.feature_level >= levels.RESTORE_DROPS_NODE_OWNERS:
             ownership.drop_orphans(rows)
         mvcc.reset(rows)
         mirror.after_restore(rows)
         if rows.commit_pauses.count:  # the root is restored last, and the client's token may be gone now
             rows.commit_pauses.clear()
-        if rows.feature_level >= 4:
+        if rows.feature_level >= levels.RESTORE_INVALIDATES_SESSIONS:
             sessions.end_archived(rows)
             lock_keys.keep_closed(rows)
         _check_references(rows)
@@ -144,7 +145,9 @@ def preceding_expirations(rows: Rows, command: FinishRestore, term: Term) -> lis
         return []
     expiring = sessions.holders(rows) if _is_consistent(rows, bool(under_way.access_control)) else []
     groups = [tuple(expiring[at : at + _ENDED_AT_ONCE]) for at in range(0, len(expiring), _ENDED_AT_ONCE)]
-    return [ExpireSessions(term, group, early=rows.feature_level >= 4) for group in groups]
+    return [
+        ExpireSessions(term, group, early=rows.feature_level >= levels.RESTORE_INVALIDATES_SESSIONS) for group in groups
+    ]
 
 
 def _is_consistent(rows: Rows, access_control: bool) -> bool:
@@ -189,7 +192,7 @@ def leftovers(rows: Rows) -> Leftovers | None:
 
 def _is_restored(rows: Rows, table: str, access_control: bool) -> bool:
     if table in _OF_SESSIONS:
-        return rows.feature_level < 4
+        return rows.feature_level < levels.RESTORE_INVALIDATES_SESSIONS
     return access_control or table not in ACCESS_CONTROL
 
 

@@ -15,6 +15,7 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import GROUP
 from coordd.errors import DeniedError
+from coordd.messages import levels
 from coordd.messages.acl import AclRemovePolicy, AclSetPolicy, AclSetToken, Grants
 from coordd.messages.command import AclDeleteToken, Done
 from coordd.messages.datacenter import (
@@ -64,13 +65,13 @@ def invite(rows: Rows, command: InviteDatacenter) -> Done:
 
 def join(rows: Rows, command: JoinDatacenter) -> Done:
     old = require_joinable(rows, command)
-    if rows.feature_level >= 9:
+    if rows.feature_level >= levels.DATACENTER_TOKENS:
         if old is not None and command.secret:
             return Done(rows.index)  # an idempotent retry after a lost response
         if old is not None and command.offer is not None and not command.token:
             command = msgspec.structs.replace(command, token=old.token)  # an operator changes the offer alone
     with rows.all_or_nothing():
-        if rows.feature_level >= 9:
+        if rows.feature_level >= levels.DATACENTER_TOKENS:
             _bind(rows, command)
         if command.secret:
             invitation = rows.invitations.need(_hashed(command.secret))
@@ -118,7 +119,7 @@ def require_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> Da
         old = row if row.name == command.name else old
     if old is None and rows.datacenters.count >= MAX_DATACENTERS:
         raise Refused("busy", f"at most {MAX_DATACENTERS} datacenters can be joined")
-    if rows.feature_level >= 9:
+    if rows.feature_level >= levels.DATACENTER_TOKENS:
         _require_new_name(rows, command, old, invitation)
     elif old is not None and invitation is not None and not invitation.used_by:
         keys = {key for _, key in from_json(old.servers)}
@@ -206,7 +207,7 @@ def _unbind(rows: Rows, name: str) -> None:
 
 def _left_by_last(rows: Rows, name: str) -> frozenset[str]:
     """Return the tokens that are orphaned when the last datacenter joined before level 9 leaves."""
-    if rows.feature_level < 9:
+    if rows.feature_level < levels.DATACENTER_TOKENS:
         return frozenset()
     bound = set(rows.datacenter_tokens.column("name", ""))
     others = (other for other in map(str, rows.datacenters.column("name", "")) if other != name and other not in bound)
@@ -224,7 +225,7 @@ def renew(rows: Rows, command: RenewDatacenter) -> Done:
     if old is None or (old.cluster_id != command.cluster_id and rows.groups.get(command.name) is None):
         return Done(rows.index, ok=False)
     new = old._replace(cluster_id=command.cluster_id, servers=to_json(command.servers))
-    if new == old and rows.feature_level >= 9:
+    if new == old and rows.feature_level >= levels.DATACENTER_TOKENS:
         return Done(rows.index)
     rows.datacenters.put(new._replace(modify_index=rows.index))
     rows.touch("datacenters")

@@ -18,6 +18,7 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CompactedError
+from coordd.messages import levels
 from coordd.messages import mirror as m
 from coordd.messages.command import Done, KvPut
 from coordd.messages.groups import MoveKeys
@@ -68,7 +69,7 @@ class _LocalKeys:
 
     @CachedAttribute
     def _ending(self) -> frozenset[str]:
-        if self._rows.feature_level < 10:
+        if self._rows.feature_level < levels.MIRRORS_SKIP_EPHEMERAL_KEYS:
             return frozenset()
         where, bounds, _ = keys_within(self._rows, self._prefix, prefix_end(self._prefix))
         held = self._rows.look(f"SELECT key, session FROM kv WHERE session <> '' AND {where}", bounds)  # noqa: S608
@@ -80,7 +81,10 @@ class _LocalKeys:
 
     def get(self, key: str) -> Held | None:
         row = self._rows.kv.get(key)
-        if row is None or (self._rows.feature_level >= 10 and not kv.is_persistent(self._rows, key, row.session)):
+        if row is None or (
+            self._rows.feature_level >= levels.MIRRORS_SKIP_EPHEMERAL_KEYS
+            and not kv.is_persistent(self._rows, key, row.session)
+        ):
             return None
         return Held(row.value, kv.unsigned(row.flags), row.modify_index)
 
@@ -90,7 +94,12 @@ class _LocalKeys:
 
     def put(self, key: str, value: bytes, flags: int) -> None:
         old = self._rows.kv.get(key)
-        if self._rows.feature_level >= 11 and old is not None and old.value != value and self.get(key) is None:
+        if (
+            self._rows.feature_level >= levels.EPHEMERAL_KEY_CONFLICTS
+            and old is not None
+            and old.value != value
+            and self.get(key) is None
+        ):
             # A key that expires with a session or lease is never mirrored, so only this side has its value.
             self.save_conflict(key, Held(old.value, kv.unsigned(old.flags), old.modify_index))
         kv.write(self._rows, KvPut(key, value, flags), old, "", 0)
@@ -178,7 +187,7 @@ def promote(rows: Rows, command: m.PromoteKeys) -> Done:
     if groups.is_colocated(rows, copy.peer):  # its mirror would be assumed complete
         raise Refused("conflict", f"{copy.peer[:64]} must hand the keys over: move them there")
     new = mirror_rules.promoted(copy, rows.cluster_id(), incomplete=command.incomplete)
-    if rows.feature_level >= 9:  # the peer will follow the MVCC history
+    if rows.feature_level >= levels.HISTORY_OF_MOVES:  # the peer will follow the MVCC history
         mvcc.configure(rows, SetHistory(first_use=True))
     _keep(rows, new)
     return Done(rows.index)
@@ -211,7 +220,9 @@ def yield_keys(rows: Rows, command: m.YieldKeys) -> Done:
     _require_room(rows, command.prefix)
     old = rows.copies.get(command.prefix)
     here = _LocalKeys(rows, command.prefix)
-    new = mirror_rules.yielded(old, command, lineage(rows), here, asks=rows.feature_level < 10)
+    new = mirror_rules.yielded(
+        old, command, lineage(rows), here, asks=rows.feature_level < levels.UNCONFIRMED_STEP_DOWN
+    )
     if new is not None and new != old:
         _keep(rows, new)
     return Done(rows.index, ok=new is not None)

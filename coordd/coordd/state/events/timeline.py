@@ -22,6 +22,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.timeline import (
@@ -74,7 +75,7 @@ _NO_MORE: _End = "", 0
 
 
 def note(rows: Rows, kind: str, name: str, what: str, *, node: str = "", service: str = "", text: str = "") -> None:
-    if rows.feature_level < 7:
+    if rows.feature_level < levels.TIMELINE:
         return
     rows.happened += 1
     text = text[:_LONGEST_TEXT]

@@ -18,13 +18,12 @@ from heapq import nsmallest
 from itertools import pairwise
 from operator import attrgetter
 
+from coordd.messages import levels
 from coordd.state.rows import Rows
 from coordd.state.schema import ClockRow
 from coordd.types import Term
 
 _MAX_ROWS, _DROPPED_AT_ONCE = 1_024, 64
-_DATES = 9
-"""The first feature level at which dates are compared with wall-clock time."""
 _since = attrgetter("since")
 
 
@@ -32,7 +31,7 @@ def note(rows: Rows, term: Term, ahead: int) -> None:
     rows.clock.put(ClockRow(rows.now, term, ahead))
     if rows.clock.count <= _MAX_ROWS:
         return
-    if rows.feature_level < 11:
+    if rows.feature_level < levels.THINNED_CLOCK_HISTORY:
         rows.clock.remove_first(lambda _: True, _DROPPED_AT_ONCE)
         return
     for row in _least_significant(rows.clock.select("ORDER BY since")):
@@ -68,4 +67,4 @@ def _offsets(rows: Rows) -> Sequence[ClockRow]:
 def date(rows: Rows) -> int:
     """Return the wall-clock time of the current entry, to compare with expiry dates that clients
     chose."""
-    return WallClock(rows)(rows.now) if rows.feature_level >= _DATES else rows.now
+    return WallClock(rows)(rows.now) if rows.feature_level >= levels.WALL_CLOCK_EXPIRY else rows.now

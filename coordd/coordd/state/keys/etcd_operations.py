@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, final
 import msgspec
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import levels
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import (
     MAX_OPERATIONS,
@@ -110,7 +111,12 @@ def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
     _require_possible(rows, leaves)
     result = _run(rows, step, ResponseBudget(for_query=not index))
     after = position(rows).revision
-    if type(step) is _Taken and after != before and type(leaves[0]) is not Put and rows.feature_level >= 11:
+    if (
+        type(step) is _Taken
+        and after != before
+        and type(leaves[0]) is not Put
+        and rows.feature_level >= levels.EXACT_REVISIONS
+    ):
         return KvOutcome(index, after, result, before)
     return KvOutcome(index, after, result)
 
@@ -133,7 +139,7 @@ def only_deletes(operation: Operation) -> bool:
 def _check_transaction(rows: Rows, choice: Choice) -> None:
     """Raises: Refused if a transaction is too large or too deep, could change a key twice, or
     would take too much work."""
-    _check_depth(choice, 1, _MAX_DEPTH if rows.feature_level >= 11 else _MAX_DEPTH_BELOW_11)
+    _check_depth(choice, 1, _MAX_DEPTH if rows.feature_level >= levels.ETCD_LIMITS else _MAX_DEPTH_BELOW_11)
     all_parts = parts(choice)
     if len(all_parts) > _MAX_IN_ALL:
         raise Refused("invalid", f"a transaction has at most {_MAX_IN_ALL} operations and comparisons in all")
@@ -158,7 +164,11 @@ def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange 
             sql = f"SELECT count(*), total(size) FROM (SELECT length(value) AS size FROM {table} WHERE {where} LIMIT ?)"  # noqa: S608
             ((count, value_bytes),) = rows.look(sql, (*bounds, keys + 1 if type(operation) is Choice else -1))
             keys -= count if part.end is not None or table != "kv" else 0
-            size -= value_bytes if rows.feature_level >= 7 and (type(part) is Compare or _compares_values(part)) else 0
+            size -= (
+                value_bytes
+                if rows.feature_level >= levels.ETCD_WORK_LIMITS and (type(part) is Compare or _compares_values(part))
+                else 0
+            )
             if keys < 0 and type(operation) is Choice:
                 raise Refused(
                     "invalid",
@@ -168,7 +178,7 @@ def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange 
                 raise Refused(
                     "invalid", f"more than {_MAX_COMPARED_BYTES >> 20} MiB would be compared: ask for less at once"
                 )
-            passed -= value_bytes if rows.feature_level >= 7 else 0
+            passed -= value_bytes if rows.feature_level >= levels.ETCD_WORK_LIMITS else 0
             if passed < 0 and type(operation) is Choice:
                 raise Refused(
                     "invalid",
@@ -272,22 +282,26 @@ def _require_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange
         where, bounds, _ = keys_within(rows, operation.key, operation.end, rows.kv)
         deleted += rows.kv.scalar("count(*)", f"WHERE {where}", bounds)
         if operation.previous:
-            key_size = "length(CAST(key AS BLOB))" if rows.feature_level >= 11 else "0"
+            key_size = "length(CAST(key AS BLOB))" if rows.feature_level >= levels.ETCD_LIMITS else "0"
             shown += rows.kv.scalar(f"sum(length(value) + {key_size} + {PAIR_BYTES})", f"WHERE {where}", bounds)
         _check_replaced(rows, replaced := replaced + rows.kv.scalar("sum(length(value))", f"WHERE {where}", bounds))
     for lease, more in attached.items():
         kv.check_held(rows, lease, more)
-    limit = rows.limits.keys_deleted_at_once if rows.feature_level >= 11 else rows.limits.rows_for_one_command
+    limit = (
+        rows.limits.keys_deleted_at_once
+        if rows.feature_level >= levels.ETCD_LIMITS
+        else rows.limits.rows_for_one_command
+    )
     if deleted > limit:
         raise Refused("invalid", f"more than {limit} keys: delete them in smaller parts")
     if shown > _MAX_PREVIOUS_BYTES:
-        stays_readable = rows.feature_level >= 11 and shown <= position(rows).keep_bytes // 2
+        stays_readable = rows.feature_level >= levels.ETCD_LIMITS and shown <= position(rows).keep_bytes // 2
         hint = f"; {READ_FROM_HISTORY}" if stays_readable else ""
         raise Refused("invalid", f"the previous values have more than {_MAX_PREVIOUS_BYTES >> 20} MiB{hint}")
 
 
 def _check_replaced(rows: Rows, size: int) -> None:
-    if size > _MAX_REPLACED_BYTES and rows.feature_level >= 7:
+    if size > _MAX_REPLACED_BYTES and rows.feature_level >= levels.ETCD_WORK_LIMITS:
         raise Refused(
             "invalid", f"the values there have more than {_MAX_REPLACED_BYTES >> 20} MiB: change them in smaller parts"
         )

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.footprint import Footprint, footprint
 from coordd.messages.query import Keys, ReadPart, Transacted
 from coordd.messages.two_phase import ListIntents, ResolveIntent
@@ -102,7 +103,7 @@ def listed(rows: Rows, query: ListIntents, authorizer: Authorizer, accessor: str
 
 def read_part(rows: Rows, query: ReadPart, authorizer: Authorizer, accessor: str) -> Transacted:
     """Run a group's steps of a read-only transaction, which the root cluster has authorized."""
-    if rows.feature_level < c.PrepareTransaction.introduced:
+    if rows.feature_level < levels.TWO_PHASE_COMMIT:
         raise Refused("conflict", "transactions across groups need feature level 12")
     transactions.check_read_only(query.steps)
     transaction = c.Transaction(query.steps, query.readable)

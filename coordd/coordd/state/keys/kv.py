@@ -8,6 +8,7 @@ keeps the key's session and resets `lock_index` to 0, and a delete does not requ
 from collections import Counter
 from collections.abc import Sequence
 
+from coordd.messages import levels
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.keyspace import LEASE, prefix_end
@@ -69,18 +70,22 @@ def check_pair(rows: Rows, key: str, value: bytes, maximum: int = 0) -> None:
     size = len(key.encode())
     if not size or "\0" in key or (size > rows.limits.key_bytes_below_3 and size > longest_key(rows)):
         raise Refused("invalid", f"a key has 1 to {longest_key(rows)} bytes and no NUL")
-    if rows.feature_level >= 7 and not is_own_text(key):
+    if rows.feature_level >= levels.BYTE_ORDER_RANGES and not is_own_text(key):
         raise Refused("invalid", "the key has characters that stand for the bytes of others: write those")
     if len(value) > maximum:
         raise Refused("invalid", f"a value has at most {maximum} bytes")
 
 
 def max_large_value(rows: Rows) -> int:
-    return rows.limits.large_value_bytes if rows.feature_level >= 11 else rows.limits.large_value_bytes_below_11
+    return (
+        rows.limits.large_value_bytes
+        if rows.feature_level >= levels.ETCD_LIMITS
+        else rows.limits.large_value_bytes_below_11
+    )
 
 
 def longest_key(rows: Rows) -> int:
-    return rows.limits.key_bytes if rows.feature_level >= 3 else rows.limits.key_bytes_below_3
+    return rows.limits.key_bytes if rows.feature_level >= levels.LONG_NAMES else rows.limits.key_bytes_below_3
 
 
 def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_index: int, *, always: bool = False) -> int:
@@ -129,7 +134,11 @@ def _lock_terms(rows: Rows, command: KvPut, old: KvRow | None) -> tuple[str, int
         raise Refused("invalid", "conflicting conditions: give at most one of cas, acquire and release")
     holder, lock_index = (old.session, old.lock_index) if old else ("", 0)
     if command.cas is not None:
-        if rows.feature_level >= 4 and command.flags == SEMAPHORE_FLAGS and _is_delayed(rows, command.key):
+        if (
+            rows.feature_level >= levels.SEMAPHORE_LOCK_DELAY
+            and command.flags == SEMAPHORE_FLAGS
+            and _is_delayed(rows, command.key)
+        ):
             return None
         return (holder, 0) if command.cas == (old.modify_index if old else 0) else None
     if not conditions[0]:
@@ -154,7 +163,7 @@ def _acquire(rows: Rows, command: KvPut, holder: str, lock_index: int) -> tuple[
 
 
 def check_held(rows: Rows, session: str, more: int = 1) -> None:
-    is_lease = rows.feature_level >= 11 and session.startswith(LEASE)
+    is_lease = rows.feature_level >= levels.ETCD_LIMITS and session.startswith(LEASE)
     limit = rows.limits.keys_deleted_at_once if is_lease else rows.limits.held_by_one_session
     if rows.kv.count + more <= limit:
         return
@@ -192,7 +201,12 @@ def remove(rows: Rows, key: str, *, moved: bool = False) -> None:
     """Delete an existing key. `moved` means that another Raft group now owns it."""
     row = rows.kv.need(key)
     if rows.key_history.count:
-        mvcc.note(rows, key, row, deleted=mvcc.MOVED if moved and rows.feature_level >= 9 else mvcc.DELETED)
+        mvcc.note(
+            rows,
+            key,
+            row,
+            deleted=mvcc.MOVED if moved and rows.feature_level >= levels.HISTORY_OF_MOVES else mvcc.DELETED,
+        )
     rows.kv.delete(key)
     _note_removal(rows, row)
     held_keys.adjust(rows, row.session, -1)
@@ -207,7 +221,7 @@ def remove_all(rows: Rows, keys: Sequence[SqlValue]) -> None:
     A deletion of more keys than there are topic rows writes no tombstones, and raises the topic
     floor instead. Removing the excess tombstones would raise it just as far. Mirrors need them.
     """
-    if rows.feature_level < 13 or len(keys) <= 1:
+    if rows.feature_level < levels.BULK_DELETION or len(keys) <= 1:
         for row in rows.kv.need_each(keys):
             remove(rows, row.key)
         return
@@ -243,7 +257,7 @@ def release_session(rows: Rows, session: str, behavior: str, until: int, *, earl
     be locked before `until`, unless it is 0. With `early`, the same delay applies to the session's
     semaphore slots."""
     held = rows.kv.column("key", "WHERE session <> '' AND session = ? ORDER BY key", (session,))
-    if session.startswith(LEASE) and behavior == "delete" and not until and rows.feature_level >= 13:
+    if session.startswith(LEASE) and behavior == "delete" and not until and rows.feature_level >= levels.BULK_DELETION:
         remove_all(rows, held)
         return len(held)
     for row in rows.kv.need_each(held):
@@ -254,7 +268,9 @@ def release_session(rows: Rows, session: str, behavior: str, until: int, *, earl
             if early and unsigned(row.flags) == SEMAPHORE_FLAGS:
                 _delay_semaphore(rows, row.key.rpartition("/")[0] + LOCK_KEY, until)
             rows.due(until)
-        if behavior == "delete" and (rows.feature_level >= 10 or not is_mirrored(rows, row.key)):
+        if behavior == "delete" and (
+            rows.feature_level >= levels.MIRRORS_SKIP_EPHEMERAL_KEYS or not is_mirrored(rows, row.key)
+        ):
             remove(rows, row.key)
         else:
             clear_session(rows, row)
@@ -282,7 +298,7 @@ def _is_delayed(rows: Rows, key: str) -> bool:
 
 
 def clear_session(rows: Rows, row: KvRow) -> None:
-    if rows.feature_level >= 10 and is_mirrored(rows, row.key):
+    if rows.feature_level >= levels.MIRRORS_SKIP_EPHEMERAL_KEYS and is_mirrored(rows, row.key):
         save_conflict(rows, row)
     if rows.key_history.count:
         mvcc.note(rows, row.key, row)
@@ -294,7 +310,7 @@ def clear_session(rows: Rows, row: KvRow) -> None:
 
 def _note_holder(rows: Rows, key: str, session: str) -> None:
     """Wake the watchers of the list of locked keys."""
-    if rows.feature_level >= 7 and is_locked(key, session):
+    if rows.feature_level >= levels.LOCKED_KEYS_TOPIC and is_locked(key, session):
         rows.touch("locked-keys")
 
 

@@ -13,6 +13,7 @@ dropped.
 from collections.abc import Iterable, Iterator
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, SetHistory
 from coordd.state.keys import retention
@@ -62,7 +63,7 @@ def note_deletions(rows: Rows, batches: Iterable[list[KvRow]]) -> Iterator[list[
 
 def _extend(rows: Rows, at: KeyHistoryRow, place: int, added: int, *, is_deletion: bool) -> None:
     """Record that this entry has added events of this size, up to `place`."""
-    if is_deletion and rows.feature_level >= 13:
+    if is_deletion and rows.feature_level >= levels.BULK_DELETION:
         retention.allow_deletion(rows, at, added)
     name, enabled, _, _, compacted, begins, size, keep_ms, keep_bytes = at  # `_replace` takes three times as long
     at = KeyHistoryRow(name, enabled, rows.index, place, compacted, begins, size + added, keep_ms, keep_bytes)
@@ -77,7 +78,7 @@ def configure(rows: Rows, command: SetHistory) -> Done:
         raise Refused("invalid", f"the history keeps events for 0 to {_LONGEST_MS} ms")
     if not MIN_BYTES <= command.keep_bytes <= _MAX_BYTES:
         raise Refused("invalid", f"the history keeps {MIN_BYTES} to {_MAX_BYTES} bytes")
-    if at is None and rows.feature_level >= 6:
+    if at is None and rows.feature_level >= levels.FIFO_ETCD_CLAIMS:
         lock_claims.close_free_locks(rows)
     if at is None or not (at.enabled and command.enabled):
         at = _empty_history(rows)
@@ -110,7 +111,7 @@ def compact(rows: Rows, command: CompactHistory) -> Done:
     if command.revision > at.revision:
         raise Refused("future", f"the last revision is {at.revision}")
     rows.key_history.put(at._replace(compacted=command.revision))
-    if rows.feature_level >= 11:
+    if rows.feature_level >= levels.EXACT_REVISIONS:
         rows.touch("settings")
     return Done(rows.index)
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CompactedError
+from coordd.messages import levels
 from coordd.messages.key_bytes import bytes_of
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Range, ReadRange
 from coordd.state import views
@@ -98,7 +99,9 @@ def read_range(rows: Rows, read: ReadRange, room: ResponseBudget) -> Range:
     with closing(_listed(rows, read, _sources(rows, read, is_past), min(maximum, read.limit or maximum) + 1)) as listed:
         wanted = islice(listed, read.limit or None)
         shown, cut = _page(rows, read, wanted, room)
-        if cut and read.skip and rows.feature_level >= 11:  # finding `more` would pass the rest for every page
+        if (
+            cut and read.skip and rows.feature_level >= levels.ETCD_LIMITS
+        ):  # finding `more` would pass the rest for every page
             return Range(views.pairs(shown).pairs, count, cut=True)
         deque(wanted, maxlen=0)
         return Range(views.pairs(shown).pairs, count, next(listed, None) is not None, cut)
@@ -113,7 +116,7 @@ def _page(
     fetch = _without_values if read.keys_only and room.for_query else _with_values
     for row, length in fetch(rows, listed):
         size = 0 if read.keys_only else length
-        if rows.feature_level >= 11:
+        if rows.feature_level >= levels.ETCD_LIMITS:
             size = len(row.key.encode()) + (size or length // _UNSENT_VALUE_DIVISOR)
         if not room.has(size):
             return shown, True
@@ -154,7 +157,12 @@ def _without_values(rows: Rows, listed: Iterator[tuple[Any, ...]]) -> Iterator[t
 def _cached_count(rows: Rows, read: ReadRange, last: Index) -> int:
     """Return `_count`, from the count for an earlier page at the same revision if there is one."""
     is_past = 0 < read.revision < last
-    if read.lease or read.end is None or rows.feature_level < 7 or len(read.key + read.end) > _MAX_CACHED_BOUNDS:
+    if (
+        read.lease
+        or read.end is None
+        or rows.feature_level < levels.BYTE_ORDER_RANGES
+        or len(read.key + read.end) > _MAX_CACHED_BOUNDS
+    ):
         return _count(rows, read, is_past)
     scope = read.revision or last, read.end
     known = rows.range_counts.nearest(scope, read.key) if read.revision else None

@@ -6,6 +6,7 @@ index (`indexes.byte_order`). Below feature level 7, ranges use string order.
 
 from typing import Any, NamedTuple
 
+from coordd.messages import levels
 from coordd.messages.key_bytes import byte_range, bytes_of, common_prefix, first_text, ordered_part
 from coordd.messages.keyspace import prefix_end
 from coordd.state.file.indexes import HAS_BYTES, byte_order
@@ -26,7 +27,7 @@ def keys_by_index(rows: Rows, key: str, end: str | None) -> Keys:
     The SQL reads only the matching entries of the byte-order index of `kv` or `key_events`. Any
     column other than the key costs a lookup in the table.
     """
-    if end is None or rows.feature_level < 7:
+    if end is None or rows.feature_level < levels.BYTE_ORDER_RANGES:
         return Keys(*key_range("key", key, end), "key")
     return _in_byte_order(key, end, "+key", byte_order("key"))  # "+" keeps SQLite from using an index
 
@@ -38,7 +39,7 @@ def keys_within(rows: Rows, key: str, end: str | None, table: Table[Any] | None 
     near the range, and uses the byte-order index otherwise. Without `table`, the SQL works on any
     table, and filters all rows that share the range's text prefix.
     """
-    if end is None or rows.feature_level < 7:
+    if end is None or rows.feature_level < levels.BYTE_ORDER_RANGES:
         return Keys(*key_range(column, key, end), column)
     if table is None:
         return _in_byte_order(key, end, column, byte_order(f"+{column}"))
@@ -66,6 +67,6 @@ def _enclosing_text_range(column: str, key: str, end: str) -> tuple[str, tuple[s
 def is_within(rows: Rows, candidate: str, key: str, end: str | None) -> bool:
     if end is None:
         return candidate == key
-    if rows.feature_level < 7:
+    if rows.feature_level < levels.BYTE_ORDER_RANGES:
         return candidate >= key and (not end or candidate < end)
     return byte_range(key, end).has(bytes_of(candidate))

@@ -13,6 +13,7 @@ From feature level 13 on:
 - Dropped deletions are summarized in `deleted_ranges.py`.
 """
 
+from coordd.messages import levels
 from coordd.state.keys import deleted_ranges
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KeyRetentionRow
 from coordd.state.rows import Rows
@@ -52,7 +53,7 @@ def tracked_from(rows: Rows, at: KeyHistoryRow) -> Index:
 
 def next_cleanup(rows: Rows) -> int | None:
     """Return the state time at which the leader should propose an entry for `clean_up`, or None."""
-    at = rows.key_history.get(KEYS) if rows.feature_level >= 13 else None
+    at = rows.key_history.get(KEYS) if rows.feature_level >= levels.BULK_DELETION else None
     if at is None or at.bytes <= MIN_BYTES:
         return None
     if _is_oversized(rows, at):
@@ -97,13 +98,17 @@ def _is_oversized(rows: Rows, at: KeyHistoryRow) -> bool:
 
 def _lifetime_ns(rows: Rows, at: KeyHistoryRow, revision: Index) -> int:
     keep_ns = at.keep_ms * 10**6
-    is_compacted = revision < at.compacted or (revision < at.begins and rows.feature_level >= 13)
+    is_compacted = revision < at.compacted or (revision < at.begins and rows.feature_level >= levels.BULK_DELETION)
     return min(keep_ns, _MINUTE_NS) if is_compacted else keep_ns
 
 
 def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
     size = begins = 0
-    max_bytes, is_tracked, deleted_at = at.keep_bytes + _allowance(rows, at), rows.feature_level >= 13, {}
+    max_bytes, is_tracked, deleted_at = (
+        at.keep_bytes + _allowance(rows, at),
+        rows.feature_level >= levels.BULK_DELETION,
+        {},
+    )
 
     def goes(event: KeyEventRow) -> bool:
         nonlocal size, begins
@@ -121,5 +126,5 @@ def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
         rows.key_retention.put(_current(rows, at))  # fixes `tracked_from` before `begins` rises
         deleted_ranges.add(rows, deleted_at)
     # The state at a revision needs only the later events. A paged read may still be at that revision.
-    compacted = begins - 1 if rows.feature_level >= 11 else begins
+    compacted = begins - 1 if rows.feature_level >= levels.EXACT_REVISIONS else begins
     return at._replace(begins=max(begins, at.begins), compacted=max(compacted, at.compacted), bytes=at.bytes - size)

@@ -13,6 +13,7 @@ import msgspec
 from coordd.access.authorizer import ALLOW_ALL, EVERYTHING, Authorizer, Span
 from coordd.errors import InvalidError
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import CheckInfo, KvPair, NodeInfo, ServiceInfo, StepError, Transacted
@@ -66,7 +67,7 @@ def apply(
         with rows.all_or_nothing():
             for number, step in enumerate(transaction.steps):
                 _run_step(rows, number, step, run, shown, errors, ALLOW_ALL)
-                if shown.over_budget and rows.feature_level >= 11:
+                if shown.over_budget and rows.feature_level >= levels.ETCD_LIMITS:
                     break
             if errors or dry_run:
                 raise Refused("conflict", "rolled back")
@@ -270,8 +271,8 @@ def _within(prefix: str, ranges: tuple[Span, ...]) -> Iterator[Span]:
 def _row(rows: Rows, part: c.Expect | c.Look) -> NodeRow | ServiceRow | CheckRow | None:
     """Return the row that a step names. From level 3 on, a node also matches by id or
     case-insensitively."""
-    node = spelled(rows, part.name) if rows.feature_level >= 3 else part.name
-    if part.thing == "node" and part.id and rows.feature_level >= 3:
+    node = spelled(rows, part.name) if rows.feature_level >= levels.NODE_LOOKUP_BY_ID else part.name
+    if part.thing == "node" and part.id and rows.feature_level >= levels.NODE_LOOKUP_BY_ID:
         return next(iter(rows.nodes.select("WHERE node_id = ? ORDER BY node LIMIT 1", (part.id,))), None)
     if part.thing == "node":
         return rows.nodes.get(node)

@@ -5,6 +5,7 @@ client with the oldest key under `jobs/` holds the lock. coordd and Consul clien
 clients with an older key, `jobs/.lock` (`locks/keys.py`).
 """
 
+from coordd.messages import levels
 from coordd.messages.keyspace import LEASE, lease_session
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import NEVER, Rows
@@ -31,7 +32,7 @@ def is_claim(key: str, session: str) -> bool:
 
 def first(rows: Rows, name: str) -> KvRow | None:
     """Return the oldest claim, or None. Without a history of keys there are no claims."""
-    if rows.feature_level < 5 or not rows.key_history.count:
+    if rows.feature_level < levels.ETCD_CLAIMS or not rows.key_history.count:
         return None
     where, bounds = prefix_range("key", f"{name}/")
     claims = rows.kv.select(
@@ -43,7 +44,7 @@ def first(rows: Rows, name: str) -> KvRow | None:
 def waiting(rows: Rows, name: str) -> KvRow | None:
     """Return the oldest claim that others must wait for, from level 6 on. A claim is never granted
     if an older key `NAME/.lock` holds user data or a semaphore."""
-    claim = first(rows, name) if rows.feature_level >= 6 else None
+    claim = first(rows, name) if rows.feature_level >= levels.FIFO_ETCD_CLAIMS else None
     key = rows.kv.get(name + LOCK_KEY) if claim is not None else None
     if claim is None or key is None or key.session or key.create_index > claim.create_index:
         return claim
@@ -67,9 +68,9 @@ def close_free_locks(rows: Rows) -> None:
 def note_change(rows: Rows, key: str, session: str) -> None:
     """Schedule a lock for re-evaluation, because this session acquired or released its key or a
     claim."""
-    if key.endswith(LOCK_KEY) and rows.feature_level >= 2:
+    if key.endswith(LOCK_KEY) and rows.feature_level >= levels.LOCK_KEYS:
         rows.unsettled.add(key.removesuffix(LOCK_KEY))
-    elif session and rows.feature_level >= 5 and is_claim(key, session):
+    elif session and rows.feature_level >= levels.ETCD_CLAIMS and is_claim(key, session):
         name = key.rpartition("/")[0]
         lock = rows.locks.get(name)
         # A claim to a lock that another session holds changes nothing, and there may be thousands of them.

@@ -21,6 +21,7 @@ times, the later grants get the following numbers.
 
 import msgspec
 
+from coordd.messages import levels
 from coordd.messages.lock import LockEnd, LockUser, WantedLock
 from coordd.state.rows import NEVER, Rows
 from coordd.state.schema import LockGrantRow, LockRow
@@ -41,7 +42,7 @@ def user_of(column: str) -> LockUser:
 
 
 def grant(rows: Rows, wanted: WantedLock, session: str, user: str) -> Index:
-    if rows.feature_level < 5:
+    if rows.feature_level < levels.LOCK_GRANTS:
         return rows.index
     name = wanted.name
     last = rows.granted.get(name) or rows.lock_grants.scalar("max(token)", "WHERE name = ?", (name,), lambda _: True)
@@ -57,7 +58,7 @@ def grant(rows: Rows, wanted: WantedLock, session: str, user: str) -> Index:
 def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_until: int = 0) -> None:
     """Record that a holder no longer holds the lock. Only the last few past holders are
     retained."""
-    if rows.feature_level < 5:
+    if rows.feature_level < levels.LOCK_GRANTS:
         return
     maximum = rows.limits.past_holders_of_one_lock
     newest = not holder.place_until and rows.now > 0 and maximum > 0
@@ -69,7 +70,7 @@ def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_
     if rows.lock_grants.count > rows.limits.lock_holders:
         # The next grant must see any token that this entry could reissue; below level 6 one is
         # forgotten.
-        known = rows.index - (rows.feature_level >= 6)
+        known = rows.index - (rows.feature_level >= levels.STRICT_LOCK_GRANTS)
         which = (
             f"WHERE ended > 0 AND place_until = 0 AND token <= ? ORDER BY ended, name, token LIMIT {_OLDEST_AT_ONCE}"
         )
@@ -86,7 +87,7 @@ def _keep_last(rows: Rows, name: str, maximum: int) -> None:
 def exclusive_holder(rows: Rows, lock: LockRow) -> LockGrantRow:
     """Return the lock's exclusive holder. A grant from before level 5 has no row, so one is
     synthesized."""
-    known = rows.lock_grants.get(lock.name, lock.token) if rows.feature_level >= 5 else None
+    known = rows.lock_grants.get(lock.name, lock.token) if rows.feature_level >= levels.LOCK_GRANTS else None
     return known or LockGrantRow(lock.name, lock.token, lock.holder)
 
 
@@ -152,7 +153,7 @@ def are_taken(rows: Rows, name: str, slots: int, *, but: str = "") -> bool:
     5."""
     if not rows.lock_grants.count:
         return False
-    others = "session <> ? OR ended > 0" if rows.feature_level >= 6 else "session <> ?"
+    others = "session <> ? OR ended > 0" if rows.feature_level >= levels.STRICT_LOCK_GRANTS else "session <> ?"
     which = f"{_TAKEN} AND ({others}) LIMIT ?"
     taken = rows.lock_grants.column("1", which, (name, but, slots), lambda row: row.place_until > 0)
     return len(taken) == slots

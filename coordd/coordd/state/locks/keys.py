@@ -8,6 +8,7 @@ etcd clients only check for older keys under NAME (`locks/claims.py`). So while 
 delayed or reserved, its key remains without a session and appears older than their claims.
 """
 
+from coordd.messages import levels
 from coordd.messages.keyspace import LEASE
 from coordd.state.datacenters.read_only import is_mirrored
 from coordd.state.keys import kv, mvcc
@@ -29,7 +30,7 @@ def next_holder(rows: Rows, name: str, before: Index) -> str:
     """Return the session that gets a free lock, or "": the holder of its key, or else the oldest
     claim unless that is newer than `before`. If a claim wins, a leftover key is deleted, because
     etcd clients wait for that. Below level 6 claims have priority, and wait for any key."""
-    if rows.feature_level < 6:
+    if rows.feature_level < levels.FIFO_ETCD_CLAIMS:
         return lock_claims.holder_by_key(rows, name)
     row = rows.kv.get(name + LOCK_KEY)
     if row is not None and row.session:
@@ -51,14 +52,14 @@ def take(rows: Rows, name: str, session: str) -> None:
     old = stored = rows.kv.get(key)
     if rows.key_history.count:
         mvcc.note(rows, key, old)
-    claim = lock_claims.first(rows, name) if rows.feature_level >= 6 or not session else None
+    claim = lock_claims.first(rows, name) if rows.feature_level >= levels.FIFO_ETCD_CLAIMS or not session else None
     created = claim.create_index - 1 if claim is not None else rows.index
     if old is None:
         rows.topics.delete(KV, key)
         old = KvRow(key, LOCK_FLAGS, created, 0, 0, 0, "", b"")
     elif old.create_index > created:
         old = old._replace(flags=LOCK_FLAGS, create_index=created)
-    value = old.value if rows.feature_level < 5 else b""
+    value = old.value if rows.feature_level < levels.LOCK_GRANTS else b""
     kv.store(
         rows,
         stored,
@@ -77,7 +78,9 @@ def mark(rows: Rows, name: str) -> None:
     """Mark the lock's key as in use, although the lock has no exclusive holder."""
     row = rows.kv.get(name + LOCK_KEY)
     if row is None or (
-        rows.feature_level >= 6 and row.flags != LOCK_FLAGS and lock_claims.since(rows, name) < row.create_index
+        rows.feature_level >= levels.FIFO_ETCD_CLAIMS
+        and row.flags != LOCK_FLAGS
+        and lock_claims.since(rows, name) < row.create_index
     ):
         take(rows, name, "")
 

@@ -20,6 +20,7 @@ before it runs. From level 13 on, commands that use keys leave that to the next 
 (`locks/keys.py`). Before level 5 locks are exclusive, and a request names one lock.
 """
 
+from coordd.messages import levels
 from coordd.messages.command import Done, LockAcquire, LockCancel, LockGrant, LockRelease
 from coordd.messages.lock import MAX_LOCKS, AcquiredLocks, AcquireLocks, LockEnd, ReleaseLocks, WantedLock
 from coordd.state.events import timeline
@@ -121,9 +122,9 @@ def _check_possible(rows: Rows, command: AcquireLocks) -> None:
     if rows.sessions.get(command.session) is None:
         raise Refused("invalid", f"invalid session {command.session[:64]!a}")
     for wanted in command.locks:
-        if rows.feature_level >= 2 and lock_keys.is_semaphore(rows, wanted.name):
+        if rows.feature_level >= levels.LOCK_KEYS and lock_keys.is_semaphore(rows, wanted.name):
             raise Refused("conflict", f"{wanted.name[:64]!a} is a semaphore of Consul's clients, and no lock")
-        if rows.feature_level < 5:
+        if rows.feature_level < levels.LOCK_GRANTS:
             continue
         if (lost := rows.lost_locks.get(command.session, wanted.name)) is not None:
             raise Refused("lock-lost", f"an operator has released lock {wanted.name[:64]!a}: {lost.reason}")
@@ -174,7 +175,7 @@ def _wait(rows: Rows, command: AcquireLocks, request: LockRequestRow | None, new
             _check_held(rows, command.session, len(wanted)) and command.refuse_circle
         ):  # a session without locks blocks no one
             lock_graph.check_deadlock(rows, request)
-        if rows.feature_level >= 5:
+        if rows.feature_level >= levels.LOCK_GRANTS:
             rows.lock_requests.put(request)
     for entry in wanted:
         if rows.locks.get(entry.name) is None:  # free, but reserved for this request
@@ -260,11 +261,11 @@ def free(rows: Rows, holder: LockGrantRow, delayed_until: int, how: LockEnd = "r
     else:
         rows.locks.put(LockRow(name, "", 0, lock.mode, delayed_until))
         by_key = (
-            rows.feature_level >= 5 and lock_claims.holder_by_key(rows, name) == session
+            rows.feature_level >= levels.ETCD_CLAIMS and lock_claims.holder_by_key(rows, name) == session
         )  # else the key would take it again
         if delayed_until and rows.key_history.count:
             lock_keys.close(rows, name, session)
-        elif by_key or (lock.mode == _EXCLUSIVE and rows.feature_level >= 2):
+        elif by_key or (lock.mode == _EXCLUSIVE and rows.feature_level >= levels.LOCK_KEYS):
             lock_keys.give_back(rows, name, session)
         lock_holders.end(rows, holder, how, reason)
     if how != "released":
@@ -349,14 +350,14 @@ def settle(rows: Rows) -> None:
 def settle_before_read(rows: Rows) -> None:
     """Settle the locks that a transaction has changed so far, so that its read sees their keys as
     its revision will have them."""
-    if rows.feature_level >= 13:
+    if rows.feature_level >= levels.ISOLATED_KEY_COMMANDS:
         settle(rows)
 
 
 def _keep_out_claims(rows: Rows, name: str) -> None:
     """Recreate the key of a held or reserved lock if it was deleted, because etcd clients check
     only keys."""
-    if rows.feature_level < 6 or not rows.key_history.count:
+    if rows.feature_level < levels.FIFO_ETCD_CLAIMS or not rows.key_history.count:
         return
     lock = rows.locks.get(name)
     if lock is not None and not (lock.holder and lock.mode == lock_claims.BY_KEY):
@@ -423,7 +424,7 @@ def _grant(rows: Rows, wanted: WantedLock, session: str, user: str) -> Index:
         if before is not None and before.mode == _SHARED:
             lock_holders.drop_share(rows, name, session)
         rows.locks.put(LockRow(name, session, token, _EXCLUSIVE, 0))
-        if rows.feature_level >= 2:
+        if rows.feature_level >= levels.LOCK_KEYS:
             lock_keys.take(rows, name, session)
     _touch(rows, name, session)
     return token
@@ -438,7 +439,7 @@ def _show_shared(rows: Rows, name: str) -> None:
 def _follow_key(rows: Rows, name: str) -> None:
     """Sync the lock with its key: revoke it from a session that lost the key or claim, and grant it
     to the session that has the key or the oldest claim."""
-    if rows.feature_level < 2:
+    if rows.feature_level < levels.LOCK_KEYS:
         return
     lock = rows.locks.get(name)
     if lock is not None and lock.holder:
@@ -458,11 +459,13 @@ def _follow_key(rows: Rows, name: str) -> None:
 def _is_kept_free(rows: Rows, lock: LockRow) -> bool:
     """Return whether the lock must stay ungranted even though a session has its key. That happens
     if the key that excluded the session was deleted."""
-    return rows.feature_level >= 5 and (lock.delayed_until > rows.now or lock_holders.are_taken(rows, lock.name, 1))
+    return rows.feature_level >= levels.LOCK_GRANTS and (
+        lock.delayed_until > rows.now or lock_holders.are_taken(rows, lock.name, 1)
+    )
 
 
 def _touch(rows: Rows, name: str, session: str = "") -> None:
     rows.touch("lock", name)
     rows.touch("locks")
-    if session and rows.feature_level >= 5:
+    if session and rows.feature_level >= levels.LOCK_GRANTS:
         rows.touch("session-locks", session)

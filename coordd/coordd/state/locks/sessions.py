@@ -17,6 +17,7 @@ commands that end sessions continue that work, so it never shares the revision o
 from collections.abc import Iterable, Set
 from typing import NamedTuple
 
+from coordd.messages import levels
 from coordd.messages.command import CreateSession, DestroySession, Done, ExpireSessions
 from coordd.messages.keyspace import LEASE, MAX_LEASE_TTL_S
 from coordd.state.keys import held_keys, kv
@@ -50,7 +51,7 @@ class SessionAlive(NamedTuple):
 def create(rows: Rows, command: CreateSession) -> Done:
     check_name("session id", command.id, strict=True)
     check_text("session name", command.name, 512)
-    is_lease = rows.feature_level >= 11 and command.id.startswith(LEASE) and not command.node
+    is_lease = rows.feature_level >= levels.ETCD_LIMITS and command.id.startswith(LEASE) and not command.node
     max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if is_lease else _LONGEST_TTL_MS
     if command.ttl_ms and not _SHORTEST_TTL_MS <= command.ttl_ms <= max_ttl_ms:
         raise Refused("invalid", f"a session's TTL is 0 or {_SHORTEST_TTL_MS} ms to 24 h, not {command.ttl_ms} ms")
@@ -60,7 +61,7 @@ def create(rows: Rows, command: CreateSession) -> Done:
         raise Refused("invalid", f"a session names at most {_MAX_CHECKS} checks")
     if rows.sessions.get(command.id) is not None:
         raise Refused("conflict", f"session {command.id!a} exists already; draw another id")
-    reserve = rows.limits.reserved_sessions if rows.feature_level >= 13 and not is_lease else 0
+    reserve = rows.limits.reserved_sessions if rows.feature_level >= levels.RESERVED_SESSIONS and not is_lease else 0
     if rows.sessions.count >= rows.limits.sessions + reserve:
         raise Refused("busy", "too many sessions; end some first")
     check_text("owner", command.owner, 128)
@@ -152,7 +153,7 @@ def holders(rows: Rows) -> list[tuple[str, Index]]:
     first, so that no lock is granted to a session that is about to be invalidated."""
     waiting, holding = _waiting(rows), _holding(rows)
     order = sorted(waiting) + sorted(holding - waiting)
-    if rows.feature_level >= 4:
+    if rows.feature_level >= levels.RESTORE_INVALIDATES_SESSIONS:
         order += sorted({str(id) for id in rows.sessions.column("id", "")} - waiting - holding)
     return [(id, row.create_index) for id in order if (row := rows.sessions.get(id)) is not None]
 
@@ -223,7 +224,7 @@ def end_waiting(rows: Rows) -> None:
 def end(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
     waiting = rows.ending_sessions.get(session.id)
     early = early or (waiting is not None and waiting.early > 0)
-    if rows.feature_level >= 4 and rows.released >= rows.chunk:
+    if rows.feature_level >= levels.CHUNKED_WORK and rows.released >= rows.chunk:
         rows.ending_sessions.put(EndingSessionRow(session.id, int(early)))
     else:
         _end_now(rows, session, early=early)

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import levels
 from coordd.messages.lock import (
     ListSessionLocks,
     LockEnd,
@@ -40,7 +41,7 @@ def named(rows: Rows, query: ListLocks) -> list[LockRow]:
 
 
 def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
-    holders = lock_holders.present(rows, row.name) if rows.feature_level >= 5 else []
+    holders = lock_holders.present(rows, row.name) if rows.feature_level >= levels.LOCK_GRANTS else []
     waiters = rows.lock_waiters.select("WHERE name = ? ORDER BY sequence", (row.name,))
     return LockInfo(
         row.name,

@@ -3,6 +3,7 @@
 
 import msgspec
 
+from coordd.messages import levels
 from coordd.messages.lock import WantedLock
 from coordd.state.limits import Refused
 from coordd.state.locks import claims as lock_claims
@@ -127,7 +128,7 @@ def obstacle(rows: Rows, wanted: tuple[WantedLock, ...], session: str) -> tuple[
 
 def may_take_key(rows: Rows, key: str, session: str) -> bool:
     """Return whether the lock of this key, if it is one, is free for the session."""
-    if not key.endswith(lock_claims.LOCK_KEY) or rows.feature_level < 2:
+    if not key.endswith(lock_claims.LOCK_KEY) or rows.feature_level < levels.LOCK_KEYS:
         return True
     lock = rows.locks.get(key.removesuffix(lock_claims.LOCK_KEY))
     if lock is None:
@@ -138,7 +139,7 @@ def may_take_key(rows: Rows, key: str, session: str) -> bool:
         )
     if lock.delayed_until > rows.now:
         return False
-    return rows.feature_level < 5 or not (
+    return rows.feature_level < levels.LOCK_GRANTS or not (
         lock_holders.are_taken(rows, lock.name, 1)
         or count(rows, lock.name)
         or lock_claims.waiting(rows, lock.name)  # if a delay is over, but not looked at yet

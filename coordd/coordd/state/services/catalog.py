@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
+from coordd.messages import levels
 from coordd.messages.command import (
     CreateSession,
     Deregister,
@@ -130,7 +131,9 @@ def spelled(rows: Rows, node: str) -> str:
 def _check(rows: Rows, command: Register) -> None:
     # Consul's clients give any name to a node without an agent. Below level 3 such names are
     # refused.
-    check_name("node name", command.node, strict=not command.external or rows.feature_level < 3)
+    check_name(
+        "node name", command.node, strict=not command.external or rows.feature_level < levels.ANY_EXTERNAL_NODE_NAME
+    )
     check_text("node id", command.node_id, 128)
     refuse_for(address_fault("node address", command.address))
     refuse_for(map_fault(command.meta))
@@ -142,7 +145,7 @@ def _check(rows: Rows, command: Register) -> None:
     for service in command.services:
         refuse_for(service_fault(service, rows.feature_level))
     if (
-        rows.feature_level >= 4 and command.run is None
+        rows.feature_level >= levels.VALID_ADDRESSES and command.run is None
     ):  # an agent checks new registrations itself, and keeps older ones
         refuse_for(host_fault(command.address, *command.tagged_addresses.values()))
         refuse_for(host_fault(*chain.from_iterable(map(hosts_of, command.services))))
@@ -164,7 +167,9 @@ def _check_identity(rows: Rows, command: Register) -> None:
             raise Refused("invalid", f"node {command.node!a} is not registered; give its address")
         alike = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (command.node,))
         if others := [row.node for row in alike if not ownership.may_respell(rows, command, row.node)]:
-            remedy = "; use that spelling, or deregister it first" if rows.feature_level >= 13 else ""
+            remedy = (
+                "; use that spelling, or deregister it first" if rows.feature_level >= levels.NODE_RESPELLING else ""
+            )
             raise Refused("conflict", f"node {others[0]!a} is registered under another spelling of this name{remedy}")
     if not command.node_id or (old is not None and command.skip_node_update) or command.run is not None:
         return
@@ -203,7 +208,7 @@ def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) ->
     _touch_nodes(rows, row.node)
     for service in _services(rows, command.node):
         health.touch_service(rows, service)
-    if rows.feature_level >= 11 and old is not None and old.address != row.address:
+    if rows.feature_level >= levels.INSTANCE_TOPICS and old is not None and old.address != row.address:
         rows.touch("checks")  # instances without an address of their own have moved, see `_put_service`
     return True
 
@@ -224,7 +229,7 @@ def _put_service(rows: Rows, node: str, service: ServiceDefinition, details_chan
     if old is None:
         timeline.note(rows, "service", row.id, "registered", node=node, service=row.name)
     health.touch_service(rows, row)
-    if rows.feature_level >= 11:
+    if rows.feature_level >= levels.INSTANCE_TOPICS:
         rows.touch("instances")
     if old is not None and fold(old.name) != fold(row.name):
         health.touch_service(rows, old)
@@ -233,7 +238,7 @@ def _put_service(rows: Rows, node: str, service: ServiceDefinition, details_chan
         _touch_checks_of(rows, row)  # lists of checks show the name and tags of the service
     elif _has_moved(rows, old, row):
         rows.touch("services")
-        if rows.feature_level >= 11:
+        if rows.feature_level >= levels.INSTANCE_TOPICS:
             _touch_checks_of(rows, row)  # Fabio blocks on the list of checks alone
     return True
 
@@ -246,8 +251,8 @@ def _touch_checks_of(rows: Rows, service: ServiceRow) -> None:
 def _has_moved(rows: Rows, old: ServiceRow, row: ServiceRow) -> bool:
     """Return whether the instance is reached at another address. Proxies watch the list of services
     for that. Servers of lower feature levels compare less, and all must get the same state."""
-    return (rows.feature_level >= 2 and old.address != row.address) or (
-        rows.feature_level >= 3 and old.port != row.port
+    return (rows.feature_level >= levels.ADDRESS_WAKES_SERVICES and old.address != row.address) or (
+        rows.feature_level >= levels.PORT_WAKES_SERVICES and old.port != row.port
     )
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from coordd.messages import levels
 from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.stream import SEPARATOR
 from coordd.state.events import timeline
@@ -15,7 +16,7 @@ SERF_HEALTH = NODE_CHECK
 def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:
     """Write a check, and record when its status changed."""
     rows.checks.put(new)
-    if rows.feature_level >= 7 and (old is None or old.status != new.status):
+    if rows.feature_level >= levels.TIMELINE and (old is None or old.status != new.status):
         rows.check_times.put(CheckTimeRow(new.node, new.id, rows.now))
         if old is not None:
             _note_status(rows, new)

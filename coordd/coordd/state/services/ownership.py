@@ -8,6 +8,7 @@ A cloned data directory looks like a restart at first, so the clone takes the no
 original insists, it gets the node back and the clone is rejected permanently.
 """
 
+from coordd.messages import levels
 from coordd.messages.command import AgentRun, Register
 from coordd.state.limits import Refused, check_name
 from coordd.state.rows import Rows
@@ -15,8 +16,6 @@ from coordd.state.schema import NodeRunRow
 from coordd.state.services import health
 
 _MAX_RUNS = 16
-_LEVEL = 2
-_RESPELLING_LEVEL = 13
 
 
 def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
@@ -49,7 +48,7 @@ def earlier_names(rows: Rows, command: Register, run: AgentRun) -> list[str]:
 
 def may_respell(rows: Rows, command: Register, node: str) -> bool:
     """Return whether the command replaces a node whose name differs from its own only in case."""
-    if command.run is None or rows.feature_level < _RESPELLING_LEVEL:
+    if command.run is None or rows.feature_level < levels.NODE_RESPELLING:
         return False
     return node in earlier_names(rows, command, command.run)
 
@@ -63,7 +62,7 @@ def drop_orphans(rows: Rows) -> None:
 def lives_for(rows: Rows, node: str, node_id: str, run: str) -> bool | None:
     """Return whether this run of an agent owns the node, or None if it must register it first."""
     known, owner = rows.nodes.get(node), rows.node_runs.get(node)
-    if known is None or (run and owner is None and rows.feature_level >= _LEVEL):
+    if known is None or (run and owner is None and rows.feature_level >= levels.NODE_OWNERS):
         return None
     if node_id and known.node_id not in ("", node_id):
         return False
@@ -88,7 +87,7 @@ def _other_names(rows: Rows, command: Register) -> list[str]:
     if command.node_id:
         nodes = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
         names += [row.node for row in nodes]
-    if rows.feature_level >= _RESPELLING_LEVEL and rows.nodes.get(command.node) is None:
+    if rows.feature_level >= levels.NODE_RESPELLING and rows.nodes.get(command.node) is None:
         alike = rows.nodes.select("WHERE node = ? COLLATE NOCASE ORDER BY node", (command.node,))
         names += [row.node for row in alike if rows.node_runs.get(row.node) or health.node_is_dead(rows, row.node)]
     return list(dict.fromkeys(names))

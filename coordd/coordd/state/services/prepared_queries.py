@@ -14,6 +14,7 @@ import msgspec
 
 from coordd.access.authorizer import ALLOW_ALL, Access, Authorizer
 from coordd.errors import InvalidError
+from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.prepared_query import (
     OUTLINE,
@@ -69,7 +70,11 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
     query = _with_token(rows, command, old)
     _check(rows, query)
     _check_name_is_free(rows, command)
-    if old is None and rows.feature_level >= 4 and rows.prepared_queries.select(_ANY_NAMED, (command.id,)):
+    if (
+        old is None
+        and rows.feature_level >= levels.PREPARED_QUERY_OWNERS
+        and rows.prepared_queries.select(_ANY_NAMED, (command.id,))
+    ):
         raise Refused("conflict", f"id {command.id!a} is the name of a prepared query; draw another id")
     created = old.create_index if old is not None else rows.index
     definition = to_json(query)
@@ -124,9 +129,9 @@ def _keeps_token(rows: Rows, command: PutPreparedQuery, old: PreparedQueryRow | 
     before = _definition(old.definition) if old is not None else None
     if before is None or before.token != command.query.token:
         return False
-    if rows.feature_level < 4 or not command.owner:
+    if rows.feature_level < levels.PREPARED_QUERY_OWNERS or not command.owner:
         return True
-    if rows.feature_level >= 11 and extends_failover(rows, command):
+    if rows.feature_level >= levels.FAILOVER_NEEDS_TOKEN and extends_failover(rows, command):
         return False
     return _selection(before) == _selection(command.query)
 
@@ -220,7 +225,7 @@ def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryIn
     info = shown(matches[0])
     if info.query.template:
         info = msgspec.structs.replace(info, query=render(info.query, name))
-    if may(authorizer, matches[0], "read", by_id=name) or rows.feature_level < 4:
+    if may(authorizer, matches[0], "read", by_id=name) or rows.feature_level < levels.PREPARED_QUERY_OWNERS:
         return (info,)
     return (PreparedQueryInfo(name, _outline(info.query, authorizer), 0, 0),)
 

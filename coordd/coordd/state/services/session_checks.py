@@ -6,6 +6,7 @@ that name is created on its node, and critical when the session ends.
 
 import msgspec
 
+from coordd.messages import levels
 from coordd.messages.command import CheckStatus
 from coordd.messages.entry import UNREADABLE
 from coordd.state.rows import Rows
@@ -14,7 +15,6 @@ from coordd.state.services import check_rows
 from coordd.state.topics import fold
 
 _TYPE = "session"
-_LEVEL = 11
 _SCANNED_PER_RELEASE = 16
 """Reading this many rows takes about as long as releasing one key."""
 
@@ -24,12 +24,12 @@ class _Definition(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def follows_a_session(rows: Rows, check: CheckRow) -> bool:
-    return rows.feature_level >= _LEVEL and check.type == _TYPE
+    return rows.feature_level >= levels.SESSION_CHECKS and check.type == _TYPE
 
 
 def named(rows: Rows, node: str, session_name: str) -> list[CheckRow]:
     """Return the checks on a node that follow sessions with this name."""
-    if rows.feature_level < _LEVEL or not (node and session_name and rows.check_details.count):
+    if rows.feature_level < levels.SESSION_CHECKS or not (node and session_name and rows.check_details.count):
         return []
     checks = rows.checks.select("WHERE node = ? AND type = ? ORDER BY id", (node, _TYPE))
     charge_scan(rows, len(checks))
@@ -43,7 +43,7 @@ def charge_scan(rows: Rows, scanned: int) -> None:
 
 def fail_all(rows: Rows) -> None:
     """Make all session checks critical after a restore, which brings back no sessions."""
-    if rows.feature_level >= _LEVEL:
+    if rows.feature_level >= levels.SESSION_CHECKS:
         for check in rows.checks.select("WHERE type = ? AND status <> 'critical' ORDER BY node, id", (_TYPE,)):
             if _session_name(rows, check):
                 set_status(rows, [check], "critical", "Session was ended by a restore")

@@ -6,6 +6,7 @@ There is no snapshot. Watches need none, and an agent loads a replica with ordin
 from itertools import takewhile
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import levels
 from coordd.messages.key_index import selector_of
 from coordd.messages.keyspace import KeyChange, KeyDelta, KvEvents, KvPair, ListKvEvents
 from coordd.state import views
@@ -22,12 +23,10 @@ PAGE_BYTES = 512 * 1024
 """A delta ends with the command that reaches this size."""
 MAX_COMMAND_BYTES = 4 << 20
 """A command that writes more is reported as a gap. This fits the largest value and its predecessor."""
-_BYTE_ORDER_LEVEL = 7
-"""Below this feature level, servers and agents would disagree on which keys a range has."""
 
 
 def events_or_delta(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: str) -> KvEvents | KeyDelta:
-    if query.after_index is None or rows.feature_level < _BYTE_ORDER_LEVEL:
+    if query.after_index is None or rows.feature_level < levels.BYTE_ORDER_RANGES:
         return mvcc_reads.events(rows, query, authorizer, accessor)
     return _delta(rows, query, query.after_index)
 
