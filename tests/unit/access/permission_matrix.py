@@ -75,6 +75,7 @@ from tests.unit.agent.support.proxy import accept_membership_changes
 from tests.unit.agent.support.socket_loop import SocketLoop
 from tests.unit.server.requests import test_api as native
 from tests.unit.server.support import RequestHarness
+from tests.unit.state.example_queries import QUERIES
 from tests.unit.state.harness import StateHarness
 
 PAGE = Path(__file__).with_suffix(".md")
@@ -338,29 +339,29 @@ def _plain(value: Any) -> Any:
 
 def _native() -> Iterator[tuple[str, list[str]]]:
     """Commands and queries as the servers judge them: each is looked up by its kind, so none can be left out."""
-    world = StateHarness()
-    for command in (c.RaiseFeatureLevel(world.term, levels.SUPPORTED), *_content(), *_tokens()):
-        world.run(command)
-    authorizers = [_found(world, name) for name in TOKENS]
-    for kind, item in sorted((native.COMMANDS | native.QUERIES).items(), key=lambda one: one[0].__name__):
-        needed = world.machine.required(item)
+    state = StateHarness()
+    for command in (c.RaiseFeatureLevel(state.term, levels.SUPPORTED), *_content(), *_tokens()):
+        state.run(command)
+    authorizers = [_found(state, name) for name in TOKENS]
+    for kind, item in sorted((native.COMMANDS | QUERIES).items(), key=lambda one: one[0].__name__):
+        needed = state.machine.required(item)
         row = []
         for authorizer in authorizers:
             if not all(one.granted(authorizer) for one in needed):
                 row.append("no")
             else:
-                row.append("some" if kind in native.QUERIES and _lacks(world, item, authorizer) else "yes")
+                row.append("some" if kind in QUERIES and _lacks(state, item, authorizer) else "yes")
         yield kind.__name__, row
-    world.close()
+    state.close()
 
 
-def _lacks(world: StateHarness, query: Any, authorizer: Authorizer) -> bool:
+def _lacks(state: StateHarness, query: Any, authorizer: Authorizer) -> bool:
     """Whether it may see less than management does."""
-    return is_restricted(query, authorizer) or world.value(query, authorizer) != world.value(query)
+    return is_restricted(query, authorizer) or state.value(query, authorizer) != state.value(query)
 
 
-def _found(world: StateHarness, name: str) -> Authorizer:
-    found = world.machine.authorizer(name if TOKENS[name] is not None else "")
+def _found(state: StateHarness, name: str) -> Authorizer:
+    found = state.machine.authorizer(name if TOKENS[name] is not None else "")
     assert found is not None
     return found[1]
 

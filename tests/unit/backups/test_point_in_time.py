@@ -4,10 +4,9 @@ import io
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from coordd.backups.archive_file import Archive, ArchiveWriter, read
+from coordd.backups.archive_file import read
 from coordd.backups.log_file import BackupLog, Start, log_of
 from coordd.backups.point_in_time import Moment, newest_before, state_at, time_of
 from coordd.errors import InvalidError, NotFoundError, UnsupportedError
@@ -16,20 +15,8 @@ from coordd.messages.command import KvPut, encode
 from coordd.messages.entry import NOOP_ENTRY, CommandHeader, encode_command
 from coordd.state.backups.loading import load
 from coordd.state.machine import Machine
+from tests.unit.backups.support import saved
 from tests.unit.state import recording
-from tests.unit.state.backups.exported import export_of
-
-
-def saved(machine: Machine, file: Path, *, whole: bool = True, ahead: int = 0) -> Archive:
-    """`ahead`: by how much the leader's clock is."""
-    writer, export = ArchiveWriter(io.BytesIO()), export_of(machine, whole=whole)
-    writer.cluster_id, writer.group_of = "c1", "root"
-    while chunk := export.next():
-        writer.add(chunk, other=export.other)
-    export.close()
-    with file.open("wb") as out:
-        writer.finish(msgspec.structs.replace(export.info, time=export.info.time + ahead), out)
-    return read(io.BytesIO(file.read_bytes()), io.BytesIO())
 
 
 def test_loaded_state_continues_like_the_saved_one(tmp_path: Path) -> None:

@@ -15,28 +15,28 @@ from coordd.messages.command import DecideTransaction, PrepareTransaction
 from coordd.messages.groups import MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
-from tests.unit.backups.test_point_in_time import saved
+from tests.unit.backups.support import saved
 from tests.unit.state.harness import StateHarness
-from tests.unit.state.keys.test_two_phase import clusters
+from tests.unit.state.raft_groups import clusters
 
 
 class Backup:
     """A cluster's backup, and its log from then on."""
 
-    def __init__(self, world: StateHarness, file: Path) -> None:
-        self.world, self.file, self.first, self._logged = world, file, world.index, len(world.log)
-        saved(world.machine, file)
+    def __init__(self, state: StateHarness, file: Path) -> None:
+        self.state, self.file, self.first, self._logged = state, file, state.index, len(state.log)
+        saved(state.machine, file)
 
     def write_log(self, entries: int | None = None) -> None:
         log = BackupLog(log_of(self.file), Start(self.first, 1, "c1"))
-        log.append(self.world.log[self._logged :][:entries], 0)
+        log.append(self.state.log[self._logged :][:entries], 0)
         log.close()
 
     def names_at(self, index: int, commits: RootCommits, group: str = "") -> set[str]:
         archive = read(io.BytesIO(self.file.read_bytes()), io.BytesIO())
         work = Path(mkdtemp(dir=self.file.parent))
-        state = state_at(Moment(index=index), self.file, archive, work, io.BytesIO(), commits, group)
-        return {key.removeprefix("metrics/") for key, _ in state.values()}
+        restored = state_at(Moment(index=index), self.file, archive, work, io.BytesIO(), commits, group)
+        return {key.removeprefix("metrics/") for key, _ in restored.values()}
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def test_group_has_exactly_the_commits_of_the_root(backups: tuple[Backup, Backup
     for root_index, expected in enumerate((set(), {"a"}, {"a", "b"}, {"a", "b"}), root.first):
         commits = RootCommits()
         assert root.names_at(root_index, commits) == expected
-        for group_index in range(group.first, group.world.index + 1):
+        for group_index in range(group.first, group.state.index + 1):
             assert group.names_at(group_index, commits, "metrics") == expected, (root_index, group_index)
 
 
@@ -72,7 +72,7 @@ def test_group_log_that_lacks_a_committed_intent_is_refused(backups: tuple[Backu
     root, group = backups
     group.write_log(entries=2)
     commits = RootCommits()
-    root.names_at(root.world.index, commits)
+    root.names_at(root.state.index, commits)
     with pytest.raises(InvalidError, match="choose an earlier moment"):
         group.names_at(group.first + 2, commits, "metrics")
 

@@ -8,15 +8,15 @@ from tests.unit.state.harness import StateHarness
 
 
 @pytest.fixture(autouse=True)
-def _close_worlds() -> Iterator[None]:
-    """Whatever world a test leaves open is closed after it."""
+def _close_harnesses() -> Iterator[None]:
+    """Whatever state a test leaves open is closed after it."""
     yield
-    for world in list(StateHarness.opened):
-        world.close()
+    for state in list(StateHarness.opened):
+        state.close()
 
 
 @pytest.fixture
-def world() -> Iterator[StateHarness]:
-    world = StateHarness()
-    yield world
-    assert world.machine.verify(), "the digest kept while applying is not that of the rows"
+def state() -> Iterator[StateHarness]:
+    state = StateHarness()
+    yield state
+    assert state.machine.verify(), "the digest kept while applying is not that of the rows"

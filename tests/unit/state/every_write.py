@@ -7,15 +7,25 @@ from typing import TypeAlias
 import msgspec
 
 from coordd.messages import acl as a
+from coordd.messages import acl_query as aq
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import levels
+from coordd.messages import query as q
+from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.entry import COMMAND, decode_command
-from coordd.messages.event import FireEvent
-from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.event import FireEvent, ListEvents
+from coordd.messages.groups import ListGroups
+from coordd.messages.lock import GetLockGraph, ListSessionLocks
+from coordd.messages.mirror import CopiedTo, ListAside, ListCopies, ReadCopy
+from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries, PreparedQuery, PutPreparedQuery
+from coordd.messages.timeline import ListTimeline
+from coordd.messages.two_phase import ListIntents
+from coordd.messages.usage import GetUsage
 from coordd.types import Term
 from tests.unit.state import recording
+from tests.unit.state.example_queries import with_examples
 from tests.unit.state.harness import SECOND, entry
 
 Batch: TypeAlias = list[tuple[Term, bytes]]
@@ -121,3 +131,82 @@ def command_of(one: bytes) -> c.Command | None:
 
 def describe(batch: Batch) -> str:
     return f"{command_of(batch[-1][1])!r:.300}"
+
+
+_VARIANTS: list[q.Query] = [
+    q.KvGet("a"),
+    q.KvList("b/"),
+    q.KvList("", keys_only=True, separator="/"),
+    q.KvList("", keys_only=True, after="", containing="lock"),
+    q.KvList("ten/", lasting=True),
+    q.KvList("copied/"),
+    q.KvList("moved/"),
+    k.KvRead(k.ReadRange("h/", "h0")),
+    k.ListKvEvents("h/", "h0"),
+    k.GetHistory(),
+    q.ListNodes(),
+    q.ListNodes(NODE_ID),
+    q.ListNodes(address="10.1.0.1"),
+    q.NodeCatalog("N1"),
+    q.ListServices(),
+    q.ListServices((("rack", "1"),)),
+    q.ListServices(instances=True),
+    q.ListServices(troubles=True),
+    q.ServiceHealth("WEB", times=True),
+    q.ServiceHealth("web", mesh=True),
+    q.ServiceHealth("", address="10.1.0.9"),
+    q.ServiceHealth("web", prepared="all"),
+    q.ListChecks(times=True),
+    q.ListChecks("n1"),
+    q.ListChecks(service="web"),
+    q.ListChecks("n1", "web"),
+    q.ListChecks(status="critical"),
+    q.ListChecks(ids=("alive",), output="x"),
+    q.ListCoordinates(),
+    q.ListCoordinates("n1"),
+    q.ListSessions(),
+    q.ListSessions("n1"),
+    q.ListSessions(id=SESSION),
+    q.ListLocks(),
+    q.ListLocks(keys=True),
+    q.ListLocks(prefix="a"),
+    *(q.ListLocks(name, past=True, keys=True) for name in ("a", "l", "k", "a5", "b5", "c5", "d5", "e6", "f6", "g6")),
+    *(ListSessionLocks(session) for session in ("s3", "s4", "l0", "l1", "l2", "l3", "l4")),
+    GetLockGraph(),
+    q.ListPolicies(),
+    q.ListTokens(),
+    q.ResolveToken(with_names=True),
+    aq.OwnToken(),
+    aq.ListRoles(),
+    aq.ExplainTokens(),
+    aq.ListAuthMethods(),
+    aq.ListBindingRules(),
+    *(
+        q.ReadTransaction((c.Step(look=look),))
+        for look in (
+            c.Look("key", "a"),
+            c.Look("node", "n1"),
+            c.Look("node", "", NODE_ID),
+            c.Look("check", "n1", "alive"),
+        )
+    ),
+    ListPreparedQueries(),
+    FindPreparedQuery("all"),
+    ListEvents(),
+    ListEvents("deploy"),
+    GetAutopilot(),
+    GetUsage(),
+    ReadCopy("ten/", CopiedTo()),
+    ListCopies(),
+    ListAside("copied/"),
+    ListGroups(),
+    ListIntents(),
+    q.ReadPart((c.Step(look=c.Look("key", "own/1", optional=True)),)),
+    ListTimeline(limit=5),
+    ListTimeline(service="web", limit=5),
+    ListTimeline(node="n1", limit=5),
+    ListTimeline(lock="", limit=5),
+    ListTimeline(key="h/", limit=5),
+]
+WATCHED_QUERIES = with_examples(_VARIANTS)
+"""Queries of every kind whose results these logs change."""

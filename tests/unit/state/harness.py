@@ -1,5 +1,7 @@
 """A machine with a log of its own: what the tests of the state speak to."""
 
+from hashlib import sha256
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 from weakref import WeakSet
 
@@ -21,6 +23,7 @@ from coordd.messages.query import Query, QueryResult
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
 from coordd.state.topics import KV, KV_PREFIX, Topic
+from coordd.types import Configuration, Member, ServerId
 
 SECOND = 1_000_000_000
 T = TypeVar("T")
@@ -133,3 +136,12 @@ def covers(watched: Topic, changed: Topic) -> bool:
     if watched[0] == KV_PREFIX:
         return changed[0] == KV and changed[1].startswith(watched[1])
     return watched == changed
+
+
+CONFIGURATION = Configuration(
+    "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
+)
+
+
+def checksums(directory: Path) -> dict[str, str]:
+    return {path.name: sha256(path.read_bytes()).hexdigest() for path in directory.iterdir()}

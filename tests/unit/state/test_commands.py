@@ -41,9 +41,9 @@ def test_which_commands_free_space(command: c.Command, frees: bool) -> None:
     ],
 )
 def test_token_without_write_permission_cannot_fill_the_log_with_empty_commands(
-    world: StateHarness, command: c.Command
+    state: StateHarness, command: c.Command
 ) -> None:
-    assert not all(needed.granted(DENY_ALL) for needed in world.machine.required(command))
+    assert not all(needed.granted(DENY_ALL) for needed in state.machine.required(command))
 
 
 def test_the_decoder_of_results_that_released_versions_have_is_there() -> None:

@@ -39,76 +39,30 @@ from coordd.messages.usage import GetUsage
 from coordd.state.groups import MAX_SHARDS
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
-from tests.unit.state.datacenters.test_mirror import info, pairs, part, pull
+from tests.unit.state.datacenters.mirroring import info, pairs, part, pull
 from tests.unit.state.harness import StateHarness
-
-P, SECRET = "metrics/", "a secret of the group"
-ADD = AddGroup("metrics", "main", SECRET, "s2")
-GROUPS_SERVER = ServerElsewhere("10.0.0.1:8321", "1" * 40)
-
-
-def member(number: int, *, voter: bool = True) -> Member:
-    host = f"10.0.0.{number}"
-    return Member(ServerId(f"s{number}#{'0' * 32}"), f"{host}:8310", f"{host}:8311", f"{number}" * 40, voter)
-
-
-def cluster(name: str, *members: Member, limits: Limits | None = None) -> StateHarness:
-    world = StateHarness(limits=limits)
-    world.machine.apply(1, [(1, encode_configuration(Configuration(f"id-of-{name}", name, members)))])
-    world.done(c.RaiseFeatureLevel(1, 8))
-    return world
+from tests.unit.state.raft_groups import ADD, GROUPS_SERVER, SECRET, P, cluster, code, member, move, told
 
 
 @pytest.fixture
 def main() -> StateHarness:
-    world = cluster("main", member(1), member(2), member(3, voter=False), limits=Limits(portion=4))
-    world.done(ADD)
-    world.done(RenewDatacenter("metrics", "id-of-metrics", (GROUPS_SERVER,)))
-    world.done(k.SetHistory())
-    return world
+    state = cluster("main", member(1), member(2), member(3, voter=False), limits=Limits(portion=4))
+    state.done(ADD)
+    state.done(RenewDatacenter("metrics", "id-of-metrics", (GROUPS_SERVER,)))
+    state.done(k.SetHistory())
+    return state
 
 
 @pytest.fixture
 def group() -> StateHarness:
-    world = cluster("metrics", member(1), member(2), limits=Limits(portion=4))
-    world.done(BelongTo("main", "id-of-main", (ServerElsewhere("10.0.0.1:8311", "1" * 40),), "metrics", SECRET))
-    world.done(k.SetHistory())
-    return world
+    state = cluster("metrics", member(1), member(2), limits=Limits(portion=4))
+    state.done(BelongTo("main", "id-of-main", (ServerElsewhere("10.0.0.1:8311", "1" * 40),), "metrics", SECRET))
+    state.done(k.SetHistory())
+    return state
 
 
-def known(world: StateHarness) -> Groups:
-    return world.get(Groups, ListGroups())
-
-
-def code(world: StateHarness, command: c.Command) -> str:
-    result = world.run(command)
-    assert isinstance(result, c.Failure), result
-    return result.code
-
-
-def told(here: StateHarness, there: StateHarness) -> c.CommandResult:
-    """One cluster tells the other that it is in charge."""
-    claim = info(here, P).tells
-    assert claim is not None
-    return there.run(claim)
-
-
-def move(old: StateHarness, new: StateHarness, source: str, to: str) -> None:
-    """Everything that happens if nothing is in the way."""
-    new.done(FollowKeys(P, source, deletions=True))
-    pull(new, old, P)
-    old.done(MoveKeys(P, to))
-    pull(new, old, P)
-    assert info(new, P).in_charge
-    for _ in range(100):
-        done = told(new, old)
-        assert isinstance(done, c.Done)
-        assert done.ok
-        if done.version == 2:
-            break
-    assert code(new, UnfollowKeys(P)) == "conflict"
-    new.done(EndMove(P))
-    new.refused(EndMove(P))
+def known(state: StateHarness) -> Groups:
+    return state.get(Groups, ListGroups())
 
 
 # --- a group itself -----------------------------------------------------------------------------------------------------
@@ -286,10 +240,10 @@ def test_keys_are_unavailable_while_the_last_ones_are_copied(main: StateHarness,
     main.done(c.KvPut(f"{P}a", b"2"))
     main.done(MoveKeys(P, "metrics"))
     main.refused(MoveKeys(P, "metrics"))
-    for world in (main, group):
-        assert code(world, c.KvPut(f"{P}a", b"3")) == "moved"
+    for state in (main, group):
+        assert code(state, c.KvPut(f"{P}a", b"3")) == "moved"
         with pytest.raises(MovedError):
-            world.ask(KvGet(f"{P}a"))
+            state.ask(KvGet(f"{P}a"))
     assert code(main, FollowKeys(P, "metrics")) == "conflict"
     assert code(main, RemoveGroup("metrics")) == "conflict"
     pull(group, main, P)
@@ -431,9 +385,9 @@ def test_few_prefixes_can_move(main: StateHarness) -> None:
 
 
 def cluster_unreached() -> StateHarness:
-    world = cluster("main", member(1))
-    world.done(ADD)
-    return world
+    state = cluster("main", member(1))
+    state.done(ADD)
+    return state
 
 
 def test_a_request_across_the_border_is_refused(main: StateHarness) -> None:
@@ -452,11 +406,11 @@ def test_a_request_across_the_border_is_refused(main: StateHarness) -> None:
 def test_nothing_is_lost_while_programs_write(main: StateHarness, group: StateHarness, seed: int) -> None:
     """Writes, parts of the copy and moves in any order: each write takes effect in one cluster, or in none."""
     rng, expected = random.Random(seed), dict[str, bytes]()
-    worlds = {"main": main, "metrics": group}
+    states = {"main": main, "metrics": group}
     for number in range(150):
         key, value = f"{P}{rng.randrange(6)}", b"%d" % number
         command = c.KvPut(key, value) if rng.random() < 0.8 else c.KvDelete(key)
-        results = [world.run(command) for world in worlds.values()]
+        results = [state.run(command) for state in states.values()]
         taken = [one for one in results if isinstance(one, c.Done)]
         assert len(taken) <= 1
         if taken and isinstance(command, c.KvPut):
@@ -466,27 +420,27 @@ def test_nothing_is_lost_while_programs_write(main: StateHarness, group: StateHa
         for here, there in (("main", "metrics"), ("metrics", "main")):
             what = rng.random()
             if what < 0.1:
-                worlds[here].run(FollowKeys(P, there, deletions=True))
+                states[here].run(FollowKeys(P, there, deletions=True))
             elif what < 0.15:
-                worlds[here].run(MoveKeys(P, there))
+                states[here].run(MoveKeys(P, there))
             elif what < 0.5:
-                _copy_one(worlds[here], worlds[there], there)
+                _copy_one(states[here], states[there], there)
             elif what < 0.6:
-                _tell_one(worlds[here], worlds[there])
+                _tell_one(states[here], states[there])
     for number in range(60):
         for here, there in (("main", "metrics"), ("metrics", "main")):
             if number % 20 == 0:  # where a move has begun before the copying
-                worlds[here].run(FollowKeys(P, there, deletions=True))
-            _copy_one(worlds[here], worlds[there], there)
-            _tell_one(worlds[here], worlds[there])
-    found = [pairs_or_none(world) for world in worlds.values()]
+                states[here].run(FollowKeys(P, there, deletions=True))
+            _copy_one(states[here], states[there], there)
+            _tell_one(states[here], states[there])
+    found = [pairs_or_none(state) for state in states.values()]
     (only,) = [one for one in found if one is not None]
     assert {key: value for key, (value, _) in only.items()} == expected
 
 
-def pairs_or_none(world: StateHarness) -> dict[str, tuple[bytes, int]] | None:
+def pairs_or_none(state: StateHarness) -> dict[str, tuple[bytes, int]] | None:
     try:
-        return pairs(world, P)
+        return pairs(state, P)
     except MovedError:
         return None
 

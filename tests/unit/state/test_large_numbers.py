@@ -32,7 +32,7 @@ def varied(value: Any, number: int) -> Iterator[Any]:
 
 
 def test_no_number_ends_the_servers() -> None:
-    world = StateHarness()
+    state = StateHarness()
     tried = 0
     for command in STORY:
         for number in LARGE if not isinstance(command, ALONE) else ():
@@ -41,8 +41,8 @@ def test_no_number_ends_the_servers() -> None:
                     command_decoder.decode(encode(odd))
                 except UNREADABLE:
                     continue  # a leader refuses it before it comes into the log
-                world.run(odd)
+                state.run(odd)
                 tried += 1
-        world.run(command)
+        state.run(command)
     assert tried > 1_000
-    world.done(KvPut("a", b"1"))
+    state.done(KvPut("a", b"1"))

@@ -17,14 +17,14 @@ from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness
 
 
-def test_sessions_their_owners_and_clients(world: StateHarness) -> None:
-    machine = world.machine
+def test_sessions_their_owners_and_clients(state: StateHarness) -> None:
+    machine = state.machine
     assert (machine.session_ids(), machine.clients_alive(), machine.session_owners()) == ([], [], {})
-    world.done(RaiseFeatureLevel(world.term, 2))
-    world.node()
-    world.session("s1", owner="a1")
-    world.session("s2", node="n1")
-    client = world.done(RegisterClient("c")).index
+    state.done(RaiseFeatureLevel(state.term, 2))
+    state.node()
+    state.session("s1", owner="a1")
+    state.session("s2", node="n1")
+    client = state.done(RegisterClient("c")).index
     assert sorted(machine.session_ids()) == ["s1", "s2"]
     assert (machine.has_session("s1"), machine.has_session("s3")) == (True, False)
     assert machine.session_usage == (2, Limits().sessions + Limits().reserved_sessions)
@@ -33,46 +33,46 @@ def test_sessions_their_owners_and_clients(world: StateHarness) -> None:
     assert machine.max_events == Limits().events
 
 
-def test_the_end_of_a_session_without_a_node_is_its_owners(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 2))
-    world.node()
-    world.session("s1", owner="a1")
-    world.session("s2", node="n1")
-    own, on_node = (world.machine.required(DestroySession(one)) for one in ("s1", "s2"))
+def test_the_end_of_a_session_without_a_node_is_its_owners(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 2))
+    state.node()
+    state.session("s1", owner="a1")
+    state.session("s2", node="n1")
+    own, on_node = (state.machine.required(DestroySession(one)) for one in ("s1", "s2"))
     assert own != on_node
     assert [(one.resource, one.name) for one in on_node] == [("session", "n1")]
 
 
-def test_permission_to_enable_the_history(world: StateHarness) -> None:
-    first, later = (world.machine.required(SetHistory(first_use=one)) for one in (True, False))
+def test_permission_to_enable_the_history(state: StateHarness) -> None:
+    first, later = (state.machine.required(SetHistory(first_use=one)) for one in (True, False))
     assert [one.resource for one in later] == ["operator"]
     assert first != later
 
 
 def test_a_node_gets_no_more_than_one_command_can_remove() -> None:
-    world = StateHarness(limits=Limits(rows_for_one_command=3))
+    state = StateHarness(limits=Limits(rows_for_one_command=3))
     services = tuple(ServiceDefinition(f"s{number}", "web") for number in range(2))
     checks = (CheckDefinition("c", "", "passing"),)
     register = Register("n1", "10.0.0.1", services=services, checks=checks)
-    assert not world.machine.outgrows_removal(register)
-    world.done(register)
+    assert not state.machine.outgrows_removal(register)
+    state.done(register)
     session = CreateSession("s1", "n1", ttl_ms=10_000, node_checks=())
-    assert world.machine.outgrows_removal(session)
-    assert not world.machine.outgrows_removal(register), "it brings nothing new"
-    assert not world.machine.outgrows_removal(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    assert state.machine.outgrows_removal(session)
+    assert not state.machine.outgrows_removal(register), "it brings nothing new"
+    assert not state.machine.outgrows_removal(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     own = Register("n1", "10.0.0.1", services=(ServiceDefinition("s9", "web"),), run=AgentRun("r"))
-    assert not world.machine.outgrows_removal(own)
-    world.close()
-    world = StateHarness()
-    assert not world.machine.outgrows_removal(session), "a cluster with few rows has no such node"
+    assert not state.machine.outgrows_removal(own)
+    state.close()
+    state = StateHarness()
+    assert not state.machine.outgrows_removal(session), "a cluster with few rows has no such node"
 
 
-def test_original_cluster_of_a_password_is_kept(world: StateHarness) -> None:
-    salts = world.machine._rows.password_salts
+def test_original_cluster_of_a_password_is_kept(state: StateHarness) -> None:
+    salts = state.machine._rows.password_salts
     for cluster in ("c1", "c2"):
         keep_password_salt(salts, cluster)
     assert [row[-1] for row in salts.select()] == ["c1"]
 
 
-def test_a_state_in_memory_has_no_log(world: StateHarness) -> None:
-    assert log_bytes(world.machine) == 0
+def test_a_state_in_memory_has_no_log(state: StateHarness) -> None:
+    assert log_bytes(state.machine) == 0

@@ -20,34 +20,34 @@ def test_every_kind_of_command_has_a_level_that_this_version_supports() -> None:
     assert max(levels.INTRODUCED.values()) <= levels.SUPPORTED
 
 
-def test_it_is_raised_and_never_lowered(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_is_raised_and_never_lowered(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(levels, "SUPPORTED", NEXT)
-    before = world.machine.digest
-    world.done(RaiseFeatureLevel(world.term, NEXT))
-    assert world.machine.feature_level == NEXT
-    assert world.machine.digest != before
+    before = state.machine.digest
+    state.done(RaiseFeatureLevel(state.term, NEXT))
+    assert state.machine.feature_level == NEXT
+    assert state.machine.digest != before
     for level in (NEXT, NEXT - 1, 0, -1):
-        assert world.run(RaiseFeatureLevel(world.term, level)) == Done(world.index, ok=False)
-    assert world.machine.feature_level == NEXT
+        assert state.run(RaiseFeatureLevel(state.term, level)) == Done(state.index, ok=False)
+    assert state.machine.feature_level == NEXT
 
 
-def test_rule_95_a_raise_under_another_term_does_nothing(world: StateHarness) -> None:
-    world.term = 7
-    world.refused(RaiseFeatureLevel(6, 2))
-    world.refused(RaiseFeatureLevel(6, 9))
-    assert world.machine.feature_level == 1
+def test_rule_95_a_raise_under_another_term_does_nothing(state: StateHarness) -> None:
+    state.term = 7
+    state.refused(RaiseFeatureLevel(6, 2))
+    state.refused(RaiseFeatureLevel(6, 9))
+    assert state.machine.feature_level == 1
 
 
-def test_rule_95_a_version_that_does_not_know_the_level_stops_and_changes_nothing(world: StateHarness) -> None:
-    world.done(KvPut("a", b"1"))
-    before = rows(world.machine)
+def test_rule_95_a_version_that_does_not_know_the_level_stops_and_changes_nothing(state: StateHarness) -> None:
+    state.done(KvPut("a", b"1"))
+    before = rows(state.machine)
     batch = [(1, entry(KvPut("a", b"2"))), (1, entry(RaiseFeatureLevel(1, levels.SUPPORTED + 1)))]
     with pytest.raises(
         UnsupportedError, match=rf"^entry 3 of the log is of feature level {NEXT}, .* supports level {NEXT - 1}: "
     ):
-        world.machine.apply(2, batch)
-    assert rows(world.machine) == before
-    assert world.machine.applied == 1
+        state.machine.apply(2, batch)
+    assert rows(state.machine) == before
+    assert state.machine.applied == 1
 
 
 def test_rule_95_a_state_of_a_level_that_is_not_known_is_not_opened(
@@ -56,9 +56,9 @@ def test_rule_95_a_state_of_a_level_that_is_not_known_is_not_opened(
     path = str(tmp_path / "state.db")
     with monkeypatch.context() as later:
         later.setattr(levels, "SUPPORTED", NEXT)
-        world = StateHarness(path)
-        world.done(RaiseFeatureLevel(1, NEXT))
-        world.close()
+        state = StateHarness(path)
+        state.done(RaiseFeatureLevel(1, NEXT))
+        state.close()
     content = Path(path).read_bytes()
     for refuse in (examine, Machine.open):
         with pytest.raises(

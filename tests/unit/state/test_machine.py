@@ -6,7 +6,6 @@ import sqlite3
 import subprocess
 from collections.abc import Callable
 from contextlib import closing
-from hashlib import sha256
 from pathlib import Path
 
 import msgspec
@@ -35,38 +34,34 @@ from coordd.state.keys.kv import put
 from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
 from coordd.state.schema import ADDED
-from coordd.types import Configuration, Member, ServerId
-from tests.unit.state.harness import SECOND, StateHarness, entry, rows
-
-CONFIGURATION = Configuration(
-    "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
-)
+from coordd.types import Configuration
+from tests.unit.state.harness import CONFIGURATION, SECOND, StateHarness, checksums, entry, rows
 
 
 def filled(path: str) -> StateHarness:
-    world = StateHarness(path)
-    client = world.done(RegisterClient()).index
+    state = StateHarness(path)
+    client = state.done(RegisterClient()).index
     for number in range(1, 20):
-        world.run(KvPut(f"k{number % 7}", bytes([number])), client, number)
-    world.session("s1")
-    world.session("s2")
-    world.grant(LockAcquire("l", "s1"))
-    world.grant(LockAcquire("l", "s2", wait_ms=60_000))
-    return world
+        state.run(KvPut(f"k{number % 7}", bytes([number])), client, number)
+    state.session("s1")
+    state.session("s2")
+    state.grant(LockAcquire("l", "s1"))
+    state.grant(LockAcquire("l", "s2", wait_ms=60_000))
+    return state
 
 
-def test_state_time_never_goes_back(world: StateHarness) -> None:
-    world.time = 9 * SECOND
-    world.done(KvPut("a", b""))
-    world.time = 3 * SECOND
-    world.done(KvPut("a", b""))
-    assert world.machine.state_time == 9 * SECOND
+def test_state_time_never_goes_back(state: StateHarness) -> None:
+    state.time = 9 * SECOND
+    state.done(KvPut("a", b""))
+    state.time = 3 * SECOND
+    state.done(KvPut("a", b""))
+    assert state.machine.state_time == 9 * SECOND
 
 
 @pytest.mark.parametrize("first", [0, 2, 3])
-def test_the_log_is_applied_in_order(world: StateHarness, first: int) -> None:
+def test_the_log_is_applied_in_order(state: StateHarness, first: int) -> None:
     with pytest.raises(InvariantError):
-        world.machine.apply(first, [(1, NOOP_ENTRY)])
+        state.machine.apply(first, [(1, NOOP_ENTRY)])
 
 
 # --- what this version can't read -------------------------------------------------------------------------------------
@@ -87,17 +82,17 @@ def test_the_log_is_applied_in_order(world: StateHarness, first: int) -> None:
         encode_configuration(Configuration("name", "", ())).replace(b"\xa4name", b"\xa4na\xff\xfe"),
     ],
 )
-def test_an_unreadable_entry_stops_and_changes_nothing(world: StateHarness, bad: bytes) -> None:
-    world.done(KvPut("a", b"1"))
-    before, digest = rows(world.machine), world.machine.digest
+def test_an_unreadable_entry_stops_and_changes_nothing(state: StateHarness, bad: bytes) -> None:
+    state.done(KvPut("a", b"1"))
+    before, digest = rows(state.machine), state.machine.digest
     with pytest.raises(InvariantError):
-        world.machine.apply(2, [(1, entry(KvPut("a", b"2"))), (1, bad)])
-    assert (rows(world.machine), world.machine.digest, world.machine.applied) == (before, digest, 1)
+        state.machine.apply(2, [(1, entry(KvPut("a", b"2"))), (1, bad)])
+    assert (rows(state.machine), state.machine.digest, state.machine.applied) == (before, digest, 1)
 
 
 def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = filled(str(tmp_path / "state.db"))
-    machine = world.machine
+    state = filled(str(tmp_path / "state.db"))
+    machine = state.machine
     before, digest, applied = rows(machine), machine.digest, machine.applied
 
     def breaks(table: Rows, command: KvPut) -> object:
@@ -122,11 +117,11 @@ def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: 
     value = machine.query(KvGet("k1"), ALLOW_ALL).value
     assert isinstance(value, KvPairs)
     assert value.pairs[0].value == b"lost", "the client's number was forgotten with the batch"
-    world.close()
+    state.close()
 
 
 def test_command_that_hits_an_internal_error_is_rolled_back_alone(
-    world: StateHarness, monkeypatch: pytest.MonkeyPatch
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else every server that has it in its log would end, again after each start."""
 
@@ -136,9 +131,9 @@ def test_command_that_hits_an_internal_error_is_rolled_back_alone(
             raise RecursionError
         return done
 
-    machine = world.machine
+    machine = state.machine
     monkeypatch.setitem(machine._commands._apply, KvPut, breaks)
-    assert isinstance(world.run(RegisterClient()), Done)
+    assert isinstance(state.run(RegisterClient()), Done)
     bug = KvPut("bug", b"")
     batch = [KvPut("a", b""), bug, KvPut("b", b""), Transaction((Step(change=bug),)), bug]
     applied = machine.apply(2, iter([(1, entry(one, 0, 1, 1 + n, 1)) for n, one in enumerate(batch)]), held=True)
@@ -154,26 +149,26 @@ def test_command_that_hits_an_internal_error_is_rolled_back_alone(
 
 
 def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
-    world: StateHarness, monkeypatch: pytest.MonkeyPatch
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever asks for a lock finds out that its delay is over, also if he is refused."""
 
     def breaks(table: Rows, command: KvPut) -> object:
         raise RecursionError
 
-    world.done(RaiseFeatureLevel(world.term, 5))
+    state.done(RaiseFeatureLevel(state.term, 5))
     for name in "ab":
-        world.session(name, lock_delay_ms=1_000)
-    assert world.grant(LockAcquire("l", "a")).token
-    world.grant(LockAcquire("l", "b", wait_ms=60_000))
-    world.done(DestroySession("a"))
+        state.session(name, lock_delay_ms=1_000)
+    assert state.grant(LockAcquire("l", "a")).token
+    state.grant(LockAcquire("l", "b", wait_ms=60_000))
+    state.done(DestroySession("a"))
     late = 5 * SECOND
     both = AcquireLocks("b", (WantedLock("l"), WantedLock("m")))
     batch = [(1, entry(KvPut("bug", b""))), (1, entry(both, late))]
     digests = set()
     for cuts in ([batch], [batch[:1], batch[1:]]):
         machine = Machine.open(":memory:")
-        machine.apply(1, world.log)
+        machine.apply(1, state.log)
         monkeypatch.setitem(machine._commands._apply, KvPut, breaks)
         for entries in cuts:
             applied = machine.apply(machine.applied + 1, entries)
@@ -195,10 +190,10 @@ def test_reopened_file_resumes_where_it_stopped(tmp_path: Path) -> None:
     filled(path).close()
     opened, twin = StateHarness(path), filled(":memory:")
     opened.time = twin.time = 90 * SECOND  # the waiter's deadline passes: timers came back too
-    for world in (opened, twin):
-        world.machine.apply(world.index + 1, [(1, encode_configuration(CONFIGURATION))])
-        world.run(KvPut("k1", b"again"), 1, 19)
-        world.run(KvPut("k1", b"more"), 1, 20)
+    for state in (opened, twin):
+        state.machine.apply(state.index + 1, [(1, encode_configuration(CONFIGURATION))])
+        state.run(KvPut("k1", b"again"), 1, 19)
+        state.run(KvPut("k1", b"more"), 1, 20)
     assert rows(opened.machine) == rows(twin.machine)
     assert opened.machine.digest == twin.machine.digest
     assert opened.ask(ListLocks()) == twin.ask(ListLocks())
@@ -290,8 +285,8 @@ def test_a_state_is_taken_into_use_without_a_journal(tmp_path: Path, received: b
 def test_what_was_begun_with_a_journal_and_never_finished_is_undone(tmp_path: Path) -> None:
     """A reader can't do that, and refused the file at every start."""
     path, copy = tmp_path / "state.db", tmp_path / "copy.db"
-    world = filled(str(path))
-    world.close()
+    state = filled(str(path))
+    state.close()
     _change(path, "PRAGMA journal_mode = DELETE")
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA cache_size = 1")  # so that the file is written to before the end
@@ -301,25 +296,25 @@ def test_what_was_begun_with_a_journal_and_never_finished_is_undone(tmp_path: Pa
             shutil.copy(f"{path}{suffix}", f"{copy}{suffix}")
     examine(str(copy))
     machine = Machine.open(str(copy), examined=True)
-    assert machine.digest == world.machine.digest
+    assert machine.digest == state.machine.digest
     machine.close()
 
 
 @pytest.mark.needs("sqlite3")
 def test_the_sqlite3_program_reads_the_file_of_a_running_server(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
-    world = filled(str(path))
+    state = filled(str(path))
 
     def asked(sql: str) -> str:
         command = ["sqlite3", "-readonly", str(path), sql]
         return subprocess.run(command, capture_output=True, text=True, check=True, timeout=600).stdout.strip()
 
     assert asked("SELECT key, version FROM kv ORDER BY key LIMIT 2") == "k0|2\nk1|3"
-    assert asked("SELECT applied FROM meta") == str(world.index)
+    assert asked("SELECT applied FROM meta") == str(state.index)
     assert asked("SELECT name, holder, mode FROM locks") == "l|s1|exclusive"
-    world.done(KvPut("seen", b"at once"))
+    state.done(KvPut("seen", b"at once"))
     assert asked("SELECT value FROM kv WHERE key = 'seen'") == "at once"
-    world.close()
+    state.close()
 
 
 def scribbled(path: Path) -> None:
@@ -378,10 +373,6 @@ def test_foreign_database_is_left_alone(tmp_path: Path) -> None:
     assert checksums(tmp_path) == before
 
 
-def checksums(directory: Path) -> dict[str, str]:
-    return {path.name: sha256(path.read_bytes()).hexdigest() for path in directory.iterdir()}
-
-
 def test_missing_directory(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="nowhere"):
         Machine.open(str(tmp_path / "nowhere" / "state.db"))
@@ -398,8 +389,8 @@ def test_file_locked_by_another_process_is_not_reported_as_damaged(
 ) -> None:
     monkeypatch.setattr(connections, "_BUSY_SECONDS", 0.0)
     path = tmp_path / "state.db"
-    world = filled(str(path))
-    world.close()
+    state = filled(str(path))
+    state.close()
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("PRAGMA locking_mode = EXCLUSIVE")
     other.execute("BEGIN EXCLUSIVE")
@@ -410,24 +401,24 @@ def test_file_locked_by_another_process_is_not_reported_as_damaged(
 
 
 def test_a_file_that_can_not_be_written_any_more_is_an_error_of_the_storage(tmp_path: Path) -> None:
-    world = filled(str(tmp_path / "state.db"))
-    applied = world.machine.applied
-    world.machine._connection.execute("PRAGMA query_only = 1")
+    state = filled(str(tmp_path / "state.db"))
+    applied = state.machine.applied
+    state.machine._connection.execute("PRAGMA query_only = 1")
     with pytest.raises(StorageError, match="readonly") as raised:
-        world.machine.apply(applied + 1, [(1, entry(KvPut("k", b"")))])
+        state.machine.apply(applied + 1, [(1, entry(KvPut("k", b"")))])
     assert not isinstance(raised.value, DiskFullError)
-    assert world.machine.applied == applied
-    world.close()
+    assert state.machine.applied == applied
+    state.close()
 
 
 def test_a_checkpoint_that_fails_says_so(tmp_path: Path) -> None:
-    world = filled(str(tmp_path / "state.db"))
-    world.machine._connection.execute("BEGIN IMMEDIATE")
+    state = filled(str(tmp_path / "state.db"))
+    state.machine._connection.execute("BEGIN IMMEDIATE")
     with pytest.raises(StorageError, match="locked"):
-        world.machine.checkpoint()
-    world.machine._connection.execute("ROLLBACK")
-    assert world.machine.checkpoint()
-    world.close()
+        state.machine.checkpoint()
+    state.machine._connection.execute("ROLLBACK")
+    assert state.machine.checkpoint()
+    state.close()
 
 
 def test_a_value_that_a_disk_has_changed_is_not_given_out(tmp_path: Path) -> None:
@@ -465,45 +456,45 @@ def test_a_checksum_that_has_changed_is_damage_too(tmp_path: Path) -> None:
         Machine.open(str(path))
 
 
-def test_rows_are_kept_in_memory_up_to_a_number(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_are_kept_in_memory_up_to_a_number(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "CACHED_ROWS", 3)
     for number in range(10):
-        world.done(KvPut(f"k{number}", bytes([number])))
-    assert len(world.machine._rows.kv._cache) == 3
+        state.done(KvPut(f"k{number}", bytes([number])))
+    assert len(state.machine._rows.kv._cache) == 3
     for number in range(10):
-        value = world.get(KvPairs, KvGet(f"k{number}"))
+        value = state.get(KvPairs, KvGet(f"k{number}"))
         assert value.pairs[0].value == bytes([number])
-    assert len(world.machine._rows.kv._cache) == 3
+    assert len(state.machine._rows.kv._cache) == 3
 
 
-def test_full_cache_evicts_many_rows_at_once(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_cache_evicts_many_rows_at_once(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """To find the oldest one takes as long as many were dropped before it: a write into a large state cost twice as much."""
     monkeypatch.setattr(tables, "CACHED_ROWS", 160)
     for number in range(161):
-        world.done(KvPut(f"k{number}", b""))
-    assert len(world.machine._rows.kv._cache) == 150
+        state.done(KvPut(f"k{number}", b""))
+    assert len(state.machine._rows.kv._cache) == 150
 
 
-def test_of_the_large_values_only_the_last_is_kept_in_memory(world: StateHarness) -> None:
+def test_of_the_large_values_only_the_last_is_kept_in_memory(state: StateHarness) -> None:
     for number in range(30):
-        world.done(KvPut(f"big{number}", bytes(100_000)))
-    world.ask(KvList("big"))
-    assert set(world.machine._rows.kv._cache) == {("big29",)}
+        state.done(KvPut(f"big{number}", bytes(100_000)))
+    state.ask(KvList("big"))
+    assert set(state.machine._rows.kv._cache) == {("big29",)}
 
 
-def test_a_large_value_is_read_once_when_it_is_replaced(world: StateHarness) -> None:
+def test_a_large_value_is_read_once_when_it_is_replaced(state: StateHarness) -> None:
     for key in ("a", "b"):
-        world.done(KvPut(key, bytes(10_000)))
+        state.done(KvPut(key, bytes(10_000)))
     seen: list[str] = []
-    world.machine._connection.set_trace_callback(seen.append)
-    world.done(KvPut("a", bytes(20_000)))
+    state.machine._connection.set_trace_callback(seen.append)
+    state.done(KvPut("a", bytes(20_000)))
     assert sum(text.startswith("SELECT key") for text in seen) == 1
 
 
-def test_a_value_that_grows_is_not_remembered_small(world: StateHarness) -> None:
-    world.done(KvPut("a", b"small"))
-    world.done(KvPut("a", bytes(10_000)))
-    value = world.get(KvPairs, KvGet("a"))
+def test_a_value_that_grows_is_not_remembered_small(state: StateHarness) -> None:
+    state.done(KvPut("a", b"small"))
+    state.done(KvPut("a", bytes(10_000)))
+    value = state.get(KvPairs, KvGet("a"))
     assert (len(value.pairs[0].value), value.pairs[0].version) == (10_000, 2)
 
 

@@ -55,30 +55,30 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def full(world: StateHarness) -> StateHarness:
+def full(state: StateHarness) -> StateHarness:
     for number in range(40):
-        world.done(KvPut(f"{'ab'[number % 2]}/{number % 5}/{number}", b"x" * (number * 7 % 90)))
+        state.done(KvPut(f"{'ab'[number % 2]}/{number % 5}/{number}", b"x" * (number * 7 % 90)))
     for node in range(5):
         checks = tuple(CheckDefinition(f"c{n}", "", "passing" if n % 2 else "warning", "w", "o" * 60) for n in range(5))
         services = tuple(ServiceDefinition(one, "web") for one in ("w", "v"))
-        world.done(Register(f"n{node}", "1", services=services, checks=checks))
+        state.done(Register(f"n{node}", "1", services=services, checks=checks))
     for lock in ("a1", "a2", "a3", "a4", "b"):
-        world.grant(LockAcquire(lock, world.session(lock)))
-    return world
+        state.grant(LockAcquire(lock, state.session(lock)))
+    return state
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
 def test_the_size_of_hidden_keys_hides_no_others(
-    world: StateHarness, monkeypatch: pytest.MonkeyPatch, keys_only: bool
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch, keys_only: bool
 ) -> None:
     monkeypatch.setattr(views, "_LARGEST_LIST", 200)
-    world.done(KvPut("a/1", b"1"))
+    state.done(KvPut("a/1", b"1"))
     for number in range(50):
-        world.done(KvPut(f"b/{number}", b"x"))
+        state.done(KvPut(f"b/{number}", b"x"))
     with pytest.raises(InvalidError):
-        world.ask(KvList("", keys_only=keys_only))
-    answer = world.ask(KvList("", keys_only=keys_only), SOME).value
-    assert answer == world.value(KvList("a/", keys_only=keys_only))
+        state.ask(KvList("", keys_only=keys_only))
+    answer = state.ask(KvList("", keys_only=keys_only), SOME).value
+    assert answer == state.value(KvList("a/", keys_only=keys_only))
 
 
 @pytest.mark.parametrize("authorizer", [None, SOME], ids=["everything", "some"])
@@ -133,7 +133,7 @@ def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness)
     assert value.next
 
 
-def test_pages_reveal_nothing_hidden(world: StateHarness) -> None:
+def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
     """Neither by their marks nor by their sizes."""
     rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
     authorizer = Authorizer([parse_rules(rules)])
@@ -143,15 +143,15 @@ def test_pages_reveal_nothing_hidden(world: StateHarness) -> None:
         for start in (KvList("", after=""), KvList("a/", keys_only=True, after="")):
             query: Query | None = start
             while query is not None:
-                found.append(world.ask(query, authorizer).value)
+                found.append(state.ask(query, authorizer).value)
                 query = next_page(query, found[-1])
         return found
 
     for key in ("a/1", "a/2", "a/3", "a/secret/open", "a/z", "m"):
-        world.done(KvPut(key, b"x" * 40))
+        state.done(KvPut(key, b"x" * 40))
     before = answers()
     for number in range(30):
-        world.done(KvPut(f"{('', 'a/secret/', 'a/secret/open/', 'm', 'z')[number % 5]}{number}", b"hidden" * 9))
+        state.done(KvPut(f"{('', 'a/secret/', 'a/secret/open/', 'm', 'z')[number % 5]}{number}", b"hidden" * 9))
     assert answers() == before
     assert "secret/1" not in repr(before)
 
@@ -178,18 +178,18 @@ def test_restricted_token_sees_only_its_own_changes(full: StateHarness) -> None:
         assert (before != seen) is changes
 
 
-def test_the_index_of_a_prefix_is_kept_up_to_date(world: StateHarness) -> None:
+def test_the_index_of_a_prefix_is_kept_up_to_date(state: StateHarness) -> None:
     """Whether it was asked for before or not."""
     rng = random.Random(5)
     prefixes = ["", "a", "a/", "a/b", "b", "c"]
     for _ in range(300):
         key = rng.choice(["a", "a/1", "a/b", "a/b/2", "b", "ba"])
         command = rng.choice([KvPut(key, rng.randbytes(1)), KvDelete(key), KvDeleteTree(key)])
-        world.run(command)
+        state.run(command)
         topic = ("kv/", rng.choice(prefixes))
-        known = world.machine.topic_index([topic])
-        world.machine._rows.prefix_indexes.forget()
-        assert known == world.machine.topic_index([topic])
+        known = state.machine.topic_index([topic])
+        state.machine._rows.prefix_indexes.forget()
+        assert known == state.machine.topic_index([topic])
 
 
 def test_indexes_are_kept_for_the_prefixes_asked_for_last(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,7 +202,7 @@ def test_indexes_are_kept_for_the_prefixes_asked_for_last(monkeypatch: pytest.Mo
     assert [known.get(prefix) for prefix in ("a", "bb", "cc", "ddd")] == [None, None, 5, 1]
 
 
-def test_the_rules_own_names_divide_the_keys(world: StateHarness) -> None:
+def test_the_rules_own_names_divide_the_keys(state: StateHarness) -> None:
     """Whatever the rules are, the same keys are passed over that one look at each would leave out."""
     rng = random.Random(11)
 
@@ -210,7 +210,7 @@ def test_the_rules_own_names_divide_the_keys(world: StateHarness) -> None:
         return "".join(rng.choices("ab/\U0010ffff", k=rng.randrange(4)))
 
     for number in range(60):
-        world.run(KvPut(name() + str(number % 3), b""))
+        state.run(KvPut(name() + str(number % 3), b""))
     for _ in range(150):
         levels = {part: {name(): rng.choice(["read", "deny"]) for _ in range(4)} for part in ("key", "key_prefix")}
         first, end = sorted((name(), name()))
@@ -219,27 +219,27 @@ def test_the_rules_own_names_divide_the_keys(world: StateHarness) -> None:
         query = KvList(rng.choice(["", "a", "b/"]), keys_only=True)
         turning = Pages(query)
         while not turning.complete:
-            found = world.ask(turning.query, authorizer)
+            found = state.ask(turning.query, authorizer)
             turning.add(ReadResult(1, found.value))
-        whole = world.get(Keys, query)
+        whole = state.get(Keys, query)
         seen = tuple(key for key in whole.keys if authorizer.allows("key", key, "read"))
         assert turning.result.value == Keys(seen), levels
 
 
-def test_ranges_of_keys_divide_them_too(world: StateHarness) -> None:
+def test_ranges_of_keys_divide_them_too(state: StateHarness) -> None:
     """Users of etcd's API have ranges, whatever they are asked through."""
     ranges = {"b\0c": "read", "d": "write", "e\0": "write-only"}
     seen = Authorizer([parse_rules(json.dumps({"key_range": ranges}))])
     from_first = Authorizer([parse_rules(json.dumps({"key_range": {"\0b": "read"}}))])
     for key in ("a", "b", "b/1", "c", "d", "d1", "e"):
-        world.done(KvPut(key, b""))
-    listed = world.get(Keys, KvList("", keys_only=True), seen)
+        state.done(KvPut(key, b""))
+    listed = state.get(Keys, KvList("", keys_only=True), seen)
     assert listed.keys == ("b", "b/1", "d")
     hidden = "the mark of a page told the name of the next key, and the index how many there are"
-    assert world.value(KvList("", keys_only=True, after=""), from_first) == Keys(("a",)), hidden
-    before = world.value(KvList("", only_index=True), from_first)
-    world.done(KvPut("c", b"hidden"))
-    assert world.value(KvList("", only_index=True), from_first) == before, hidden
+    assert state.value(KvList("", keys_only=True, after=""), from_first) == Keys(("a",)), hidden
+    before = state.value(KvList("", only_index=True), from_first)
+    state.done(KvPut("c", b"hidden"))
+    assert state.value(KvList("", only_index=True), from_first) == before, hidden
 
 
 @pytest.mark.parametrize("authorizer", [ALLOW_ALL, SOME], ids=["everything", "some"])

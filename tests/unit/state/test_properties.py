@@ -1,10 +1,9 @@
 """Properties over random logs: batches do not matter, a plain model agrees, nothing makes apply fail."""
 
 import os
-import random
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from types import NoneType
@@ -17,107 +16,27 @@ from hypothesis import strategies as st
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import levels
 from coordd.messages.command import (
-    AclBootstrap,
-    AclDeletePolicy,
-    AclDeleteToken,
-    AclPutPolicy,
-    AclPutToken,
-    CheckDefinition,
     Command,
-    CreateSession,
-    Deregister,
-    DestroySession,
-    ExpireClients,
-    ExpireSessions,
     Failure,
-    Fence,
-    KvDelete,
-    KvDeleteTree,
-    KvPut,
-    LockAcquire,
-    LockCancel,
-    LockRelease,
-    NodeStatus,
     RaiseFeatureLevel,
-    Register,
     RegisterClient,
-    ServiceDefinition,
-    SetNodeStatus,
 )
-from coordd.messages.entry import NOOP_ENTRY
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
-from coordd.state.limits import Limits
-from coordd.state.machine import Applied, Machine
+from coordd.state.machine import Machine
 from tests.unit.state.harness import SECOND, entry, rows
 from tests.unit.state.model import Model, plain
-
-NAMES = st.sampled_from(["a", "b", "c"])
-KEYS = st.sampled_from(["k", "k/1", "k/2", "l"])
-VALUES = st.sampled_from([b"", b"1", b"2"])
-SMALL = st.integers(0, 40)
-STATUS = st.sampled_from(["passing", "warning", "critical"])
-SESSIONS = st.builds(
-    CreateSession,
+from tests.unit.state.random_logs import (
+    HEADERS,
+    MODELLED,
     NAMES,
-    st.just(""),
-    ttl_ms=st.just(5_000),
-    lock_delay_ms=st.sampled_from([0, 3_000]),
-    behavior=st.sampled_from(["release", "delete"]),
-    node_checks=st.just(()),
+    OTHERS,
+    applied_in,
+    make_log,
+    random_command,
+    random_modelled,
+    random_steps,
+    seeded,
 )
-FENCES = st.none() | st.builds(Fence, NAMES, SMALL)
-MODELLED: list[st.SearchStrategy[Command]] = [
-    st.builds(KvPut, KEYS, VALUES, st.integers(0, 1), fence=FENCES),
-    st.builds(KvPut, KEYS, VALUES, cas=SMALL),
-    st.builds(KvPut, KEYS, VALUES, acquire=NAMES),
-    st.builds(KvPut, KEYS, VALUES, release=NAMES),
-    st.builds(KvDelete, KEYS, st.none() | SMALL, FENCES),
-    st.builds(KvDeleteTree, st.sampled_from(["", "k/", "x"])),
-    SESSIONS,
-    st.builds(DestroySession, NAMES),
-    st.builds(LockAcquire, NAMES, NAMES, st.sampled_from([0, 2_000, 60_000])),
-    st.builds(LockRelease, NAMES, SMALL),
-    st.builds(LockCancel, NAMES, NAMES),
-]
-SERVICES = st.builds(ServiceDefinition, NAMES, NAMES, st.sampled_from([(), ("x",)]))
-CHECKS = st.builds(CheckDefinition, NAMES, NAMES, STATUS, st.sampled_from(["", "a", "b"]))
-OTHERS: list[st.SearchStrategy[Command]] = [
-    st.builds(Register, NAMES, NAMES, services=st.tuples(SERVICES), checks=st.tuples(CHECKS)),
-    st.builds(Deregister, NAMES, st.sampled_from(["", "a"]), st.sampled_from(["", "b"])),
-    st.builds(SetNodeStatus, st.integers(1, 2), st.tuples(st.builds(NodeStatus, NAMES, STATUS))),
-    st.builds(CreateSession, NAMES, NAMES, node_checks=st.sampled_from([(), ("serfHealth",), ("a",)])),
-    st.builds(ExpireSessions, st.integers(1, 2), st.tuples(st.tuples(NAMES, SMALL))),
-    st.builds(RegisterClient),
-    st.builds(ExpireClients, st.just(1), st.tuples(SMALL)),
-    st.builds(AclBootstrap, NAMES, st.just(bytes(32))),
-    st.builds(AclPutPolicy, NAMES, st.just("{}")),
-    st.builds(AclDeletePolicy, NAMES),
-    st.builds(AclPutToken, NAMES, st.sampled_from([b"", bytes(32), b"\1" * 32]), st.tuples(NAMES)),
-    st.builds(AclDeleteToken, NAMES),
-]
-HEADERS = st.tuples(st.integers(0, 4), st.integers(0, 3), st.integers(0, 5), st.integers(0, 3))
-"""Seconds that pass, client, number, how far below it the lowest is."""
-
-
-def make_log(steps: Sequence[tuple[Command, tuple[int, int, int, int]]]) -> list[tuple[int, bytes]]:
-    time = 0
-    log = [(1, NOOP_ENTRY), (1, entry(RegisterClient())), (1, entry(RegisterClient()))]
-    for command, (passed, client, number, below) in steps:
-        time += passed * SECOND
-        log.append((1, entry(command, time, client, number, max(0, number - below))))
-    return log
-
-
-def applied_in(log: Sequence[tuple[int, bytes]], sizes: Sequence[int]) -> tuple[Machine, list[Applied]]:
-    """Apply the log in batches of these sizes, over and over."""
-    machine = Machine.open(":memory:", limits=Limits(topics=8, replies_for_one_client=3))
-    results: list[Applied] = []
-    turn = 0
-    while machine.applied < len(log):
-        size = sizes[turn % len(sizes)]
-        turn += 1
-        results += machine.apply(machine.applied + 1, log[machine.applied : machine.applied + size])
-    return machine, results
 
 
 @given(
@@ -257,62 +176,9 @@ def test_a_long_random_log() -> None:
     other.close()
 
 
-def seeded() -> random.Random:
-    """In CI the same each time, as hypothesis does it there: no change fails for what another one brought."""
-    seed = 1 if os.environ.get("CI") else random.SystemRandom().randrange(1 << 32)
-    print("seed", seed)
-    return random.Random(seed)
-
-
-def random_steps(
-    rng: random.Random, count: int, draw: Callable[[random.Random], Command]
-) -> list[tuple[Command, tuple[int, int, int, int]]]:
-    """Commands of two clients and of none, one in five sent again."""
-    steps: list[tuple[Command, tuple[int, int, int, int]]] = []
-    numbers = {0: 0, 2: 1, 3: 1}
-    for _ in range(count):
-        client = rng.choice([0, 2, 3])
-        if client and rng.random() < 0.8:
-            numbers[client] += 1
-        steps.append((draw(rng), (rng.choice([0, 0, 0, 1, 2]), client, numbers[client], 0)))
-    return steps
-
-
-def random_modelled(rng: random.Random) -> Command:
-    name, other = rng.choice("abcd"), rng.choice("abcd")
-    session = CreateSession(name, "", ttl_ms=5_000, lock_delay_ms=rng.choice([0, 2_000]), node_checks=())
-    fence = Fence(name, rng.randrange(2_000)) if rng.random() < 0.5 else None
-    wait = rng.choice([0, 2_000, 5_000, 60_000])
-    lock = rng.choice("xy")
-    choices: list[Command] = [
-        KvPut(name, rng.choice([b"", b"1"]), fence=fence),
-        KvPut(name, b"", acquire=other),
-        KvPut(name, b"", release=other),
-        KvDelete(name),
-        session,
-        session,
-        session,
-        DestroySession(name),
-        LockAcquire(lock, name, wait),
-        LockAcquire(lock, other, 60_000),
-        LockAcquire(lock, name, 60_000),
-        LockCancel(lock, name),
-    ]
-    return rng.choice(choices)
-
-
-def random_command(rng: random.Random) -> Command:
-    name, other = rng.choice("abcd"), rng.choice("abcd")
-    if rng.random() < 0.8:
-        return random_modelled(rng)
-    if rng.random() < 0.5:
-        return Deregister(name)
-    return Register(name, other, services=(ServiceDefinition(other, name),))
-
-
 DIGEST_PROGRAM = """
 import random
-from tests.unit.state.test_properties import applied_in, make_log, random_command, random_steps
+from tests.unit.state.random_logs import applied_in, make_log, random_command, random_steps
 machine, _ = applied_in(make_log(random_steps(random.Random(7), 500, random_command)), [50])
 print(machine.digest)
 machine.close()

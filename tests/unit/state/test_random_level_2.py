@@ -4,7 +4,6 @@ have the same state and give the same answers as one that never did."""
 import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import get_args
 
 import msgspec
 import pytest
@@ -21,10 +20,6 @@ from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.entry import NOOP_ENTRY
 from coordd.messages.event import FireEvent, ListEvents
-from coordd.messages.groups import ListGroups
-from coordd.messages.keyspace import GetHistory, KvRead, ListKvEvents
-from coordd.messages.lock import GetLockGraph, ListSessionLocks
-from coordd.messages.mirror import ListAside, ListCopies, ReadCopy
 from coordd.messages.prepared_query import (
     DeletePreparedQuery,
     FindPreparedQuery,
@@ -32,13 +27,11 @@ from coordd.messages.prepared_query import (
     PreparedQuery,
     PutPreparedQuery,
 )
-from coordd.messages.timeline import ListTimeline
-from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
 from tests.unit.state.harness import SECOND, covers, entry, rows
-from tests.unit.state.test_properties import seeded
+from tests.unit.state.random_logs import seeded
 
 SOME = Authorizer([parse_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')])
 LIMITS = Limits(topics=16, events=3, held_by_one_session=3, replies_for_one_client=3)
@@ -190,16 +183,7 @@ QUERIES: list[q.Query] = [
     GetAutopilot(),
     GetUsage(),
 ]
-LATER = {
-    *(ListSessionLocks, GetLockGraph, KvRead, ListKvEvents, GetHistory),
-    *(ReadCopy, ListCopies, ListAside, ListTimeline, ListGroups, ListIntents, q.ReadPart),
-}
-"""Queries about what came with later feature levels. Their own tests have logs of those levels."""
-
-
-def test_every_query_is_tried() -> None:
-    """The tests below notice if a query has the wrong topics, so that watchers are not woken."""
-    assert {type(one) for one in QUERIES} == set(get_args(q.Query)) - LATER
+"""The queries of feature level 2. `test_wakeups.py` covers all kinds."""
 
 
 def answers(machine: Machine) -> list[object]:

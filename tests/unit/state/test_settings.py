@@ -4,19 +4,19 @@ from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, Se
 from tests.unit.state.harness import StateHarness
 
 
-def test_numbers_that_no_setting_can_have_change_nothing(world: StateHarness) -> None:
-    assert "from 0 to 2147483647" in world.failed(SetAutopilot(Autopilot(min_quorum=-1)))
-    assert "from 0 to 2147483647" in world.failed(SetAutopilot(Autopilot(max_trailing_logs=1 << 31)))
+def test_numbers_that_no_setting_can_have_change_nothing(state: StateHarness) -> None:
+    assert "from 0 to 2147483647" in state.failed(SetAutopilot(Autopilot(min_quorum=-1)))
+    assert "from 0 to 2147483647" in state.failed(SetAutopilot(Autopilot(max_trailing_logs=1 << 31)))
 
 
-def test_auto_join_setting_survives_a_client_that_does_not_know_it(world: StateHarness) -> None:
+def test_auto_join_setting_survives_a_client_that_does_not_know_it(state: StateHarness) -> None:
     def admit() -> bool:
-        return world.get(AutopilotInfo, GetAutopilot()).admit
+        return state.get(AutopilotInfo, GetAutopilot()).admit
 
-    world.run(SetAutopilot(Autopilot()))
+    state.run(SetAutopilot(Autopilot()))
     assert not admit()
-    world.run(SetAutopilot(Autopilot(), admit=True))
-    world.run(SetAutopilot(Autopilot(min_quorum=3)))
+    state.run(SetAutopilot(Autopilot(), admit=True))
+    state.run(SetAutopilot(Autopilot(min_quorum=3)))
     assert admit()
-    world.run(SetAutopilot(Autopilot(), admit=False))
+    state.run(SetAutopilot(Autopilot(), admit=False))
     assert not admit()

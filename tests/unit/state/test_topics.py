@@ -32,13 +32,13 @@ def temporary_files() -> set[str]:
 
 def test_topics_with_long_names_are_reaped_without_a_temporary_file() -> None:
     """Where there is no folder for them, or no space in it, all servers would stop at the same entry."""
-    world = StateHarness(limits=Limits(topics=8))
-    puts = [(1, entry(KvPut(f"{number:04}{'x' * 400}", b""), world.time)) for number in range(8_000)]
-    world.machine.apply(1, puts)
+    state = StateHarness(limits=Limits(topics=8))
+    puts = [(1, entry(KvPut(f"{number:04}{'x' * 400}", b""), state.time)) for number in range(8_000)]
+    state.machine.apply(1, puts)
     seen: set[str] = set()
     # Looked at while a statement runs: SQLite unlinks such a file as soon as it has opened it, and closes it with the statement.
-    world.machine._connection.set_progress_handler(lambda: seen.update(temporary_files()), 5_000)
-    world.done(KvDeleteTree(""))
-    world.machine._connection.set_progress_handler(None, 0)
-    assert world.machine.row_counts["topics"] == 8
+    state.machine._connection.set_progress_handler(lambda: seen.update(temporary_files()), 5_000)
+    state.done(KvDeleteTree(""))
+    state.machine._connection.set_progress_handler(None, 0)
+    assert state.machine.row_counts["topics"] == 8
     assert not seen

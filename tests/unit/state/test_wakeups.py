@@ -7,28 +7,20 @@ from msgspec.structs import replace
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
 from coordd.errors import CompactedError, RequestError
-from coordd.messages import acl_query as aq
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
-from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.client import Subscribe
-from coordd.messages.event import ListEvents
-from coordd.messages.groups import ListGroups
-from coordd.messages.lock import GetLockGraph, ListSessionLocks, SessionLocks
-from coordd.messages.mirror import CopiedTo, CopyPart, ListAside, ListCopies, ReadCopy
-from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries
-from coordd.messages.timeline import ListTimeline, Timeline
-from coordd.messages.two_phase import ListIntents
-from coordd.messages.usage import GetUsage
+from coordd.messages.lock import SessionLocks
+from coordd.messages.mirror import CopyPart, ReadCopy
+from coordd.messages.timeline import Timeline
 from coordd.server.requests.watches import Watches
 from coordd.server.rpc.replies import Waiter
 from coordd.state.machine import Machine
 from coordd.state.topics import TOKEN, token_topic
 from tests.unit.state.every_write import (
-    NODE_ID,
     OBJECT_ID,
-    SESSION,
+    WATCHED_QUERIES,
     Batch,
     command_of,
     describe,
@@ -36,82 +28,6 @@ from tests.unit.state.every_write import (
     field_changes,
 )
 from tests.unit.state.harness import StateHarness
-
-QUERIES: list[q.Query] = [
-    q.KvGet("a"),
-    q.KvList("b/"),
-    q.KvList("", keys_only=True, separator="/"),
-    q.KvList("", keys_only=True, after="", containing="lock"),
-    q.KvList("ten/", lasting=True),
-    q.KvList("copied/"),
-    q.KvList("moved/"),
-    k.KvRead(k.ReadRange("h/", "h0")),
-    k.ListKvEvents("h/", "h0"),
-    k.GetHistory(),
-    q.ListNodes(),
-    q.ListNodes(NODE_ID),
-    q.ListNodes(address="10.1.0.1"),
-    q.NodeCatalog("N1"),
-    q.ListServices(),
-    q.ListServices((("rack", "1"),)),
-    q.ListServices(instances=True),
-    q.ListServices(troubles=True),
-    q.ServiceHealth("WEB", times=True),
-    q.ServiceHealth("web", mesh=True),
-    q.ServiceHealth("", address="10.1.0.9"),
-    q.ServiceHealth("web", prepared="all"),
-    q.ListChecks(times=True),
-    q.ListChecks("n1"),
-    q.ListChecks(service="web"),
-    q.ListChecks("n1", "web"),
-    q.ListChecks(status="critical"),
-    q.ListChecks(ids=("alive",), output="x"),
-    q.ListCoordinates(),
-    q.ListCoordinates("n1"),
-    q.ListSessions(),
-    q.ListSessions("n1"),
-    q.ListSessions(id=SESSION),
-    q.ListLocks(),
-    q.ListLocks(keys=True),
-    q.ListLocks(prefix="a"),
-    *(q.ListLocks(name, past=True, keys=True) for name in ("a", "l", "k", "a5", "b5", "c5", "d5", "e6", "f6", "g6")),
-    *(ListSessionLocks(session) for session in ("s3", "s4", "l0", "l1", "l2", "l3", "l4")),
-    GetLockGraph(),
-    q.ListPolicies(),
-    q.ListTokens(),
-    q.ResolveToken(with_names=True),
-    aq.OwnToken(),
-    aq.ListRoles(),
-    aq.ExplainTokens(),
-    aq.ListAuthMethods(),
-    aq.ListBindingRules(),
-    *(
-        q.ReadTransaction((c.Step(look=look),))
-        for look in (
-            c.Look("key", "a"),
-            c.Look("node", "n1"),
-            c.Look("node", "", NODE_ID),
-            c.Look("check", "n1", "alive"),
-        )
-    ),
-    ListPreparedQueries(),
-    FindPreparedQuery("all"),
-    ListEvents(),
-    ListEvents("deploy"),
-    GetAutopilot(),
-    GetUsage(),
-    ReadCopy("ten/", CopiedTo()),
-    ListCopies(),
-    ListAside("copied/"),
-    ListGroups(),
-    ListIntents(),
-    q.ReadPart((c.Step(look=c.Look("key", "own/1", optional=True)),)),
-    ListTimeline(limit=5),
-    ListTimeline(service="web", limit=5),
-    ListTimeline(node="n1", limit=5),
-    ListTimeline(lock="", limit=5),
-    ListTimeline(key="h/", limit=5),
-]
 
 
 def content(query: q.Query, value: object) -> object:
@@ -158,22 +74,22 @@ def woken(watches: Watches, machine: Machine, now: float) -> set[q.Query]:
     own = [token_topic("")] if (TOKEN, (b"s" * 32).hex()) in machine.changes else []
     watches.changed([*machine.changes, *own])
     watches.tick(now)
-    return {watch.request.query for watch in watches.take_due(len(QUERIES))}
+    return {watch.request.query for watch in watches.take_due(len(WATCHED_QUERIES))}
 
 
 def replay(log: list[Batch], changed: set[q.Query]) -> list[str]:
     """Return the changes that a watcher misses, and add the queries whose result changed to `changed`."""
     machine = Machine.open(":memory:")
     watches = Watches(10_000, 1e9, machine.topics)
-    for number, query in enumerate(QUERIES):
+    for number, query in enumerate(WATCHED_QUERIES):
         watches.subscribe(Waiter(b"client", number, 1e9), "", Subscribe(number, query, 1), 0, "management")
     woken(watches, machine, 0)
-    last = {query: read(machine, query) for query in QUERIES}
+    last = {query: read(machine, query) for query in WATCHED_QUERIES}
     missed = []
     for second, batch in enumerate(log, 1):
         machine.apply(machine.applied + 1, batch)
         awake = woken(watches, machine, second)
-        for query in QUERIES:
+        for query in WATCHED_QUERIES:
             (old_index, old), (index, new) = last[query], read(machine, query)
             last[query] = index, new
             if new != old and not has_expired(old, new):
@@ -185,7 +101,7 @@ def replay(log: list[Batch], changed: set[q.Query]) -> list[str]:
 
 
 def test_every_query_and_command_is_covered() -> None:
-    assert {type(query) for query in QUERIES} == set(get_args(q.Query))
+    assert {type(query) for query in WATCHED_QUERIES} == set(get_args(q.Query))
     assert {type(command_of(batch[-1][1])) for batch in every_command()} >= set(get_args(c.Command))
 
 
@@ -193,19 +109,22 @@ def test_every_change_of_a_result_raises_the_index_and_wakes_the_subscription() 
     changed: set[q.Query] = set()
     missed = replay(field_changes(), changed) + replay(every_command(), changed)
     assert not missed, "\n".join(missed)
-    assert changed == set(QUERIES), "no write changes these results, so they test nothing"
+    assert changed == set(WATCHED_QUERIES), "no write changes these results, so they test nothing"
 
 
 def test_service_list_of_a_restricted_token_changes_with_readable_instances_only() -> None:
     """Servers derive the index of a restricted result from its content."""
-    world = StateHarness()
+    state = StateHarness()
     authorizer = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')])
 
     def after(node: str, service: str, env: str, rack: str = "1") -> q.QueryResult:
         instance = c.ServiceDefinition(service, service, meta={"env": env})
-        world.done(c.Register(node, "10.0.0.1", meta={"rack": rack}, services=(instance,)))
-        return world.value(q.ListServices(instances=True), authorizer)
+        state.done(c.Register(node, "10.0.0.1", meta={"rack": rack}, services=(instance,)))
+        return state.value(q.ListServices(instances=True), authorizer)
 
     first = after("n1", "web", "dev")
     assert after("n2", "web", "prod") == after("n1", "db", "prod") == first
     assert first != after("n1", "web", "prod") != after("n1", "web", "prod", rack="2")
+
+
+QUERIES = WATCHED_QUERIES

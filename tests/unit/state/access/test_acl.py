@@ -52,12 +52,12 @@ def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def bootstrapped(world: StateHarness) -> None:
-    world.done(AclBootstrap("root", hashed("root-secret")))
+def bootstrapped(state: StateHarness) -> None:
+    state.done(AclBootstrap("root", hashed("root-secret")))
 
 
-def authorizer(world: StateHarness, secret: str) -> Authorizer:
-    found = world.machine.authorizer(secret)
+def authorizer(state: StateHarness, secret: str) -> Authorizer:
+    found = state.machine.authorizer(secret)
     assert found is not None
     return found[1]
 
@@ -69,54 +69,54 @@ def only(rules: str) -> Authorizer:
 # --- tokens and policies ----------------------------------------------------------------------------------------------
 
 
-def test_everything_is_allowed_before_bootstrap(world: StateHarness) -> None:
-    assert not world.machine.acl_enabled
+def test_everything_is_allowed_before_bootstrap(state: StateHarness) -> None:
+    assert not state.machine.acl_enabled
     for secret in ("", "anything"):
-        assert authorizer(world, secret).allows("operator", "", "write")
-    assert world.value(ResolveToken()) == TokenRules("", enabled=False, management=False, rules=())
+        assert authorizer(state, secret).allows("operator", "", "write")
+    assert state.value(ResolveToken()) == TokenRules("", enabled=False, management=False, rules=())
 
 
-def test_anonymous_cannot_be_the_first_management_token(world: StateHarness) -> None:
-    world.failed(AclBootstrap("anonymous", hashed("x")))
-    assert not world.machine.acl_enabled
+def test_anonymous_cannot_be_the_first_management_token(state: StateHarness) -> None:
+    state.failed(AclBootstrap("anonymous", hashed("x")))
+    assert not state.machine.acl_enabled
 
 
-def test_token_permissions_follow_its_policies(world: StateHarness) -> None:
-    bootstrapped(world)
-    world.done(AclPutPolicy("app", READ_APP))
-    world.done(AclPutToken("t1", hashed("one"), ("app",)))
-    assert authorizer(world, "one").allows("key", "app/x", "read")
-    assert not authorizer(world, "one").allows("key", "app/x", "write")
-    world.done(AclPutPolicy("app", '{"key_prefix": {"app/": "write"}}'))
-    assert authorizer(world, "one").allows("key", "app/x", "write")
-    world.done(AclPutToken("t1", b"", ()))
-    assert not authorizer(world, "one").allows("key", "app/x", "read")
-    world.done(AclDeleteToken("t1"))
-    assert world.machine.authorizer("one") is None
-    world.done(AclDeleteToken("t1"))
+def test_token_permissions_follow_its_policies(state: StateHarness) -> None:
+    bootstrapped(state)
+    state.done(AclPutPolicy("app", READ_APP))
+    state.done(AclPutToken("t1", hashed("one"), ("app",)))
+    assert authorizer(state, "one").allows("key", "app/x", "read")
+    assert not authorizer(state, "one").allows("key", "app/x", "write")
+    state.done(AclPutPolicy("app", '{"key_prefix": {"app/": "write"}}'))
+    assert authorizer(state, "one").allows("key", "app/x", "write")
+    state.done(AclPutToken("t1", b"", ()))
+    assert not authorizer(state, "one").allows("key", "app/x", "read")
+    state.done(AclDeleteToken("t1"))
+    assert state.machine.authorizer("one") is None
+    state.done(AclDeleteToken("t1"))
 
 
-def test_every_caller_has_the_permissions_of_the_anonymous_token(world: StateHarness) -> None:
-    bootstrapped(world)
-    world.done(AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
-    world.done(AclPutToken("anonymous", b"", ("dns",)))
-    assert world.machine.authorizer("")[0] == ""  # type: ignore[index]
-    assert authorizer(world, "").allows("service", "web", "read")
-    assert world.value(ResolveToken()) == TokenRules("", True, False, ('{"service_prefix": {"": "read"}}',))
-    world.failed(AclPutToken("anonymous", b"", (), management=True))
-    world.failed(AclPutToken("anonymous", hashed("x"), ()))
+def test_every_caller_has_the_permissions_of_the_anonymous_token(state: StateHarness) -> None:
+    bootstrapped(state)
+    state.done(AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
+    state.done(AclPutToken("anonymous", b"", ("dns",)))
+    assert state.machine.authorizer("")[0] == ""  # type: ignore[index]
+    assert authorizer(state, "").allows("service", "web", "read")
+    assert state.value(ResolveToken()) == TokenRules("", True, False, ('{"service_prefix": {"": "read"}}',))
+    state.failed(AclPutToken("anonymous", b"", (), management=True))
+    state.failed(AclPutToken("anonymous", hashed("x"), ()))
 
 
-def test_resolve_token_gives_what_an_agent_needs(world: StateHarness) -> None:
-    bootstrapped(world)
-    world.done(AclPutPolicy("b", "{}"))
-    world.done(AclPutPolicy("a", READ_APP))
-    world.done(AclPutToken("t1", hashed("one"), ("b", "a")))
-    found = world.machine.authorizer("one")
+def test_resolve_token_gives_what_an_agent_needs(state: StateHarness) -> None:
+    bootstrapped(state)
+    state.done(AclPutPolicy("b", "{}"))
+    state.done(AclPutPolicy("a", READ_APP))
+    state.done(AclPutToken("t1", hashed("one"), ("b", "a")))
+    found = state.machine.authorizer("one")
     assert found is not None
-    answer = world.machine.query(ResolveToken(), found[1], found[0])
+    answer = state.machine.query(ResolveToken(), found[1], found[0])
     assert answer.value == TokenRules("t1", True, False, (READ_APP, "{}"))
-    answer = world.machine.query(ResolveToken(with_names=True), found[1], found[0])
+    answer = state.machine.query(ResolveToken(with_names=True), found[1], found[0])
     assert answer.value == TokenRules("t1", True, False, (READ_APP, "{}"), policies=("a", "b"))
 
 
@@ -135,52 +135,52 @@ def test_resolve_token_gives_what_an_agent_needs(world: StateHarness) -> None:
         (AclDeletePolicy("used"), "conflict"),
     ],
 )
-def test_what_is_refused(world: StateHarness, command: Command, code: str) -> None:
-    bootstrapped(world)
-    world.done(AclPutPolicy("used", "{}"))
-    world.done(AclPutToken("user", hashed("user"), ("used",)))
-    world.failed(command, code)
+def test_what_is_refused(state: StateHarness, command: Command, code: str) -> None:
+    bootstrapped(state)
+    state.done(AclPutPolicy("used", "{}"))
+    state.done(AclPutToken("user", hashed("user"), ("used",)))
+    state.failed(command, code)
 
 
-def test_no_management_token_is_planted_before_the_bootstrap(world: StateHarness) -> None:
-    world.failed(AclPutToken("early", hashed("early"), management=True), "denied")
-    world.done(AclPutToken("later", hashed("later")))
+def test_no_management_token_is_planted_before_the_bootstrap(state: StateHarness) -> None:
+    state.failed(AclPutToken("early", hashed("early"), management=True), "denied")
+    state.done(AclPutToken("later", hashed("later")))
 
 
-def test_the_last_management_token_may_go_when_there_is_another(world: StateHarness) -> None:
-    bootstrapped(world)
-    world.done(AclPutToken("other", hashed("other"), management=True))
-    world.done(AclDeleteToken("root"))
-    world.failed(AclDeleteToken("other"), "conflict")
+def test_the_last_management_token_may_go_when_there_is_another(state: StateHarness) -> None:
+    bootstrapped(state)
+    state.done(AclPutToken("other", hashed("other"), management=True))
+    state.done(AclDeleteToken("root"))
+    state.failed(AclDeleteToken("other"), "conflict")
 
 
-def test_what_a_library_says_of_bad_rules_is_not_replicated(world: StateHarness) -> None:
+def test_what_a_library_says_of_bad_rules_is_not_replicated(state: StateHarness) -> None:
     """Its words change with its version, and a reply is part of the state."""
     for rules in ("{", "[]", '{"key": {"a": "read",}}'):
-        assert world.failed(AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
-    assert "'kye'" in world.failed(AclPutPolicy("p", '{"kye": {}}'))
+        assert state.failed(AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
+    assert "'kye'" in state.failed(AclPutPolicy("p", '{"kye": {}}'))
 
 
-def test_a_bootstrap_takes_over_no_token_that_is_there(world: StateHarness) -> None:
+def test_a_bootstrap_takes_over_no_token_that_is_there(state: StateHarness) -> None:
     """Else whoever bootstraps would be let in by the secret that somebody else drew for it."""
-    world.done(AclPutToken("root", hashed("earlier")))
-    world.failed(AclBootstrap("root", hashed("root-secret")), "conflict")
-    assert not world.machine.acl_enabled
+    state.done(AclPutToken("root", hashed("earlier")))
+    state.failed(AclBootstrap("root", hashed("root-secret")), "conflict")
+    assert not state.machine.acl_enabled
 
 
 def test_policies_of_one_token_are_bounded() -> None:
-    world = StateHarness(limits=Limits(policies_for_one_token=2))
+    state = StateHarness(limits=Limits(policies_for_one_token=2))
     for name in "abc":
-        world.done(AclPutPolicy(name, "{}"))
-    world.failed(AclPutToken("t", hashed("one"), ("a", "b", "c")))
-    world.done(AclPutToken("t", hashed("one"), ("a", "b")))
+        state.done(AclPutPolicy(name, "{}"))
+    state.failed(AclPutToken("t", hashed("one"), ("a", "b", "c")))
+    state.done(AclPutToken("t", hashed("one"), ("a", "b")))
 
 
-def test_unused_policies_may_go(world: StateHarness) -> None:
-    world.done(AclPutPolicy("p", "{}"))
-    world.done(AclDeletePolicy("p"))
-    world.done(AclDeletePolicy("p"))
-    assert world.content()["policies"] == []
+def test_unused_policies_may_go(state: StateHarness) -> None:
+    state.done(AclPutPolicy("p", "{}"))
+    state.done(AclDeletePolicy("p"))
+    state.done(AclDeletePolicy("p"))
+    assert state.content()["policies"] == []
 
 
 # --- what a request asks ----------------------------------------------------------------------------------------------
@@ -277,12 +277,12 @@ C_TOO = ("c", "read"), ("c", "write")
         (ServersRequest(), []),
     ],
 )
-def test_what_a_request_needs(world: StateHarness, item: Command | Query | Body, needed: list[Permission]) -> None:
+def test_what_a_request_needs(state: StateHarness, item: Command | Query | Body, needed: list[Permission]) -> None:
     checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
-    world.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=checks))
-    world.done(CreateSession("s1", "n1", node_checks=()))
-    world.session("ones", owner="one")
-    assert sorted(world.machine.required(item)) == sorted(needed)
+    state.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=checks))
+    state.done(CreateSession("s1", "n1", node_checks=()))
+    state.session("ones", owner="one")
+    assert sorted(state.machine.required(item)) == sorted(needed)
 
 
 @pytest.mark.parametrize(
@@ -293,16 +293,16 @@ def test_what_a_request_needs(world: StateHarness, item: Command | Query | Body,
         ('{"node": {"n1": "read"}, "service": {"web": "write"}}', False),
     ],
 )
-def test_permission_to_remove_a_node_covers_its_contents(world: StateHarness, rules: str, allowed: bool) -> None:
+def test_permission_to_remove_a_node_covers_its_contents(state: StateHarness, rules: str, allowed: bool) -> None:
     check = CheckDefinition("up", "", "passing", "db1")
-    world.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
+    state.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
     for item in (Deregister("n1", service_id="db1"), Deregister("n1", check_id="up")):
-        assert all(one.granted(only(rules)) for one in world.machine.required(item)) is allowed
+        assert all(one.granted(only(rules)) for one in state.machine.required(item)) is allowed
 
 
 @pytest.mark.parametrize("item", [SetNodeStatus(1, ()), ExpireSessions(1, ()), ExpireClients(1, ())])
-def test_clients_cannot_send_leader_only_commands(world: StateHarness, item: Command) -> None:
-    (permission,) = world.machine.required(item)
+def test_clients_cannot_send_leader_only_commands(state: StateHarness, item: Command) -> None:
+    (permission,) = state.machine.required(item)
     for one in (Authorizer(management=True), Authorizer(enabled=False)):
         assert not permission.granted(one)
 
@@ -317,10 +317,10 @@ def test_clients_cannot_send_leader_only_commands(world: StateHarness, item: Com
     ],
     ids=repr,
 )
-def test_different_case_does_not_bypass_a_rule(world: StateHarness, item: Command, rule: str) -> None:
+def test_different_case_does_not_bypass_a_rule(state: StateHarness, item: Command, rule: str) -> None:
     """Whoever asks for the service "web" is told of those called "WEB" too."""
     anything = '"service_prefix": {"": "write"}, "node_prefix": {"": "write"}, "session_prefix": {"": "write"}'
-    needed = world.machine.required(item)
+    needed = state.machine.required(item)
     assert all(permission.granted(only(f"{{{anything}}}")) for permission in needed)
     assert not all(permission.granted(only(f"{{{anything}, {rule}}}")) for permission in needed)
 
@@ -335,19 +335,19 @@ def test_keys_and_locks_keep_their_case() -> None:
 
 
 @pytest.fixture
-def full(world: StateHarness) -> StateHarness:
+def full(state: StateHarness) -> StateHarness:
     for node in ("n1", "n2"):
         services = (ServiceDefinition("web1", "web", ("t",)), ServiceDefinition("db1", "db", ("u",)))
         checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
-        world.done(Register(node, "1", services=services, checks=checks))
-        world.done(CreateSession(f"s-{node}", node, node_checks=()))
+        state.done(Register(node, "1", services=services, checks=checks))
+        state.done(CreateSession(f"s-{node}", node, node_checks=()))
     for key in ("app/a", "app/b", "other"):
-        world.done(KvPut(key, b"x"))
+        state.done(KvPut(key, b"x"))
     for lock in ("l1", "l2"):
-        world.grant(LockAcquire(lock, "s-n1"))
-    world.done(AclPutPolicy("p", "{}"))
-    world.done(AclPutToken("t", hashed("t"), ("p",)))
-    return world
+        state.grant(LockAcquire(lock, "s-n1"))
+    state.done(AclPutPolicy("p", "{}"))
+    state.done(AclPutToken("t", hashed("t"), ("p",)))
+    return state
 
 
 QUERIES: list[Query] = [
@@ -377,7 +377,7 @@ def test_without_rules_nothing_is_seen(full: StateHarness, query: Query) -> None
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
-def test_hidden_rows_look_like_missing_rows(world: StateHarness, full: StateHarness, query: Query) -> None:
+def test_hidden_rows_look_like_missing_rows(state: StateHarness, full: StateHarness, query: Query) -> None:
     """Also in the mark that says so: it follows from the token's rules, not from the rows."""
     empty = StateHarness()
     for authorizer in (Authorizer(), only('{"key": {"app/none": "read"}, "node": {"n9": "read"}}')):

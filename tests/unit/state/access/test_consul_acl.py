@@ -43,21 +43,21 @@ def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def of(world: StateHarness, secret: str = "t") -> Authorizer:
-    found = world.machine.authorizer(secret)
+def of(state: StateHarness, secret: str = "t") -> Authorizer:
+    found = state.machine.authorizer(secret)
     assert found is not None
     return found[1]
 
 
-def token(world: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", **given: object) -> None:
-    world.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **given))  # type: ignore[arg-type]
+def token(state: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", **given: object) -> None:
+    state.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **given))  # type: ignore[arg-type]
 
 
 @pytest.fixture
-def started(world: StateHarness) -> StateHarness:
-    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
-    world.done(acl.AclStart("root", hashed("root"), "Bootstrap Token"))
-    return world
+def started(state: StateHarness) -> StateHarness:
+    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.done(acl.AclStart("root", hashed("root"), "Bootstrap Token"))
+    return state
 
 
 def test_a_role_gives_its_policies_identities_and_management(started: StateHarness) -> None:
@@ -137,17 +137,17 @@ def test_a_second_bootstrap_needs_the_index_of_the_first(started: StateHarness) 
     started.failed(acl.AclStart("root3", hashed("root3"), reset=index), "denied")
 
 
-def test_enabled_without_a_token_the_default_holds_and_bootstrap_is_still_possible(world: StateHarness) -> None:
-    assert of(world, "").unrestricted
-    world.done(acl.AclConfigure("allow"))
-    assert of(world, "").allows("key", "a", "write")
-    assert not of(world, "").allows("acl", "", "read")
-    assert world.machine.authorizer("unknown") is None
-    world.done(acl.AclConfigure("deny"))
-    assert not of(world, "").allows("key", "a", "read")
-    world.failed(acl.AclSetToken("t", hashed("t"), management=True), "denied")
-    world.done(AclBootstrap("root", hashed("root")))
-    assert of(world, "root").unrestricted
+def test_enabled_without_a_token_the_default_holds_and_bootstrap_is_still_possible(state: StateHarness) -> None:
+    assert of(state, "").unrestricted
+    state.done(acl.AclConfigure("allow"))
+    assert of(state, "").allows("key", "a", "write")
+    assert not of(state, "").allows("acl", "", "read")
+    assert state.machine.authorizer("unknown") is None
+    state.done(acl.AclConfigure("deny"))
+    assert not of(state, "").allows("key", "a", "read")
+    state.failed(acl.AclSetToken("t", hashed("t"), management=True), "denied")
+    state.done(AclBootstrap("root", hashed("root")))
+    assert of(state, "root").unrestricted
 
 
 def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: StateHarness) -> None:
@@ -241,15 +241,15 @@ def test_what_is_refused(started: StateHarness, command: Command, text: str) -> 
 
 
 def test_what_one_command_names_is_bounded() -> None:
-    world = StateHarness(limits=Limits(policies_for_one_token=1, rows_for_one_command=1))
-    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    state = StateHarness(limits=Limits(policies_for_one_token=1, rows_for_one_command=1))
+    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
     for role in ("r1", "r2"):
-        world.done(acl.AclSetRole(role, role))
-    assert "at most 1 roles" in world.failed(acl.AclSetToken("t", hashed("t"), roles=("r1", "r2")))
+        state.done(acl.AclSetRole(role, role))
+    assert "at most 1 roles" in state.failed(acl.AclSetToken("t", hashed("t"), roles=("r1", "r2")))
     both = Grants(services=(ServiceIdentity("web"),), nodes=(NodeIdentity("n1", "dc1"),))
-    assert "at most 1 identities" in world.failed(acl.AclSetToken("t", hashed("t"), grants=both))
-    assert "too many tokens" in world.failed(acl.AclExpireTokens(world.term, (("t1", 1), ("t2", 1))))
-    world.done(acl.AclSetToken("t", hashed("t"), grants=Grants(services=both.services), roles=("r1",)))
+    assert "at most 1 identities" in state.failed(acl.AclSetToken("t", hashed("t"), grants=both))
+    assert "too many tokens" in state.failed(acl.AclExpireTokens(state.term, (("t1", 1), ("t2", 1))))
+    state.done(acl.AclSetToken("t", hashed("t"), grants=Grants(services=both.services), roles=("r1",)))
 
 
 def test_a_policy_that_a_role_uses_is_not_deleted_by_its_name(started: StateHarness) -> None:
@@ -332,17 +332,17 @@ def test_what_a_command_needs(started: StateHarness, command: Command, needed: l
     assert started.machine.required(command) == tuple(Permission(kind, name, "write") for kind, name in needed)
 
 
-def test_session_from_before_access_control_needs_write_permission_on_what_it_holds(world: StateHarness) -> None:
+def test_session_from_before_access_control_needs_write_permission_on_what_it_holds(state: StateHarness) -> None:
     """Also to lock in its name, or to put keys on it."""
     for command in (
-        RaiseFeatureLevel(world.term, levels.SUPPORTED),
+        RaiseFeatureLevel(state.term, levels.SUPPORTED),
         CreateSession("s", "", ttl_ms=60_000, node_checks=()),
         KvPut("app/a", b"", acquire="s"),
         LockAcquire("job", "s", 0),
     ):
-        world.run(command)
-    assert [one.resource for one in world.machine.required(DestroySession("s"))] == ["session"], "while it is off"
-    world.done(acl.AclStart("root", bytes(32)))
+        state.run(command)
+    assert [one.resource for one in state.machine.required(DestroySession("s"))] == ["session"], "while it is off"
+    state.done(acl.AclStart("root", bytes(32)))
     held = {("held keys", "s"), ("lock", "job")}
     put = KvChange(Put("other", b"", "s"))
     for command, more in (
@@ -350,32 +350,32 @@ def test_session_from_before_access_control_needs_write_permission_on_what_it_ho
         (LockAcquire("another", "s", 0), ("lock", "another")),
         (put, ("key", "other")),
     ):
-        assert {one[:2] for one in world.machine.required(command)} == held | {more}
+        assert {one[:2] for one in state.machine.required(command)} == held | {more}
 
 
-def test_any_client_may_enable_access_control_while_it_is_off(world: StateHarness) -> None:
-    assert world.machine.required(acl.AclConfigure("deny")) == ()
+def test_any_client_may_enable_access_control_while_it_is_off(state: StateHarness) -> None:
+    assert state.machine.required(acl.AclConfigure("deny")) == ()
 
 
 @pytest.mark.parametrize(("level", "given", "renamed"), [(2, ("a", "b"), ("a", "c")), (3, ("b", "a"), ("c", "a"))])
 def test_policies_of_a_token_keep_their_order_from_level_3_on(
     level: int, given: tuple[str, ...], renamed: tuple[str, ...]
 ) -> None:
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(world.term, level))
-    world.done(acl.AclStart("root", b"\1" * 32))
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(state.term, level))
+    state.done(acl.AclStart("root", b"\1" * 32))
     for name in given:
-        world.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
-    world.done(acl.AclSetToken("t", b"\2" * 32, grants=acl.Grants(("b", "a", "b"))))
-    world.done(acl.AclSetRole("r", "r", grants=acl.Grants(("b", "a"))))
+        state.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
+    state.done(acl.AclSetToken("t", b"\2" * 32, grants=acl.Grants(("b", "a", "b"))))
+    state.done(acl.AclSetRole("r", "r", grants=acl.Grants(("b", "a"))))
 
     def shown() -> tuple[object, object]:
-        (token,) = world.value(ListTokens("t")).tokens
-        (role,) = world.value(ListRoles("r")).roles
+        (token,) = state.value(ListTokens("t")).tokens
+        (role,) = state.value(ListRoles("r")).roles
         return token.policies, role.grants.policies
 
     assert shown() == (given, given)
-    world.done(acl.AclSetPolicy("id-b", "c", "{}"))
+    state.done(acl.AclSetPolicy("id-b", "c", "{}"))
     assert shown() == (renamed, renamed)
 
 
@@ -411,12 +411,12 @@ def test_disabled_everything_is_allowed_until_it_is_enabled_again(started: State
     started.failed(acl.AclStart("again", hashed("again")), "denied")
 
 
-def test_policies_name_ranges_of_keys_from_level_5_on(world: StateHarness) -> None:
+def test_policies_name_ranges_of_keys_from_level_5_on(state: StateHarness) -> None:
     policy = acl.AclSetPolicy("p", "etcd-web", '{"key_range": {"app/\\u0000app0": "read"}}')
-    world.done(RaiseFeatureLevel(world.term, 4))
-    assert "unknown part 'key_range'" in world.failed(policy, "invalid")
-    world.done(RaiseFeatureLevel(world.term, 5))
-    world.done(policy)
-    world.done(AclBootstrap("root", hashed("root")))
-    token(world, Grants(("etcd-web",)))
-    assert of(world).allows("key", "app/a", "read")
+    state.done(RaiseFeatureLevel(state.term, 4))
+    assert "unknown part 'key_range'" in state.failed(policy, "invalid")
+    state.done(RaiseFeatureLevel(state.term, 5))
+    state.done(policy)
+    state.done(AclBootstrap("root", hashed("root")))
+    token(state, Grants(("etcd-web",)))
+    assert of(state).allows("key", "app/a", "read")

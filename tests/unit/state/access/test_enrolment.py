@@ -32,13 +32,13 @@ def enrol(node: str, by: str, *, accessor: str = "") -> AclEnrol:
 
 
 @pytest.fixture
-def started(world: StateHarness) -> StateHarness:
-    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
-    world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
-    world.done(AclSetToken("once", hashed("once"), method=JOIN_ONCE))
-    world.done(AclSetToken("many", hashed("many"), method=JOIN))
-    world.done(AclSetToken("plain", hashed("plain")))
-    return world
+def started(state: StateHarness) -> StateHarness:
+    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
+    state.done(AclSetToken("once", hashed("once"), method=JOIN_ONCE))
+    state.done(AclSetToken("many", hashed("many"), method=JOIN))
+    state.done(AclSetToken("plain", hashed("plain")))
+    return state
 
 
 def test_the_new_token_is_for_its_node_alone(started: StateHarness) -> None:
@@ -77,8 +77,8 @@ def test_certain_refusals_of_unauthenticated_clients_bypass_the_log(started: Sta
     assert started.machine.refusal(Register("h1", "10.0.0.1")) is None
 
 
-def test_the_first_management_token_is_not_refused_beforehand(world: StateHarness) -> None:
-    assert world.machine.refusal(AclBootstrap("root", hashed("root"))) is None
+def test_the_first_management_token_is_not_refused_beforehand(state: StateHarness) -> None:
+    assert state.machine.refusal(AclBootstrap("root", hashed("root"))) is None
 
 
 def test_a_name_that_is_taken_stays_its_owners(started: StateHarness) -> None:
@@ -103,12 +103,12 @@ def test_a_name_that_a_dead_node_or_a_token_has_is_taken(started: StateHarness) 
 RUN, PROOF = "5f0c" * 4, "a proof of the host"
 
 
-def known(world: StateHarness, *, dead: bool) -> None:
+def known(state: StateHarness, *, dead: bool) -> None:
     """The node h1, whose agent has a token of its own and runs on a host with a proof."""
-    world.done(enrol("h1", "many"))
+    state.done(enrol("h1", "many"))
     marks = LaterFields("node", "", {FIELD: f"other {mark_of(PROOF)}"})
-    world.done(Register("h1", "10.0.0.1", "id", run=AgentRun(RUN), later_fields=(marks,)))
-    world.done(SetNodeStatus(world.term, (NodeStatus("h1", "critical" if dead else "passing"),)))
+    state.done(Register("h1", "10.0.0.1", "id", run=AgentRun(RUN), later_fields=(marks,)))
+    state.done(SetNodeStatus(state.term, (NodeStatus("h1", "critical" if dead else "passing"),)))
 
 
 @pytest.mark.parametrize(
@@ -146,26 +146,26 @@ def test_agent_that_gets_no_new_token_keeps_the_former_one(started: StateHarness
     assert started.machine.authorizer("h1") is not None
 
 
-def test_proofs_are_bounded_and_count_from_feature_level_9_on(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 8))
-    world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
-    world.done(AclSetToken("many", hashed("many"), method=JOIN))
-    known(world, dead=True)
+def test_proofs_are_bounded_and_count_from_feature_level_9_on(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 8))
+    state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
+    state.done(AclSetToken("many", hashed("many"), method=JOIN))
+    known(state, dead=True)
     command = AclEnrol("new", hashed("new"), "h1", "dc1", by="many", proofs=(PROOF,))
-    assert "delete it if that agent is no more" in world.failed(command, "conflict")
-    world.done(RaiseFeatureLevel(world.term, 9))
-    world.failed(msgspec.structs.replace(command, proofs=(PROOF,) * 21), "invalid")
-    world.done(command)
+    assert "delete it if that agent is no more" in state.failed(command, "conflict")
+    state.done(RaiseFeatureLevel(state.term, 9))
+    state.failed(msgspec.structs.replace(command, proofs=(PROOF,) * 21), "invalid")
+    state.done(command)
 
 
-def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 3))
-    world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
-    world.done(AclSetToken("many", hashed("many"), method=JOIN))
-    world.node("h1")
-    assert "and lives" in world.failed(enrol("h1", "many"), "conflict")
-    world.done(SetNodeStatus(world.term, (NodeStatus("h1", "critical"),)))
-    world.done(enrol("h1", "many"))
+def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 3))
+    state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
+    state.done(AclSetToken("many", hashed("many"), method=JOIN))
+    state.node("h1")
+    assert "and lives" in state.failed(enrol("h1", "many"), "conflict")
+    state.done(SetNodeStatus(state.term, (NodeStatus("h1", "critical"),)))
+    state.done(enrol("h1", "many"))
 
 
 def test_an_accessor_that_a_deleted_token_has_left_sessions_is_taken(started: StateHarness) -> None:
@@ -196,7 +196,7 @@ def test_a_node_may_have_the_name_of_a_datacenter(started: StateHarness) -> None
     started.failed(AclEnrol("x", hashed("x"), "DC1", "dc1", by="many"), "conflict")
 
 
-def test_an_accessor_is_free_for_a_login_while_no_token_has_it(world: StateHarness) -> None:
-    assert world.machine.accessor_is_free("new")
-    world.done(AclSetToken("new", b"n" * 32))
-    assert not world.machine.accessor_is_free("new")
+def test_an_accessor_is_free_for_a_login_while_no_token_has_it(state: StateHarness) -> None:
+    assert state.machine.accessor_is_free("new")
+    state.done(AclSetToken("new", b"n" * 32))
+    assert not state.machine.accessor_is_free("new")

@@ -32,19 +32,19 @@ def token(name: str, *policies: str, roles: tuple[str, ...] = ()) -> a.AclSetTok
     return a.AclSetToken(name, hashed(name), grants=a.Grants(policies), roles=roles)
 
 
-def start(world: StateHarness) -> StateHarness:
-    world.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
-    world.done(a.AclStart("root", hashed("root")))
-    world.done(a.AclSetPolicy("p1", "web", rules("web")))
-    world.done(a.AclSetRole("r1", "team", grants=a.Grants(("web",))))
+def start(state: StateHarness) -> StateHarness:
+    state.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
+    state.done(a.AclStart("root", hashed("root")))
+    state.done(a.AclSetPolicy("p1", "web", rules("web")))
+    state.done(a.AclSetRole("r1", "team", grants=a.Grants(("web",))))
     for command in (token("a", "web"), token("b", roles=("r1",)), token("c")):
-        world.done(command)
-    return world
+        state.done(command)
+    return state
 
 
-def affected(world: StateHarness) -> set[str]:
-    assert ALL_TOKENS not in world.machine.changes
-    return {name for name in ("", *NAMES) if token_topic(name) in world.machine.changes}
+def affected(state: StateHarness) -> set[str]:
+    assert ALL_TOKENS not in state.machine.changes
+    return {name for name in ("", *NAMES) if token_topic(name) in state.machine.changes}
 
 
 @pytest.mark.parametrize(
@@ -62,13 +62,13 @@ def affected(world: StateHarness) -> set[str]:
         (c.AclDeleteToken("a"), "a"),
     ],
 )
-def test_only_affected_tokens_are_invalidated(world: StateHarness, command: c.Command, tokens: str) -> None:
-    start(world)
-    before = {name: world.machine.authorizer(name) for name in "abc"}
-    world.done(command)
-    assert affected(world) == set(tokens)
-    assert (PERMISSIONS in world.machine.changes) == bool(set(tokens) - {"d"})
-    assert {name for name in "abc" if world.machine.authorizer(name) != before[name]} == set(tokens) - {"d"}
+def test_only_affected_tokens_are_invalidated(state: StateHarness, command: c.Command, tokens: str) -> None:
+    start(state)
+    before = {name: state.machine.authorizer(name) for name in "abc"}
+    state.done(command)
+    assert affected(state) == set(tokens)
+    assert (PERMISSIONS in state.machine.changes) == bool(set(tokens) - {"d"})
+    assert {name for name in "abc" if state.machine.authorizer(name) != before[name]} == set(tokens) - {"d"}
 
 
 def random_command(rng: random.Random) -> c.Command:
@@ -91,8 +91,8 @@ def random_command(rng: random.Random) -> c.Command:
     )
 
 
-def decisions(world: StateHarness) -> dict[str, object]:
-    known = {secret: world.machine.authorizer(secret) for secret in ("", *NAMES)}
+def decisions(state: StateHarness) -> dict[str, object]:
+    known = {secret: state.machine.authorizer(secret) for secret in ("", *NAMES)}
     return {
         secret: each and (each[0], [each[1].allows("key", key, "read") for key in NAMES])
         for secret, each in known.items()
@@ -100,15 +100,15 @@ def decisions(world: StateHarness) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_cached_authorizers_equal_fresh_ones_after_random_commands(world: StateHarness, seed: int) -> None:
-    rng, machine = random.Random(seed), start(world).machine
-    before = decisions(world)
+def test_cached_authorizers_equal_fresh_ones_after_random_commands(state: StateHarness, seed: int) -> None:
+    rng, machine = random.Random(seed), start(state).machine
+    before = decisions(state)
     for _ in range(300):
         command = random_command(rng)
-        world.run(command)
-        cached = decisions(world)
+        state.run(command)
+        cached = decisions(state)
         machine._authorizers.forget()
-        assert cached == decisions(world), command
+        assert cached == decisions(state), command
         changed = {token_topic(secret) for secret in cached if cached[secret] != before[secret]}
         assert ALL_TOKENS in machine.changes or changed <= machine.changes, command
         before = cached
@@ -124,78 +124,78 @@ def test_lookups_are_rebuilt_on_open_and_equal_a_scan(tmp_path: Path) -> None:
         assert lookups.owners(rows, lookups.POLICIES_BY_DERIVED_ID, lookups.derived_policy_id("web")) == ["web"]
 
 
-def test_lookups_and_recent_changes_follow_a_rollback(world: StateHarness) -> None:
-    machine, seen = start(world).machine, world.index
-    machine.apply(world.index + 1, [(1, entry(c.AclDeleteToken("b")))], held=True)
+def test_lookups_and_recent_changes_follow_a_rollback(state: StateHarness) -> None:
+    machine, seen = start(state).machine, state.index
+    machine.apply(state.index + 1, [(1, entry(c.AclDeleteToken("b")))], held=True)
     with pytest.raises(Exception, match="can't read"):
-        machine.apply(world.index + 1, [(1, entry(c.AclDeleteToken("a"))), (1, entry(c.KvPut("k", b""))[:3])])
-    assert changed_since(world.get(TokenRules, ResolveToken(with_changes=True)).changes, seen) == {fingerprint("b")}
-    assert "token a uses" in world.failed(c.AclDeletePolicy("web"), "conflict")
+        machine.apply(state.index + 1, [(1, entry(c.AclDeleteToken("a"))), (1, entry(c.KvPut("k", b""))[:3])])
+    assert changed_since(state.get(TokenRules, ResolveToken(with_changes=True)).changes, seen) == {fingerprint("b")}
+    assert "token a uses" in state.failed(c.AclDeletePolicy("web"), "conflict")
 
 
 @pytest.mark.parametrize("through_roles", [False, True])
 def test_many_affected_tokens_are_reported_as_all(
-    world: StateHarness, monkeypatch: pytest.MonkeyPatch, through_roles: bool
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch, through_roles: bool
 ) -> None:
-    start(world)
+    start(state)
     monkeypatch.setattr(invalidation, "_MAX_TOKENS", 1)
     if through_roles:
-        world.done(a.AclSetRole("r2", "other", grants=a.Grants(("web",))))
-    world.done(a.AclSetPolicy("p1", "web", "{}"))
-    assert {ALL_TOKENS, PERMISSIONS} <= world.machine.changes
+        state.done(a.AclSetRole("r2", "other", grants=a.Grants(("web",))))
+    state.done(a.AclSetPolicy("p1", "web", "{}"))
+    assert {ALL_TOKENS, PERMISSIONS} <= state.machine.changes
 
 
-def test_prepared_queries_are_woken_only_for_their_lent_token(world: StateHarness) -> None:
-    start(world).done(PutPreparedQuery("q", PreparedQuery("web", "lent"), secret_hash=hashed("a")))
+def test_prepared_queries_are_woken_only_for_their_lent_token(state: StateHarness) -> None:
+    start(state).done(PutPreparedQuery("q", PreparedQuery("web", "lent"), secret_hash=hashed("a")))
     for command, wakes in (
         (c.AclDeleteToken("c"), False),
         (token("d"), False),
         (c.AclDeleteToken("a"), True),
         (token("a"), True),
     ):
-        world.done(command)
-        assert (("prepared-queries",) in world.machine.changes) == wakes, command
+        state.done(command)
+        assert (("prepared-queries",) in state.machine.changes) == wakes, command
 
 
-def test_recent_changes_name_tokens_until_the_list_overflows(world: StateHarness) -> None:
+def test_recent_changes_name_tokens_until_the_list_overflows(state: StateHarness) -> None:
     def changed(index: int) -> frozenset[int] | None:
-        return changed_since(world.get(TokenRules, ResolveToken(with_changes=True)).changes, index)
+        return changed_since(state.get(TokenRules, ResolveToken(with_changes=True)).changes, index)
 
-    first = start(world).index
-    world.done(token("d"))
+    first = start(state).index
+    state.done(token("d"))
     assert changed(first) == frozenset()
-    world.done(c.AclDeleteToken("a"))
-    second = world.index
-    world.done(a.AclRemoveRole("r1"))
+    state.done(c.AclDeleteToken("a"))
+    second = state.index
+    state.done(a.AclRemoveRole("r1"))
     assert changed(first) == {fingerprint("a"), fingerprint("b")}
     assert changed(second) == {fingerprint("b")}
-    assert changed(world.index + 1) is None
+    assert changed(state.index + 1) is None
     for _ in range(31):
-        world.done(c.AclPutToken("c", b""))
+        state.done(c.AclPutToken("c", b""))
     assert changed(first) is None
     assert changed(second) == {fingerprint("b"), fingerprint("c")}
-    world.done(a.AclConfigure("allow"))
-    assert changed(world.index - 1) is None
+    state.done(a.AclConfigure("allow"))
+    assert changed(state.index - 1) is None
 
 
-def test_lists_select_by_id_and_by_name_in_any_case(world: StateHarness) -> None:
-    start(world).done(c.AclPutPolicy("Old", "{}"))
-    world.done(a.AclSetPolicy("p2", "WEB", "{}"))
-    world.done(a.AclSetRole("r2", "other"))
+def test_lists_select_by_id_and_by_name_in_any_case(state: StateHarness) -> None:
+    start(state).done(c.AclPutPolicy("Old", "{}"))
+    state.done(a.AclSetPolicy("p2", "WEB", "{}"))
+    state.done(a.AclSetRole("r2", "other"))
     for method in "mn":
-        world.done(a.AclSetMethod(method, "jwt"))
-        world.done(a.AclSetBindingRule(f"of-{method}", method, "role", "team"))
+        state.done(a.AclSetMethod(method, "jwt"))
+        state.done(a.AclSetBindingRule(f"of-{method}", method, "role", "team"))
 
     def policies(*matching: str) -> list[str]:
-        return [policy.name for policy in world.get(Policies, ListPolicies(matching=matching)).policies]
+        return [policy.name for policy in state.get(Policies, ListPolicies(matching=matching)).policies]
 
     assert policies("Web") == ["WEB", "web"]
     assert policies("p1", "web", lookups.derived_policy_id("Old")) == ["Old", "WEB", "web"]
     assert policies(lookups.derived_policy_id("web"), "") == []
     assert policies(*["x"] * 1025) == ["Old", "WEB", "web"]
-    assert world.value(ListRoles(matching=("TEAM",))) == world.value(ListRoles("r1"))
-    assert world.value(ListRoles(matching=("r2", "r1", "r3"))) == world.value(ListRoles())
-    assert [each.accessor for each in world.get(Tokens, ListTokens(matching=("B", "x"))).tokens] == ["b"]
-    world.done(a.AclSetToken("d", hashed("d"), method="n"))
-    assert world.value(ListTokens(method="n")) == world.value(ListTokens("d"))
-    assert world.value(ListBindingRules(method="n")) == world.value(ListBindingRules("of-n"))
+    assert state.value(ListRoles(matching=("TEAM",))) == state.value(ListRoles("r1"))
+    assert state.value(ListRoles(matching=("r2", "r1", "r3"))) == state.value(ListRoles())
+    assert [each.accessor for each in state.get(Tokens, ListTokens(matching=("B", "x"))).tokens] == ["b"]
+    state.done(a.AclSetToken("d", hashed("d"), method="n"))
+    assert state.value(ListTokens(method="n")) == state.value(ListTokens("d"))
+    assert state.value(ListBindingRules(method="n")) == state.value(ListBindingRules("of-n"))

@@ -24,12 +24,12 @@ EXTENDED: tuple[dict[str, Any], ...] = (
 )
 
 
-def lend(world: StateHarness, level: int) -> None:
-    world.done(RaiseFeatureLevel(world.term, level))
-    world.done(AclBootstrap("root", bytes(32)))
-    world.done(AclPutPolicy("web", RULES))
-    world.done(AclSetToken("lent", SECRET_HASH, grants=Grants(("web",)), expires=EXPIRES))
-    world.done(PutPreparedQuery("id", QUERY, secret_hash=SECRET_HASH))
+def lend(state: StateHarness, level: int) -> None:
+    state.done(RaiseFeatureLevel(state.term, level))
+    state.done(AclBootstrap("root", bytes(32)))
+    state.done(AclPutPolicy("web", RULES))
+    state.done(AclSetToken("lent", SECRET_HASH, grants=Grants(("web",)), expires=EXPIRES))
+    state.done(PutPreparedQuery("id", QUERY, secret_hash=SECRET_HASH))
 
 
 def edit(**fields: Any) -> PutPreparedQuery:
@@ -37,24 +37,24 @@ def edit(**fields: Any) -> PutPreparedQuery:
 
 
 @pytest.mark.parametrize("fields", EXTENDED, ids=str)
-def test_editor_needs_the_secret_to_extend_failover(world: StateHarness, fields: dict[str, Any]) -> None:
-    lend(world, 11)
-    assert "by that token's secret alone" in world.failed(edit(**fields), "denied")
-    world.done(replace(edit(**fields), secret_hash=SECRET_HASH))
-    world.done(edit(datacenters=()))
+def test_editor_needs_the_secret_to_extend_failover(state: StateHarness, fields: dict[str, Any]) -> None:
+    lend(state, 11)
+    assert "by that token's secret alone" in state.failed(edit(**fields), "denied")
+    state.done(replace(edit(**fields), secret_hash=SECRET_HASH))
+    state.done(edit(datacenters=()))
 
 
 @pytest.mark.parametrize("fields", EXTENDED, ids=str)
-def test_below_level_11_the_leader_denies_extending_failover(world: StateHarness, fields: dict[str, Any]) -> None:
-    lend(world, 10)
-    assert ACL_WRITE.permission in world.machine.required(edit(**fields))
-    assert ACL_WRITE.permission not in world.machine.required(edit(ttl="1s"))
-    world.done(edit(**fields))  # an entry of an earlier version keeps its effect
+def test_below_level_11_the_leader_denies_extending_failover(state: StateHarness, fields: dict[str, Any]) -> None:
+    lend(state, 10)
+    assert ACL_WRITE.permission in state.machine.required(edit(**fields))
+    assert ACL_WRITE.permission not in state.machine.required(edit(ttl="1s"))
+    state.done(edit(**fields))  # an entry of an earlier version keeps its effect
 
 
-def test_token_counts_as_deleted_from_its_expiry_on(world: StateHarness) -> None:
-    lend(world, 11)
-    machine, asked = world.machine, ServiceHealth("web", prepared="id")
+def test_token_counts_as_deleted_from_its_expiry_on(state: StateHarness) -> None:
+    lend(state, 11)
+    machine, asked = state.machine, ServiceHealth("web", prepared="id")
     assert not machine.has_expired("lent", EXPIRES - 1)
     assert machine.failing_over(asked, "dc2", EXPIRES - 1) == QUERY
     assert machine.has_expired("lent", EXPIRES)
@@ -63,14 +63,14 @@ def test_token_counts_as_deleted_from_its_expiry_on(world: StateHarness) -> None
     assert not machine.expiring_tokens(EXPIRES, 1 << 64)
 
 
-def test_rules_of_a_token_are_found_by_its_accessor(world: StateHarness) -> None:
-    lend(world, 11)
-    assert world.machine.rules_of("lent").rules == (RULES,)
-    assert world.machine.rules_of("").rules == ()
+def test_rules_of_a_token_are_found_by_its_accessor(state: StateHarness) -> None:
+    lend(state, 11)
+    assert state.machine.rules_of("lent").rules == (RULES,)
+    assert state.machine.rules_of("").rules == ()
 
 
-def test_result_of_a_write_is_kept_by_client_and_number(world: StateHarness) -> None:
-    world.done(RegisterClient("agent", 7))
-    world.run(AclBootstrap("root", bytes(32)), 7, 1)
-    clients = world.machine.clients
+def test_result_of_a_write_is_kept_by_client_and_number(state: StateHarness) -> None:
+    state.done(RegisterClient("agent", 7))
+    state.run(AclBootstrap("root", bytes(32)), 7, 1)
+    clients = state.machine.clients
     assert [clients.result_of(*write) for write in ((7, 1), (7, 2), (8, 1))] == [Done(2), None, None]

@@ -20,15 +20,15 @@ def role(name: str, *policies: str) -> acl.AclSetRole:
 
 
 def prepared(level: int = SUPPORTED) -> StateHarness:
-    world = StateHarness()
-    world.done(c.RaiseFeatureLevel(world.term, level))
-    world.done(c.AclBootstrap("root", bytes(32)))
+    state = StateHarness()
+    state.done(c.RaiseFeatureLevel(state.term, level))
+    state.done(c.AclBootstrap("root", bytes(32)))
     for name, rules in (("own", DENY), ("of-role", DENY), ("unused", READ)):
-        world.done(policy(name, rules))
-    world.done(role("team", "of-role"))
-    world.done(role("other", "unused"))
-    world.done(acl.AclSetToken("token", b"1" * 32, grants=acl.Grants(("own",)), roles=("id-team",)))
-    return world
+        state.done(policy(name, rules))
+    state.done(role("team", "of-role"))
+    state.done(role("other", "unused"))
+    state.done(acl.AclSetToken("token", b"1" * 32, grants=acl.Grants(("own",)), roles=("id-team",)))
+    return state
 
 
 @pytest.mark.parametrize(
@@ -47,13 +47,13 @@ def prepared(level: int = SUPPORTED) -> StateHarness:
     ids=repr,
 )
 def test_index_rises_with_a_possible_gain(command: c.Command) -> None:
-    world = prepared()
-    assert world.machine.permissions_changed_at("token") == 0
-    assert world.done(command).index == world.machine.permissions_changed_at("token")
+    state = prepared()
+    assert state.machine.permissions_changed_at("token") == 0
+    assert state.done(command).index == state.machine.permissions_changed_at("token")
 
 
 def test_index_ignores_other_tokens_and_their_grants() -> None:
-    world = prepared()
+    state = prepared()
     for command in (
         c.AclPutToken("second", b"2" * 32, ("unused",)),
         policy("unused", '{"key": {"a": "read"}}'),
@@ -61,16 +61,16 @@ def test_index_ignores_other_tokens_and_their_grants() -> None:
         acl.AclRemovePolicy("id-unused"),
         acl.AclConfigure("deny"),
     ):
-        world.done(command)
-        assert [world.machine.permissions_changed_at(accessor) for accessor in ("token", "root", "")] == [0, 0, 0]
+        state.done(command)
+        assert [state.machine.permissions_changed_at(accessor) for accessor in ("token", "root", "")] == [0, 0, 0]
 
 
 def test_first_grant_to_the_anonymous_token_is_a_change() -> None:
-    world = prepared()
-    assert world.done(c.AclPutToken(ANONYMOUS, b"", ("unused",))).index == world.machine.permissions_changed_at("")
+    state = prepared()
+    assert state.done(c.AclPutToken(ANONYMOUS, b"", ("unused",))).index == state.machine.permissions_changed_at("")
 
 
 def test_deletion_leaves_no_trace_below_level_13() -> None:
-    world = prepared(12)
-    world.done(acl.AclRemovePolicy("id-own"))
-    assert world.machine.permissions_changed_at("token") == 0
+    state = prepared(12)
+    state.done(acl.AclRemovePolicy("id-own"))
+    assert state.machine.permissions_changed_at("token") == 0

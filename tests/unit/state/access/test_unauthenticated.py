@@ -20,7 +20,7 @@ from coordd.messages.lock import ListSessionLocks, WantedLock
 from coordd.messages.query import ListChecks, ListLocks, ListServices, Query, ServiceNames
 from coordd.messages.timeline import ListTimeline
 from coordd.state.events import timeline
-from tests.unit.server.requests.test_api import QUERIES
+from tests.unit.state.example_queries import QUERIES
 from tests.unit.state.harness import StateHarness
 
 MORE = (
@@ -35,20 +35,20 @@ MORE = (
 )
 
 
-def grow(world: StateHarness, first: int, end: int) -> None:
+def grow(state: StateHarness, first: int, end: int) -> None:
     for number in range(first, end):
         name = f"n{number}"
         service = ServiceDefinition("web", "web", tags=(name,))
         checks = (CheckDefinition("http", "", "critical", "web"), CheckDefinition("disk", "", "critical"))
-        world.done(Register(name, "10.0.0.1", services=(service,), checks=checks))
-        world.done(UpdateCoordinates(((name, Coordinate()),)))
-        world.session(f"s{number}")
-        world.grant(AcquireLocks(f"s{number}", (WantedLock(name),)))
-        world.run(AcquireLocks(f"s{number}", (WantedLock("n0"),)))
-        world.done(KvPut(name, b"x"))
+        state.done(Register(name, "10.0.0.1", services=(service,), checks=checks))
+        state.done(UpdateCoordinates(((name, Coordinate()),)))
+        state.session(f"s{number}")
+        state.grant(AcquireLocks(f"s{number}", (WantedLock(name),)))
+        state.run(AcquireLocks(f"s{number}", (WantedLock("n0"),)))
+        state.done(KvPut(name, b"x"))
 
 
-def steps(world: StateHarness, query: Query) -> int:
+def steps(state: StateHarness, query: Query) -> int:
     """How many instructions SQLite runs for this query."""
     count = 0
 
@@ -57,10 +57,10 @@ def steps(world: StateHarness, query: Query) -> int:
         count += 1
         return 0
 
-    connection = world.machine._rows.connection
+    connection = state.machine._rows.connection
     connection.set_progress_handler(counted, 1)
     try:
-        world.ask(query, DENY_ALL)
+        state.ask(query, DENY_ALL)
     except CoorddError:
         pass
     finally:
@@ -69,30 +69,30 @@ def steps(world: StateHarness, query: Query) -> int:
 
 
 def test_unauthenticated_request_costs_no_more_with_many_rows(
-    world: StateHarness, monkeypatch: pytest.MonkeyPatch
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeline, "_MAX_SCANNED", 10)
-    world.done(RaiseFeatureLevel(world.term, 8))
-    world.done(SetHistory(first_use=True))
-    grow(world, 0, 20)
+    state.done(RaiseFeatureLevel(state.term, 8))
+    state.done(SetHistory(first_use=True))
+    grow(state, 0, 20)
     asked = [
         one
         for one in (*QUERIES.values(), *MORE)
-        if all(needed.granted(DENY_ALL) for needed in world.machine.required(one))
+        if all(needed.granted(DENY_ALL) for needed in state.machine.required(one))
     ]
-    before = [steps(world, one) for one in asked]
-    grow(world, 20, 120)
+    before = [steps(state, one) for one in asked]
+    grow(state, 20, 120)
     more = {
         str(one): (few, many)
         for one, few in zip(asked, before, strict=True)
-        if (many := steps(world, one)) > 2 * few + 100
+        if (many := steps(state, one)) > 2 * few + 100
     }
     assert not more
 
 
-def test_token_for_one_service_sees_no_other(world: StateHarness) -> None:
+def test_token_for_one_service_sees_no_other(state: StateHarness) -> None:
     services = tuple(ServiceDefinition(name, name) for name in ("web", "db"))
-    world.done(Register("n1", "10.0.0.1", services=services))
-    assert world.value(ListServices(), Authorizer([parse_rules('{"service": {"web": "read"}}')])) == ServiceNames(
+    state.done(Register("n1", "10.0.0.1", services=services))
+    assert state.value(ListServices(), Authorizer([parse_rules('{"service": {"web": "read"}}')])) == ServiceNames(
         (("web", ()),)
     )

@@ -20,27 +20,27 @@ PUT = KvChange(Put("a/new", b"", LEASE))
 
 
 def with_lease(keys: Iterable[str]) -> StateHarness:
-    world, puts = StateHarness(), [Put(key, b"", LEASE) for key in keys]
-    world.done(c.RaiseFeatureLevel(1, SUPPORTED))
-    world.done(SetHistory())
-    world.session(LEASE, behavior="delete", lock_delay_ms=0)
+    state, puts = StateHarness(), [Put(key, b"", LEASE) for key in keys]
+    state.done(c.RaiseFeatureLevel(1, SUPPORTED))
+    state.done(SetHistory())
+    state.session(LEASE, behavior="delete", lock_delay_ms=0)
     for start in range(0, len(puts), 100):
-        assert not isinstance(world.run(KvChange(Choice(success=tuple(puts[start : start + 100])))), c.Failure)
-    world.done(c.AclBootstrap("root", hashlib.sha256(b"root").digest()))
-    return world
+        assert not isinstance(state.run(KvChange(Choice(success=tuple(puts[start : start + 100])))), c.Failure)
+    state.done(c.AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    return state
 
 
-def token_with(world: StateHarness, prefixes: dict[str, str], keys: dict[str, str] | None = None) -> Authorizer:
+def token_with(state: StateHarness, prefixes: dict[str, str], keys: dict[str, str] | None = None) -> Authorizer:
     rules = {"session_prefix": {"": "write"}, "key_prefix": prefixes, "key": keys or {}}
-    world.done(c.AclPutPolicy("policy", json.dumps(rules)))
-    world.done(c.AclPutToken("token", hashlib.sha256(b"token").digest(), ("policy",)))
-    identity = world.machine.authorizer("token")
+    state.done(c.AclPutPolicy("policy", json.dumps(rules)))
+    state.done(c.AclPutToken("token", hashlib.sha256(b"token").digest(), ("policy",)))
+    identity = state.machine.authorizer("token")
     assert identity is not None
     return identity[1]
 
 
-def authorize(world: StateHarness, command: c.Command, authorizer: Authorizer) -> None:
-    for permission in world.machine.required(command):
+def authorize(state: StateHarness, command: c.Command, authorizer: Authorizer) -> None:
+    for permission in state.machine.required(command):
         permission.require(authorizer)
 
 
@@ -48,11 +48,11 @@ def authorize(world: StateHarness, command: c.Command, authorizer: Authorizer) -
 def test_authorization_cost_does_not_grow_with_the_keys_of_the_lease(command: c.Command) -> None:
     costs = []
     for count in (100, 1_000):
-        world = with_lease(f"{prefix}/k{number}" for prefix in "ab" for number in range(count))
-        authorizer = token_with(world, {"a/": "write", "b/": "write"})
-        before = world.machine.meter.used
-        authorize(world, command, authorizer)
-        costs.append(world.machine.meter.used - before)
+        state = with_lease(f"{prefix}/k{number}" for prefix in "ab" for number in range(count))
+        authorizer = token_with(state, {"a/": "write", "b/": "write"})
+        before = state.machine.meter.used
+        authorize(state, command, authorizer)
+        costs.append(state.machine.meter.used - before)
     assert costs[1] <= costs[0]
 
 
@@ -60,14 +60,14 @@ def test_session_is_granted_exactly_if_each_key_is_writable(monkeypatch: pytest.
     monkeypatch.setattr(permissions, "_KEYS_PER_PAGE", 2)
     rng, outcomes = random.Random(0), set()
     keys = sorted({"".join(rng.choices("abc", k=rng.randint(1, 4))) for _ in range(40)})
-    world = with_lease(keys)
+    state = with_lease(keys)
     for _ in range(100):
         prefixes, exact = (
             {name: rng.choice(("write", "write", "write", "read", "deny")) for name in rng.sample(keys, 2)}
             for _ in range(2)
         )
-        authorizer = token_with(world, dict.fromkeys(rng.choice(([""], "abc", "ab")), "write") | prefixes, exact)
-        is_granted = all(need.granted(authorizer) for need in world.machine.required(c.DestroySession(LEASE)))
+        authorizer = token_with(state, dict.fromkeys(rng.choice(([""], "abc", "ab")), "write") | prefixes, exact)
+        is_granted = all(need.granted(authorizer) for need in state.machine.required(c.DestroySession(LEASE)))
         assert is_granted == all(authorizer.allows("key", key, "write") for key in keys)
         outcomes.add(is_granted)
     assert outcomes == {False, True}
@@ -75,17 +75,17 @@ def test_session_is_granted_exactly_if_each_key_is_writable(monkeypatch: pytest.
 
 @pytest.mark.parametrize(("level", "named"), [("read", "b/secret"), ("deny", LEASE)])
 def test_denial_names_a_key_only_if_the_token_may_read_it(level: str, named: str) -> None:
-    world = with_lease([*(f"a/k{number}" for number in range(100)), "b/secret"])
+    state = with_lease([*(f"a/k{number}" for number in range(100)), "b/secret"])
     with pytest.raises(DeniedError, match=f'on "{named}"'):
-        authorize(world, PUT, token_with(world, {"": "write"}, {"b/secret": level}))
+        authorize(state, PUT, token_with(state, {"": "write"}, {"b/secret": level}))
 
 
 def test_key_of_a_held_lock_needs_only_the_permission_for_the_lock() -> None:
-    world = with_lease([])
-    world.grant(c.LockAcquire("job", LEASE, 0))
-    world.done(c.AclPutPolicy("job", '{"lock": {"job": "write"}}'))
-    world.done(c.AclPutToken("job", hashlib.sha256(b"job").digest(), ("job",)))
-    identity = world.machine.authorizer("job")
+    state = with_lease([])
+    state.grant(c.LockAcquire("job", LEASE, 0))
+    state.done(c.AclPutPolicy("job", '{"lock": {"job": "write"}}'))
+    state.done(c.AclPutToken("job", hashlib.sha256(b"job").digest(), ("job",)))
+    identity = state.machine.authorizer("job")
     assert identity is not None
     assert not identity[1].allows("key", "job/.lock", "write")
-    assert all(need.granted(identity[1]) for need in world.machine.required(c.LockAcquire("job", LEASE, 0)))
+    assert all(need.granted(identity[1]) for need in state.machine.required(c.LockAcquire("job", LEASE, 0)))

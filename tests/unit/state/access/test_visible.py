@@ -33,29 +33,29 @@ def authorizer_with(rules: object) -> Authorizer:
 
 
 @pytest.fixture
-def catalog(world: StateHarness) -> StateHarness:
+def catalog(state: StateHarness) -> StateHarness:
     """Return a state in which each of `NAMES` names a row of each kind, and runs on each node."""
-    world.done(c.RaiseFeatureLevel(world.term, SUPPORTED))
+    state.done(c.RaiseFeatureLevel(state.term, SUPPORTED))
     services = tuple(c.ServiceDefinition(name, name, address="10.0.0.9") for name in NAMES)
     details = tuple(c.ServiceDetails(name, "connect-proxy", "a", "{}") for name in NAMES)
     checks = (c.CheckDefinition("disk", "", "warning"), *(c.CheckDefinition(one, "", "critical", one) for one in NAMES))
     for number, name in enumerate(NAMES):
-        world.done(
+        state.done(
             c.Register(name, "10.0.0.1", services=services, service_details=details, checks=checks, external=True)
         )
-        world.done(UpdateCoordinates(((name, Coordinate()),)))
-        world.session(f"s{number}", node=name)
-        world.done(FireEvent(f"e{number}", name))
-        world.done(PutPreparedQuery(f"q{number}", PreparedQuery("a", name)))
-        world.done(c.KvPut(name, b"1"))
-    return world
+        state.done(UpdateCoordinates(((name, Coordinate()),)))
+        state.session(f"s{number}", node=name)
+        state.done(FireEvent(f"e{number}", name))
+        state.done(PutPreparedQuery(f"q{number}", PreparedQuery("a", name)))
+        state.done(c.KvPut(name, b"1"))
+    return state
 
 
-def expected(world: StateHarness, token: Authorizer, name: str) -> Iterator[tuple[q.Query, object]]:
+def expected(state: StateHarness, token: Authorizer, name: str) -> Iterator[tuple[q.Query, object]]:
     """Yield queries, each with the management token's response without the rows hidden from `token`."""
-    yield q.ListNodes(), q.Nodes(tuple(one for one in world.get(q.Nodes, q.ListNodes()).nodes if token.sees(one.node)))
+    yield q.ListNodes(), q.Nodes(tuple(one for one in state.get(q.Nodes, q.ListNodes()).nodes if token.sees(one.node)))
     for checks in (q.ListChecks(), q.ListChecks(name), q.ListChecks("", name), q.ListChecks(name, name, ids=(name,))):
-        rows = world.get(q.Checks, checks).checks
+        rows = state.get(q.Checks, checks).checks
         yield checks, q.Checks(tuple(one for one in rows if token.sees(one.node, one.service_name)))
     for health in (
         q.ServiceHealth(name),
@@ -63,9 +63,9 @@ def expected(world: StateHarness, token: Authorizer, name: str) -> Iterator[tupl
         q.ServiceHealth("", address="10.0.0.9"),
         *([q.ServiceHealth("a", mesh=True)] if token.sees("", "a") else []),
     ):
-        entries = world.get(q.Health, health).entries
+        entries = state.get(q.Health, health).entries
         yield health, q.Health(tuple(one for one in entries if token.sees(one.node.node, one.service.service.name)))
-    (entry,) = world.get(q.Catalog, q.NodeCatalog(name)).entries
+    (entry,) = state.get(q.Catalog, q.NodeCatalog(name)).entries
     entry = replace(
         entry,
         services=tuple(one for one in entry.services if token.sees("", one.service.name)),
@@ -76,11 +76,11 @@ def expected(world: StateHarness, token: Authorizer, name: str) -> Iterator[tupl
     yield q.ListCoordinates(), q.Coordinates(tuple((one, Coordinate()) for one in sorted(NAMES) if token.sees(one)))
     yield q.ListCoordinates(name), q.Coordinates(((name, Coordinate()),) if token.sees(name) else ())
     for sessions in (q.ListSessions(), q.ListSessions(name)):
-        of_all = world.get(q.Sessions, sessions).sessions
+        of_all = state.get(q.Sessions, sessions).sessions
         yield sessions, q.Sessions(tuple(one for one in of_all if token.allows("session", one.node, "read")))
-    events = world.get(Events, ListEvents()).events
+    events = state.get(Events, ListEvents()).events
     yield ListEvents(), Events(tuple(one for one in events if token.allows("event", one.event.name, "read")))
-    queries = world.get(PreparedQueries, ListPreparedQueries()).queries
+    queries = state.get(PreparedQueries, ListPreparedQueries()).queries
     yield (
         ListPreparedQueries(),
         PreparedQueries(tuple(one for one in queries if token.allows("query", one.query.name, "read"))),
@@ -181,25 +181,25 @@ def test_transaction_without_partly_hidden_prefixes_needs_no_later_feature_level
 
 @pytest.mark.parametrize(("level", "failed"), [(10, [4, 5]), (11, [4])])
 def test_transaction_stops_at_the_first_step_beyond_its_budget(
-    world: StateHarness, level: int, failed: list[int]
+    state: StateHarness, level: int, failed: list[int]
 ) -> None:
-    world.done(c.RaiseFeatureLevel(world.term, level))
-    world.done(c.KvPut("a", bytes(500_000)))
+    state.done(c.RaiseFeatureLevel(state.term, level))
+    state.done(c.KvPut("a", bytes(500_000)))
     steps = (c.Step(look=c.Look("key", "a")),) * 6
-    logged = world.run(c.Transaction(steps))
+    logged = state.run(c.Transaction(steps))
     assert isinstance(logged, q.Transacted)
     assert [error.step for error in logged.errors] == failed
-    assert [error.step for error in world.get(q.Transacted, q.ReadTransaction(steps)).errors] == [4]
+    assert [error.step for error in state.get(q.Transacted, q.ReadTransaction(steps)).errors] == [4]
 
 
-def test_index_of_an_overlong_prefix_is_not_cached(world: StateHarness) -> None:
+def test_index_of_an_overlong_prefix_is_not_cached(state: StateHarness) -> None:
     for prefix in ("a", "a" * 3_000):
-        world.ask(q.ReadTransaction((c.Step(look=c.Look("key", prefix, prefix=True)),)))
-    assert list(world.machine._rows.prefix_indexes.known) == ["a"]
+        state.ask(q.ReadTransaction((c.Step(look=c.Look("key", prefix, prefix=True)),)))
+    assert list(state.machine._rows.prefix_indexes.known) == ["a"]
 
 
-def test_ranges_of_many_rules_count_against_the_budget(world: StateHarness) -> None:
+def test_ranges_of_many_rules_count_against_the_budget(state: StateHarness) -> None:
     token = authorizer_with({"key": {f"k{number}": "read" for number in range(200)}})
     steps = (c.Step(look=c.Look("key", "", prefix=True)),) * 256
-    (error,) = world.get(q.Transacted, q.ReadTransaction(steps), token).errors
+    (error,) = state.get(q.Transacted, q.ReadTransaction(steps), token).errors
     assert (error.step, error.code) == ((2 << 20) // (199 * 64), "invalid")

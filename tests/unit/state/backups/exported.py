@@ -1,12 +1,20 @@
 """An export of a state that lives in memory, for tests in which somebody saves it."""
 
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
+import msgspec
+
+from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, Portion, RestoreRows
+from coordd.messages.command import (
+    Done,
+)
 from coordd.state.backups.export import Export
 from coordd.state.machine import Machine
-
-__all__ = ["export_of"]
+from coordd.state.topics import Topic
+from tests.unit.state.harness import StateHarness
 
 
 def export_of(machine: Machine, *, whole: bool = False) -> Export:
@@ -15,3 +23,40 @@ def export_of(machine: Machine, *, whole: bool = False) -> Export:
         path = Path(directory) / "state.db"
         machine._connection.execute("VACUUM INTO ?", (str(path),))
         return Export(path, whole=whole)
+
+
+def path_of(state: StateHarness) -> str:
+    """The file that its connection uses."""
+    return str(state.machine._connection.execute("PRAGMA database_list").fetchone()[2])
+
+
+def archive(state: StateHarness) -> tuple[ArchiveInfo, list[bytes]]:
+    export = Export(Path(path_of(state)))
+    try:
+        return export.info, list(iter(export.next, b""))
+    finally:
+        export.close()
+
+
+def restore(state: StateHarness, info: ArchiveInfo, chunks: Iterable[bytes]) -> tuple[Done, set[Topic]]:
+    state.done(BeginRestore("r", info))
+    number = 0
+    for number, data in enumerate(chunks, start=1):
+        state.done(RestoreRows("r", number - 1, data))
+    done = state.done(FinishRestore("r", number))
+    changes = state.machine.changes
+    clear(state)
+    return done, changes
+
+
+def clear(state: StateHarness) -> int:
+    """How many commands it takes."""
+    count = 1
+    while state.run(ClearRestore()) != Done(state.index, ok=False):
+        count += 1
+    return count
+
+
+def rows(**tables: list[tuple[Any, ...]]) -> bytes:
+    chunk: Portion = tuple((name, tuple(found)) for name, found in tables.items())
+    return msgspec.msgpack.encode(chunk)

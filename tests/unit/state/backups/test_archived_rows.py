@@ -15,7 +15,7 @@ from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
 from tests.unit.state import recording
-from tests.unit.state.backups.test_restore import rows
+from tests.unit.state.backups.exported import rows
 from tests.unit.state.harness import StateHarness
 
 Row = tuple[Any, ...]
@@ -86,14 +86,14 @@ def test_tables_of_later_versions_are_left_to_the_state() -> None:
     require_readable((("later", ((1, 2),)),))
 
 
-def test_a_token_without_its_role_is_shown(world: StateHarness) -> None:
+def test_a_token_without_its_role_is_shown(state: StateHarness) -> None:
     """Its archive was made by hand."""
-    world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, True)))
+    state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, True)))
     token = ("t", "ff", "", "[]", 0, 1, 1)
     details = ("t", "[]", "[]", "[]", '["gone"]', 0, 0, 0, "", "", "")
-    world.done(RestoreRows("r", 0, rows(tokens=[token], token_details=[details])))
-    world.done(FinishRestore("r", 1))
-    found = world.get(Tokens, ListTokens())
+    state.done(RestoreRows("r", 0, rows(tokens=[token], token_details=[details])))
+    state.done(FinishRestore("r", 1))
+    found = state.get(Tokens, ListTokens())
     assert [(one.accessor, one.details.roles, one.details.role_names) for one in found.tokens] == [("t", (), ())]
 
 

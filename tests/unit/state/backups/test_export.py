@@ -44,9 +44,8 @@ from coordd.state.backups.loading import load
 from coordd.state.limits import Limits
 from coordd.state.schema import ARCHIVED
 from coordd.types import Configuration
-from tests.unit.state import recording
+from tests.unit.state import raft_groups, recording
 from tests.unit.state.harness import StateHarness, rows
-from tests.unit.state.keys import test_two_phase as two_phase
 
 FURTHER: list[Command] = [
     Register(
@@ -79,37 +78,37 @@ OF_TWO_PHASE_COMMIT = {"intents", "commits", "commit_pauses"}
 @pytest.fixture
 def full(tmp_path: Path) -> Iterator[StateHarness]:
     """A state with rows in every table that a command can fill."""
-    world = StateHarness(str(tmp_path / "full.db"))
+    state = StateHarness(str(tmp_path / "full.db"))
     recorded = recording.load(recording.file_of(levels.SUPPORTED))
     first_removal = recording.index_of(AclRemovePolicy("p1"))
-    world.machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded[: first_removal - 1]])
-    world.time = world.machine.state_time
+    state.machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded[: first_removal - 1]])
+    state.time = state.machine.state_time
     for command in FURTHER:
-        world.done(command)
-    world.done(NoteLeader(world.term, "alpha"))
-    _follow(world)
+        state.done(command)
+    state.done(NoteLeader(state.term, "alpha"))
+    _follow(state)
     for session in ("holder", "waiter"):
-        world.grant(LockAcquire("native", world.session(session, owner="t1"), wait_ms=60_000))
-    world.run(AcquireLocks("holder", (WantedLock("lost"),), user=recording.USER))
-    world.done(ForceLockRelease("lost", "it hangs"))
-    world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    world.done(RestoreRows("r", 0, chunk("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
+        state.grant(LockAcquire("native", state.session(session, owner="t1"), wait_ms=60_000))
+    state.run(AcquireLocks("holder", (WantedLock("lost"),), user=recording.USER))
+    state.done(ForceLockRelease("lost", "it hangs"))
+    state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    state.done(RestoreRows("r", 0, chunk("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
     # One more than a command ends; the leader's next entry would end it.
-    expired = tuple((world.session(f"expired-{number}"), world.index) for number in range(Limits().portion + 1))
-    world.done(ExpireSessions(world.term, expired))
-    yield world
-    world.close()
+    expired = tuple((state.session(f"expired-{number}"), state.index) for number in range(Limits().portion + 1))
+    state.done(ExpireSessions(state.term, expired))
+    yield state
+    state.close()
 
 
-def _follow(world: StateHarness) -> None:
+def _follow(state: StateHarness) -> None:
     """Begin a copy that sets a key aside, and has another one in doubt."""
     for key in ("copied/1", "copied/2"):
-        world.done(KvPut(key, b"own"))
-    world.done(FollowKeys("copied/", "dc2"))
+        state.done(KvPut(key, b"own"))
+    state.done(FollowKeys("copied/", "dc2"))
     middle, end = CopiedTo("x:0", 70, 0, 7, "copied/2"), CopiedTo("x:0", 70, 0, 7, "", True)
     for to, changes in (middle, (CopiedKey("copied/1", b"there"),)), (end, ()):
-        copies = world.get(Mirrors, ListCopies())
-        world.done(CopyKeys("copied/", "dc2", CopyPart(copies.copies[0].position, to, 0, "x", changes, page=True)))
+        copies = state.get(Mirrors, ListCopies())
+        state.done(CopyKeys("copied/", "dc2", CopyPart(copies.copies[0].position, to, 0, "x", changes, page=True)))
 
 
 def chunk(table: str, *found: tuple[Any, ...]) -> bytes:
@@ -137,17 +136,17 @@ def test_state_loaded_from_all_chunks_is_equal_and_continues_alike(full: StateHa
 
 
 def test_transaction_in_progress_is_loaded_whole(tmp_path: Path) -> None:
-    root, group = two_phase.clusters()
-    two_phase.prepare(group, "t", put(two_phase.A, b"1"))
-    root.run(two_phase.decision(root))
+    root, group = raft_groups.clusters()
+    raft_groups.prepare(group, "t", put(raft_groups.A, b"1"))
+    root.run(raft_groups.decision(root))
     root.done(PauseCommits("backup", 10_000))
     filled = set()
-    for name, world in (("main", root), ("metrics", group)):
+    for name, state in (("main", root), ("metrics", group)):
         with closing(StateHarness(str(tmp_path / f"{name}.db"))) as on_disk:
-            configuration = encode_configuration(Configuration(f"id-of-{name}", name, (two_phase.member(1),)))
-            on_disk.machine.apply(1, [(1, configuration), *world.log])
+            configuration = encode_configuration(Configuration(f"id-of-{name}", name, (raft_groups.member(1),)))
+            on_disk.machine.apply(1, [(1, configuration), *state.log])
             with closing(load(tmp_path / f"new-{name}.db", chunks(tmp_path / f"{name}.db", whole=True))) as loaded:
-                assert (loaded.digest, rows(loaded)) == (world.machine.digest, rows(world.machine))
+                assert (loaded.digest, rows(loaded)) == (state.machine.digest, rows(state.machine))
                 filled |= {table for table, count in loaded.row_counts.items() if count}
     assert filled >= OF_TWO_PHASE_COMMIT
 
@@ -167,20 +166,20 @@ def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(
 
 @pytest.mark.parametrize(("count", "size", "expected"), [(2_001, 0, [2_000, 1]), (4, 300_000, [2, 2])])
 def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
-    world = StateHarness(str(tmp_path / "state.db"))
+    state = StateHarness(str(tmp_path / "state.db"))
     for number in range(count):
-        world.done(KvPut(f"k{number}", bytes(size)))
-    world.close()
+        state.done(KvPut(f"k{number}", bytes(size)))
+    state.close()
     found = [msgspec.msgpack.decode(one) for one in chunks(tmp_path / "state.db")]
     assert [(name, len(some)) for ((name, some),) in found] == [("kv", length) for length in expected]
 
 
 def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
     """Or a restore could not send it back in one command."""
-    world = StateHarness(str(tmp_path / "state.db"))
+    state = StateHarness(str(tmp_path / "state.db"))
     for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
-        world.done(KvPut(key, bytes(size)))
-    world.close()
+        state.done(KvPut(key, bytes(size)))
+    state.close()
     found = [msgspec.msgpack.decode(one) for one in chunks(tmp_path / "state.db")]
     assert [[row[0] for row in some] for ((_, some),) in found] == [["a"], ["b"], ["c"]]
 
@@ -199,9 +198,9 @@ def test_a_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
 
 def test_an_export_ends_where_the_file_is_damaged(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
-    world = StateHarness(str(path))
-    world.done(KvPut("a", b"1"))
-    world.close()
+    state = StateHarness(str(path))
+    state.done(KvPut("a", b"1"))
+    state.close()
     with closing(sqlite3.connect(path)) as connection:
         (page,) = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'kv'").fetchone()
         (size,) = connection.execute("PRAGMA page_size").fetchone()
@@ -236,5 +235,5 @@ def test_rows_that_exclude_each_other_leave_the_file_empty(tmp_path: Path) -> No
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
     with pytest.raises(InvalidError, match="exclude each other"):
         load(path, [chunk("kv", ("a", 0, 1, 1, 0, 1, "", b"")), chunk("tokens", *twins)])
-    world = StateHarness(str(path))
-    assert not any(world.machine.row_counts.values())
+    state = StateHarness(str(path))
+    assert not any(state.machine.row_counts.values())

@@ -1,6 +1,6 @@
 """An archive of the state, and bringing it back into a cluster that has gone on since."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.acl import AclRemovePolicy
-from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, Portion, RestoreRows
+from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
 from coordd.messages.command import (
     AclBootstrap,
     AclDeleteToken,
@@ -47,8 +47,8 @@ from coordd.state.backups.export import Export
 from coordd.state.backups.restore import Leftovers
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED
-from coordd.state.topics import Topic
 from coordd.types import Configuration
+from tests.unit.state.backups.exported import archive, clear, path_of, restore, rows
 from tests.unit.state.harness import SECOND, StateHarness
 
 INFO = ArchiveInfo(1, 1, 0, 1, False)
@@ -57,60 +57,28 @@ INFO = ArchiveInfo(1, 1, 0, 1, False)
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[StateHarness]:
     """A state in a file: an export reads it."""
-    world = StateHarness(str(tmp_path / "state.db"))
-    yield world
-    assert world.machine.verify()
-    world.close()
+    state = StateHarness(str(tmp_path / "state.db"))
+    yield state
+    assert state.machine.verify()
+    state.close()
 
 
-def path_of(world: StateHarness) -> str:
-    """The file that its connection uses."""
-    return str(world.machine._connection.execute("PRAGMA database_list").fetchone()[2])
+def values(state: StateHarness) -> dict[str, bytes]:
+    return {pair.key: pair.value for pair in state.get(KvPairs, KvList("")).pairs}
 
 
-def archive(world: StateHarness) -> tuple[ArchiveInfo, list[bytes]]:
-    export = Export(Path(path_of(world)))
-    try:
-        return export.info, list(iter(export.next, b""))
-    finally:
-        export.close()
+def locks(state: StateHarness) -> tuple[LockInfo, ...]:
+    return state.get(Locks, ListLocks()).locks
 
 
-def restore(world: StateHarness, info: ArchiveInfo, chunks: Iterable[bytes]) -> tuple[Done, set[Topic]]:
-    world.done(BeginRestore("r", info))
-    number = 0
-    for number, data in enumerate(chunks, start=1):
-        world.done(RestoreRows("r", number - 1, data))
-    done = world.done(FinishRestore("r", number))
-    changes = world.machine.changes
-    clear(world)
-    return done, changes
-
-
-def clear(world: StateHarness) -> int:
-    """How many commands it takes."""
-    count = 1
-    while world.run(ClearRestore()) != Done(world.index, ok=False):
-        count += 1
-    return count
-
-
-def values(world: StateHarness) -> dict[str, bytes]:
-    return {pair.key: pair.value for pair in world.get(KvPairs, KvList("")).pairs}
-
-
-def locks(world: StateHarness) -> tuple[LockInfo, ...]:
-    return world.get(Locks, ListLocks()).locks
-
-
-def fill(world: StateHarness) -> None:
+def fill(state: StateHarness) -> None:
     service = ServiceDefinition("web1", "web", ("v1",), port=80)
-    world.done(Register("n", "10.0.0.1", services=(service,), checks=(CheckDefinition("c", "c", "passing", "web1"),)))
-    world.done(KvPut("a", b"1", flags=(1 << 64) - 1))
-    world.done(KvPut("b", b"2"))
+    state.done(Register("n", "10.0.0.1", services=(service,), checks=(CheckDefinition("c", "c", "passing", "web1"),)))
+    state.done(KvPut("a", b"1", flags=(1 << 64) - 1))
+    state.done(KvPut("b", b"2"))
 
 
-def test_every_table_is_archived_or_has_a_reason_not_to_be(world: StateHarness) -> None:
+def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) -> None:
     """Whoever adds one decides."""
     of_the_log = {
         "meta",
@@ -128,7 +96,7 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(world: StateHarness) 
     of_the_cluster = {"admission", "datacenters", "invitations", "copies", "copy_doubts", "kept_aside"}
     of_the_cluster |= {"groups", "homes", "offers", "datacenter_tokens"}
     of_the_cluster |= {"clock", "timeline"}  # what has happened here is no older than the cluster
-    tables = {name for name in world.machine.row_counts if not name.startswith("restored_")}
+    tables = {name for name in state.machine.row_counts if not name.startswith("restored_")}
     assert tables == ARCHIVED | of_the_log | of_the_moment | of_the_cluster
 
 
@@ -159,15 +127,15 @@ def test_the_text_of_a_ttl_comes_back_with_its_session(disk: StateHarness) -> No
     assert session.ttl == "10.0s"
 
 
-def test_rule_93_a_later_table_is_not_restored_below_its_level(world: StateHarness) -> None:
+def test_rule_93_a_later_table_is_not_restored_below_its_level(state: StateHarness) -> None:
     """A server of an older version lacks it and refuses such rows: all servers have to do the same."""
     data = rows(session_details=[("s1", "1m")])
-    world.done(RaiseFeatureLevel(world.term, 2))
-    world.done(BeginRestore("r", INFO))
-    assert world.failed(RestoreRows("r", 0, data)) == "an archive holds no table 'session_details'"
-    world.done(RaiseFeatureLevel(world.term, 3))
-    world.done(RestoreRows("r", 0, data))
-    assert "session_details in the archive belongs to nothing in sessions" in world.failed(FinishRestore("r", 1))
+    state.done(RaiseFeatureLevel(state.term, 2))
+    state.done(BeginRestore("r", INFO))
+    assert state.failed(RestoreRows("r", 0, data)) == "an archive holds no table 'session_details'"
+    state.done(RaiseFeatureLevel(state.term, 3))
+    state.done(RestoreRows("r", 0, data))
+    assert "session_details in the archive belongs to nothing in sessions" in state.failed(FinishRestore("r", 1))
 
 
 def test_an_export_sees_one_moment(disk: StateHarness) -> None:
@@ -183,14 +151,14 @@ def test_an_export_sees_one_moment(disk: StateHarness) -> None:
     assert set(values(disk).values()) == {b"old"}
 
 
-def test_old_rows_go_some_at_a_time(world: StateHarness) -> None:
+def test_old_rows_go_some_at_a_time(state: StateHarness) -> None:
     for number in range(1_001):
-        world.done(KvPut(f"k{number}", b""))
-    world.done(BeginRestore("r", INFO))
-    world.done(FinishRestore("r", 0))
-    assert values(world) == {}
-    assert world.machine.row_counts["restored_kv"] == 1_001
-    assert clear(world) == 3
+        state.done(KvPut(f"k{number}", b""))
+    state.done(BeginRestore("r", INFO))
+    state.done(FinishRestore("r", 0))
+    assert values(state) == {}
+    assert state.machine.row_counts["restored_kv"] == 1_001
+    assert clear(state) == 3
 
 
 def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: StateHarness) -> None:
@@ -206,16 +174,16 @@ def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: StateHarness
     assert disk.machine.restore_leftovers() is None
 
 
-def test_staged_rows_are_reported_with_their_restore(world: StateHarness) -> None:
-    world.done(KvPut("old", b""))
-    world.done(BeginRestore("r", INFO))
-    assert world.machine.restore_leftovers() is None
-    world.done(RestoreRows("r", 0, rows(kv=[KEY])))
-    assert world.machine.restore_leftovers() == Leftovers("r", 1)
-    world.done(FinishRestore("r", 1))
-    assert world.machine.restore_leftovers() == Leftovers("", 0), "the old rows"
-    clear(world)
-    assert world.machine.restore_leftovers() is None
+def test_staged_rows_are_reported_with_their_restore(state: StateHarness) -> None:
+    state.done(KvPut("old", b""))
+    state.done(BeginRestore("r", INFO))
+    assert state.machine.restore_leftovers() is None
+    state.done(RestoreRows("r", 0, rows(kv=[KEY])))
+    assert state.machine.restore_leftovers() == Leftovers("r", 1)
+    state.done(FinishRestore("r", 1))
+    assert state.machine.restore_leftovers() == Leftovers("", 0), "the old rows"
+    clear(state)
+    assert state.machine.restore_leftovers() is None
 
 
 def test_indexes_never_go_back(disk: StateHarness) -> None:
@@ -248,27 +216,27 @@ def test_lock_holder_loses_the_lock_with_its_delay(disk: StateHarness) -> None:
     assert disk.run(LockAcquire("native", other)).token == 0  # type: ignore[union-attr]
 
 
-def test_holders_are_expired_in_batches_first(world: StateHarness) -> None:
+def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
     """And no lock passes from one that ends to one that ends next."""
-    world.done(RaiseFeatureLevel(world.term, 2))
+    state.done(RaiseFeatureLevel(state.term, 2))
     for number in range(250):
-        session = world.session(f"s{number}", lock_delay_ms=0)
-        world.run(LockAcquire(f"lock{number % 240}", session, wait_ms=60_000))
-    world.session("idle")
-    world.done(BeginRestore("r", INFO))
+        session = state.session(f"s{number}", lock_delay_ms=0)
+        state.run(LockAcquire(f"lock{number % 240}", session, wait_ms=60_000))
+    state.session("idle")
+    state.done(BeginRestore("r", INFO))
     finish = FinishRestore("r", 0)
-    ends = world.machine.preceding(finish, world.term)
+    ends = state.machine.preceding(finish, state.term)
     assert [len(command.sessions) for command in ends] == [100, 100, 50]
     for command in ends:
-        world.done(command)
-        assert {row.holder for row in locks(world)}.isdisjoint(f"s{number}" for number in range(240, 250))
-    assert world.machine.preceding(finish, world.term) == []
-    assert locks(world) == ()
-    assert [one.id for one in world.machine.sessions_alive()] == ["idle"]
+        state.done(command)
+        assert {row.holder for row in locks(state)}.isdisjoint(f"s{number}" for number in range(240, 250))
+    assert state.machine.preceding(finish, state.term) == []
+    assert locks(state) == ()
+    assert [one.id for one in state.machine.sessions_alive()] == ["idle"]
 
 
-def test_no_session_is_ended_for_a_restore_that_will_be_refused(world: StateHarness) -> None:
-    world.run(LockAcquire("lock", world.session("holder")))
+def test_no_session_is_ended_for_a_restore_that_will_be_refused(state: StateHarness) -> None:
+    state.run(LockAcquire("lock", state.session("holder")))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
     with_acl = msgspec.structs.replace(INFO, access_control=True)
@@ -279,11 +247,11 @@ def test_no_session_is_ended_for_a_restore_that_will_be_refused(world: StateHarn
         (with_acl, rows(policy_details=[("gone", "id", "", "[]", 1)]), False),
         (INFO, rows(policy_details=[("gone", "id", "", "[]", 1)]), True),
     ):
-        world.done(BeginRestore("r", info))
-        assert not world.machine.preceding(FinishRestore("r", 1), world.term), "a portion is missing"
-        world.done(RestoreRows("r", 0, data))
-        assert bool(world.machine.preceding(FinishRestore("r", 1), world.term)) is fits
-        clear(world)
+        state.done(BeginRestore("r", info))
+        assert not state.machine.preceding(FinishRestore("r", 1), state.term), "a portion is missing"
+        state.done(RestoreRows("r", 0, data))
+        assert bool(state.machine.preceding(FinishRestore("r", 1), state.term)) is fits
+        clear(state)
 
 
 def test_sessions_and_their_keys_come_back(disk: StateHarness) -> None:
@@ -327,71 +295,71 @@ def test_no_session_lives_through_a_restore(disk: StateHarness) -> None:
 )
 @pytest.mark.parametrize("ends_before", [True, False])
 def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
-    world: StateHarness, given: dict[str, Any], seconds: int, ends_before: bool
+    state: StateHarness, given: dict[str, Any], seconds: int, ends_before: bool
 ) -> None:
     """The holder trusts its last renewal, however it is told that the session has ended."""
-    world.done(RaiseFeatureLevel(world.term, 4))
-    world.done(Register("n", "10.0.0.1"))
-    holder, waiter = world.session("holder", **given), world.session("waiter", lock_delay_ms=0)
-    world.run(LockAcquire("lock", holder))
-    world.run(LockAcquire("lock", waiter, wait_ms=60_000))
-    world.done(KvPut("key", b"", acquire=holder))
-    world.done(BeginRestore("r", INFO))
+    state.done(RaiseFeatureLevel(state.term, 4))
+    state.done(Register("n", "10.0.0.1"))
+    holder, waiter = state.session("holder", **given), state.session("waiter", lock_delay_ms=0)
+    state.run(LockAcquire("lock", holder))
+    state.run(LockAcquire("lock", waiter, wait_ms=60_000))
+    state.done(KvPut("key", b"", acquire=holder))
+    state.done(BeginRestore("r", INFO))
     if ends_before:
-        for command in world.machine.preceding(FinishRestore("r", 0), world.term):
-            world.done(command)
-    world.done(FinishRestore("r", 0))
-    assert world.machine.sessions_alive() == []
-    other = world.session("other")
-    world.time += seconds * SECOND - 1
-    assert not world.grant(LockAcquire("lock", other)).token
-    assert not world.run(KvPut("key", b"", acquire=other)).ok  # type: ignore[union-attr]
-    world.time += 1
-    assert world.grant(LockAcquire("lock", other)).token
-    world.done(KvPut("key", b"", acquire=other))
+        for command in state.machine.preceding(FinishRestore("r", 0), state.term):
+            state.done(command)
+    state.done(FinishRestore("r", 0))
+    assert state.machine.sessions_alive() == []
+    other = state.session("other")
+    state.time += seconds * SECOND - 1
+    assert not state.grant(LockAcquire("lock", other)).token
+    assert not state.run(KvPut("key", b"", acquire=other)).ok  # type: ignore[union-attr]
+    state.time += 1
+    assert state.grant(LockAcquire("lock", other)).token
+    state.done(KvPut("key", b"", acquire=other))
 
 
-def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(world: StateHarness) -> None:
+def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(state: StateHarness) -> None:
     """Not even by the key NAME/.lock, which Consul's clients change by compare-and-set."""
-    world.done(RaiseFeatureLevel(world.term, 4))
+    state.done(RaiseFeatureLevel(state.term, 4))
     flags = 0xE0F69A2BAA414DE0
     for name, ttl_ms in (("a", 20_000), ("b", 10_000), ("c", 10_000)):
-        world.session(name, ttl_ms=ttl_ms, behavior="delete")
-        world.done(KvPut(f"job/{name}", b"", flags=flags, acquire=name))
-    world.done(DestroySession("c"))
-    world.done(KvPut("job/.lock", b"{}", flags=flags, cas=0))
-    world.done(BeginRestore("r", INFO))
-    world.done(FinishRestore("r", 0))
+        state.session(name, ttl_ms=ttl_ms, behavior="delete")
+        state.done(KvPut(f"job/{name}", b"", flags=flags, acquire=name))
+    state.done(DestroySession("c"))
+    state.done(KvPut("job/.lock", b"{}", flags=flags, cas=0))
+    state.done(BeginRestore("r", INFO))
+    state.done(FinishRestore("r", 0))
     take = KvPut("job/.lock", b"{}", flags=flags, cas=0)
-    world.time += 20 * SECOND - 1
-    assert world.run(take) == Done(world.index, ok=False)
-    world.done(KvPut("job/.lock", b"no semaphore", cas=0))
-    world.done(KvDelete("job/.lock"))
-    world.time += 1
-    world.done(take)
+    state.time += 20 * SECOND - 1
+    assert state.run(take) == Done(state.index, ok=False)
+    state.done(KvPut("job/.lock", b"no semaphore", cas=0))
+    state.done(KvDelete("job/.lock"))
+    state.time += 1
+    state.done(take)
 
 
-def test_all_sessions_are_expired_in_batches_first(world: StateHarness) -> None:
+def test_all_sessions_are_expired_in_batches_first(state: StateHarness) -> None:
     """Also those that hold nothing."""
-    world.done(RaiseFeatureLevel(world.term, 4))
+    state.done(RaiseFeatureLevel(state.term, 4))
     for name in ("idle", "holder", "waiter"):
-        world.session(name)
-    world.run(LockAcquire("lock", "holder"))
-    world.run(LockAcquire("lock", "waiter", wait_ms=60_000))
-    world.done(BeginRestore("r", INFO))
-    (command,) = world.machine.preceding(FinishRestore("r", 0), world.term)
+        state.session(name)
+    state.run(LockAcquire("lock", "holder"))
+    state.run(LockAcquire("lock", "waiter", wait_ms=60_000))
+    state.done(BeginRestore("r", INFO))
+    (command,) = state.machine.preceding(FinishRestore("r", 0), state.term)
     assert [id for id, _ in command.sessions] == ["waiter", "holder", "idle"]
 
 
-def test_dropped_sessions_of_an_archive_are_not_validated(world: StateHarness) -> None:
+def test_dropped_sessions_of_an_archive_are_not_validated(state: StateHarness) -> None:
     """A key may belong to one that the archive lacks."""
-    world.done(RaiseFeatureLevel(world.term, 4))
-    world.session("idle")
-    world.done(BeginRestore("r", INFO))
-    world.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "nobody", b"")])))
-    assert world.machine.preceding(FinishRestore("r", 1), world.term)
-    world.done(FinishRestore("r", 1))
-    assert world.value(KvGet("a")).pairs[0].session == ""  # type: ignore[union-attr]
+    state.done(RaiseFeatureLevel(state.term, 4))
+    state.session("idle")
+    state.done(BeginRestore("r", INFO))
+    state.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "nobody", b"")])))
+    assert state.machine.preceding(FinishRestore("r", 1), state.term)
+    state.done(FinishRestore("r", 1))
+    assert state.value(KvGet("a")).pairs[0].session == ""  # type: ignore[union-attr]
 
 
 def test_deduplication_results_survive(disk: StateHarness) -> None:
@@ -401,45 +369,40 @@ def test_deduplication_results_survive(disk: StateHarness) -> None:
     assert disk.run(KvPut("a", b"1"), client, 1) == first
 
 
-def test_access_control_comes_only_from_an_archive_that_has_it(disk: StateHarness, world: StateHarness) -> None:
+def test_access_control_comes_only_from_an_archive_that_has_it(disk: StateHarness, state: StateHarness) -> None:
     fill(disk)
     without = archive(disk)
     disk.done(AclBootstrap("root", bytes(32)))
     restore(disk, *without)
     assert disk.machine.acl_enabled
     assert len(disk.content()["tokens"]) == 1
-    world.done(KvPut("x", b""))
-    restore(world, *archive(disk))
-    assert world.machine.acl_enabled
-    assert len(world.content()["tokens"]) == 1
+    state.done(KvPut("x", b""))
+    restore(state, *archive(disk))
+    assert state.machine.acl_enabled
+    assert len(state.content()["tokens"]) == 1
 
 
 @pytest.mark.parametrize("level", [6, 7])
 def test_passwords_are_salted_as_in_the_cluster_that_made_them(
-    disk: StateHarness, world: StateHarness, level: int
+    disk: StateHarness, state: StateHarness, level: int
 ) -> None:
     """An archive of an earlier level says in which cluster it was made."""
-    for one, name in ((disk, "old"), (world, "new")):
+    for one, name in ((disk, "old"), (state, "new")):
         configuration = Configuration(name, "dc1", ())
         one.machine.apply(one.index + 1, [(one.term, encode_configuration(configuration))])
     disk.done(RaiseFeatureLevel(disk.term, level))
     disk.done(AclBootstrap("root", bytes(32)))
-    world.done(RaiseFeatureLevel(world.term, 7))
-    assert salt(world) == "new"
+    state.done(RaiseFeatureLevel(state.term, 7))
+    assert salt(state) == "new"
     info, chunks = archive(disk)
-    restore(world, msgspec.structs.replace(info, cluster_id="old"), chunks)
-    assert salt(world) == "old"
-    restore(world, INFO, [])
-    assert salt(world) == "old", "without access control users stay as they are"
+    restore(state, msgspec.structs.replace(info, cluster_id="old"), chunks)
+    assert salt(state) == "old"
+    restore(state, INFO, [])
+    assert salt(state) == "old", "without access control users stay as they are"
 
 
-def salt(world: StateHarness) -> str:
-    return world.get(TokenRules, ResolveToken()).salt
-
-
-def rows(**tables: list[tuple[Any, ...]]) -> bytes:
-    chunk: Portion = tuple((name, tuple(found)) for name, found in tables.items())
-    return msgspec.msgpack.encode(chunk)
+def salt(state: StateHarness) -> str:
+    return state.get(TokenRules, ResolveToken()).salt
 
 
 KEY = ("a", 0, 1, 1, 0, 1, "", b"")
@@ -456,39 +419,39 @@ KEY = ("a", 0, 1, 1, 0, 1, "", b"")
         (rows(kv=[KEY] * 10_001), "too many rows"),
     ],
 )
-def test_invalid_chunks_are_refused(world: StateHarness, data: bytes, text: str) -> None:
-    world.done(BeginRestore("r", INFO))
-    assert text in world.failed(RestoreRows("r", 0, data))
+def test_invalid_chunks_are_refused(state: StateHarness, data: bytes, text: str) -> None:
+    state.done(BeginRestore("r", INFO))
+    assert text in state.failed(RestoreRows("r", 0, data))
 
 
-def test_what_does_not_fit_together_changes_nothing(world: StateHarness) -> None:
-    world.done(KvPut("a", b"1"))
-    world.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
+def test_what_does_not_fit_together_changes_nothing(state: StateHarness) -> None:
+    state.done(KvPut("a", b"1"))
+    state.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
-    world.done(RestoreRows("r", 0, rows(services=[orphan], kv=[])))
-    assert "belongs to nothing in nodes" in world.failed(FinishRestore("r", 1))
-    clear(world)
+    state.done(RestoreRows("r", 0, rows(services=[orphan], kv=[])))
+    assert "belongs to nothing in nodes" in state.failed(FinishRestore("r", 1))
+    clear(state)
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
-    world.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
-    world.done(RestoreRows("r", 0, rows(tokens=twins)))
-    assert "exclude each other" in world.failed(FinishRestore("r", 1))
-    assert values(world) == {"a": b"1"}
+    state.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
+    state.done(RestoreRows("r", 0, rows(tokens=twins)))
+    assert "exclude each other" in state.failed(FinishRestore("r", 1))
+    assert values(state) == {"a": b"1"}
 
 
-def test_the_order_of_a_restore(world: StateHarness) -> None:
-    world.done(BeginRestore("r", INFO))
-    assert "0 portions of this restore are here, not 1" in world.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")
-    world.done(RestoreRows("r", 0, rows(kv=[KEY])))
-    assert "1 portions" in world.failed(FinishRestore("r", 2), "conflict")
-    assert "no such restore" in world.failed(FinishRestore("other", 1), "not-found")
-    assert "clear them first" in world.failed(BeginRestore("other", INFO), "busy")
-    assert clear(world) == 1
-    assert "no such restore" in world.failed(FinishRestore("r", 1), "not-found")
-    assert "upgrade it first" in world.failed(
+def test_the_order_of_a_restore(state: StateHarness) -> None:
+    state.done(BeginRestore("r", INFO))
+    assert "0 portions of this restore are here, not 1" in state.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")
+    state.done(RestoreRows("r", 0, rows(kv=[KEY])))
+    assert "1 portions" in state.failed(FinishRestore("r", 2), "conflict")
+    assert "no such restore" in state.failed(FinishRestore("other", 1), "not-found")
+    assert "clear them first" in state.failed(BeginRestore("other", INFO), "busy")
+    assert clear(state) == 1
+    assert "no such restore" in state.failed(FinishRestore("r", 1), "not-found")
+    assert "upgrade it first" in state.failed(
         BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)), "conflict"
     )
-    world.done(RaiseFeatureLevel(world.term, 2))
-    world.done(BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)))
+    state.done(RaiseFeatureLevel(state.term, 2))
+    state.done(BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)))
 
 
 def test_a_restart_in_the_middle_loses_nothing(disk: StateHarness) -> None:

@@ -34,35 +34,35 @@ def joining(name: str = "dc2", cluster_id: str = "c2", key: str = KEY, **given: 
     return JoinDatacenter(name, cluster_id, (ServerElsewhere("10.0.0.2:8311", key),), **fields)
 
 
-def invited(world: StateHarness) -> None:
-    world.done(InviteDatacenter(sha256(SECRET).digest(), world.time + 10 * SECOND))
+def invited(state: StateHarness) -> None:
+    state.done(InviteDatacenter(sha256(SECRET).digest(), state.time + 10 * SECOND))
 
 
-def known(world: StateHarness) -> list[tuple[str, str, str]]:
-    return [(row.name, row.cluster_id, servers[0].public_key) for row, servers in world.machine.datacenters()]
+def known(state: StateHarness) -> list[tuple[str, str, str]]:
+    return [(row.name, row.cluster_id, servers[0].public_key) for row, servers in state.machine.datacenters()]
 
 
-def test_a_joined_cluster_is_known_until_it_is_left(world: StateHarness) -> None:
-    assert not world.machine.has_datacenters
-    world.done(joining())
-    assert world.machine.has_datacenters
-    assert ("datacenters",) in world.machine.changes
-    world.done(joining())  # again, after a lost answer
-    assert ("datacenters",) not in world.machine.changes
-    world.done(joining(key=OTHER))  # an operator may name other servers
-    assert known(world) == [("dc2", "c2", OTHER)]
-    world.done(LeaveDatacenter("dc2"))
-    world.refused(LeaveDatacenter("dc2"))
-    assert known(world) == []
+def test_a_joined_cluster_is_known_until_it_is_left(state: StateHarness) -> None:
+    assert not state.machine.has_datacenters
+    state.done(joining())
+    assert state.machine.has_datacenters
+    assert ("datacenters",) in state.machine.changes
+    state.done(joining())  # again, after a lost answer
+    assert ("datacenters",) not in state.machine.changes
+    state.done(joining(key=OTHER))  # an operator may name other servers
+    assert known(state) == [("dc2", "c2", OTHER)]
+    state.done(LeaveDatacenter("dc2"))
+    state.refused(LeaveDatacenter("dc2"))
+    assert known(state) == []
 
 
-def test_names_and_clusters_are_joined_once(world: StateHarness) -> None:
-    world.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
-    world.done(joining())
-    assert "leave that first" in world.failed(joining("DC2", "c3"), "conflict")
-    assert "joined as dc2" in world.failed(joining("dc3", "c2"), "conflict")
-    assert "itself" in world.failed(joining("dc3", "c1"), "conflict")
-    assert "cluster_name" in world.failed(joining("DC1", "c3"), "conflict")
+def test_names_and_clusters_are_joined_once(state: StateHarness) -> None:
+    state.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
+    state.done(joining())
+    assert "leave that first" in state.failed(joining("DC2", "c3"), "conflict")
+    assert "joined as dc2" in state.failed(joining("dc3", "c2"), "conflict")
+    assert "itself" in state.failed(joining("dc3", "c1"), "conflict")
+    assert "cluster_name" in state.failed(joining("DC1", "c3"), "conflict")
 
 
 @pytest.mark.parametrize(
@@ -81,57 +81,57 @@ def test_names_and_clusters_are_joined_once(world: StateHarness) -> None:
         InviteDatacenter(bytes(32), 1),
     ],
 )
-def test_what_makes_no_sense_is_refused(world: StateHarness, wrong: Any) -> None:
-    world.failed(wrong)
+def test_what_makes_no_sense_is_refused(state: StateHarness, wrong: Any) -> None:
+    state.failed(wrong)
 
 
-def test_an_invitation_is_for_one_cluster_and_for_some_time(world: StateHarness) -> None:
+def test_an_invitation_is_for_one_cluster_and_for_some_time(state: StateHarness) -> None:
     guest = joining(secret=SECRET)
-    assert world.machine.refusal(guest) is not None  # no stranger can fill the log
-    world.failed(guest, "denied")
-    invited(world)
-    assert world.machine.refusal(guest) is None
-    world.done(guest)
-    world.done(guest)
-    world.failed(joining("dc3", "c3", secret=SECRET), "denied")
-    invited(world)  # the same once more: it stays used
-    world.failed(joining("dc3", "c3", secret=SECRET), "denied")
-    world.time += 10 * SECOND
-    world.failed(guest, "denied")
-    world.done(InviteDatacenter(bytes(32), world.time + SECOND))
-    assert world.machine.row_counts["invitations"] == 1
+    assert state.machine.refusal(guest) is not None  # no stranger can fill the log
+    state.failed(guest, "denied")
+    invited(state)
+    assert state.machine.refusal(guest) is None
+    state.done(guest)
+    state.done(guest)
+    state.failed(joining("dc3", "c3", secret=SECRET), "denied")
+    invited(state)  # the same once more: it stays used
+    state.failed(joining("dc3", "c3", secret=SECRET), "denied")
+    state.time += 10 * SECOND
+    state.failed(guest, "denied")
+    state.done(InviteDatacenter(bytes(32), state.time + SECOND))
+    assert state.machine.row_counts["invitations"] == 1
 
 
-def test_no_guest_takes_the_place_of_a_joined_cluster(world: StateHarness) -> None:
-    world.done(joining())
-    invited(world)
-    assert "other keys" in world.failed(joining(key=OTHER, secret=SECRET), "conflict")
-    world.done(joining(secret=SECRET))
-    world.done(joining(key=OTHER, secret=SECRET))  # by now it has shown the secret
+def test_no_guest_takes_the_place_of_a_joined_cluster(state: StateHarness) -> None:
+    state.done(joining())
+    invited(state)
+    assert "other keys" in state.failed(joining(key=OTHER, secret=SECRET), "conflict")
+    state.done(joining(secret=SECRET))
+    state.done(joining(key=OTHER, secret=SECRET))  # by now it has shown the secret
 
 
-def test_the_leader_keeps_the_servers_of_a_joined_cluster(world: StateHarness) -> None:
+def test_the_leader_keeps_the_servers_of_a_joined_cluster(state: StateHarness) -> None:
     renewed = ServerElsewhere("10.0.0.9:8311", OTHER)
-    world.refused(RenewDatacenter("dc2", "c2", (renewed,)))
-    world.done(joining())
-    world.refused(RenewDatacenter("dc2", "c3", (renewed,)))
-    world.done(RenewDatacenter("dc2", "c2", (renewed,)))
-    assert known(world) == [("dc2", "c2", OTHER)]
-    ((row, _),) = world.machine.datacenters()
+    state.refused(RenewDatacenter("dc2", "c2", (renewed,)))
+    state.done(joining())
+    state.refused(RenewDatacenter("dc2", "c3", (renewed,)))
+    state.done(RenewDatacenter("dc2", "c2", (renewed,)))
+    assert known(state) == [("dc2", "c2", OTHER)]
+    ((row, _),) = state.machine.datacenters()
     assert (row.token, row.known_as) == ("t", "dc1")
 
 
-def test_there_are_limits(world: StateHarness) -> None:
+def test_there_are_limits(state: StateHarness) -> None:
     for number in range(64):
-        world.done(joining(f"x{number}", f"c{number}"))
-        assert isinstance(world.run(InviteDatacenter(bytes([number] * 32), world.time + SECOND)), Done)
-    world.failed(joining("x64", "c64"), "busy")
-    world.failed(InviteDatacenter(b"x" * 32, world.time + SECOND), "busy")
+        state.done(joining(f"x{number}", f"c{number}"))
+        assert isinstance(state.run(InviteDatacenter(bytes([number] * 32), state.time + SECOND)), Done)
+    state.failed(joining("x64", "c64"), "busy")
+    state.failed(InviteDatacenter(b"x" * 32, state.time + SECOND), "busy")
 
 
-def test_invitation_needs_no_token(world: StateHarness) -> None:
-    assert [needed.resource for needed in world.machine.required(joining())] == ["operator"]
-    assert not world.machine.required(joining(secret=SECRET))
+def test_invitation_needs_no_token(state: StateHarness) -> None:
+    assert [needed.resource for needed in state.machine.required(joining())] == ["operator"]
+    assert not state.machine.required(joining(secret=SECRET))
 
 
 # --- from feature level 9 on ------------------------------------------------------------------------------------------
@@ -141,27 +141,27 @@ OFFER = Offer(ACCESSOR, '{"key_prefix": {"app/": "write"}}')
 
 
 @pytest.fixture
-def present(world: StateHarness) -> StateHarness:
+def present(state: StateHarness) -> StateHarness:
     """A cluster named dc1, with access control and an open invitation."""
-    world.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
-    world.done(RaiseFeatureLevel(world.term, 9))
-    world.done(AclBootstrap("root", sha256(b"root").digest()))
-    world.done(InviteDatacenter(sha256(SECRET).digest(), world.time + 10 * SECOND, OFFER))
-    return world
+    state.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
+    state.done(RaiseFeatureLevel(state.term, 9))
+    state.done(AclBootstrap("root", sha256(b"root").digest()))
+    state.done(InviteDatacenter(sha256(SECRET).digest(), state.time + 10 * SECOND, OFFER))
+    return state
 
 
 def guest(name: str = "dc2", **given: Any) -> JoinDatacenter:
     return joining(name, **{"secret": SECRET, "shown_hash": sha256(SHOWN).digest(), **given})
 
 
-def permissions(world: StateHarness, token: bytes) -> Authorizer | None:
+def permissions(state: StateHarness, token: bytes) -> Authorizer | None:
     """What a token may do, or None if there is none."""
-    found = world.machine.authorizer(token.decode())
+    found = state.machine.authorizer(token.decode())
     return found[1] if found is not None else None
 
 
-def accessors(world: StateHarness) -> list[str]:
-    return [token.accessor for token in world.ask(ListTokens()).value.tokens]
+def accessors(state: StateHarness) -> list[str]:
+    return [token.accessor for token in state.ask(ListTokens()).value.tokens]
 
 
 def test_token_of_a_joined_datacenter_lives_from_join_to_leave(present: StateHarness) -> None:
@@ -257,15 +257,15 @@ def test_an_offer_changes_no_policy_that_is_there(present: StateHarness) -> None
     present.failed(joining(offer=Offer("an-id"), shown_hash=bytes(32)), "conflict")
 
 
-def test_granting_permissions_requires_acl_write(world: StateHarness) -> None:
+def test_granting_permissions_requires_acl_write(state: StateHarness) -> None:
     for command in (InviteDatacenter(bytes(32), 1, OFFER), joining(offer=OFFER)):
-        assert [needed.resource for needed in world.machine.required(command)] == ["operator", "acl"]
-    assert [needed.resource for needed in world.machine.required(joining(offer=Offer("a")))] == ["operator"]
+        assert [needed.resource for needed in state.machine.required(command)] == ["operator", "acl"]
+    assert [needed.resource for needed in state.machine.required(joining(offer=Offer("a")))] == ["operator"]
 
 
-def allowed(world: StateHarness, command: Command, accessor: str, rules: str = OFFER.rules) -> bool:
+def allowed(state: StateHarness, command: Command, accessor: str, rules: str = OFFER.rules) -> bool:
     authorizer = Authorizer([parse_rules(rules)], accessor=accessor)
-    return all(needed.granted(authorizer) for needed in world.machine.required(command))
+    return all(needed.granted(authorizer) for needed in state.machine.required(command))
 
 
 def test_only_a_datacenter_itself_says_what_it_does(present: StateHarness) -> None:
@@ -322,12 +322,12 @@ def test_a_promotion_begins_the_history_that_the_other_side_follows(present: Sta
 
 
 @pytest.mark.parametrize("offer", [Offer("other-accessor", ""), None])
-def test_changing_the_token_of_a_joined_datacenter_requires_acl_write(world: StateHarness, offer: Offer | None) -> None:
+def test_changing_the_token_of_a_joined_datacenter_requires_acl_write(state: StateHarness, offer: Offer | None) -> None:
     def required(command: JoinDatacenter) -> set[str]:
-        return {permission.resource for permission in join_permissions(world.machine._rows, command)}
+        return {permission.resource for permission in join_permissions(state.machine._rows, command)}
 
-    world.done(RaiseFeatureLevel(1, 9))
+    state.done(RaiseFeatureLevel(1, 9))
     again = joining(offer=offer, shown_hash=sha256(b"chosen by the sender").digest())
     assert required(again) == {"operator"}
-    world.done(joining(offer=Offer("accessor", '{"service": {"db": "read"}}'), shown_hash=sha256(b"s").digest()))
+    state.done(joining(offer=Offer("accessor", '{"service": {"db": "read"}}'), shown_hash=sha256(b"s").digest()))
     assert required(again) == {"operator", "acl"}

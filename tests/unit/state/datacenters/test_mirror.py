@@ -24,8 +24,6 @@ from coordd.messages.mirror import (
     ForgetAside,
     ListAside,
     ListCopies,
-    MirrorInfo,
-    Mirrors,
     PromoteKeys,
     ReadCopy,
     UnfollowKeys,
@@ -35,42 +33,17 @@ from coordd.messages.query import KvList, KvPairs
 from coordd.state.access.permissions import Permission
 from coordd.state.datacenters import mirror, mirror_rules
 from coordd.types import Configuration
+from tests.unit.state.datacenters.mirroring import APP, info, pairs, part, pull
 from tests.unit.state.harness import StateHarness
-
-APP = "app/"
-
-
-def pairs(world: StateHarness, prefix: str = APP) -> dict[str, tuple[bytes, int]]:
-    return {pair.key: (pair.value, pair.flags) for pair in world.get(KvPairs, KvList(prefix)).pairs}
-
-
-def info(world: StateHarness, prefix: str = APP) -> MirrorInfo:
-    found = world.get(Mirrors, ListCopies())
-    (one,) = [copy for copy in found.copies if copy.prefix == prefix]
-    return one
-
-
-def part(here: StateHarness, there: StateHarness, prefix: str = APP) -> CopyPart:
-    return there.get(CopyPart, ReadCopy(prefix, info(here, prefix).position))
-
-
-def pull(here: StateHarness, there: StateHarness, prefix: str = APP, maximum: int = 1000) -> None:
-    """Copy until nothing is left to copy."""
-    for _ in range(maximum):
-        one = part(here, there, prefix)
-        here.run(CopyKeys(prefix, info(here, prefix).datacenter, one))
-        now = info(here, prefix)
-        if now.stopped or (now.whole and not one.more):
-            return
 
 
 def cluster(name: str) -> StateHarness:
-    world = StateHarness()
-    world.machine.apply(1, [(1, encode_configuration(Configuration(name, name, ())))])
-    world.done(c.RaiseFeatureLevel(1, 7))
+    state = StateHarness()
+    state.machine.apply(1, [(1, encode_configuration(Configuration(name, name, ())))])
+    state.done(c.RaiseFeatureLevel(1, 7))
     for other in ("dc1", "dc2", "dc3"):
-        world.done(JoinDatacenter(other, other, (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "here"))
-    return world
+        state.done(JoinDatacenter(other, other, (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "here"))
+    return state
 
 
 def tell(here: StateHarness, there: StateHarness, name: str, prefix: str = APP) -> c.CommandResult:
@@ -78,25 +51,25 @@ def tell(here: StateHarness, there: StateHarness, name: str, prefix: str = APP) 
     return here.run(mirror_rules.claim(row, name, mirror.lineage(there.machine._rows)))
 
 
-def aside(world: StateHarness, prefix: str = APP) -> dict[str, bytes | None]:
-    return {one.key: one.value for one in world.get(Conflicts, ListAside(prefix)).keys}
+def aside(state: StateHarness, prefix: str = APP) -> dict[str, bytes | None]:
+    return {one.key: one.value for one in state.get(Conflicts, ListAside(prefix)).keys}
 
 
 @pytest.fixture
 def there() -> StateHarness:
-    world = cluster("one")
-    world.done(k.SetHistory())
+    state = cluster("one")
+    state.done(k.SetHistory())
     for number in range(3):
-        world.done(c.KvPut(f"app/{number}", b"%d" % number, flags=(1 << 64) - number - 1))
-    world.done(c.KvPut("other", b"stays there"))
-    return world
+        state.done(c.KvPut(f"app/{number}", b"%d" % number, flags=(1 << 64) - number - 1))
+    state.done(c.KvPut("other", b"stays there"))
+    return state
 
 
 @pytest.fixture
 def here() -> StateHarness:
-    world = cluster("two")
-    world.done(c.KvPut("own", b"1"))
-    return world
+    state = cluster("two")
+    state.done(c.KvPut("own", b"1"))
+    return state
 
 
 @pytest.fixture
@@ -437,10 +410,10 @@ def test_a_list_leaves_out_what_a_token_may_not_read(copy: StateHarness) -> None
 
 
 def test_nothing_is_mirrored_without_a_history() -> None:
-    world = StateHarness()
-    world.done(c.RaiseFeatureLevel(1, 7))
+    state = StateHarness()
+    state.done(c.RaiseFeatureLevel(1, 7))
     with pytest.raises(HistoryOffError):
-        world.ask(ReadCopy(APP, CopiedTo()))
+        state.ask(ReadCopy(APP, CopiedTo()))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -449,8 +422,8 @@ def test_at_random(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_rules, "KEYS_AT_ONCE", 3)
     rng = random.Random(seed)
     there, here = cluster("one"), cluster("two")
-    for world in (there, here):
-        world.done(k.SetHistory())
+    for state in (there, here):
+        state.done(k.SetHistory())
     names = [f"app/{number}" for number in range(12)] + ["app", "app0", "app/\U0010feff", "app/ü", "app/\uffff"]
     here.done(FollowKeys(APP, "dc1", deletions=True))
     states = [pairs(there)]
@@ -523,8 +496,8 @@ def test_wrong_flags_are_not_taken(copy: StateHarness) -> None:
 
 def test_large_values_come_in_several_parts(here: StateHarness, there: StateHarness) -> None:
     for number in range(3):
-        for world in (here, there):
-            world.done(c.KvPut(f"app/{number}", bytes([world is here]) * 500_000))
+        for state in (here, there):
+            state.done(c.KvPut(f"app/{number}", bytes([state is here]) * 500_000))
     there.done(FollowKeys("other copy/", "dc2"))
     here.done(FollowKeys(APP, "dc1"))
     assert len(part(here, there).changes) == 2

@@ -6,15 +6,15 @@ from tests.unit.state.harness import StateHarness
 
 
 def test_the_oldest_go() -> None:
-    world = StateHarness(limits=Limits(events=3))
+    state = StateHarness(limits=Limits(events=3))
     for number in range(5):
-        world.done(FireEvent(str(number), "deploy"))
-    found = world.get(Events, ListEvents())
+        state.done(FireEvent(str(number), "deploy"))
+    found = state.get(Events, ListEvents())
     assert [one.event.id for one in found.events] == ["2", "3", "4"]
 
 
-def test_what_is_refused(world: StateHarness) -> None:
-    assert "at most 512 bytes" in world.failed(FireEvent("1", "x", bytes(512)))
-    assert "event name" in world.failed(FireEvent("1", ""))
-    assert "event filter" in world.failed(FireEvent("1", "x", node_filter="x" * 1025))
-    world.done(FireEvent("1", "x", bytes(511)))
+def test_what_is_refused(state: StateHarness) -> None:
+    assert "at most 512 bytes" in state.failed(FireEvent("1", "x", bytes(512)))
+    assert "event name" in state.failed(FireEvent("1", ""))
+    assert "event filter" in state.failed(FireEvent("1", "x", node_filter="x" * 1025))
+    state.done(FireEvent("1", "x", bytes(511)))

@@ -45,24 +45,24 @@ _READERS = {"all": ALLOW_ALL, "none": Authorizer()}
 
 
 @pytest.fixture
-def newest(world: StateHarness) -> StateHarness:
-    world.done(RaiseFeatureLevel(world.term, 7))
-    return world
+def newest(state: StateHarness) -> StateHarness:
+    state.done(RaiseFeatureLevel(state.term, 7))
+    return state
 
 
-def report(world: StateHarness, status: CheckStatus, output: str = "", node: str = "n1") -> None:
-    world.time += SECOND
-    world.done(
+def report(state: StateHarness, status: CheckStatus, output: str = "", node: str = "n1") -> None:
+    state.time += SECOND
+    state.done(
         Register(node, "10.0.0.1", services=(WEB,), checks=(CheckDefinition("http", "", status, "web1", output),))
     )
 
 
-def page(world: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> Timeline:
-    return world.get(Timeline, ListTimeline(**asked), authorizer)
+def page(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> Timeline:
+    return state.get(Timeline, ListTimeline(**asked), authorizer)
 
 
-def told(world: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> list[tuple[str, str, str]]:
-    return [(one.kind, one.name, one.what) for one in page(world, authorizer, **asked).rows]
+def told(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> list[tuple[str, str, str]]:
+    return [(one.kind, one.name, one.what) for one in page(state, authorizer, **asked).rows]
 
 
 def permissions(text: str) -> Authorizer:
@@ -316,16 +316,16 @@ def test_a_wrong_mark_is_refused(newest: StateHarness, after: str) -> None:
 
 
 def test_the_oldest_rows_go_and_all_servers_agree() -> None:
-    world, other = StateHarness(limits=Limits(timeline=300)), StateHarness(limits=Limits(timeline=300))
-    world.done(RaiseFeatureLevel(world.term, 7))
+    state, other = StateHarness(limits=Limits(timeline=300)), StateHarness(limits=Limits(timeline=300))
+    state.done(RaiseFeatureLevel(state.term, 7))
     for number in range(700):
-        report(world, "critical" if number % 2 else "passing")
-    kept = [row[0] for row in rows(world.machine)["timeline"]]
+        report(state, "critical" if number % 2 else "passing")
+    kept = [row[0] for row in rows(state.machine)["timeline"]]
     assert 300 <= len(kept) < 300 + timeline._DROPPED_AT_ONCE
-    assert max(kept) == world.index
-    other.machine.apply(1, world.log)  # in one batch
-    assert other.machine.digest == world.machine.digest
-    for one in (world, other):
+    assert max(kept) == state.index
+    other.machine.apply(1, state.log)  # in one batch
+    assert other.machine.digest == state.machine.digest
+    for one in (state, other):
         one.close()
 
 

@@ -16,55 +16,55 @@ HOUR = 3600 * SECOND
 DAY = 24 * HOUR
 
 
-def date_of(world: StateHarness, time: int) -> int:
-    return wall_clock.WallClock(world.machine._rows)(time)
+def date_of(state: StateHarness, time: int) -> int:
+    return wall_clock.WallClock(state.machine._rows)(time)
 
 
 def test_upgrade_after_downtime_keeps_the_dates_of_existing_tokens() -> None:
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(1, 6))
-    world.time = 100 * DAY
-    world.done(AclStart("root", bytes(32)))
-    before = world.get(Tokens, ListTokens("root")).tokens[0].details.created
-    world.time += SECOND
-    world.done(RaiseFeatureLevel(1, SUPPORTED))
-    world.done(NoteLeader(world.term, "a", 3 * DAY))
-    assert world.get(Tokens, ListTokens("root")).tokens[0].details.created == before == 100 * DAY
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(1, 6))
+    state.time = 100 * DAY
+    state.done(AclStart("root", bytes(32)))
+    before = state.get(Tokens, ListTokens("root")).tokens[0].details.created
+    state.time += SECOND
+    state.done(RaiseFeatureLevel(1, SUPPORTED))
+    state.done(NoteLeader(state.term, "a", 3 * DAY))
+    assert state.get(Tokens, ListTokens("root")).tokens[0].details.created == before == 100 * DAY
 
 
 def test_downtime_does_not_shift_the_last_write_before_it() -> None:
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(1, SUPPORTED))
-    world.done(NoteLeader(world.term, "a", 0))
-    last_write = world.time = 100 * DAY
-    world.time = StateTime(last_write, since=5.0, wall=103 * 86_400.0).at(5.0, 103 * 86_400.0)
-    world.done(NoteLeader(world.term, "a", 3 * DAY))
-    assert date_of(world, last_write) == last_write
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(1, SUPPORTED))
+    state.done(NoteLeader(state.term, "a", 0))
+    last_write = state.time = 100 * DAY
+    state.time = StateTime(last_write, since=5.0, wall=103 * 86_400.0).at(5.0, 103 * 86_400.0)
+    state.done(NoteLeader(state.term, "a", 3 * DAY))
+    assert date_of(state, last_write) == last_write
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most terms begin after a second without a leader, and a few after days."""
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
-    rng, world = random.Random(seed), StateHarness()
-    world.done(RaiseFeatureLevel(1, SUPPORTED))
+    rng, state = random.Random(seed), StateHarness()
+    state.done(RaiseFeatureLevel(1, SUPPORTED))
     ahead, dates = 0, {}
     for number in range(400):
         ahead += DAY * rng.randint(1, 3) if number % 40 == 7 else rng.randint(-SECOND, SECOND)
-        world.time += HOUR
-        world.done(NoteLeader(world.term, "a", ahead))
-        dates[world.time + SECOND] = world.time + SECOND + ahead
-    assert world.machine._rows.clock.count <= 100
-    assert max(abs(date_of(world, time) - date) for time, date in dates.items()) < 10 * SECOND
-    assert date_of(world, world.time) == world.time + ahead
+        state.time += HOUR
+        state.done(NoteLeader(state.term, "a", ahead))
+        dates[state.time + SECOND] = state.time + SECOND + ahead
+    assert state.machine._rows.clock.count <= 100
+    assert max(abs(date_of(state, time) - date) for time, date in dates.items()) < 10 * SECOND
+    assert date_of(state, state.time) == state.time + ahead
 
 
 def test_level_10_prunes_the_oldest_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers of that level apply the same log."""
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(1, 10))
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(1, 10))
     for number in range(101):
-        world.time += SECOND
-        world.done(NoteLeader(world.term, "a", number * number))
-    assert [row.ahead for row in world.machine._rows.clock.select("ORDER BY since")] == [n * n for n in range(64, 101)]
+        state.time += SECOND
+        state.done(NoteLeader(state.term, "a", number * number))
+    assert [row.ahead for row in state.machine._rows.clock.select("ORDER BY since")] == [n * n for n in range(64, 101)]

@@ -21,7 +21,7 @@ from coordd.state.rows import Rows
 from tests.support.small_disk import fill, small_disk
 from tests.unit.state import recording
 from tests.unit.state.harness import StateHarness
-from tests.unit.state.test_properties import seeded
+from tests.unit.state.random_logs import seeded
 
 
 def test_only_a_full_disk_may_be_waited_out() -> None:
@@ -83,9 +83,9 @@ def test_what_makes_no_sense_is_damage_and_what_can_not_be_read_is_not() -> None
 )
 def test_rows_that_make_no_sense_are_damage_and_nothing_else(tmp_path: Path, damage: str) -> None:
     """The first was found by seed 1969: a server with such a flipped bit ended at each start, and was not refilled."""
-    world = StateHarness(str(tmp_path / "state.db"))
-    world.done(KvPut("key", b"value"))
-    world.close()
+    state = StateHarness(str(tmp_path / "state.db"))
+    state.done(KvPut("key", b"value"))
+    state.close()
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute(damage)
         connection.commit()
@@ -116,9 +116,9 @@ def test_a_first_page_that_can_not_be_read_is_damage_like_any_other(
 def test_a_column_that_is_not_there_any_more_is_damage(tmp_path: Path) -> None:
     """Likewise."""
     path = tmp_path / "state.db"
-    world = StateHarness(str(path))
-    world.done(KvPut("key", b"value"))
-    world.close()
+    state = StateHarness(str(path))
+    state.done(KvPut("key", b"value"))
+    state.close()
     path.write_bytes(path.read_bytes().replace(b"applied_term", b"applied_tdrm"))
     with pytest.raises(DamagedError, match=r"table meta .* is damaged"):
         examine(str(path))
@@ -132,8 +132,8 @@ def inspected(path: Path) -> str | None:
 def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable[[Path], object]) -> None:
     """Found by seed 2077: what SQLite says of the schema repeats a byte of it that is no UTF-8, and Python stumbles over it."""
     path = tmp_path / "state.db"
-    world = StateHarness(str(path))
-    world.machine.checkpoint()
+    state = StateHarness(str(path))
+    state.machine.checkpoint()
     path.write_bytes(path.read_bytes().replace(b"CREATE TABLE kv (key", b"CREATE TABLE kv (\xe5'\xe5"))
     (tmp_path / "state.db-wal").unlink()
     if use is inspected:
@@ -146,23 +146,23 @@ def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable
 @pytest.mark.parametrize(
     ("damage", "act"),
     [
-        ("UPDATE clients SET replies = '{'", lambda world: world.run(KvPut("key", b"2"), client=1, number=2)),
-        ("UPDATE services SET meta = '{'", lambda world: world.ask(ServiceHealth("web"))),
-        ("DROP TABLE digests", lambda world: world.run(KvPut("key", b"2"))),
+        ("UPDATE clients SET replies = '{'", lambda state: state.run(KvPut("key", b"2"), client=1, number=2)),
+        ("UPDATE services SET meta = '{'", lambda state: state.ask(ServiceHealth("web"))),
+        ("DROP TABLE digests", lambda state: state.run(KvPut("key", b"2"))),
     ],
 )
 def test_damage_that_is_met_in_use_has_a_name(damage: str, act: Callable[[StateHarness], object]) -> None:
     """It ends the process; the next start finds it, and another server sends a whole state."""
-    world = StateHarness()
-    world.done(RegisterClient("a", 1))
-    world.run(KvPut("key", b"1"), client=1, number=1)
-    world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),)))
-    world.machine._connection.execute(damage)
-    world.machine.clients.forget()
-    for table in world.machine._rows.tables:
+    state = StateHarness()
+    state.done(RegisterClient("a", 1))
+    state.run(KvPut("key", b"1"), client=1, number=1)
+    state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),)))
+    state.machine._connection.execute(damage)
+    state.machine.clients.forget()
+    for table in state.machine._rows.tables:
         table.forget()
     with pytest.raises(StorageError, match=r"damaged|no such table"):
-        act(world)
+        act(state)
 
 
 def test_a_bit_flipped_anywhere_is_damage_or_changes_nothing(tmp_path: Path) -> None:
@@ -197,33 +197,33 @@ def test_a_bit_flipped_anywhere_is_damage_or_changes_nothing(tmp_path: Path) -> 
 
 def test_a_page_that_makes_no_sense_when_it_is_read_has_a_name(tmp_path: Path) -> None:
     """Of a state that is larger than its cache: its pages were verified at the start, and are read again."""
-    world = StateHarness(str(tmp_path / "state.db"))
-    world.done(SetHistory())
+    state = StateHarness(str(tmp_path / "state.db"))
+    state.done(SetHistory())
     for number in range(2000):
-        world.done(KvPut(f"key{number:05}", b"v" * 500))
-    world.machine.checkpoint()
-    world.machine._connection.execute("PRAGMA cache_size = 1")
+        state.done(KvPut(f"key{number:05}", b"v" * 500))
+    state.machine.checkpoint()
+    state.machine._connection.execute("PRAGMA cache_size = 1")
     size = (tmp_path / "state.db").stat().st_size
     with (tmp_path / "state.db").open("r+b") as file:
         file.seek(4096)
         file.write(b"\xff" * (size - 4096))
-    world.machine._connection.execute("PRAGMA shrink_memory")
+    state.machine._connection.execute("PRAGMA shrink_memory")
     with pytest.raises(DamagedError, match=r"table kv .* is damaged"):
-        world.ask(KvList("key"))
+        state.ask(KvList("key"))
     with pytest.raises(DamagedError, match=r"the replicated state is damaged"):
-        world.ask(KvRead(ReadRange("key", "")))
+        state.ask(KvRead(ReadRange("key", "")))
 
 
 @pytest.mark.parametrize("damage", ["DELETE FROM digests WHERE name = 'kv'", "UPDATE digests SET digest = 'none'"])
 def test_damage_met_while_a_batch_is_rolled_back_has_a_name(tmp_path: Path, damage: str) -> None:
     """Found by seed 2509: a bit had turned round in the file, then the disk failed."""
-    world = StateHarness(str(tmp_path / "state.db"))
-    world.done(KvPut("key", b"value"))
+    state = StateHarness(str(tmp_path / "state.db"))
+    state.done(KvPut("key", b"value"))
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute(damage)
         connection.commit()
     with pytest.raises(DamagedError, match="the replicated state is damaged"):
-        world.machine.apply(2, [(1, b"no entry")])
+        state.machine.apply(2, [(1, b"no entry")])
 
 
 def test_failed_select_over_several_tables_is_a_storage_error() -> None:

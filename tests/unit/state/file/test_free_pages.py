@@ -17,48 +17,48 @@ from tests.unit.state.harness import StateHarness
 MIB = 1 << 20
 
 
-def fill_and_delete(world: StateHarness) -> None:
+def fill_and_delete(state: StateHarness) -> None:
     for number in range(8):
-        world.done(KvPut(f"k{number}", bytes(MIB // 2)))
-    world.done(KvDeleteTree("k"))
+        state.done(KvPut(f"k{number}", bytes(MIB // 2)))
+    state.done(KvDeleteTree("k"))
 
 
 def old_file(path: Path) -> int:
     """Create a file without incremental vacuum and the newest tables. Return its digest."""
-    world = StateHarness(str(path))
-    world.done(KvPut("stays", b"value"))
-    world.close()
+    state = StateHarness(str(path))
+    state.done(KvPut("stays", b"value"))
+    state.close()
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(
             "DROP TABLE held_keys; DELETE FROM digests WHERE name = 'held_keys'; PRAGMA auto_vacuum = NONE; VACUUM"
         )
-    return world.machine.digest
+    return state.machine.digest
 
 
 def test_usage_excludes_free_pages_and_release_drops_them(tmp_path: Path) -> None:
-    world = StateHarness(str(tmp_path / "state.db"))
-    fill_and_delete(world)
-    before = world.machine.file_usage()
+    state = StateHarness(str(tmp_path / "state.db"))
+    fill_and_delete(state)
+    before = state.machine.file_usage()
     assert before.used < 2 * MIB < 4 * MIB <= before.reclaimable
-    world.machine.release_pages(MIB)
-    assert world.machine.file_usage().reclaimable == before.reclaimable - MIB
-    assert world.machine.verify()
+    state.machine.release_pages(MIB)
+    assert state.machine.file_usage().reclaimable == before.reclaimable - MIB
+    assert state.machine.verify()
 
 
 def test_old_file_is_converted_when_it_is_opened(tmp_path: Path) -> None:
     digest = old_file(tmp_path / "state.db")
-    world = StateHarness(str(tmp_path / "state.db"))
-    assert (world.machine.digest, world.machine.verify()) == (digest, True)
-    fill_and_delete(world)
-    assert world.machine.file_usage().reclaimable >= 4 * MIB
+    state = StateHarness(str(tmp_path / "state.db"))
+    assert (state.machine.digest, state.machine.verify()) == (digest, True)
+    fill_and_delete(state)
+    assert state.machine.file_usage().reclaimable >= 4 * MIB
 
 
 def test_old_file_is_not_converted_without_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old_file(tmp_path / "state.db")
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=1, f_frsize=4096))
-    world = StateHarness(str(tmp_path / "state.db"))
-    fill_and_delete(world)
-    assert world.machine.file_usage().reclaimable == 0
+    state = StateHarness(str(tmp_path / "state.db"))
+    fill_and_delete(state)
+    assert state.machine.file_usage().reclaimable == 0
 
 
 @pytest.mark.parametrize("name", ["SQLITE_FULL", "SQLITE_IOERR_FSYNC"])

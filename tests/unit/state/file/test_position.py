@@ -9,23 +9,22 @@ from coordd.errors import DamagedError, UnsupportedError
 from coordd.messages.command import KvPut
 from coordd.messages.entry import encode_configuration
 from coordd.state.file.position import Position, read_position
-from tests.unit.state.harness import StateHarness
-from tests.unit.state.test_machine import CONFIGURATION, checksums
+from tests.unit.state.harness import CONFIGURATION, StateHarness, checksums
 
 
 def snapshot(directory: Path, *, configured: bool = True) -> Path:
     """A copy as the snapshot store makes it, of a state at index 3."""
-    world = StateHarness(str(directory / "state.db"))
-    world.done(KvPut("a", b""))
-    world.term = 2
+    state = StateHarness(str(directory / "state.db"))
+    state.done(KvPut("a", b""))
+    state.term = 2
     if configured:
-        world.machine.apply(2, [(2, encode_configuration(CONFIGURATION))])
+        state.machine.apply(2, [(2, encode_configuration(CONFIGURATION))])
     else:
-        world.done(KvPut("b", b""))
-    world.done(KvPut("c", b""))
+        state.done(KvPut("b", b""))
+    state.done(KvPut("c", b""))
     copy = directory / "copy.db"
-    world.machine._connection.execute("VACUUM INTO ?", (str(copy),))
-    world.close()
+    state.machine._connection.execute("VACUUM INTO ?", (str(copy),))
+    state.close()
     return copy
 
 

@@ -22,15 +22,15 @@ KEYS = 300
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[StateHarness]:
-    world = StateHarness(str(tmp_path / "state.db"))
+def state(tmp_path: Path) -> Iterator[StateHarness]:
+    state = StateHarness(str(tmp_path / "state.db"))
     for number in range(KEYS):
-        world.done(KvPut(f"key{number}", b"value%06d" % number))
-    world.session("s1")
-    world.session("s2")
-    assert world.machine.checkpoint()
-    yield world
-    world.close()
+        state.done(KvPut(f"key{number}", b"value%06d" % number))
+    state.session("s1")
+    state.session("s2")
+    assert state.machine.checkpoint()
+    yield state
+    state.close()
 
 
 def flip(path: Path, text: bytes) -> None:
@@ -54,43 +54,43 @@ def scrubbed(scrub: Scrub, rows: int = 50) -> tuple[str, int]:
             return found, slices
 
 
-def test_so_it_is_in_the_write_ahead_log_and_after_a_checkpoint(world: StateHarness, tmp_path: Path) -> None:
+def test_so_it_is_in_the_write_ahead_log_and_after_a_checkpoint(state: StateHarness, tmp_path: Path) -> None:
     """SQLite copies a page from there without looking at its checksum."""
     path = tmp_path / "state.db"
-    world.done(KvPut("fresh", b"written lately"))
+    state.done(KvPut("fresh", b"written lately"))
     flip(Path(f"{path}-wal"), b"written lately")
-    assert "table kv" in scrubbed(Scrub(path, lambda: world.machine.digests))[0]
-    assert world.machine.checkpoint()
-    assert "table kv" in scrubbed(Scrub(path, lambda: world.machine.digests))[0]
+    assert "table kv" in scrubbed(Scrub(path, lambda: state.machine.digests))[0]
+    assert state.machine.checkpoint()
+    assert "table kv" in scrubbed(Scrub(path, lambda: state.machine.digests))[0]
 
 
-def test_a_file_of_another_time_is_noticed(world: StateHarness, tmp_path: Path) -> None:
+def test_a_file_of_another_time_is_noticed(state: StateHarness, tmp_path: Path) -> None:
     """A write that the disk has lost, as a whole."""
-    before = world.machine.digests
-    world.done(KvPut("one", b"more"))
+    before = state.machine.digests
+    state.done(KvPut("one", b"more"))
     found, _ = scrubbed(Scrub(tmp_path / "state.db", lambda: before))
     assert "not the one that was written" in found
 
 
-def test_what_the_server_has_in_memory_is_not_read_again(world: StateHarness, tmp_path: Path) -> None:
+def test_what_the_server_has_in_memory_is_not_read_again(state: StateHarness, tmp_path: Path) -> None:
     """All keys are right after their bytes have changed in the file, and after a restart none is served."""
     path = tmp_path / "state.db"
-    world.machine.close()
-    world.machine = Machine.open(str(path))
+    state.machine.close()
+    state.machine = Machine.open(str(path))
     content = path.read_bytes()
     with path.open("r+b", buffering=0) as file:
         for number in range(KEYS):
             file.seek(content.rindex(b"value%06d" % number))
             file.write(b"wrong")
     for number in range(KEYS):
-        value = world.machine.query(KvGet(f"key{number}"), ALLOW_ALL).value
+        value = state.machine.query(KvGet(f"key{number}"), ALLOW_ALL).value
         assert isinstance(value, KvPairs)
         assert [pair.value for pair in value.pairs] == [b"value%06d" % number]
     with pytest.raises(DamagedError, match="digest"):
         Machine.open(str(path), examined=True)
 
 
-def test_an_index_that_differs_from_its_table_is_found(world: StateHarness, tmp_path: Path) -> None:
+def test_an_index_that_differs_from_its_table_is_found(state: StateHarness, tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA writable_schema = ON")
@@ -99,10 +99,10 @@ def test_an_index_that_differs_from_its_table_is_found(world: StateHarness, tmp_
         )
         connection.commit()
     assert Inspection(path).run() != ""
-    assert scrubbed(Scrub(path, lambda: world.machine.digests))[0] == ""
+    assert scrubbed(Scrub(path, lambda: state.machine.digests))[0] == ""
 
 
-def test_copy_is_checked_against_its_own_digests(world: StateHarness, tmp_path: Path) -> None:
+def test_copy_is_checked_against_its_own_digests(state: StateHarness, tmp_path: Path) -> None:
     copy = tmp_path / "copy.db"
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute("VACUUM INTO ?", (str(copy),))
@@ -135,7 +135,7 @@ def test_unreadable_structure_is_damage(tmp_path: Path) -> None:
 
 
 def test_integrity_check_can_be_stopped_by_another_thread(
-    world: StateHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    state: StateHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on = threading.Event(), threading.Event()
     connect = sqlite3.connect

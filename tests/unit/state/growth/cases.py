@@ -31,6 +31,7 @@ from coordd.messages.timeline import Before, ListTimeline
 from coordd.messages.usage import GetUsage
 from coordd.state.access.lookups import derived_policy_id
 from coordd.state.machine import Machine
+from tests.unit.state.example_queries import with_examples
 from tests.unit.state.growth.population import LARGE_LEASE, NOW, SERVERS, TERM, hashed, host, uuid
 
 
@@ -114,7 +115,7 @@ def _created(table: str, key: str) -> Callable[[Machine], tuple[tuple[str, int],
     return lambda machine: ((key, getattr(machine._rows, table).need(key).create_index),)
 
 
-QUERIES: list[q.Query | Case] = [
+_QUERY_VARIANTS: list[q.Query | Case] = [
     q.KvGet("keys/7/plain"),
     q.KvList("keys/7/"),
     q.KvList("keys/"),
@@ -223,6 +224,10 @@ QUERIES: list[q.Query | Case] = [
     Case(ListTimeline(node="node-7", limit=5), _TIMELINE),
     Case(ListTimeline(lock="lock-7", limit=5), _TIMELINE),
     Case(ListTimeline(key="keys/7/", limit=5), _TIMELINE),
+]
+QUERIES = [
+    *_QUERY_VARIANTS,
+    *with_examples((), without={type(row.item if isinstance(row, Case) else row) for row in _QUERY_VARIANTS}),
 ]
 
 COMMANDS: list[c.Command | Case] = [

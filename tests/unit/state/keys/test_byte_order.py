@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from coordd.messages import levels
-from coordd.messages.command import RaiseFeatureLevel
 from coordd.messages.key_bytes import BYTES, byte_range, bytes_of, common_prefix, longest_prefix, text_of
 from coordd.messages.keyspace import (
     Choice,
@@ -23,10 +21,7 @@ from coordd.messages.keyspace import (
     KvOutcome,
     KvRead,
     ListKvEvents,
-    Put,
-    Range,
     ReadRange,
-    SetHistory,
     TxnResult,
     lease_session,
 )
@@ -34,43 +29,17 @@ from coordd.state.file.indexes import byte_order
 from coordd.state.keys import mvcc_reads
 from coordd.state.topics import KV_PREFIX
 from coordd_agent.etcd.keys import range_of
-from tests.unit.agent.etcd.test_ranges import draw, draw_range, within
 from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.keys.ranges import LAYOUTS, draw, draw_range, put_all, read, with_history, within
 
 KEYS = 1_536
-LAYOUTS: dict[str, Callable[[int], bytes]] = {
-    "text": lambda number: b"/jfs/%08d" % number,
-    "juicefs": lambda number: b"/jfs\xfdA" + number.to_bytes(8, "big") + b"I",
-    "seaweedfs": lambda number: b"dir\0%08d" % number,
-    "integers": lambda number: (number << 16).to_bytes(4, "big"),
-}
-"""Keys that sort like their numbers."""
 
 
-def with_history(path: str = ":memory:", level: int = levels.SUPPORTED) -> StateHarness:
-    world = StateHarness(path)
-    world.done(RaiseFeatureLevel(world.term, level))
-    world.done(SetHistory())
-    return world
-
-
-def put_all(world: StateHarness, keys: list[bytes], value: bytes = b"", lease: str = "") -> None:
-    for first in range(0, len(keys), 128):
-        puts = tuple(Put(text_of(key), value, lease) for key in keys[first : first + 128])
-        assert isinstance(world.run(KvChange(Choice(success=puts))), KvOutcome)
-
-
-def read(world: StateHarness, operation: ReadRange) -> Range:
-    result = world.get(KvOutcome, KvRead(operation)).result
-    assert isinstance(result, Range)
-    return result
-
-
-def sqlite_steps(world: StateHarness, work: Callable[[], object]) -> int:
+def sqlite_steps(state: StateHarness, work: Callable[[], object]) -> int:
     steps = list[None]()
-    world.machine._connection.set_progress_handler(lambda: steps.append(None), 1)
+    state.machine._connection.set_progress_handler(lambda: steps.append(None), 1)
     work()
-    world.machine._connection.set_progress_handler(None, 1)
+    state.machine._connection.set_progress_handler(None, 1)
     return len(steps)
 
 
@@ -87,13 +56,13 @@ def test_sql_expression_decodes_every_key() -> None:
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
-    world, key_at = with_history(), LAYOUTS[layout]
-    lease = world.session(lease_session("1"), behavior="delete")
-    put_all(world, [key_at(number) for number in range(KEYS)])
-    old = world.index
-    put_all(world, [key_at(number) for number in range(KEYS)], b"new")
-    recent = world.index
-    put_all(world, [key_at(0)], lease=lease)
+    state, key_at = with_history(), LAYOUTS[layout]
+    lease = state.session(lease_session("1"), behavior="delete")
+    put_all(state, [key_at(number) for number in range(KEYS)])
+    old = state.index
+    put_all(state, [key_at(number) for number in range(KEYS)], b"new")
+    recent = state.index
+    put_all(state, [key_at(0)], lease=lease)
     key, end = range_of(key_at(999), key_at(1_001))
     reads = {
         "current": ReadRange(key, end),
@@ -106,11 +75,11 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
         "next page at old revision": ReadRange(key, "", revision=old, skip=1, limit=2),
         "keys of a lease": ReadRange("", "", lease=lease),
     }
-    work: dict[str, Callable[[], object]] = {name: partial(read, world, one) for name, one in reads.items()}
-    work["compare"] = partial(world.run, KvChange(Choice((Compare(key, "version", ">", 0, end=end),))))
-    work["watch"] = partial(world.ask, ListKvEvents(*range_of(key_at(998), key_at(999)), revision=recent))
-    work["delete"] = partial(world.run, KvChange(DeleteRange(key, end, previous=True)))
-    steps = {name: sqlite_steps(world, one) for name, one in work.items()}
+    work: dict[str, Callable[[], object]] = {name: partial(read, state, one) for name, one in reads.items()}
+    work["compare"] = partial(state.run, KvChange(Choice((Compare(key, "version", ">", 0, end=end),))))
+    work["watch"] = partial(state.ask, ListKvEvents(*range_of(key_at(998), key_at(999)), revision=recent))
+    work["delete"] = partial(state.run, KvChange(DeleteRange(key, end, previous=True)))
+    steps = {name: sqlite_steps(state, one) for name, one in work.items()}
     # Two operations skip `_FEW_EVENTS` events to choose an index, with 3 steps for each.
     assert {name: count for name, count in steps.items() if count > (8_000 if "old" in name else 1_500)} == {}
 
@@ -119,40 +88,40 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc_reads, "_FEW_EVENTS", few_events)
-    rng, world = random.Random(seed), with_history()
+    rng, state = random.Random(seed), with_history()
     states: dict[int, dict[bytes, bytes]] = {}
-    state: dict[bytes, bytes] = {}
+    model: dict[bytes, bytes] = {}
     for step in range(150):
         key, end = draw_range(rng)
         if rng.random() < 0.1:
-            world.run(KvChange(DeleteRange(*range_of(key, end))))
-            state = {one: state[one] for one in state.keys() - within(set(state), key, end)}
+            state.run(KvChange(DeleteRange(*range_of(key, end))))
+            model = {one: model[one] for one in model.keys() - within(set(model), key, end)}
         else:
-            key = rng.choice([key, *list(state)[:1], draw(rng)])
-            put_all(world, [key], b"%d" % step)
-            state = state | {key: b"%d" % step}
-        states[world.get(KvOutcome, KvRead(ReadRange("a"))).revision] = state
+            key = rng.choice([key, *list(model)[:1], draw(rng)])
+            put_all(state, [key], b"%d" % step)
+            model = model | {key: b"%d" % step}
+        states[state.get(KvOutcome, KvRead(ReadRange("a"))).revision] = model
 
         key, end = draw_range(rng)
         revision, limit, descending = rng.choice(list(states)), rng.choice([0, 2]), rng.random() < 0.3
         past, (first, last) = states[revision], range_of(key, end)
         expected = [(one, past[one]) for one in within(set(past), key, end)][:: -1 if descending else 1]
-        result = read(world, ReadRange(first, last, revision=revision, limit=limit, descending=descending))
+        result = read(state, ReadRange(first, last, revision=revision, limit=limit, descending=descending))
         assert [(bytes_of(pair.key), pair.value) for pair in result.pairs] == expected[: limit or None]
         assert (result.count, result.more) == (len(expected), 0 < limit < len(expected))
 
-        values = [state[one] for one in within(set(state), key, end)]
-        chosen = world.get(KvOutcome, KvRead(Choice((Compare(first, "value", ">", value=b"2", end=last),)))).result
+        values = [model[one] for one in within(set(model), key, end)]
+        chosen = state.get(KvOutcome, KvRead(Choice((Compare(first, "value", ">", value=b"2", end=last),)))).result
         assert chosen == TxnResult(bool(values) and min(values) > b"2")
 
 
 def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
-    rng, world = random.Random(2), with_history()
-    assert world.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1")))[0] == (KV_PREFIX, text_of(b"dir\0"))
+    rng, state = random.Random(2), with_history()
+    assert state.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1")))[0] == (KV_PREFIX, text_of(b"dir\0"))
     keys = {draw(rng) for _ in range(500)}
     for _ in range(500):
         key, end = draw_range(rng)
-        _, prefix = world.machine.topics(ListKvEvents(*range_of(key, end)))[0]
+        _, prefix = state.machine.topics(ListKvEvents(*range_of(key, end)))[0]
         assert all(
             text_of(one).startswith(prefix) for one in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)
         )
@@ -160,14 +129,14 @@ def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
 
 @pytest.mark.parametrize(("level", "lost"), [(10, 1), (11, 0)])
 def test_revision_stays_readable_when_only_its_own_events_expire(level: int, lost: int) -> None:
-    world = with_history(level=level)
-    put_all(world, [b"%03d" % number for number in range(255)])
-    revision = world.index
-    world.time += 3_600 * SECOND
-    put_all(world, [b"later"])
-    oldest = world.get(HistoryInfo, GetHistory()).compacted
+    state = with_history(level=level)
+    put_all(state, [b"%03d" % number for number in range(255)])
+    revision = state.index
+    state.time += 3_600 * SECOND
+    put_all(state, [b"later"])
+    oldest = state.get(HistoryInfo, GetHistory()).compacted
     assert oldest == revision + lost
-    assert read(world, ReadRange("", "", revision=oldest, count_only=True)).count == 255 + lost
+    assert read(state, ReadRange("", "", revision=oldest, count_only=True)).count == 255 + lost
 
 
 @pytest.mark.parametrize("function", [byte_range, common_prefix, longest_prefix])
@@ -181,17 +150,17 @@ def test_long_bounds_are_not_retained(function: Callable[[str, str], object]) ->
 def test_state_file_without_byte_order_indexes_is_migrated(tmp_path: Path) -> None:
     """Earlier versions and plain SQLite tools can still write and verify the file afterwards."""
     path, keys = str(tmp_path / "state.db"), [b"a\0b", b"a/text", b"a\x80", "aé".encode(), b"a\xff"]
-    world = with_history(path)
-    put_all(world, keys)
-    digest = world.machine.digest
-    world.close()
+    state = with_history(path)
+    put_all(state, keys)
+    digest = state.machine.digest
+    state.close()
     with closing(sqlite3.connect(path, isolation_level=None)) as plain:
         for index in ("kv_by_bytes", "restored_kv_by_bytes", "key_events_by_bytes"):
             plain.execute(f"DROP INDEX {index}")
-    world = StateHarness(path)
-    assert world.machine.digest == digest
-    assert [bytes_of(pair.key) for pair in read(world, ReadRange("a", "b")).pairs] == keys
-    world.close()
+    state = StateHarness(path)
+    assert state.machine.digest == digest
+    assert [bytes_of(pair.key) for pair in read(state, ReadRange("a", "b")).pairs] == keys
+    state.close()
     with closing(sqlite3.connect(path, isolation_level=None)) as plain:
         assert plain.execute("SELECT 1 FROM sqlite_schema WHERE name = 'kv_by_bytes'").fetchall()
         assert plain.execute("SELECT typeof(key) FROM kv WHERE key = 'a/text'").fetchall() == [("text",)]
@@ -200,17 +169,17 @@ def test_state_file_without_byte_order_indexes_is_migrated(tmp_path: Path) -> No
 
 
 def test_page_of_long_keys_fits_in_a_frame() -> None:
-    world = with_history()
-    put_all(world, [b"%02048d" % number for number in range(600)])
-    result = read(world, ReadRange("", "", keys_only=True))
+    state = with_history()
+    put_all(state, [b"%02048d" % number for number in range(600)])
+    result = read(state, ReadRange("", "", keys_only=True))
     assert result.cut
     assert sum(len(pair.key) for pair in result.pairs) <= 1 << 20
 
 
 def test_keys_only_page_reads_a_bounded_amount_of_values() -> None:
-    world = with_history()
-    put_all(world, [b"%02d" % number for number in range(20)], bytes(1 << 20))
-    result = read(world, ReadRange("", "", keys_only=True))
+    state = with_history()
+    put_all(state, [b"%02d" % number for number in range(20)], bytes(1 << 20))
+    result = read(state, ReadRange("", "", keys_only=True))
     assert (len(result.pairs), result.cut, result.count) == (15, True, 20)
-    rest = read(world, ReadRange("", "", skip=15, limit=3))
+    rest = read(state, ReadRange("", "", skip=15, limit=3))
     assert ([pair.key for pair in rest.pairs], rest.cut) == (["15"], True)

@@ -40,25 +40,25 @@ from tests.unit.state.harness import StateHarness, entry
 
 
 @pytest.fixture
-def world() -> StateHarness:
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(world.term, SUPPORTED))
-    return world
+def state() -> StateHarness:
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(state.term, SUPPORTED))
+    return state
 
 
 def delta(
-    world: StateHarness, after: int = AFTER_ALL_REVISIONS, key: str = "a/", end: str | None = "a0", **more: Any
+    state: StateHarness, after: int = AFTER_ALL_REVISIONS, key: str = "a/", end: str | None = "a0", **more: Any
 ) -> KeyDelta:
-    return world.get(KeyDelta, ListKvEvents(key, end, after_index=after, **more))
+    return state.get(KeyDelta, ListKvEvents(key, end, after_index=after, **more))
 
 
 def written(result: KeyDelta) -> list[str]:
     return [change.pair.key for change in result.changes]
 
 
-def random_command(world: StateHarness, rng: random.Random, session: str) -> Command:
+def random_command(state: StateHarness, rng: random.Random, session: str) -> Command:
     key, value = rng.choice("ab") + "/" + rng.choice("xyz"), rng.choice((b"1", b"2"))
-    failing = Step(expect=Expect("key", "missing", index=world.index))
+    failing = Step(expect=Expect("key", "missing", index=state.index))
     return rng.choice(
         (
             KvPut(key, value),
@@ -76,23 +76,23 @@ def random_command(world: StateHarness, rng: random.Random, session: str) -> Com
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_deltas_rebuild_the_range_and_match_the_history(world: StateHarness, seed: int) -> None:
+def test_deltas_rebuild_the_range_and_match_the_history(state: StateHarness, seed: int) -> None:
     rng = random.Random(seed)
-    world.done(SetHistory())
-    world.node()
-    position, pairs, session = delta(world), {}, ""
+    state.done(SetHistory())
+    state.node()
+    position, pairs, session = delta(state), {}, ""
     for step in range(200):
         if step % 10 == 0:
-            session = world.session(f"s{step}")
-        world.run(random_command(world, rng, session))
-        result = delta(world, position.index, previous=True)
-        assert (result.after, result.index) == (position.index, world.index)
+            session = state.session(f"s{step}")
+        state.run(random_command(state, rng, session))
+        result = delta(state, position.index, previous=True)
+        assert (result.after, result.index) == (position.index, state.index)
         for change in result.changes:
             pairs[change.pair.key] = change.pair
             if change.deleted:
                 del pairs[change.pair.key]
-        assert pairs == {pair.key: pair for pair in world.get(KvPairs, KvList("a/")).pairs}
-        history = world.get(KvEvents, ListKvEvents("a/", "a0", position.revision, previous=True))
+        assert pairs == {pair.key: pair for pair in state.get(KvPairs, KvList("a/")).pairs}
+        history = state.get(KvEvents, ListKvEvents("a/", "a0", position.revision, previous=True))
         assert result.revision == history.revision
         assert [(event.revision, event.pair.value, event.deleted, event.previous) for event in history.events] == [
             (change.revision, change.pair.value, change.deleted, change.previous)
@@ -102,63 +102,63 @@ def test_deltas_rebuild_the_range_and_match_the_history(world: StateHarness, see
         position = result
 
 
-def test_identical_put_is_reported_without_the_history(world: StateHarness) -> None:
-    world.done(KvPut("a/x", b"1"))
-    start = delta(world).index
-    world.done(KvPut("a/x", b"1"))
-    result = delta(world, start, previous=True)
+def test_identical_put_is_reported_without_the_history(state: StateHarness) -> None:
+    state.done(KvPut("a/x", b"1"))
+    start = delta(state).index
+    state.done(KvPut("a/x", b"1"))
+    result = delta(state, start, previous=True)
     (change,) = result.changes
     assert (change.is_identical, change.pair.version, change.previous, result.revision) == (True, 2, None, 0)
 
 
-def test_writes_before_the_first_query_are_a_gap(world: StateHarness) -> None:
-    start = world.index
-    world.done(KvPut("a/x", b"1"))
-    assert delta(world, start).after == world.index
+def test_writes_before_the_first_query_are_a_gap(state: StateHarness) -> None:
+    start = state.index
+    state.done(KvPut("a/x", b"1"))
+    assert delta(state, start).after == state.index
 
 
-def test_only_keys_of_the_range_are_reported(world: StateHarness) -> None:
-    start = delta(world, key="a/m", end="a/p").index
-    delta(world, key="a/n", end=None)
+def test_only_keys_of_the_range_are_reported(state: StateHarness) -> None:
+    start = delta(state, key="a/m", end="a/p").index
+    delta(state, key="a/n", end=None)
     for key in ("a/l", "a/n", "a/nn", "a/p", "b"):
-        world.done(KvPut(key, b""))
-    assert written(delta(world, start, "a/m", "a/p")) == ["a/n", "a/nn"]
-    assert written(delta(world, start, "a/n", None)) == ["a/n"]
+        state.done(KvPut(key, b""))
+    assert written(delta(state, start, "a/m", "a/p")) == ["a/n", "a/nn"]
+    assert written(delta(state, start, "a/n", None)) == ["a/n"]
 
 
-def test_busy_range_does_not_displace_a_quiet_one(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_range_does_not_displace_a_quiet_one(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_log, "MAX_BYTES", 4096)
-    start = delta(world).index
-    delta(world, key="b/", end="b0")
-    delta(world, key="c/", end="c0")
+    start = delta(state).index
+    delta(state, key="b/", end="b0")
+    delta(state, key="c/", end="c0")
     for number in range(50):
-        world.done(KvPut(f"b/{number}", b""))
-        world.done(KvPut(f"c/{number}", b""))
-        assert written(delta(world, world.index - 2, "b/", "b0")) == [f"b/{number}"]
-    world.done(KvPut("a/x", b""))
-    assert written(delta(world, start)) == ["a/x"]
-    assert delta(world, start, "b/", "b0").after == world.index
-    assert delta(world, world.index - 3, "c/", "c0").after == world.index, "an unread range is not logged any more"
+        state.done(KvPut(f"b/{number}", b""))
+        state.done(KvPut(f"c/{number}", b""))
+        assert written(delta(state, state.index - 2, "b/", "b0")) == [f"b/{number}"]
+    state.done(KvPut("a/x", b""))
+    assert written(delta(state, start)) == ["a/x"]
+    assert delta(state, start, "b/", "b0").after == state.index
+    assert delta(state, state.index - 3, "c/", "c0").after == state.index, "an unread range is not logged any more"
 
 
-def test_number_of_ranges_is_bounded(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_ranges_is_bounded(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_log, "MAX_RANGE_BYTES", 2500)
-    start = world.index
+    start = state.index
     for key in "xyz":
-        delta(world, key=key, end=None)
+        delta(state, key=key, end=None)
     for key in "xyz":
-        world.done(KvPut(key, b""))
-    assert [delta(world, start, key, None).after for key in "zyx"] == [start, start, world.index]
+        state.done(KvPut(key, b""))
+    assert [delta(state, start, key, None).after for key in "zyx"] == [start, start, state.index]
 
 
-def test_delta_ends_with_a_whole_command(world: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delta_ends_with_a_whole_command(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "PAGE_BYTES", 1)
-    start = delta(world).index
-    world.run(Transaction((Step(change=KvPut("a/x", b"")), Step(change=KvPut("a/y", b"")))))
-    world.done(KvPut("a/z", b""))
-    first = delta(world, start)
+    start = delta(state).index
+    state.run(Transaction((Step(change=KvPut("a/x", b"")), Step(change=KvPut("a/y", b"")))))
+    state.done(KvPut("a/z", b""))
+    first = delta(state, start)
     assert (written(first), first.index, first.more) == (["a/x", "a/y"], start + 1, True)
-    assert (written(last := delta(world, first.index)), last.more) == (["a/z"], False)
+    assert (written(last := delta(state, first.index)), last.more) == (["a/z"], False)
 
 
 @pytest.mark.parametrize(
@@ -166,56 +166,56 @@ def test_delta_ends_with_a_whole_command(world: StateHarness, monkeypatch: pytes
     [(keys, "MAX_COMMAND_BYTES", 2000), (key_log, "MAX_BYTES", 2000), (key_log, "MAX_PENDING", 5)],
 )
 def test_large_command_is_a_gap(
-    world: StateHarness, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(keys, "PAGE_BYTES", 1)
     monkeypatch.setattr(module, limit, value)
     for number in range(10):
-        world.done(KvPut(f"a/{number}", b""))
-    start = delta(world).index
-    world.done(KvDeleteTree("a/"))
-    assert ((result := delta(world, start)).after, result.changes) == (world.index, ())
+        state.done(KvPut(f"a/{number}", b""))
+    start = delta(state).index
+    state.done(KvDeleteTree("a/"))
+    assert ((result := delta(state, start)).after, result.changes) == (state.index, ())
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_BYTES", 2000), ("MAX_PENDING", 5)])
 def test_large_command_leaves_other_ranges_complete(
-    world: StateHarness, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(key_log, limit, value)
     for number in range(10):
-        world.done(KvPut(f"b/{number}", b""))
+        state.done(KvPut(f"b/{number}", b""))
     others, affected = [("a/", "a0"), ("b/", None), ("c/", "c0")], [("b/", "b0"), ("b/9", None), ("", "")]
-    start = world.index
+    start = state.index
     for key, end in (*others, *affected):
-        delta(world, key=key, end=end)
-    batch = [(world.term, entry(command)) for command in (KvPut("a/x", b""), KvDeleteTree("b/"))]
-    world.machine.apply(start + 1, batch)
-    assert [delta(world, start, *keys).after for keys in others] == [start] * 3
-    assert [delta(world, start, *keys).after for keys in affected] == [world.index] * 3
-    assert written(delta(world, start)) == ["a/x"]
+        delta(state, key=key, end=end)
+    batch = [(state.term, entry(command)) for command in (KvPut("a/x", b""), KvDeleteTree("b/"))]
+    state.machine.apply(start + 1, batch)
+    assert [delta(state, start, *keys).after for keys in others] == [start] * 3
+    assert [delta(state, start, *keys).after for keys in affected] == [state.index] * 3
+    assert written(delta(state, start)) == ["a/x"]
 
 
-def test_restore_is_a_gap(world: StateHarness) -> None:
-    world.done(KvPut("a/x", b""))
-    start = delta(world).index
+def test_restore_is_a_gap(state: StateHarness) -> None:
+    state.done(KvPut("a/x", b""))
+    start = delta(state).index
     info = ArchiveInfo(1, 1, 0, 1, False)
-    world.done(BeginRestore("r", info))
-    world.done(FinishRestore("r", 0))
-    assert ((result := delta(world, start)).after, result.restored) == (world.index, world.index)
+    state.done(BeginRestore("r", info))
+    state.done(FinishRestore("r", 0))
+    assert ((result := delta(state, start)).after, result.restored) == (state.index, state.index)
 
 
-def test_rollback_neither_loses_nor_repeats_writes(world: StateHarness) -> None:
-    start, machine = delta(world).index, world.machine
-    machine.apply(start + 1, [(world.term, entry(KvPut("a/held", b"")))], held=True)
+def test_rollback_neither_loses_nor_repeats_writes(state: StateHarness) -> None:
+    start, machine = delta(state).index, state.machine
+    machine.apply(start + 1, [(state.term, entry(KvPut("a/held", b"")))], held=True)
 
     def failing_batch() -> Any:
-        yield world.term, entry(KvPut("a/undone", b""))
+        yield state.term, entry(KvPut("a/undone", b""))
         raise OSError
 
     with pytest.raises(OSError):  # noqa: PT011
         machine.apply(start + 2, failing_batch())
-    world.done(KvPut("a/next", b""))
-    assert written(delta(world, start)) == ["a/held", "a/next"]
+    state.done(KvPut("a/next", b""))
+    assert written(delta(state, start)) == ["a/held", "a/next"]
 
 
 def test_range_opened_during_a_command_detects_a_gap() -> None:
@@ -226,26 +226,26 @@ def test_range_opened_during_a_command_detects_a_gap() -> None:
     assert log.open(selector, 4).floor == 5
 
 
-def test_subscription_starts_at_the_present(world: StateHarness) -> None:
-    query, feeds = ListKvEvents("a/", "a0", after_index=1), world.machine.feeds
+def test_subscription_starts_at_the_present(state: StateHarness) -> None:
+    query, feeds = ListKvEvents("a/", "a0", after_index=1), state.machine.feeds
     assert has_feed(query)
     assert not has_feed(ListKvEvents("a/", "a0"))
     page = feeds.page(query, ALLOW_ALL, "")
     idle = feeds.changes(query, ALLOW_ALL, page.position)
     assert idle is not None
     assert (page.cursor, idle.changed) == ("", 0)
-    world.done(KvPut("a/x", b""))
+    state.done(KvPut("a/x", b""))
     changes = feeds.changes(query, ALLOW_ALL, page.position)
     assert changes is not None
     assert isinstance(changes.value, KeyDelta)
-    assert (written(changes.value), changes.changed, feeds.version(query)) == (["a/x"], world.index, world.index)
+    assert (written(changes.value), changes.changed, feeds.version(query)) == (["a/x"], state.index, state.index)
 
 
 def test_no_deltas_before_ranges_are_in_byte_order() -> None:
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(world.term, 6))
-    world.done(SetHistory())
-    assert isinstance(world.value(ListKvEvents("a", revision=AFTER_ALL_REVISIONS, after_index=1)), KvEvents)
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(state.term, 6))
+    state.done(SetHistory())
+    assert isinstance(state.value(ListKvEvents("a", revision=AFTER_ALL_REVISIONS, after_index=1)), KvEvents)
 
 
 def test_key_index_finds_covering_selectors() -> None:

@@ -31,12 +31,12 @@ ONE, TWO = lease_session("1"), lease_session("2")
 
 
 def with_leases(level: int = SUPPORTED, **limits: int) -> StateHarness:
-    world = StateHarness(limits=Limits(**limits))
-    world.done(c.RaiseFeatureLevel(1, level))
-    world.done(SetHistory())
+    state = StateHarness(limits=Limits(**limits))
+    state.done(c.RaiseFeatureLevel(1, level))
+    state.done(SetHistory())
     for lease in (ONE, TWO):
-        world.session(lease, behavior="delete", lock_delay_ms=0)
-    return world
+        state.session(lease, behavior="delete", lock_delay_ms=0)
+    return state
 
 
 def lease_command(lease: str) -> c.CreateSession:
@@ -59,8 +59,8 @@ def random_command(rng: random.Random) -> c.Command:
     return KvChange(put) if rng.random() < 0.6 else rng.choice((*others, lease_command(lease)))
 
 
-def assert_counts_match_keys(world: StateHarness) -> None:
-    content = world.content()
+def assert_counts_match_keys(state: StateHarness) -> None:
+    content = state.content()
     sessions = [row[6] for row in content["kv"] if row[6]]
     assert {row[:2] for row in content["held_keys"]} == {(session, sessions.count(session)) for session in sessions}
 
@@ -69,81 +69,81 @@ def assert_counts_match_keys(world: StateHarness) -> None:
 def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Level 12 deletes keys one by one. The replica applies the log in one batch, without flushes."""
     monkeypatch.setattr(kv, "_FLUSH_KEYS", 3)
-    rng, world, old = random.Random(seed), with_leases(), with_leases(12)
+    rng, state, old = random.Random(seed), with_leases(), with_leases(12)
     for _ in range(300):
         command = random_command(rng)
-        assert world.run(command) == old.run(command)
-        assert_counts_match_keys(world)
-    content, expected = world.content(), old.content()
+        assert state.run(command) == old.run(command)
+        assert_counts_match_keys(state)
+    content, expected = state.content(), old.content()
     for table in ("kv", "key_events", "key_history", "topics", "locks"):
         assert content[table] == expected[table]
     replica = StateHarness()
-    replica.machine.apply(1, world.log)
-    assert (replica.machine.digest, replica.machine.verify()) == (world.machine.digest, True)
+    replica.machine.apply(1, state.log)
+    assert (replica.machine.digest, replica.machine.verify()) == (state.machine.digest, True)
 
 
 @pytest.mark.parametrize("deletion", [c.DestroySession(ONE), KvChange(DeleteRange("k", "l")), c.KvDeleteTree("k")])
 def test_bulk_deletion_needs_no_query_for_each_key(deletion: c.Command) -> None:
-    world, statements = with_leases(), list[str]()
-    world.machine.apply(world.index + 1, [(1, entry(KvChange(Put(f"k{n}", b"", ONE)))) for n in range(1_000)])
-    world.machine._connection.set_trace_callback(statements.append)
-    world.run(deletion)
-    assert world.machine.row_counts["kv"] == 0
+    state, statements = with_leases(), list[str]()
+    state.machine.apply(state.index + 1, [(1, entry(KvChange(Put(f"k{n}", b"", ONE)))) for n in range(1_000)])
+    state.machine._connection.set_trace_callback(statements.append)
+    state.run(deletion)
+    assert state.machine.row_counts["kv"] == 0
     assert sum(statement.startswith("SELECT") for statement in statements) < 100
 
 
 def test_deletion_without_tombstones_raises_the_index_of_its_keys() -> None:
-    world = with_leases(topics=8)
+    state = with_leases(topics=8)
     for number in range(9):
-        world.run(KvChange(Put(f"k/{number}", b"", ONE)))
-    assert world.ask(KvList("k/")).index == world.index
-    world.done(c.DestroySession(ONE))
-    assert {("kv", "k/0"), ("kv", "k/8")} <= world.machine.changes
-    assert world.ask(KvList("k/")).index == world.ask(KvGet("k/3")).index == world.index
+        state.run(KvChange(Put(f"k/{number}", b"", ONE)))
+    assert state.ask(KvList("k/")).index == state.index
+    state.done(c.DestroySession(ONE))
+    assert {("kv", "k/0"), ("kv", "k/8")} <= state.machine.changes
+    assert state.ask(KvList("k/")).index == state.ask(KvGet("k/3")).index == state.index
 
 
 def test_keys_from_before_level_13_count_towards_the_limit_of_their_lease() -> None:
-    world = with_leases(12, keys_deleted_at_once=2)
+    state = with_leases(12, keys_deleted_at_once=2)
     for key in "ab":
-        world.run(KvChange(Put(key, b"", ONE)))
-    world.done(c.RaiseFeatureLevel(1, SUPPORTED))
-    assert "holds 2 keys" in world.failed(KvChange(Put("c", b"", ONE)), "busy")
-    world.done(c.KvDelete("a"))
-    assert isinstance(world.run(KvChange(Put("c", b"", ONE))), KvOutcome)
+        state.run(KvChange(Put(key, b"", ONE)))
+    state.done(c.RaiseFeatureLevel(1, SUPPORTED))
+    assert "holds 2 keys" in state.failed(KvChange(Put("c", b"", ONE)), "busy")
+    state.done(c.KvDelete("a"))
+    assert isinstance(state.run(KvChange(Put("c", b"", ONE))), KvOutcome)
 
 
 def test_restore_leaves_no_counts() -> None:
-    world = with_leases()
-    world.run(KvChange(Put("a", b"", ONE)))
-    world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    world.done(RestoreRows("r", 0, msgpack.encode([("kv", [("b", 0, 1, 1, 0, 1, TWO, b"")])])))
-    world.done(FinishRestore("r", 1))
-    assert world.content()["held_keys"] == []
+    state = with_leases()
+    state.run(KvChange(Put("a", b"", ONE)))
+    state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    state.done(RestoreRows("r", 0, msgpack.encode([("kv", [("b", 0, 1, 1, 0, 1, TWO, b"")])])))
+    state.done(FinishRestore("r", 1))
+    assert state.content()["held_keys"] == []
 
 
 @pytest.mark.parametrize("level", [6, SUPPORTED])
 def test_lease_lists_its_keys_at_every_revision(level: int) -> None:
-    rng, world = random.Random(level), with_leases(level)
+    rng, state = random.Random(level), with_leases(level)
     names = [b"a", b"b", b"\xc3\xa4", b"\xe2\x82\xac", *([b"\x80", b"a\xff"] if level >= 7 else [])]
     leases, history = dict[bytes, str](), dict[int, list[bytes]]()
     for _ in range(150):
         name = rng.choice(names)
         if name in leases and (rng.random() < 0.4 or name in names[4:]):
-            world.run(KvChange(DeleteRange(text_of(name))))
+            state.run(KvChange(DeleteRange(text_of(name))))
             del leases[name]
         else:
             leases[name] = rng.choice((ONE, ONE, TWO))
-            world.run(KvChange(Put(text_of(name), b"", leases[name])))
-        history[world.index] = sorted(key for key, lease in leases.items() if lease == ONE)
+            state.run(KvChange(Put(text_of(name), b"", leases[name])))
+        history[state.index] = sorted(key for key, lease in leases.items() if lease == ONE)
         revision, first = rng.choice(list(history)[-4:]), rng.choice((b"", *names))
-        result = world.get(KvOutcome, KvRead(ReadRange(text_of(first), "", revision, lease=ONE))).result
+        result = state.get(KvOutcome, KvRead(ReadRange(text_of(first), "", revision, lease=ONE))).result
         assert isinstance(result, Range)
         expected = [key for key in history[revision] if key >= first]
         assert ([bytes_of(pair.key) for pair in result.pairs], result.count) == (expected, len(expected))
 
 
 def test_leases_leave_sessions_for_locks() -> None:
-    world = with_leases(sessions=2, reserved_sessions=1)
-    world.failed(lease_command(lease_session("3")), "busy")
-    assert world.grant(c.LockAcquire("job", world.session())).token
-    world.failed(c.CreateSession("s2", "", ttl_ms=10_000, node_checks=()), "busy")
+    state = with_leases(sessions=2, reserved_sessions=1)
+    state.failed(lease_command(lease_session("3")), "busy")
+    assert state.grant(c.LockAcquire("job", state.session())).token
+    state.failed(c.CreateSession("s2", "", ttl_ms=10_000, node_checks=()), "busy")

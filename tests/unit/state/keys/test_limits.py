@@ -16,17 +16,17 @@ from coordd.messages.keyspace import (
     lease_session,
 )
 from coordd.state.limits import Limits
-from tests.unit.state.keys.test_byte_order import put_all, read, with_history
+from tests.unit.state.keys.ranges import put_all, read, with_history
 
 LEASE = lease_session("1")
 
 
 @pytest.mark.parametrize("level", [10, 11])
 def test_limits_rise_with_level_11(level: int) -> None:
-    world = with_history(level=level)
-    world.machine._rows.limits = Limits(rows_for_one_command=2, held_by_one_session=2)
-    world.session(LEASE, behavior="delete")
-    put_all(world, [b"a/1", b"a/2", b"a/3"])
+    state = with_history(level=level)
+    state.machine._rows.limits = Limits(rows_for_one_command=2, held_by_one_session=2)
+    state.session(LEASE, behavior="delete")
+    put_all(state, [b"a/1", b"a/2", b"a/3"])
     nested: Operation = Put("deep", b"")
     for _ in range(64):
         nested = Choice(success=(nested,))
@@ -37,43 +37,43 @@ def test_limits_rise_with_level_11(level: int) -> None:
         KvChange(DeleteRange("a/", "a0")),
         CreateSession(lease_session("2"), "", ttl_ms=86_400_001, node_checks=()),
     ):
-        assert isinstance(world.run(command), Failure) == (level == 10)
-    world.failed(KvChange(Choice(success=(nested,))))
-    world.failed(CreateSession("not-a-lease", "", ttl_ms=86_400_001, node_checks=()))
-    world.failed(CreateSession(lease_session("3"), "", ttl_ms=9_000_000_000_001, node_checks=()))
+        assert isinstance(state.run(command), Failure) == (level == 10)
+    state.failed(KvChange(Choice(success=(nested,))))
+    state.failed(CreateSession("not-a-lease", "", ttl_ms=86_400_001, node_checks=()))
+    state.failed(CreateSession(lease_session("3"), "", ttl_ms=9_000_000_000_001, node_checks=()))
 
 
 @pytest.mark.parametrize("level", [10, 11])
 def test_large_previous_values_refer_to_the_history_from_level_11(level: int) -> None:
-    world = with_history(level=level)
-    put_all(world, [b"%d" % number for number in range(5)], bytes(1 << 20))
-    assert world.failed(KvChange(DeleteRange("", "", previous=True))).endswith(READ_FROM_HISTORY) == (level == 11)
+    state = with_history(level=level)
+    put_all(state, [b"%d" % number for number in range(5)], bytes(1 << 20))
+    assert state.failed(KvChange(DeleteRange("", "", previous=True))).endswith(READ_FROM_HISTORY) == (level == 11)
 
 
 @pytest.mark.parametrize("level", [10, 11])
 def test_transaction_reports_previous_revision_from_level_11(level: int) -> None:
-    world = with_history(level=level)
-    put_all(world, [b"a"])
-    before = world.index
-    outcome = world.run(KvChange(Choice(success=(ReadRange("a"), Put("b", b"")))))
+    state = with_history(level=level)
+    put_all(state, [b"a"])
+    before = state.index
+    outcome = state.run(KvChange(Choice(success=(ReadRange("a"), Put("b", b"")))))
     assert isinstance(outcome, KvOutcome)
     assert (outcome.revision, outcome.previous_revision) == (before + 1, before if level == 11 else 0)
 
 
 def test_lease_with_the_longest_ttl_ends_with_its_keys() -> None:
-    world = with_history()
-    world.session(LEASE, behavior="delete", ttl_ms=9_000_000_000_000)
-    put_all(world, [b"%d" % number for number in range(70)], lease=LEASE)
-    world.done(DestroySession(LEASE))
-    assert read(world, ReadRange("", "")).count == 0
+    state = with_history()
+    state.session(LEASE, behavior="delete", ttl_ms=9_000_000_000_000)
+    put_all(state, [b"%d" % number for number in range(70)], lease=LEASE)
+    state.done(DestroySession(LEASE))
+    assert read(state, ReadRange("", "")).count == 0
 
 
 def test_large_deletion_is_flushed_in_parts() -> None:
-    world = with_history()
-    put_all(world, [b"%d" % number for number in range(1_100)])
-    world.run(KvChange(DeleteRange("", "")))
-    assert world.machine.row_counts["kv"] == 0
-    assert world.machine.verify()
+    state = with_history()
+    put_all(state, [b"%d" % number for number in range(1_100)])
+    state.run(KvChange(DeleteRange("", "")))
+    assert state.machine.row_counts["kv"] == 0
+    assert state.machine.verify()
 
 
 def test_sqlite_error_during_a_listing_is_a_storage_error() -> None:

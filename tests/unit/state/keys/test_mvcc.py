@@ -52,56 +52,56 @@ from coordd.state.keys import etcd_operations, mvcc_reads
 from coordd.state.limits import Limits
 from tests.unit.state.harness import SECOND, StateHarness
 from tests.unit.state.keys.history_model import HistoryModel, Wrong
-from tests.unit.state.test_properties import seeded
+from tests.unit.state.random_logs import seeded
 
 MINUTE = 60 * SECOND
 
 
 @pytest.fixture
-def kept(world: StateHarness) -> StateHarness:
+def kept(state: StateHarness) -> StateHarness:
     """With a history."""
-    world.done(RaiseFeatureLevel(world.term, 5))
-    world.done(SetHistory())
-    return world
+    state.done(RaiseFeatureLevel(state.term, 5))
+    state.done(SetHistory())
+    return state
 
 
-def change(world: StateHarness, operation: Operation) -> OperationResult:
-    outcome = world.run(KvChange(operation))
+def change(state: StateHarness, operation: Operation) -> OperationResult:
+    outcome = state.run(KvChange(operation))
     assert isinstance(outcome, KvOutcome), outcome
-    assert outcome.index == world.index
+    assert outcome.index == state.index
     return outcome.result
 
 
-def read(world: StateHarness, operation: Operation) -> OperationResult:
-    return world.get(KvOutcome, KvRead(operation)).result
+def read(state: StateHarness, operation: Operation) -> OperationResult:
+    return state.get(KvOutcome, KvRead(operation)).result
 
 
-def keys(world: StateHarness, key: str = "", end: str | None = "", **given: object) -> list[str]:
-    found = read(world, replace(ReadRange(key, end), **given))
+def keys(state: StateHarness, key: str = "", end: str | None = "", **given: object) -> list[str]:
+    found = read(state, replace(ReadRange(key, end), **given))
     assert isinstance(found, Range)
     return [pair.key for pair in found.pairs]
 
 
-def page(world: StateHarness, query: ListKvEvents) -> KvEvents:
-    return world.get(KvEvents, query)
+def page(state: StateHarness, query: ListKvEvents) -> KvEvents:
+    return state.get(KvEvents, query)
 
 
 def events(
-    world: StateHarness, key: str = "", end: str | None = "", revision: int = 0, previous: bool = True
+    state: StateHarness, key: str = "", end: str | None = "", revision: int = 0, previous: bool = True
 ) -> list[KvEvent]:
     """All pages."""
     found = list[KvEvent]()
     query = ListKvEvents(key, end, revision, previous=previous)
     while True:
-        one = page(world, query)
+        one = page(state, query)
         found += one.events
         if not one.more:
             return found
         query = replace(query, revision=one.revision, place=one.place)
 
 
-def info(world: StateHarness) -> HistoryInfo:
-    return world.get(HistoryInfo, GetHistory())
+def info(state: StateHarness) -> HistoryInfo:
+    return state.get(HistoryInfo, GetHistory())
 
 
 def code(ask: Callable[[], object]) -> str:
@@ -240,32 +240,32 @@ def test_a_plain_model_agrees(kept: StateHarness, level: int) -> None:
     assert kept.machine.verify()
 
 
-def compare_reads(world: StateHarness, rng: random.Random, model: HistoryModel) -> None:
+def compare_reads(state: StateHarness, rng: random.Random, model: HistoryModel) -> None:
     wanted = draw_read(rng, model)
     try:
         expected = model.read(wanted)
     except Wrong:
-        assert code(lambda: read(world, wanted)) in ("compacted", "future")
+        assert code(lambda: read(state, wanted)) in ("compacted", "future")
     else:
-        assert read(world, wanted) == expected, wanted
+        assert read(state, wanted) == expected, wanted
     revision, key, end = rng.randint(model.compacted - 1, model.revision), rng.choice(NAMES), rng.choice(ENDS)
-    assert events(world, key, end, revision) == model.behind(revision, key, end)
+    assert events(state, key, end, revision) == model.behind(revision, key, end)
 
 
 # --- the history --------------------------------------------------------------------------------------------------------
 
 
-def test_history_is_off_until_first_use(world: StateHarness) -> None:
-    world.done(KvPut("a", b"1"))
-    assert info(world) == HistoryInfo(enabled=False)
-    assert world.failed(KvChange(Put("a", b"")), "no-history").startswith("the cluster keeps no history of keys")
-    assert code(lambda: world.value(KvRead(ReadRange("a")))) == "no-history"
-    assert code(lambda: world.value(ListKvEvents("a"))) == "no-history"
-    world.done(SetHistory(first_use=True))
-    begin = world.index
-    assert world.done(SetHistory(first_use=True, keep_ms=1)) == Done(world.index)
-    assert info(world) == HistoryInfo(True, begin, begin, begin + 1, keep_ms=300_000, keep_bytes=64 << 20)
-    assert keys(world) == ["a"]  # what was there before needs no event
+def test_history_is_off_until_first_use(state: StateHarness) -> None:
+    state.done(KvPut("a", b"1"))
+    assert info(state) == HistoryInfo(enabled=False)
+    assert state.failed(KvChange(Put("a", b"")), "no-history").startswith("the cluster keeps no history of keys")
+    assert code(lambda: state.value(KvRead(ReadRange("a")))) == "no-history"
+    assert code(lambda: state.value(ListKvEvents("a"))) == "no-history"
+    state.done(SetHistory(first_use=True))
+    begin = state.index
+    assert state.done(SetHistory(first_use=True, keep_ms=1)) == Done(state.index)
+    assert info(state) == HistoryInfo(True, begin, begin, begin + 1, keep_ms=300_000, keep_bytes=64 << 20)
+    assert keys(state) == ["a"]  # what was there before needs no event
 
 
 def test_an_operator_who_has_switched_it_off_is_not_overruled(kept: StateHarness) -> None:

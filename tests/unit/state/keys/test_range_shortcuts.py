@@ -18,10 +18,10 @@ KEYS = [text_of(bytes((first, second))) for first in b"ab\xc3\xff" for second in
 
 
 @pytest.fixture
-def keyed(world: StateHarness) -> StateHarness:
-    world.done(RaiseFeatureLevel(1, levels.SUPPORTED))
-    world.done(SetHistory())
-    return world
+def keyed(state: StateHarness) -> StateHarness:
+    state.done(RaiseFeatureLevel(1, levels.SUPPORTED))
+    state.done(SetHistory())
+    return state
 
 
 def test_random_ranges_agree_with_commands(keyed: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,35 +31,35 @@ TICK = c.ExpireClients(1, ())
 
 
 @pytest.fixture
-def world() -> StateHarness:
-    world = StateHarness(limits=Limits(portion=4))
-    world.done(c.RaiseFeatureLevel(1, SUPPORTED))
-    world.done(SetHistory())
-    return world
+def state() -> StateHarness:
+    state = StateHarness(limits=Limits(portion=4))
+    state.done(c.RaiseFeatureLevel(1, SUPPORTED))
+    state.done(SetHistory())
+    return state
 
 
-def grant(world: StateHarness, number: int) -> str:
-    return world.session(lease_session(f"{number:x}"), behavior="delete", lock_delay_ms=0)
+def grant(state: StateHarness, number: int) -> str:
+    return state.session(lease_session(f"{number:x}"), behavior="delete", lock_delay_ms=0)
 
 
-def expire_leases(world: StateHarness, count: int) -> None:
+def expire_leases(state: StateHarness, count: int) -> None:
     """Expire more leases than one command handles. Each has one key."""
     leases = []
     for number in range(1, count + 1):
-        leases.append((grant(world, number), world.index))
-        world.run(KvChange(Put(f"m/{number}", b"", leases[-1][0])))
-    world.done(c.ExpireSessions(1, tuple(leases)))
-    assert world.machine.has_ending_sessions
+        leases.append((grant(state, number), state.index))
+        state.run(KvChange(Put(f"m/{number}", b"", leases[-1][0])))
+    state.done(c.ExpireSessions(1, tuple(leases)))
+    assert state.machine.has_ending_sessions
 
 
-def pairs_at(world: StateHarness, revision: int = 0) -> tuple[KvPair, ...]:
-    result = world.get(KvOutcome, KvRead(ReadRange("", "", revision))).result
+def pairs_at(state: StateHarness, revision: int = 0) -> tuple[KvPair, ...]:
+    result = state.get(KvOutcome, KvRead(ReadRange("", "", revision))).result
     assert isinstance(result, Range)
     return result.pairs
 
 
-def assert_ranges_match_history(world: StateHarness, write: Put | DeleteRange) -> None:
-    outcome = world.run(KvChange(Choice(success=(EVERYTHING, write, EVERYTHING))))
+def assert_ranges_match_history(state: StateHarness, write: Put | DeleteRange) -> None:
+    outcome = state.run(KvChange(Choice(success=(EVERYTHING, write, EVERYTHING))))
     if isinstance(outcome, c.Failure):
         return
     assert isinstance(outcome, KvOutcome)
@@ -67,96 +67,96 @@ def assert_ranges_match_history(world: StateHarness, write: Put | DeleteRange) -
     before, _, after = outcome.result.results
     assert isinstance(before, Range)
     assert isinstance(after, Range)
-    assert before.pairs == pairs_at(world, outcome.previous_revision or outcome.revision)
-    assert after.pairs == pairs_at(world, outcome.revision) == pairs_at(world)
+    assert before.pairs == pairs_at(state, outcome.previous_revision or outcome.revision)
+    assert after.pairs == pairs_at(state, outcome.revision) == pairs_at(state)
 
 
-def assert_read_matches_state(world: StateHarness, write: c.KvPut | c.KvDelete | c.DestroySession) -> None:
-    result = world.run(c.Transaction((c.Step(change=write), c.Step(look=c.Look("key", "", prefix=True)))))
+def assert_read_matches_state(state: StateHarness, write: c.KvPut | c.KvDelete | c.DestroySession) -> None:
+    result = state.run(c.Transaction((c.Step(change=write), c.Step(look=c.Look("key", "", prefix=True)))))
     assert isinstance(result, Transacted)
-    assert result.errors or tuple(pair for _, pair in result.keys) == world.get(KvPairs, KvList("")).pairs
+    assert result.errors or tuple(pair for _, pair in result.keys) == state.get(KvPairs, KvList("")).pairs
 
 
-def test_transactions_agree_with_their_revision_while_leases_expire(world: StateHarness) -> None:
-    expire_leases(world, 12)
-    assert_ranges_match_history(world, Put("new", b""))
-    assert_read_matches_state(world, c.KvPut("other", b""))
+def test_transactions_agree_with_their_revision_while_leases_expire(state: StateHarness) -> None:
+    expire_leases(state, 12)
+    assert_ranges_match_history(state, Put("new", b""))
+    assert_read_matches_state(state, c.KvPut("other", b""))
 
 
-def test_deferred_expiry_runs_in_entries_of_the_leader(world: StateHarness) -> None:
-    expire_leases(world, 12)
-    start = world.index
-    world.done(c.KvPut("new", b""))
-    world.session()
-    assert [event.pair.key for event in world.get(KvEvents, ListKvEvents("", "", start)).events] == ["new"]
+def test_deferred_expiry_runs_in_entries_of_the_leader(state: StateHarness) -> None:
+    expire_leases(state, 12)
+    start = state.index
+    state.done(c.KvPut("new", b""))
+    state.session()
+    assert [event.pair.key for event in state.get(KvEvents, ListKvEvents("", "", start)).events] == ["new"]
     for _ in range(5):
-        assert world.machine.lock_deadlines() == world.time
-        world.done(TICK)
-    assert ([pair.key for pair in pairs_at(world)], world.machine.lock_deadlines()) == (["new"], None)
+        assert state.machine.lock_deadlines() == state.time
+        state.done(TICK)
+    assert ([pair.key for pair in pairs_at(state)], state.machine.lock_deadlines()) == (["new"], None)
 
 
-def test_range_shows_the_lock_handover_that_its_transaction_caused(world: StateHarness) -> None:
-    world.run(KvChange(Put("job/1", b"", grant(world, 1))))
-    world.run(c.LockAcquire("job", world.session("waiter"), wait_ms=60_000))
-    assert_ranges_match_history(world, DeleteRange("job/1"))
-    assert [(pair.key, pair.session) for pair in pairs_at(world)] == [("job/.lock", "waiter")]
+def test_range_shows_the_lock_handover_that_its_transaction_caused(state: StateHarness) -> None:
+    state.run(KvChange(Put("job/1", b"", grant(state, 1))))
+    state.run(c.LockAcquire("job", state.session("waiter"), wait_ms=60_000))
+    assert_ranges_match_history(state, DeleteRange("job/1"))
+    assert [(pair.key, pair.session) for pair in pairs_at(state)] == [("job/.lock", "waiter")]
 
 
-def test_lock_delay_does_not_end_in_the_revision_of_a_put(world: StateHarness) -> None:
-    world.run(c.LockAcquire("job", world.session("holder", lock_delay_ms=1_000)))
-    world.run(c.LockAcquire("job", world.session("waiter"), wait_ms=60_000))
-    world.done(c.DestroySession("holder"))
-    world.time += 2 * SECOND
-    assert_ranges_match_history(world, Put("new", b""))
-    assert pairs_at(world)[0].session == ""
-    world.done(TICK)
-    assert pairs_at(world)[0].session == "waiter"
+def test_lock_delay_does_not_end_in_the_revision_of_a_put(state: StateHarness) -> None:
+    state.run(c.LockAcquire("job", state.session("holder", lock_delay_ms=1_000)))
+    state.run(c.LockAcquire("job", state.session("waiter"), wait_ms=60_000))
+    state.done(c.DestroySession("holder"))
+    state.time += 2 * SECOND
+    assert_ranges_match_history(state, Put("new", b""))
+    assert pairs_at(state)[0].session == ""
+    state.done(TICK)
+    assert pairs_at(state)[0].session == "waiter"
 
 
-def test_waiter_past_its_deadline_is_not_granted_the_lock(world: StateHarness) -> None:
-    world.run(KvChange(Put("job/1", b"", grant(world, 1))))
-    world.run(c.LockAcquire("job", world.session("late"), wait_ms=1_000))
-    world.run(c.LockAcquire("job", world.session("patient"), wait_ms=60_000))
-    world.time += 2 * SECOND
-    world.run(KvChange(DeleteRange("job/1")))
-    assert [(pair.key, pair.session) for pair in pairs_at(world)] == [("job/.lock", "patient")]
+def test_waiter_past_its_deadline_is_not_granted_the_lock(state: StateHarness) -> None:
+    state.run(KvChange(Put("job/1", b"", grant(state, 1))))
+    state.run(c.LockAcquire("job", state.session("late"), wait_ms=1_000))
+    state.run(c.LockAcquire("job", state.session("patient"), wait_ms=60_000))
+    state.time += 2 * SECOND
+    state.run(KvChange(DeleteRange("job/1")))
+    assert [(pair.key, pair.session) for pair in pairs_at(state)] == [("job/.lock", "patient")]
 
 
-def test_key_commands_drop_expired_key_delays(world: StateHarness) -> None:
-    world.done(c.KvPut("held", b"", acquire=world.session(lock_delay_ms=1_000)))
-    world.done(c.DestroySession("s1"))
-    world.time += 2 * SECOND
-    world.done(c.KvPut("other", b""))
-    assert world.machine.row_counts["kv_delays"] == 0
+def test_key_commands_drop_expired_key_delays(state: StateHarness) -> None:
+    state.done(c.KvPut("held", b"", acquire=state.session(lock_delay_ms=1_000)))
+    state.done(c.DestroySession("s1"))
+    state.time += 2 * SECOND
+    state.done(c.KvPut("other", b""))
+    assert state.machine.row_counts["kv_delays"] == 0
 
 
-def test_write_step_returns_its_own_key_before_the_lock_is_settled(world: StateHarness) -> None:
+def test_write_step_returns_its_own_key_before_the_lock_is_settled(state: StateHarness) -> None:
     """Consul's `unlock` returns the key, although a free lock's empty key is then deleted."""
     key, flags = "job/.lock", 0x2DDCCBC058A50C18
-    world.done(c.KvPut(key, b"", flags, acquire=world.session()))
-    result = world.run(c.Transaction((c.Step(change=c.KvPut(key, b"", flags, release="s1"), look=c.Look("key", key)),)))
+    state.done(c.KvPut(key, b"", flags, acquire=state.session()))
+    result = state.run(c.Transaction((c.Step(change=c.KvPut(key, b"", flags, release="s1"), look=c.Look("key", key)),)))
     assert isinstance(result, Transacted)
     assert (result.errors, [pair.key for _, pair in result.keys]) == ((), [key])
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_transactions_agree_with_their_revision(world: StateHarness, seed: int) -> None:
+def test_random_transactions_agree_with_their_revision(state: StateHarness, seed: int) -> None:
     rng, sessions = random.Random(seed), dict[str, int]()
     for step in range(1, 200):
-        world.time += rng.choice((0, SECOND))
-        new = grant(world, step) if step % 2 else world.session(f"s{step}", lock_delay_ms=rng.choice((0, 1_500)))
-        sessions[new] = world.index
+        state.time += rng.choice((0, SECOND))
+        new = grant(state, step) if step % 2 else state.session(f"s{step}", lock_delay_ms=rng.choice((0, 1_500)))
+        sessions[new] = state.index
         session, name = rng.choice(list(sessions)[-8:]), rng.choice("ab")
-        key = rng.choice((f"{name}/.lock", f"{name}/{step:x}", *(pair.key for pair in pairs_at(world))))
+        key = rng.choice((f"{name}/.lock", f"{name}/{step:x}", *(pair.key for pair in pairs_at(state))))
         match rng.randrange(8):
             case 0 | 1:
-                world.run(c.LockAcquire(name, session, wait_ms=rng.choice((1_000, 9_000))))
+                state.run(c.LockAcquire(name, session, wait_ms=rng.choice((1_000, 9_000))))
             case 2:
-                world.run(c.ExpireSessions(1, tuple(sessions.items())) if step % 3 else TICK)
+                state.run(c.ExpireSessions(1, tuple(sessions.items())) if step % 3 else TICK)
             case 3 | 4:
-                assert_ranges_match_history(world, Put(key, b"", new if step % 2 else ""))
+                assert_ranges_match_history(state, Put(key, b"", new if step % 2 else ""))
             case 5:
-                assert_ranges_match_history(world, DeleteRange(key))
+                assert_ranges_match_history(state, DeleteRange(key))
             case _:
                 writes = c.KvDelete(key), c.KvPut(key, b"v", acquire=session), c.DestroySession(session)
-                assert_read_matches_state(world, rng.choice(writes))
+                assert_read_matches_state(state, rng.choice(writes))

@@ -32,7 +32,7 @@ from coordd.messages.query import KvList, KvPairs, ReadTransaction, StepError, T
 from coordd.state.access.permissions import Permission, refused_steps
 from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness
-from tests.unit.state.test_properties import MODELLED, OTHERS
+from tests.unit.state.random_logs import MODELLED, OTHERS
 
 
 def change(command: Any) -> Step:
@@ -43,44 +43,44 @@ def get(key: str, **given: Any) -> Step:
     return Step(look=Look("key", key, **given))
 
 
-def transact(world: StateHarness, *steps: Step) -> Transacted:
-    result = world.run(Transaction(steps))
+def transact(state: StateHarness, *steps: Step) -> Transacted:
+    result = state.run(Transaction(steps))
     assert isinstance(result, Transacted)
     return result
 
 
-def errors(world: StateHarness, *steps: Step) -> list[tuple[int, str]]:
+def errors(state: StateHarness, *steps: Step) -> list[tuple[int, str]]:
     """It changes nothing and names every step that fails."""
-    before, digest = world.content(), {k: v for k, v in world.machine.digests.items() if k != "meta"}
-    changes = world.machine.changes
-    result = transact(world, *steps)
-    assert world.content() == before
-    assert {k: v for k, v in world.machine.digests.items() if k != "meta"} == digest
-    assert world.machine.changes == set() or world.machine.changes is changes
+    before, digest = state.content(), {k: v for k, v in state.machine.digests.items() if k != "meta"}
+    changes = state.machine.changes
+    result = transact(state, *steps)
+    assert state.content() == before
+    assert {k: v for k, v in state.machine.digests.items() if k != "meta"} == digest
+    assert state.machine.changes == set() or state.machine.changes is changes
     assert (result.keys, result.nodes, result.services, result.checks) == ((), (), (), ())
     return [(one.step, one.text) for one in result.errors]
 
 
-def test_a_node_is_found_by_any_spelling_and_by_its_id(world: StateHarness) -> None:
+def test_a_node_is_found_by_any_spelling_and_by_its_id(state: StateHarness) -> None:
     identity = "11111111-2222-3333-4444-555555555555"
-    world.done(Register("Web", "10.0.0.1", identity, services=(ServiceDefinition("s", "s"),)))
+    state.done(Register("Web", "10.0.0.1", identity, services=(ServiceDefinition("s", "s"),)))
     looks = (
         Step(look=Look("node", "web")),
         Step(look=Look("node", "", identity)),
         Step(look=Look("service", "WEB", "s")),
     )
-    assert [number for number, _ in errors(world, *looks)] == [0, 1, 2]
-    world.done(RaiseFeatureLevel(world.term, 3))
-    found = world.run(Transaction(looks))
+    assert [number for number, _ in errors(state, *looks)] == [0, 1, 2]
+    state.done(RaiseFeatureLevel(state.term, 3))
+    found = state.run(Transaction(looks))
     assert isinstance(found, Transacted)
     assert [one.node for _, one in found.nodes] == ["Web", "Web"]
-    assert errors(world, Step(look=Look("node", "web", "unknown"))) == [(0, 'node "web" doesn\'t exist')]
-    known = world.machine.required(Transaction((Step(Expect("node", "WEB", index=1)),)))
+    assert errors(state, Step(look=Look("node", "web", "unknown"))) == [(0, 'node "web" doesn\'t exist')]
+    known = state.machine.required(Transaction((Step(Expect("node", "WEB", index=1)),)))
     assert Permission("node", "WEB", "read") in known
 
 
-def test_setting_a_service_needs_no_read_permission_on_its_node(world: StateHarness) -> None:
-    world.done(Register("n", "10.0.0.1"))
+def test_setting_a_service_needs_no_read_permission_on_its_node(state: StateHarness) -> None:
+    state.done(Register("n", "10.0.0.1"))
     authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
     there = Step(Expect("node", "n", exists=True))
 
@@ -89,70 +89,70 @@ def test_setting_a_service_needs_no_read_permission_on_its_node(world: StateHarn
         return change(Register(node, "", services=services, skip_node_update=True, external=True))
 
     def refused(*steps: Step) -> list[int]:
-        return [one.step for one in refused_steps(steps, authorizer, world.machine.required)]
+        return [one.step for one in refused_steps(steps, authorizer, state.machine.required)]
 
     assert refused(there, web("n")) == []
     assert refused(Step(Expect("node", "n", exists=True, index=1)), Step(Expect("node", "n", exists=False))) == [0, 1]
     assert refused(there, web("m")) == [0, 1]
-    world.done(Register("hidden", "10.0.0.2", services=(ServiceDefinition("h", "hidden"),)))
+    state.done(Register("hidden", "10.0.0.2", services=(ServiceDefinition("h", "hidden"),)))
     for thing in (Expect("node", "hidden", exists=True), Expect("service", "hidden", "h", exists=True)):
         assert refused(Step(thing), web("n")) == [0], "a registration elsewhere tells nothing of it"
 
 
-def test_a_check_belongs_to_the_service_that_an_earlier_step_registers(world: StateHarness) -> None:
-    world.done(Register("n", "10.0.0.1"))
+def test_a_check_belongs_to_the_service_that_an_earlier_step_registers(state: StateHarness) -> None:
+    state.done(Register("n", "10.0.0.1"))
     authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
     web = change(Register("n", "", services=(ServiceDefinition("s", "web"),), skip_node_update=True))
     other = change(Register("n", "", services=(ServiceDefinition("s", "other"),), skip_node_update=True))
     check = change(Register("n", "", checks=(CheckDefinition("c", "c", service_id="s"),), skip_node_update=True))
 
     def refused(*steps: Step) -> list[int]:
-        return [one.step for one in refused_steps(steps, authorizer, world.machine.required)]
+        return [one.step for one in refused_steps(steps, authorizer, state.machine.required)]
 
     assert refused(web, check) == []
-    assert all(one.granted(authorizer) for one in world.machine.required(Transaction((web, check))))
+    assert all(one.granted(authorizer) for one in state.machine.required(Transaction((web, check))))
     assert refused(check, web) == [0]
     assert refused(other, check) == [0, 1]
     gone = change(Deregister("n", "s"))
     assert refused(web, gone, check) == [1]
-    assert [number for number, _ in errors(world, web, gone, check)] == [2]
-    world.done(Register("n", "10.0.0.1", services=(ServiceDefinition("old", "web"),)))
+    assert [number for number, _ in errors(state, web, gone, check)] == [2]
+    state.done(Register("n", "10.0.0.1", services=(ServiceDefinition("old", "web"),)))
     assert refused(web, change(Deregister("n", "old")), check) == []
-    world.done(Register("n", "10.0.0.1", checks=(CheckDefinition("c", "c"),)))
+    state.done(Register("n", "10.0.0.1", checks=(CheckDefinition("c", "c"),)))
     assert refused(web, check) == [1], "it is the node's until then"
 
 
 def test_a_node_removed_by_an_earlier_step_takes_no_id_of_a_node_that_the_token_may_not_write(
-    world: StateHarness,
+    state: StateHarness,
 ) -> None:
     """Nor one that is removed between judging and applying."""
     identity = "11111111-2222-3333-4444-555555555555"
-    world.done(Register("mine", "10.0.0.1", external=True))
-    world.done(Register("other", "10.0.0.2", identity, external=True))
+    state.done(Register("mine", "10.0.0.1", external=True))
+    state.done(Register("other", "10.0.0.2", identity, external=True))
     again = Register("MINE", "", identity, skip_node_update=True, external=True)
     steps = change(Deregister("mine", external=True)), change(again)
-    assert Permission("node", "other", "write") in world.machine.required(again)
+    assert Permission("node", "other", "write") in state.machine.required(again)
     authorizer = Authorizer([parse_rules('{"node": {"mine": "write"}}')])
-    assert [one.step for one in refused_steps(steps, authorizer, world.machine.required)] == [1]
-    assert not transact(world, *steps).errors
-    assert errors(world, Step(look=Look("node", "other"))) == [(0, 'node "other" doesn\'t exist')]
+    assert [one.step for one in refused_steps(steps, authorizer, state.machine.required)] == [1]
+    assert not transact(state, *steps).errors
+    assert errors(state, Step(look=Look("node", "other"))) == [(0, 'node "other" doesn\'t exist')]
 
 
-def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(world: StateHarness) -> None:
+def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(state: StateHarness) -> None:
     mine, other = "11111111-2222-3333-4444-555555555555", "21111111-2222-3333-4444-555555555555"
-    world.done(RaiseFeatureLevel(world.term, 3))
-    world.done(Register("mine", "10.0.0.1", mine))
-    world.done(Register("other", "10.0.0.2", other))
-    steps = tuple(Step(Expect("node", "mine", one, index=world.index)) for one in (mine, other, "unknown"))
+    state.done(RaiseFeatureLevel(state.term, 3))
+    state.done(Register("mine", "10.0.0.1", mine))
+    state.done(Register("other", "10.0.0.2", other))
+    steps = tuple(Step(Expect("node", "mine", one, index=state.index)) for one in (mine, other, "unknown"))
     authorizer = Authorizer([parse_rules('{"node": {"mine": "read"}}')])
-    answer = world.get(Transacted, ReadTransaction(steps), authorizer)
+    answer = state.get(Transacted, ReadTransaction(steps), authorizer)
     assert [(one.step, one.code) for one in answer.errors] == [(1, "denied"), (2, "denied")]
     assert answer.errors[0].text == answer.errors[1].text
 
 
-def test_all_steps_take_effect_at_one_index(world: StateHarness) -> None:
+def test_all_steps_take_effect_at_one_index(state: StateHarness) -> None:
     result = transact(
-        world,
+        state,
         change(KvPut("a", b"1")),
         get("a"),
         change(KvPut("a", b"2")),
@@ -161,17 +161,17 @@ def test_all_steps_take_effect_at_one_index(world: StateHarness) -> None:
         Step(look=Look("node", "n")),
         Step(look=Look("service", "n", "s")),
     )
-    assert result.index == world.index
+    assert result.index == state.index
     assert [(step, pair.value, pair.modify_index) for step, pair in result.keys] == [(1, b"1", 1), (3, b"", 1)]
     assert [(step, node.address) for step, node in result.nodes] == [(5, "10.0.0.1")]
     assert [(step, one.service.name) for step, one in result.services] == [(6, "web")]
-    assert {("kv", "a"), ("nodes",), ("service", "web")} <= world.machine.changes
+    assert {("kv", "a"), ("nodes",), ("service", "web")} <= state.machine.changes
 
 
-def test_one_failure_undoes_everything_and_all_failures_are_reported(world: StateHarness) -> None:
-    world.done(KvPut("a", b"old"))
+def test_one_failure_undoes_everything_and_all_failures_are_reported(state: StateHarness) -> None:
+    state.done(KvPut("a", b"old"))
     assert errors(
-        world,
+        state,
         change(KvPut("a", b"new")),
         change(KvPut("a", b"x", cas=1)),
         change(KvPut("b", b"new")),
@@ -186,18 +186,18 @@ def test_one_failure_undoes_everything_and_all_failures_are_reported(world: Stat
     ]
 
 
-def test_a_transaction_sees_what_its_batch_did_before(world: StateHarness) -> None:
+def test_a_transaction_sees_what_its_batch_did_before(state: StateHarness) -> None:
     """The overlay of the row layer, flushed or not, is behind the savepoint."""
     from tests.unit.state.harness import entry
 
-    world.done(KvPut("a", b"0"))
+    state.done(KvPut("a", b"0"))
     good = Transaction((change(KvPut("a", b"2", cas=2)), get("a")))
     bad = Transaction((change(KvDelete("a")), get("a")))
     batch = [(1, entry(one)) for one in (KvPut("a", b"1"), bad, good, bad, KvPut("b", b""))]
-    results = [one.result for one in world.machine.apply(2, batch)]
+    results = [one.result for one in state.machine.apply(2, batch)]
     assert results[1].errors == results[3].errors == (StepError(1, "not-found", 'key "a" doesn\'t exist'),)
     assert results[2].keys[0][1].value == b"2"
-    pairs = world.get(KvPairs, KvList(""))
+    pairs = state.get(KvPairs, KvList(""))
     assert [(pair.key, pair.value, pair.modify_index) for pair in pairs.pairs] == [("a", b"2", 4), ("b", b"", 6)]
 
 
@@ -215,107 +215,107 @@ def test_a_transaction_sees_what_its_batch_did_before(world: StateHarness) -> No
         (Expect("check", "n", "c", index=9), 'failed to check index, check "c" on node "n" doesn\'t exist'),
     ],
 )
-def test_conditions_that_do_not_hold(world: StateHarness, expect: Expect, text: str) -> None:
-    world.done(KvPut("a", b""))
-    assert errors(world, change(KvPut("x", b"")), Step(expect, KvPut("y", b""))) == [(1, text)]
+def test_conditions_that_do_not_hold(state: StateHarness, expect: Expect, text: str) -> None:
+    state.done(KvPut("a", b""))
+    assert errors(state, change(KvPut("x", b"")), Step(expect, KvPut("y", b""))) == [(1, text)]
 
 
-def test_locks_on_keys(world: StateHarness) -> None:
-    one, other = world.session("one"), world.session("other", lock_delay_ms=5_000)
+def test_locks_on_keys(state: StateHarness) -> None:
+    one, other = state.session("one"), state.session("other", lock_delay_ms=5_000)
     take, leave = KvPut("l", b"", acquire=one), KvPut("l", b"", release=one)
-    assert not transact(world, change(take), Step(Expect("key", "l", session=one))).errors
-    assert errors(world, change(KvPut("l", b"", acquire=other))) == [
+    assert not transact(state, change(take), Step(Expect("key", "l", session=one))).errors
+    assert errors(state, change(KvPut("l", b"", acquire=other))) == [
         (0, 'failed to lock key "l", lock is already held')
     ]
-    assert not transact(world, change(leave)).errors
-    assert errors(world, change(leave)) == [
+    assert not transact(state, change(leave)).errors
+    assert errors(state, change(leave)) == [
         (0, 'failed to unlock key "l", lock isn\'t held, or is held by another session')
     ]
-    assert not transact(world, change(KvPut("l", b"", acquire=other)), change(DestroySession(other))).errors
-    assert errors(world, change(take)) == [(0, 'failed to lock key "l" due to lock delay')]
+    assert not transact(state, change(KvPut("l", b"", acquire=other)), change(DestroySession(other))).errors
+    assert errors(state, change(take)) == [(0, 'failed to lock key "l" due to lock delay')]
 
 
-def test_a_key_that_changed_meanwhile_is_not_deleted(world: StateHarness) -> None:
-    world.done(KvPut("a", b"1"))
-    assert errors(world, change(KvDelete("a", cas=9))) == [(0, 'failed to delete key "a", index is stale')]
-    assert not transact(world, change(KvDelete("a", cas=1))).errors
-    assert world.value(KvList("")) == KvPairs(())
+def test_a_key_that_changed_meanwhile_is_not_deleted(state: StateHarness) -> None:
+    state.done(KvPut("a", b"1"))
+    assert errors(state, change(KvDelete("a", cas=9))) == [(0, 'failed to delete key "a", index is stale')]
+    assert not transact(state, change(KvDelete("a", cas=1))).errors
+    assert state.value(KvList("")) == KvPairs(())
 
 
-def test_looking_at_the_catalog(world: StateHarness) -> None:
+def test_looking_at_the_catalog(state: StateHarness) -> None:
     services, checks = (ServiceDefinition("s", "web"),), (CheckDefinition("c", "Web answers", "passing", "s"),)
-    world.done(Register("n", "10.0.0.1", services=services, checks=checks))
+    state.done(Register("n", "10.0.0.1", services=services, checks=checks))
     looks = (Step(look=Look("check", "n", "c")), Step(look=Look("node", "gone", optional=True)))
-    result = transact(world, *looks)
+    result = transact(state, *looks)
     assert [(step, one.check.name, one.service_name) for step, one in result.checks] == [(0, "Web answers", "web")]
     assert (result.errors, result.nodes) == ((), ())
-    assert errors(world, Step(look=Look("node", "gone"))) == [(0, 'node "gone" doesn\'t exist')]
+    assert errors(state, Step(look=Look("node", "gone"))) == [(0, 'node "gone" doesn\'t exist')]
 
 
 def test_the_rows_that_one_transaction_touches_are_capped() -> None:
-    world = StateHarness(limits=Limits(rows_for_one_command=4))
+    state = StateHarness(limits=Limits(rows_for_one_command=4))
     for name in ("a/1", "a/2", "b/1", "b/2", "b/3"):
-        world.done(KvPut(name, b""))
+        state.done(KvPut(name, b""))
     trees = change(KvDeleteTree("a/")), change(KvDeleteTree("b/"))
-    assert [step for step, _ in errors(world, *trees)] == [1]
-    world.done(KvDeleteTree("b/"))
-    assert not transact(world, *trees).errors
+    assert [step for step, _ in errors(state, *trees)] == [1]
+    state.done(KvDeleteTree("b/"))
+    assert not transact(state, *trees).errors
 
 
-def test_too_many_steps_and_too_much_to_show(world: StateHarness) -> None:
-    assert "at most 256 steps" in world.failed(Transaction((get("a", optional=True),) * 257))
-    world.done(KvPut("a", bytes(500_000)))
-    assert [step for step, _ in errors(world, *(get("a"),) * 6)] == [4, 5]
+def test_too_many_steps_and_too_much_to_show(state: StateHarness) -> None:
+    assert "at most 256 steps" in state.failed(Transaction((get("a", optional=True),) * 257))
+    state.done(KvPut("a", bytes(500_000)))
+    assert [step for step, _ in errors(state, *(get("a"),) * 6)] == [4, 5]
     for number in range(8):
-        world.done(KvPut(f"a/{number}", bytes(500_000)))
-    ((step, text),) = errors(world, get("a", prefix=True))
+        state.done(KvPut(f"a/{number}", bytes(500_000)))
+    ((step, text),) = errors(state, get("a", prefix=True))
     assert (step, text) == (0, "more than 4 MiB of keys begin so; ask for a longer prefix")
 
 
-def test_repeated_transaction_learns_whether_it_took_effect(world: StateHarness) -> None:
-    client = world.run(RegisterClient()).index
+def test_repeated_transaction_learns_whether_it_took_effect(state: StateHarness) -> None:
+    client = state.run(RegisterClient()).index
     good, bad = Transaction((change(KvPut("a", b"1", cas=0)), get("a"))), Transaction((get("b"),))
-    assert isinstance(world.run(good, client, 1), Transacted)
-    assert isinstance(world.run(bad, client, 2, lowest=1), Transacted)
-    assert world.run(good, client, 1) == Done(2)
-    assert world.run(bad, client, 2, lowest=1) == Done(3, ok=False)
+    assert isinstance(state.run(good, client, 1), Transacted)
+    assert isinstance(state.run(bad, client, 2, lowest=1), Transacted)
+    assert state.run(good, client, 1) == Done(2)
+    assert state.run(bad, client, 2, lowest=1) == Done(3, ok=False)
 
 
-def test_reading_alone_is_a_query(world: StateHarness) -> None:
-    world.done(KvPut("a/1", b"1"))
-    world.done(KvPut("a/2", b"2"))
+def test_reading_alone_is_a_query(state: StateHarness) -> None:
+    state.done(KvPut("a/1", b"1"))
+    state.done(KvPut("a/2", b"2"))
     steps = (get("a/", prefix=True), Step(Expect("key", "a/1", index=1)), get("b", optional=True))
-    answer = world.ask(ReadTransaction(steps))
+    answer = state.ask(ReadTransaction(steps))
     assert isinstance(answer.value, Transacted)
     assert [(step, pair.value) for step, pair in answer.value.keys] == [(0, b"1"), (0, b"2")]
     assert answer.index == 2
-    assert world.machine.topics(ReadTransaction(steps)) == (("kv/", "a/"), ("kv", "a/1"), ("kv", "b"))
+    assert state.machine.topics(ReadTransaction(steps)) == (("kv/", "a/"), ("kv", "a/1"), ("kv", "b"))
     missing = StepError(1, "not-found", 'key "b" doesn\'t exist')
-    assert world.value(ReadTransaction((get("a/1"), get("b")))) == Transacted(0, (missing,))
+    assert state.value(ReadTransaction((get("a/1"), get("b")))) == Transacted(0, (missing,))
     with pytest.raises(InvalidError):
-        world.ask(ReadTransaction((change(KvPut("a", b"")),)))
+        state.ask(ReadTransaction((change(KvPut("a", b"")),)))
     with pytest.raises(InvalidError):
-        world.ask(ReadTransaction(steps * 100))
+        state.ask(ReadTransaction(steps * 100))
 
 
-def test_what_a_token_may_not_see_is_left_out_and_what_it_may_not_do_is_named(world: StateHarness) -> None:
-    world.done(Register("n", "10.0.0.1", services=(ServiceDefinition("s", "db"),)))
-    world.done(KvPut("a", b""))
-    world.done(KvPut("secret", b""))
+def test_what_a_token_may_not_see_is_left_out_and_what_it_may_not_do_is_named(state: StateHarness) -> None:
+    state.done(Register("n", "10.0.0.1", services=(ServiceDefinition("s", "db"),)))
+    state.done(KvPut("a", b""))
+    state.done(KvPut("secret", b""))
     authorizer = Authorizer([parse_rules('{"key": {"a": "read"}, "node_prefix": {"": "read"}}')])
     looks = (get("a"), get("secret"), Step(look=Look("node", "n")), Step(look=Look("service", "n", "s")))
-    answer = world.ask(ReadTransaction(looks), authorizer)
+    answer = state.ask(ReadTransaction(looks), authorizer)
     assert isinstance(answer.value, Transacted)
     assert answer.filtered
     assert [step for step, _ in answer.value.keys + answer.value.nodes + answer.value.services] == [0, 2]
-    world.done(KvPut("secret", b"new"))
-    assert world.ask(ReadTransaction(looks), authorizer).value == answer.value, "or it would tell of the change"
+    state.done(KvPut("secret", b"new"))
+    assert state.ask(ReadTransaction(looks), authorizer).value == answer.value, "or it would tell of the change"
 
     def granted(*steps: Step) -> bool:
-        return all(one.granted(authorizer) for one in world.machine.required(Transaction(steps)))
+        return all(one.granted(authorizer) for one in state.machine.required(Transaction(steps)))
 
     assert granted(get("a"), Step(Expect("key", "a", index=1)), Step(Expect("node", "n", index=1))) is False
-    denied = world.get(Transacted, ReadTransaction((get("secret"), Step(Expect("key", "secret", index=1)))), authorizer)
+    denied = state.get(Transacted, ReadTransaction((get("secret"), Step(Expect("key", "secret", index=1)))), authorizer)
     (refused,) = denied.errors
     assert (refused.step, refused.code) == (1, "denied")
     assert refused.text.startswith("permission denied: anonymous token lacks permission 'key:read' on \"secret\".")
@@ -326,7 +326,7 @@ def test_what_a_token_may_not_see_is_left_out_and_what_it_may_not_do_is_named(wo
         change(Deregister("n")),
         change(CreateSession("x", "n")),
     ):
-        assert not all(one.granted(authorizer) for one in world.machine.required(step))
+        assert not all(one.granted(authorizer) for one in state.machine.required(step))
 
 
 PARTS = st.one_of(*MODELLED, *OTHERS).filter(lambda one: isinstance(one, Step.__annotations__["change"]))
@@ -340,9 +340,9 @@ PARTS = st.one_of(*MODELLED, *OTHERS).filter(lambda one: isinstance(one, Step.__
 def test_it_does_what_its_steps_do_one_by_one_or_nothing(before: Any, parts: Any, after: Any) -> None:
     """Without the indexes, which differ: one entry has one."""
     together, apart = StateHarness(), StateHarness()
-    for world in (together, apart):
+    for state in (together, apart):
         for command in before:
-            world.run(command)
+            state.run(command)
     content = together.content()
     result = transact(together, *map(change, parts))
     singly = [apart.run(part) for part in parts]
@@ -354,9 +354,9 @@ def test_it_does_what_its_steps_do_one_by_one_or_nothing(before: Any, parts: Any
         shown = [
             [
                 (p.key, p.value, p.flags, p.session, p.version)
-                for p in world.machine.query(KvList(""), ALLOW_ALL).value.pairs
+                for p in state.machine.query(KvList(""), ALLOW_ALL).value.pairs
             ]
-            for world in (together, apart)
+            for state in (together, apart)
         ]
         assert shown[0] == shown[1]
         for table in ("nodes", "services", "checks", "sessions", "locks", "lock_waiters"):

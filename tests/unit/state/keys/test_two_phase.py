@@ -11,30 +11,22 @@ from coordd.errors import ConflictError, MovedError, NoPathError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
-from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.footprint import Footprint, footprint
-from coordd.messages.groups import BelongTo, MoveKeys
+from coordd.messages.groups import MoveKeys
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ReadPart, ReadTransaction, Transacted
 from coordd.messages.two_phase import ForgetCommits, ListIntents, PauseCommits, ResolveIntent, ResumeCommits
 from coordd.server.requests.two_phase import split
 from coordd.state.keys import commits, intents
 from tests.unit.state.harness import SECOND, StateHarness
-from tests.unit.state.test_groups import ADD, GROUPS_SERVER, SECRET, cluster, member, move
-
-A, B = "metrics/a", "metrics/b"
-
-
-def clusters(level: int = 12) -> tuple[StateHarness, StateHarness]:
-    """Return a root cluster, and a group that owns `metrics/`."""
-    root, group = cluster("main", member(1)), cluster("metrics", member(1))
-    root.done(ADD)
-    root.done(RenewDatacenter("metrics", "id-of-metrics", (GROUPS_SERVER,)))
-    group.done(BelongTo("main", "id-of-main", (ServerElsewhere("10.0.0.1:8311", "1" * 40),), "metrics", SECRET))
-    for world in (root, group):
-        world.done(k.SetHistory())
-        world.done(c.RaiseFeatureLevel(1, level))
-    move(root, group, "main", "metrics")
-    return root, group
+from tests.unit.state.raft_groups import (
+    SECRET,
+    A,
+    B,
+    clusters,
+    decision,
+    prepare,
+    transacted,
+)
 
 
 @pytest.fixture
@@ -47,25 +39,8 @@ def group() -> StateHarness:
     return clusters()[1]
 
 
-def values(world: StateHarness, prefix: str = "metrics/") -> dict[str, bytes]:
-    return {pair.key: pair.value for pair in world.get(KvPairs, KvList(prefix)).pairs}
-
-
-def transacted(world: StateHarness, command: c.Command) -> Transacted:
-    result = world.run(command)
-    assert isinstance(result, Transacted), result
-    return result
-
-
-def prepare(group: StateHarness, id: str, *steps: c.Step) -> int:
-    result = transacted(group, c.PrepareTransaction(id, steps))
-    assert not result.errors
-    return result.index
-
-
-def decision(root: StateHarness, *steps: c.Step, id: str = "t") -> c.DecideTransaction:
-    numbers = tuple(range(10, 10 + len(steps)))
-    return c.DecideTransaction(id, 1, root.machine.two_phase.shard_map_index, (("metrics", 7),), steps, numbers)
+def values(state: StateHarness, prefix: str = "metrics/") -> dict[str, bytes]:
+    return {pair.key: pair.value for pair in state.get(KvPairs, KvList(prefix)).pairs}
 
 
 # --- in a group ---------------------------------------------------------------------------------------------------------
@@ -131,8 +106,8 @@ def test_intent_refuses_every_kind_of_write(group: StateHarness, locked: c.Step,
 def test_reads_share_a_lock(group: StateHarness) -> None:
     prepare(group, "first", get(A), put(B, ""))
     prepare(group, "second", get(A))
-    state = group.machine.two_phase
-    assert [state.blocks(query) for query in (KvGet(A), KvGet(B), KvList(""))] == [False, True, True]
+    two_phase = group.machine.two_phase
+    assert [two_phase.blocks(query) for query in (KvGet(A), KvGet(B), KvList(""))] == [False, True, True]
 
 
 def test_prefix_read_does_not_lock_keys_that_the_token_cannot_see(group: StateHarness) -> None:
@@ -171,9 +146,9 @@ def test_only_a_group_knows_the_root_secret(root: StateHarness, group: StateHarn
 def test_parts_of_a_read(root: StateHarness, group: StateHarness) -> None:
     group.done(c.KvPut(A, b"1"))
     assert [pair.key for _, pair in group.get(Transacted, ReadPart((get(A),)), DENY_ALL).keys] == [A]
-    state = root.machine.two_phase
-    assert not state.read(c.Transaction((if_key("app", exists=False),)), ALLOW_ALL).errors
-    assert [error.code for error in state.denied_reads((if_key(A, exists=True),), DENY_ALL)] == ["denied"]
+    two_phase = root.machine.two_phase
+    assert not two_phase.read(c.Transaction((if_key("app", exists=False),)), ALLOW_ALL).errors
+    assert [error.code for error in two_phase.denied_reads((if_key(A, exists=True),), DENY_ALL)] == ["denied"]
 
 
 # --- requests that span clusters ----------------------------------------------------------------------------------------
@@ -182,10 +157,10 @@ SPANNING = (get(A), get("app"))
 
 
 def test_spanning_requests_are_redirected_to_the_coordinator(root: StateHarness, group: StateHarness) -> None:
-    for world in (root, group):
-        world.failed(c.Transaction(SPANNING), "moved")
-        world.failed(c.KvPut(A, b"", fence=c.Fence("lock", 1)), "moved")
-        world.failed(c.KvPut(A, b"", acquire="session"), "conflict")
+    for state in (root, group):
+        state.failed(c.Transaction(SPANNING), "moved")
+        state.failed(c.KvPut(A, b"", fence=c.Fence("lock", 1)), "moved")
+        state.failed(c.KvPut(A, b"", acquire="session"), "conflict")
     with pytest.raises(MovedError):
         group.ask(ReadTransaction(SPANNING))
     with pytest.raises(ConflictError):
@@ -193,11 +168,11 @@ def test_spanning_requests_are_redirected_to_the_coordinator(root: StateHarness,
 
 
 def test_level_11_keeps_its_refusals() -> None:
-    for world in clusters(11):
-        world.failed(c.Transaction(SPANNING), "conflict")
-        world.failed(c.KvPut(A, b"", fence=c.Fence("lock", 1)), "invalid")
+    for state in clusters(11):
+        state.failed(c.Transaction(SPANNING), "conflict")
+        state.failed(c.KvPut(A, b"", fence=c.Fence("lock", 1)), "invalid")
         with pytest.raises(ConflictError):
-            world.ask(ReadPart((get(A),)))
+            state.ask(ReadPart((get(A),)))
 
 
 def test_etcd_transaction_is_refused_with_the_reason(root: StateHarness) -> None:
@@ -210,12 +185,12 @@ def test_etcd_transaction_is_refused_with_the_reason(root: StateHarness) -> None
 
 def test_commit_applies_the_root_steps_and_is_recorded(root: StateHarness) -> None:
     index = transacted(root, decision(root, put("app", "1"))).index
-    state = root.machine.two_phase
+    two_phase = root.machine.two_phase
     assert values(root, "app") == {"app": b"1"}
-    assert state.commit_of("metrics", "t") == ("metrics", "t", 7, index)
-    assert state.commit_ids() == {"metrics": ["t"]}
+    assert two_phase.commit_of("metrics", "t") == ("metrics", "t", 7, index)
+    assert two_phase.commit_ids() == {"metrics": ["t"]}
     root.done(ForgetCommits("metrics", ("t", "unknown")))
-    assert (state.has_commits, state.last_commit_index) == (False, index)
+    assert (two_phase.has_commits, two_phase.last_commit_index) == (False, index)
 
 
 def test_error_in_any_cluster_aborts(root: StateHarness) -> None:

@@ -13,12 +13,12 @@ from tests.unit.state.harness import StateHarness
 
 
 @pytest.mark.parametrize("history", [False, True])
-def test_lock_cycle_compiles_no_statement_about_keys(world: StateHarness, history: bool) -> None:
-    world.done(RaiseFeatureLevel(world.term, SUPPORTED))
+def test_lock_cycle_compiles_no_statement_about_keys(state: StateHarness, history: bool) -> None:
+    state.done(RaiseFeatureLevel(state.term, SUPPORTED))
     if history:
-        world.done(SetHistory())
-    world.done(KvPut("other", b""))  # an empty table is never searched
-    session = world.session()
+        state.done(SetHistory())
+    state.done(KvPut("other", b""))  # an empty table is never searched
+    session = state.session()
     compiled: list[str | None] = []
 
     def on_compile(action: int, table: str | None, *_: object) -> int:
@@ -28,10 +28,10 @@ def test_lock_cycle_compiles_no_statement_about_keys(world: StateHarness, histor
 
     def cycle() -> None:
         compiled.clear()
-        assert isinstance(world.run(AcquireLocks(session, (WantedLock("job"),))), AcquiredLocks)
-        world.done(ReleaseLocks(session, ("job",)))
+        assert isinstance(state.run(AcquireLocks(session, (WantedLock("job"),))), AcquiredLocks)
+        state.done(ReleaseLocks(session, ("job",)))
 
-    world.machine._connection.set_authorizer(on_compile)
+    state.machine._connection.set_authorizer(on_compile)
     cycle()
     assert "kv" in compiled
     cycle()

@@ -17,14 +17,12 @@ from coordd.messages.command import (
 from coordd.messages.lock import LostLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
 from tests.unit.state.harness import SECOND, StateHarness
-from tests.unit.state.locks.test_shared_locks import ask, holders, many, of, queued, release, take
-
-__all__ = ["many"]
+from tests.unit.state.locks.shared_locks import ask, holders, of, queued, release, take
 
 
-def pass_time(world: StateHarness, seconds: int) -> None:
-    world.time += seconds * SECOND
-    world.done(ExpireClients(world.term, ()))
+def pass_time(state: StateHarness, seconds: int) -> None:
+    state.time += seconds * SECOND
+    state.done(ExpireClients(state.term, ()))
 
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])

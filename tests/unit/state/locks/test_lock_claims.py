@@ -15,49 +15,49 @@ JOB, SHARED, PLACE = WantedLock("job"), WantedLock("job", shared=True), WantedLo
 
 
 @pytest.fixture
-def mixed(world: StateHarness) -> StateHarness:
+def mixed(state: StateHarness) -> StateHarness:
     """Sessions `a` to `d`, and the leases 1 to 3."""
-    raised(world, 6)
-    world.done(SetHistory())
-    return world
+    raised(state, 6)
+    state.done(SetHistory())
+    return state
 
 
-def raised(world: StateHarness, level: int) -> None:
-    world.done(RaiseFeatureLevel(world.term, level))
+def raised(state: StateHarness, level: int) -> None:
+    state.done(RaiseFeatureLevel(state.term, level))
     for name in "abcd":
-        world.session(name, lock_delay_ms=0)
+        state.session(name, lock_delay_ms=0)
     for number in LEASES:
-        world.session(lease_session(number), behavior="delete", lock_delay_ms=0)
+        state.session(lease_session(number), behavior="delete", lock_delay_ms=0)
 
 
-def want(world: StateHarness, who: str, *wanted: WantedLock) -> bool:
+def want(state: StateHarness, who: str, *wanted: WantedLock) -> bool:
     """Whether it is granted at once. A number claims the lock as etcd's clients do."""
     wanted = wanted or (JOB,)
     if who in LEASES:
-        assert isinstance(world.run(KvChange(Put(f"{wanted[0].name}/{who}", b"", lease_session(who)))), KvOutcome)
-        return oldest(world, wanted[0].name) == who
-    found = world.run(AcquireLocks(who, wanted, 60_000))
+        assert isinstance(state.run(KvChange(Put(f"{wanted[0].name}/{who}", b"", lease_session(who)))), KvOutcome)
+        return oldest(state, wanted[0].name) == who
+    found = state.run(AcquireLocks(who, wanted, 60_000))
     assert isinstance(found, AcquiredLocks), found
     return bool(found.tokens)
 
 
-def give_back(world: StateHarness, who: str, name: str = "job") -> None:
-    world.done(KvDelete(f"{name}/{who}") if who in LEASES else ReleaseLocks(who, (name,)))
+def give_back(state: StateHarness, who: str, name: str = "job") -> None:
+    state.done(KvDelete(f"{name}/{who}") if who in LEASES else ReleaseLocks(who, (name,)))
 
 
-def oldest(world: StateHarness, name: str = "job") -> str:
+def oldest(state: StateHarness, name: str = "job") -> str:
     """Who has the lock for etcd's clients."""
-    value = world.get(KvPairs, KvList(f"{name}/"))
+    value = state.get(KvPairs, KvList(f"{name}/"))
     key = min(value.pairs, key=lambda pair: pair.create_index, default=None)
     return key.key.removeprefix(f"{name}/") if key is not None else ""
 
 
-def holders(world: StateHarness, name: str = "job") -> str:
+def holders(state: StateHarness, name: str = "job") -> str:
     """Who has it for all others; it must look the same to etcd's clients."""
-    value = world.get(Locks, ListLocks(name))
+    value = state.get(Locks, ListLocks(name))
     found = [one.session for lock in value.locks for one in lock.holders]
     numbers = {lease_session(number): number for number in LEASES}
-    assert oldest(world, name) == (numbers.get(found[0], ".lock") if found else oldest(world, name))
+    assert oldest(state, name) == (numbers.get(found[0], ".lock") if found else oldest(state, name))
     return "".join(numbers.get(session, session) for session in found)
 
 
@@ -88,18 +88,18 @@ def test_claim_is_not_overtaken_by_shared_holders(mixed: StateHarness, wanted: W
 
 def test_waiter_for_a_lock_delay_precedes_a_request_that_arrives_when_it_ends() -> None:
     """Consul's clients ask for the lock's key. Time has freed more locks than one entry looks at."""
-    world = StateHarness(limits=Limits(portion=1))
-    raised(world, 6)
-    world.done(SetHistory())
-    world.session("slow", lock_delay_ms=5_000)
+    state = StateHarness(limits=Limits(portion=1))
+    raised(state, 6)
+    state.done(SetHistory())
+    state.session("slow", lock_delay_ms=5_000)
     for name in ("another", "job"):
-        assert want(world, "slow", WantedLock(name))
-    assert not want(world, "1")
-    world.done(DestroySession("slow"))
-    world.time += 6 * SECOND
+        assert want(state, "slow", WantedLock(name))
+    assert not want(state, "1")
+    state.done(DestroySession("slow"))
+    state.time += 6 * SECOND
     for _ in range(3):
-        assert world.run(KvPut("job/.lock", b"", LOCK_FLAGS, acquire="a")) == Done(world.index, ok=False)
-    assert holders(world) == "1"
+        assert state.run(KvPut("job/.lock", b"", LOCK_FLAGS, acquire="a")) == Done(state.index, ok=False)
+    assert holders(state) == "1"
 
 
 def test_what_an_earlier_leader_has_written_does_not_keep_claims_out(mixed: StateHarness) -> None:
@@ -130,42 +130,42 @@ def test_a_younger_key_with_data_does_not_let_a_claim_in_beside_the_holder(mixed
     assert holders(mixed) == "2"
 
 
-def test_holder_keeps_the_lock_when_the_order_changes(world: StateHarness) -> None:
+def test_holder_keeps_the_lock_when_the_order_changes(state: StateHarness) -> None:
     """Below level 6 claims went first."""
-    raised(world, 5)
-    world.done(SetHistory())
+    raised(state, 5)
+    state.done(SetHistory())
     for who in "a1b2":
-        want(world, who)
-    want(world, "c", JOB, WantedLock("free"))
-    give_back(world, "a")
-    assert holders(world) == "1"
-    want(world, "d")
-    world.done(RaiseFeatureLevel(world.term, 6))
-    assert not want(world, "3", WantedLock("free"))
+        want(state, who)
+    want(state, "c", JOB, WantedLock("free"))
+    give_back(state, "a")
+    assert holders(state) == "1"
+    want(state, "d")
+    state.done(RaiseFeatureLevel(state.term, 6))
+    assert not want(state, "3", WantedLock("free"))
     for who in "1b2c":
-        assert holders(world) == who
-        give_back(world, who)
-    assert holders(world) == "d"
-    assert holders(world, "free") == "c"
+        assert holders(state) == who
+        give_back(state, who)
+    assert holders(state) == "d"
+    assert holders(state, "free") == "c"
 
 
-def test_locks_that_are_kept_are_closed_when_the_history_begins(world: StateHarness) -> None:
-    raised(world, 6)
-    want(world, "a")
-    want(world, "b", JOB, WantedLock("free"))
-    assert oldest(world, "free") == ""
-    world.done(SetHistory())
-    assert not want(world, "1", WantedLock("free"))
+def test_locks_that_are_kept_are_closed_when_the_history_begins(state: StateHarness) -> None:
+    raised(state, 6)
+    want(state, "a")
+    want(state, "b", JOB, WantedLock("free"))
+    assert oldest(state, "free") == ""
+    state.done(SetHistory())
+    assert not want(state, "1", WantedLock("free"))
 
 
-def test_order_changes_without_scanning_each_shared_lock(world: StateHarness) -> None:
+def test_order_changes_without_scanning_each_shared_lock(state: StateHarness) -> None:
     """There may be more than a server can look at in its election timeout."""
-    raised(world, 5)
-    world.done(SetHistory())
+    raised(state, 5)
+    state.done(SetHistory())
     locks = tuple(WantedLock(f"job {number}", shared=True) for number in range(32))
-    assert want(world, "a", *locks)
+    assert want(state, "a", *locks)
     statements: list[str] = []
-    world.machine._connection.set_trace_callback(statements.append)
-    world.done(RaiseFeatureLevel(world.term, 6))
-    world.machine._connection.set_trace_callback(None)
+    state.machine._connection.set_trace_callback(statements.append)
+    state.done(RaiseFeatureLevel(state.term, 6))
+    state.machine._connection.set_trace_callback(None)
     assert len(statements) < len(locks)

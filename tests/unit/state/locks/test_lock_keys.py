@@ -28,21 +28,21 @@ KEY, LOCK_FLAGS, SEMAPHORE_FLAGS = "job/.lock", 0x2DDCCBC058A50C18, 0xE0F69A2BAA
 
 
 @pytest.fixture
-def both(world: StateHarness) -> StateHarness:
+def both(state: StateHarness) -> StateHarness:
     """Two sessions, at level 2."""
-    world.done(RaiseFeatureLevel(world.term, 2))
-    world.session("ours")
-    world.session("consuls", lock_delay_ms=15_000)
-    return world
+    state.done(RaiseFeatureLevel(state.term, 2))
+    state.session("ours")
+    state.session("consuls", lock_delay_ms=15_000)
+    return state
 
 
-def pair(world: StateHarness) -> KvPair | None:
-    found = world.get(KvPairs, KvGet(KEY))
+def pair(state: StateHarness) -> KvPair | None:
+    found = state.get(KvPairs, KvGet(KEY))
     return found.pairs[0] if found.pairs else None
 
 
-def lock(world: StateHarness) -> LockInfo | None:
-    found = world.get(Locks, ListLocks("job"))
+def lock(state: StateHarness) -> LockInfo | None:
+    found = state.get(Locks, ListLocks("job"))
     return found.locks[0] if found.locks else None
 
 
@@ -110,24 +110,24 @@ def test_consul_semaphore_is_not_a_lock(both: StateHarness) -> None:
     assert "semaphore" in both.failed(LockAcquire("job", "ours"), "conflict")
 
 
-def test_keys_and_locks_that_were_held_before_the_level_are_known(world: StateHarness) -> None:
-    world.session("ours")
-    world.session("consuls")
-    world.done(KvPut(KEY, b"", acquire="consuls"))
-    world.grant(LockAcquire("other", "ours"))
-    world.done(RaiseFeatureLevel(world.term, 2))
-    assert world.grant(LockAcquire("job", "ours")).holder == "consuls"
-    world.refused(KvPut("other/.lock", b"", acquire="consuls"))
+def test_keys_and_locks_that_were_held_before_the_level_are_known(state: StateHarness) -> None:
+    state.session("ours")
+    state.session("consuls")
+    state.done(KvPut(KEY, b"", acquire="consuls"))
+    state.grant(LockAcquire("other", "ours"))
+    state.done(RaiseFeatureLevel(state.term, 2))
+    assert state.grant(LockAcquire("job", "ours")).holder == "consuls"
+    state.refused(KvPut("other/.lock", b"", acquire="consuls"))
 
 
-def test_a_key_that_another_session_took_before_the_level_outlives_the_lock(world: StateHarness) -> None:
-    world.session("ours")
-    world.session("consuls")
-    grant = world.grant(LockAcquire("job", "ours"))
-    world.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
-    world.done(RaiseFeatureLevel(world.term, 2))
-    world.done(LockRelease("job", grant.token))
-    shown, held = pair(world), lock(world)
+def test_a_key_that_another_session_took_before_the_level_outlives_the_lock(state: StateHarness) -> None:
+    state.session("ours")
+    state.session("consuls")
+    grant = state.grant(LockAcquire("job", "ours"))
+    state.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
+    state.done(RaiseFeatureLevel(state.term, 2))
+    state.done(LockRelease("job", grant.token))
+    shown, held = pair(state), lock(state)
     assert shown is not None
     assert held is not None
     assert (shown.session, held.holder) == ("consuls", "consuls")
@@ -177,24 +177,24 @@ def test_what_a_holder_proclaimed_is_not_taken_for_the_next_ones(both: StateHarn
 
 
 @pytest.fixture
-def claimed(world: StateHarness) -> StateHarness:
+def claimed(state: StateHarness) -> StateHarness:
     """Two leases, of which the first has the lock `job` by its claim, and the second waits."""
-    world.done(RaiseFeatureLevel(world.term, 5))
-    world.done(SetHistory())
+    state.done(RaiseFeatureLevel(state.term, 5))
+    state.done(SetHistory())
     for number in ("1f", "2f", "0"):
-        world.session(lease_session(number), behavior="delete", lock_delay_ms=0)
-    world.session("s")
+        state.session(lease_session(number), behavior="delete", lock_delay_ms=0)
+    state.session("s")
     for number in ("1f", "2f"):
-        claim(world, "job", number)
-    return world
+        claim(state, "job", number)
+    return state
 
 
-def claim(world: StateHarness, name: str, number: str) -> None:
-    assert isinstance(world.run(KvChange(Put(f"{name}/{number}", b"", lease_session(number)))), KvOutcome)
+def claim(state: StateHarness, name: str, number: str) -> None:
+    assert isinstance(state.run(KvChange(Put(f"{name}/{number}", b"", lease_session(number)))), KvOutcome)
 
 
-def holder(world: StateHarness, name: str = "job") -> str:
-    locks = world.get(Locks, ListLocks(name))
+def holder(state: StateHarness, name: str = "job") -> str:
+    locks = state.get(Locks, ListLocks(name))
     return locks.locks[0].holder if locks.locks else ""
 
 
@@ -269,5 +269,5 @@ def test_claims_wait_for_holders_from_before_a_restore(claimed: StateHarness) ->
     assert (holder(claimed, "l"), oldest(claimed, "l/")) == ("", "l/.lock")
 
 
-def oldest(world: StateHarness, prefix: str) -> str:
-    return min(world.get(KvPairs, KvList(prefix)).pairs, key=lambda pair: pair.create_index).key
+def oldest(state: StateHarness, prefix: str) -> str:
+    return min(state.get(KvPairs, KvList(prefix)).pairs, key=lambda pair: pair.create_index).key

@@ -22,22 +22,22 @@ from tests.unit.state.harness import StateHarness
 
 
 @pytest.fixture
-def held(world: StateHarness) -> StateHarness:
+def held(state: StateHarness) -> StateHarness:
     """`app/leader` is held by the session "consul" on n1, and the lock `job` by "ours"."""
-    world.done(RaiseFeatureLevel(world.term, 7))
-    world.done(Register("n1", "10.0.0.1"))
-    world.done(CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()))
-    world.session("ours")
-    world.done(KvPut("app/leader", b"web-1", acquire="consul"))
-    world.grant(LockAcquire("job", "ours"))
-    return world
+    state.done(RaiseFeatureLevel(state.term, 7))
+    state.done(Register("n1", "10.0.0.1"))
+    state.done(CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()))
+    state.session("ours")
+    state.done(KvPut("app/leader", b"web-1", acquire="consul"))
+    state.grant(LockAcquire("job", "ours"))
+    return state
 
 
 ALL = ListLocks(keys=True)
 
 
-def listed(world: StateHarness, query: ListLocks = ALL, authorizer: Authorizer = ALLOW_ALL) -> list[LockInfo]:
-    return list(world.get(Locks, query, authorizer).locks)
+def listed(state: StateHarness, query: ListLocks = ALL, authorizer: Authorizer = ALLOW_ALL) -> list[LockInfo]:
+    return list(state.get(Locks, query, authorizer).locks)
 
 
 def permissions(text: str) -> Authorizer:

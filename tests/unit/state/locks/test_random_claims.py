@@ -12,8 +12,8 @@ from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
 from coordd.state.machine import Machine
 from tests.unit.state.harness import SECOND, entry
-from tests.unit.state.locks.test_random_locks import LIMITS, command, delayed, locks
-from tests.unit.state.test_properties import seeded
+from tests.unit.state.locks.random_locks import LIMITS, command, delayed, locks
+from tests.unit.state.random_logs import seeded
 
 STEPS = 3_000
 NAMES, LEASES = "abc", "123"

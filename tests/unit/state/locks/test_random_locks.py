@@ -1,56 +1,22 @@
 """Random requests for locks of all kinds, judged from outside after each entry: who excludes each other never holds at once,
 tokens rise, nobody is overtaken, and nobody waits for what it could have."""
 
-import random
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import command as c
-from coordd.messages.lock import GetLockGraph, ListSessionLocks, LockHolder, SessionLocks, WantedLock
-from coordd.messages.query import ListLocks, LockInfo, Locks, Query
-from coordd.state.limits import Limits
+from coordd.messages.lock import GetLockGraph, ListSessionLocks, LockHolder, SessionLocks
+from coordd.messages.query import ListLocks, LockInfo, Query
 from coordd.state.machine import Machine, QueryAnswer
 from tests.unit.state.harness import SECOND, covers, entry, rows
+from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, command, delayed, locks
 from tests.unit.state.model import Model, plain
-from tests.unit.state.test_properties import seeded
+from tests.unit.state.random_logs import seeded
 
-SESSIONS, NAMES = "stuvwx", "abc"
-PLACES = {"a": 0, "b": 0, "c": 2}
 STEPS = 1_500
-LIMITS = Limits(held_by_one_session=6, past_holders_of_one_lock=2, lock_holders=40, portion=8)
 QUERIES: list[Query] = [ListLocks(), GetLockGraph(), *map(ListSessionLocks, SESSIONS)]
-
-
-def command(rng: random.Random, tokens: dict[str, int]) -> c.Command:
-    name, session = rng.choice(NAMES), rng.choice(SESSIONS)
-    wanted = [
-        WantedLock(one, shared=not PLACES[one] and rng.random() < 0.5, places=PLACES[one])
-        for one in rng.sample(NAMES, rng.choice([1, 1, 1, 2, 3]))
-    ]
-    wait_ms = rng.choice([0, 3_000, 60_000, 60_000])
-    acquire = c.AcquireLocks(session, tuple(wanted), wait_ms, refuse_circle=rng.random() < 0.3)
-    release = c.ReleaseLocks(session, tuple(rng.sample(NAMES, 3)))
-    return rng.choice(
-        [
-            *3 * [acquire],
-            *2 * [release],
-            c.LockAcquire(name, session, wait_ms),
-            c.LockRelease(name, tokens.get(name, 1) - rng.choice([0, 0, 1])),
-            c.LockCancel(name, session),
-            *3 * [c.CreateSession(session, "", ttl_ms=5_000, lock_delay_ms=rng.choice([0, 3_000]), node_checks=())],
-            rng.choice([c.DestroySession(session), c.ForceLockRelease(name, "why"), release, acquire]),
-            c.KvPut(f"{name}/.lock", b"", acquire=session),
-            c.KvPut(f"{name}/.lock", b"", release=session),
-        ]
-    )
-
-
-def locks(machine: Machine) -> dict[str, LockInfo]:
-    value = machine.query(ListLocks(), ALLOW_ALL).value
-    assert isinstance(value, Locks)
-    return {one.name: one for one in value.locks}
 
 
 def fit(holders: tuple[LockHolder, ...], places: int) -> bool:
@@ -85,12 +51,6 @@ def stuck(after: dict[str, LockInfo], delayed: set[str], now: int) -> list[str]:
         for session in {queue[0] for queue in live.values() if queue}
         if all(queue[0] == session and name in free for name, queue in live.items() if session in queue)
     ]
-
-
-def delayed(machine: Machine, now: int) -> set[str]:
-    """Locks of which somebody who is gone still takes a place."""
-    found = machine._connection.execute("SELECT name FROM lock_grants WHERE ended > 0 AND place_until > ?", (now,))
-    return {name for (name,) in found}
 
 
 def shown(answer: QueryAnswer) -> object:

@@ -7,123 +7,123 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages import query as q
-from tests.unit.state.backups.test_restore import archive, restore
+from tests.unit.state.backups.exported import archive, restore
 from tests.unit.state.harness import StateHarness
 
 
 def add_check(
-    world: StateHarness, check: str, session_name: str, *, node: str = "n", status: c.CheckStatus = "critical"
+    state: StateHarness, check: str, session_name: str, *, node: str = "n", status: c.CheckStatus = "critical"
 ) -> None:
     definition = c.CheckDefinition(check, check, status, type="session")
     details = c.CheckDetails(check, f'{{"SessionName":"{session_name}"}}')
     later = (c.LaterFields("check", check, {"kept": 1}),)
-    world.done(c.Register(node, "10.0.0.1", checks=(definition,), check_details=(details,), later_fields=later))
+    state.done(c.Register(node, "10.0.0.1", checks=(definition,), check_details=(details,), later_fields=later))
 
 
-def statuses(world: StateHarness) -> dict[str, str]:
-    return {f"{one.node}/{one.check.id}": one.check.status for one in world.get(q.Checks, q.ListChecks()).checks}
+def statuses(state: StateHarness) -> dict[str, str]:
+    return {f"{one.node}/{one.check.id}": one.check.status for one in state.get(q.Checks, q.ListChecks()).checks}
 
 
 def at_level(level: int = levels.SUPPORTED) -> StateHarness:
-    world = StateHarness()
-    world.done(c.RaiseFeatureLevel(1, level))
-    return world
+    state = StateHarness()
+    state.done(c.RaiseFeatureLevel(1, level))
+    return state
 
 
 def test_only_checks_with_the_name_and_node_of_the_session_follow_it() -> None:
-    world = at_level()
-    add_check(world, "own", "job")
-    add_check(world, "other", "another")
-    add_check(world, "own", "job", node="m")
-    world.done(c.CreateSession("s", "n", "job", node_checks=("own",)))
-    assert statuses(world) == {"n/own": "passing", "n/other": "critical", "m/own": "critical"}
-    (check,) = world.get(q.Checks, q.ListChecks(status="passing")).checks
+    state = at_level()
+    add_check(state, "own", "job")
+    add_check(state, "other", "another")
+    add_check(state, "own", "job", node="m")
+    state.done(c.CreateSession("s", "n", "job", node_checks=("own",)))
+    assert statuses(state) == {"n/own": "passing", "n/other": "critical", "m/own": "critical"}
+    (check,) = state.get(q.Checks, q.ListChecks(status="passing")).checks
     assert (check.definition, check.later) == ('{"SessionName":"job"}', {"kept": 1})
-    world.done(c.DestroySession("s"))
-    assert set(statuses(world).values()) == {"critical"}
+    state.done(c.DestroySession("s"))
+    assert set(statuses(state).values()) == {"critical"}
 
 
 @pytest.mark.parametrize("definition", ["", "{", "[]", '{"SessionName":1}'])
 def test_check_without_a_readable_session_name_stays_as_it_is(definition: str) -> None:
-    world = at_level()
-    add_check(world, "other", "another")
+    state = at_level()
+    add_check(state, "other", "another")
     check = c.CheckDefinition("c", "c", "critical", type="session")
-    world.done(c.Register("n", "10.0.0.1", checks=(check,), check_details=(c.CheckDetails("c", definition),)))
-    world.done(c.CreateSession("s", "n", "job", node_checks=()))
-    assert statuses(world)["n/c"] == "critical"
+    state.done(c.Register("n", "10.0.0.1", checks=(check,), check_details=(c.CheckDetails("c", definition),)))
+    state.done(c.CreateSession("s", "n", "job", node_checks=()))
+    assert statuses(state)["n/c"] == "critical"
 
 
 def test_session_checks_are_ordinary_below_level_11() -> None:
-    world = at_level(10)
-    add_check(world, "c", "job")
-    assert "critical" in world.failed(c.CreateSession("s", "n", "job", node_checks=("c",)))
-    world.done(c.CreateSession("s", "n", "job", node_checks=()))
-    assert statuses(world) == {"n/c": "critical"}
+    state = at_level(10)
+    add_check(state, "c", "job")
+    assert "critical" in state.failed(c.CreateSession("s", "n", "job", node_checks=("c",)))
+    state.done(c.CreateSession("s", "n", "job", node_checks=()))
+    assert statuses(state) == {"n/c": "critical"}
 
 
 def test_chain_of_sessions_bound_to_each_others_checks_ends() -> None:
-    world = at_level()
+    state = at_level()
     for number in range(5):
-        add_check(world, f"c{number}", f"job{number}")
-        world.done(c.CreateSession(f"s{number}", "n", f"job{number}", node_checks=(f"c{max(0, number - 1)}",)))
-    world.done(c.CreateSession("unbound", "n", node_checks=()))
-    world.done(c.DestroySession("s0"))
-    assert [one.id for one in world.get(q.Sessions, q.ListSessions()).sessions] == ["unbound"]
-    assert set(statuses(world).values()) == {"critical"}
+        add_check(state, f"c{number}", f"job{number}")
+        state.done(c.CreateSession(f"s{number}", "n", f"job{number}", node_checks=(f"c{max(0, number - 1)}",)))
+    state.done(c.CreateSession("unbound", "n", node_checks=()))
+    state.done(c.DestroySession("s0"))
+    assert [one.id for one in state.get(q.Sessions, q.ListSessions()).sessions] == ["unbound"]
+    assert set(statuses(state).values()) == {"critical"}
 
 
 def test_removing_the_node_leaves_no_check_or_session() -> None:
-    world = at_level()
-    add_check(world, "c", "job")
-    world.done(c.CreateSession("s", "n", "job", node_checks=()))
-    world.done(c.CreateSession("t", "n", node_checks=("c",)))
-    world.done(c.Deregister("n"))
-    assert (statuses(world), world.get(q.Sessions, q.ListSessions()).sessions) == ({}, ())
+    state = at_level()
+    add_check(state, "c", "job")
+    state.done(c.CreateSession("s", "n", "job", node_checks=()))
+    state.done(c.CreateSession("t", "n", node_checks=("c",)))
+    state.done(c.Deregister("n"))
+    assert (statuses(state), state.get(q.Sessions, q.ListSessions()).sessions) == ({}, ())
 
 
 def test_restored_session_check_is_critical_because_sessions_are_not_restored(tmp_path: Path) -> None:
-    world = StateHarness(str(tmp_path / "state.db"))
-    world.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
-    add_check(world, "unnamed", "", status="passing")
-    add_check(world, "c", "job")
-    world.done(c.CreateSession("s", "n", "job", node_checks=()))
-    restore(world, *archive(world))
-    assert statuses(world) == {"n/c": "critical", "n/unnamed": "passing"}
+    state = StateHarness(str(tmp_path / "state.db"))
+    state.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
+    add_check(state, "unnamed", "", status="passing")
+    add_check(state, "c", "job")
+    state.done(c.CreateSession("s", "n", "job", node_checks=()))
+    restore(state, *archive(state))
+    assert statuses(state) == {"n/c": "critical", "n/unnamed": "passing"}
 
 
 def test_session_bound_to_two_failing_session_checks_ends_once() -> None:
-    world = at_level()
+    state = at_level()
     created = {}
     for name in "ab":
-        add_check(world, name, name)
-        created[name] = world.done(c.CreateSession(name, "n", name, node_checks=())).index
-    world.done(c.CreateSession("bound", "n", node_checks=("a", "b")))
-    world.done(c.ExpireSessions(1, tuple(created.items())))
-    assert world.get(q.Sessions, q.ListSessions()).sessions == ()
+        add_check(state, name, name)
+        created[name] = state.done(c.CreateSession(name, "n", name, node_checks=())).index
+    state.done(c.CreateSession("bound", "n", node_checks=("a", "b")))
+    state.done(c.ExpireSessions(1, tuple(created.items())))
+    assert state.get(q.Sessions, q.ListSessions()).sessions == ()
 
 
 def test_critical_session_check_is_not_written_again() -> None:
-    world = at_level()
-    add_check(world, "c", "job")
+    state = at_level()
+    add_check(state, "c", "job")
     for session in "st":
-        world.done(c.CreateSession(session, "n", "job", node_checks=()))
-    failed_at = world.done(c.DestroySession("s")).index
-    world.done(c.DestroySession("t"))
-    (check,) = world.get(q.Checks, q.ListChecks()).checks
+        state.done(c.CreateSession(session, "n", "job", node_checks=()))
+    failed_at = state.done(c.DestroySession("s")).index
+    state.done(c.DestroySession("t"))
+    (check,) = state.get(q.Checks, q.ListChecks()).checks
     assert (check.check.status, check.modify_index) == ("critical", failed_at)
 
 
 @pytest.mark.parametrize(("checks", "bystanders"), [(100, 0), (50, 100)])
 def test_scans_for_session_checks_count_towards_the_work_of_a_command(checks: int, bystanders: int) -> None:
-    world = at_level()
+    state = at_level()
     for number in range(checks):
-        add_check(world, f"c{number}", f"job{number}")
+        add_check(state, f"c{number}", f"job{number}")
     for number in range(bystanders):
-        world.done(c.CreateSession(f"other{number}", "n", node_checks=()))
-    created = [(f"s{n}", world.done(c.CreateSession(f"s{n}", "n", f"job{n}", node_checks=())).index) for n in range(50)]
-    world.done(c.ExpireSessions(1, tuple(created)))
-    assert len(world.get(q.Sessions, q.ListSessions()).sessions) > bystanders
+        state.done(c.CreateSession(f"other{number}", "n", node_checks=()))
+    created = [(f"s{n}", state.done(c.CreateSession(f"s{n}", "n", f"job{n}", node_checks=())).index) for n in range(50)]
+    state.done(c.ExpireSessions(1, tuple(created)))
+    assert len(state.get(q.Sessions, q.ListSessions()).sessions) > bystanders
     for _ in created:
-        world.done(c.ExpireClients(1, ()))
-    assert len(world.get(q.Sessions, q.ListSessions()).sessions) == bystanders
-    assert set(statuses(world).values()) == {"critical"}
+        state.done(c.ExpireClients(1, ()))
+    assert len(state.get(q.Sessions, q.ListSessions()).sessions) == bystanders
+    assert set(statuses(state).values()) == {"critical"}

@@ -6,7 +6,6 @@ from coordd.access.authorizer import Authorizer
 from coordd.access.rules import parse_rules
 from coordd.messages.command import (
     AcquireLocks,
-    CommandResult,
     DestroySession,
     Done,
     ExpireClients,
@@ -24,7 +23,6 @@ from coordd.messages.lock import (
     MAX_LOCKS,
     AcquiredLocks,
     GetLockGraph,
-    ListSessionLocks,
     LockGraph,
     LockHolder,
     LockUser,
@@ -32,67 +30,25 @@ from coordd.messages.lock import (
     PastHolder,
     SessionLock,
     SessionLocks,
-    WantedLock,
 )
 from coordd.messages.query import KvGet, KvPairs, ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from coordd.state.locks import deadlock as lock_graph
 from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.locks.shared_locks import (
+    ME,
+    WAIT,
+    ask,
+    holders,
+    info,
+    of,
+    queued,
+    raised,
+    release,
+    take,
+)
 
-WAIT = 60_000
-ME, NOBODY = LockUser("host", "me", 7, "test"), LockUser()
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
-
-
-def raised(world: StateHarness, sessions: int = 6, **given: int) -> StateHarness:
-    world.done(RaiseFeatureLevel(world.term, 5))
-    for number in range(1, sessions + 1):
-        world.session(f"s{number}", **{"lock_delay_ms": 0, **given})
-    return world
-
-
-@pytest.fixture
-def many(world: StateHarness) -> StateHarness:
-    """At level 5, with sessions s1 to s6 without a lock delay."""
-    return raised(world)
-
-
-def ask(session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, refuse: bool = False) -> AcquireLocks:
-    """`l` alone, `l+` shared, `l/3` one of three places."""
-    wanted = []
-    for lock in locks:
-        name, _, places = lock.partition("/")
-        wanted.append(WantedLock(name.removesuffix("+"), name.endswith("+"), int(places or 0)))
-    return AcquireLocks(session, tuple(wanted), wait, user, refuse)
-
-
-def take(world: StateHarness, session: str, *locks: str, wait: int = WAIT) -> AcquiredLocks:
-    result = world.run(ask(session, *locks, wait=wait))
-    assert isinstance(result, AcquiredLocks), result
-    return result
-
-
-def info(world: StateHarness, name: str = "l") -> LockInfo | None:
-    value = world.get(Locks, ListLocks(name))
-    return value.locks[0] if value.locks else None
-
-
-def holders(world: StateHarness, name: str = "l") -> dict[str, int]:
-    found = info(world, name)
-    return {one.session: one.token for one in found.holders} if found is not None else {}
-
-
-def queued(world: StateHarness, name: str = "l") -> list[str]:
-    found = info(world, name)
-    return [one.session for one in found.waiters] if found is not None else []
-
-
-def of(world: StateHarness, session: str) -> SessionLocks:
-    return world.get(SessionLocks, ListSessionLocks(session))
-
-
-def release(world: StateHarness, session: str, *names: str) -> CommandResult:
-    return world.run(ReleaseLocks(session, names or ("l",)))
 
 
 # --- shared ------------------------------------------------------------------------------------------------------------
@@ -114,19 +70,19 @@ def test_tokens_rise_also_where_one_entry_makes_many_grants() -> None:
 
 def test_a_token_is_not_given_again_by_the_entry_whose_number_it_has() -> None:
     """From level 6 on, where so many hold locks that past holders are forgotten at once."""
-    world = raised(StateHarness(limits=Limits(lock_holders=1)))
-    world.done(RaiseFeatureLevel(world.term, 6))
-    take(world, "s6", "other")
+    state = raised(StateHarness(limits=Limits(lock_holders=1)))
+    state.done(RaiseFeatureLevel(state.term, 6))
+    take(state, "s6", "other")
     for session, lock in (("s1", "l"), ("s2", "l+"), ("s3", "l+"), ("s4", "l")):
-        take(world, session, lock)
-    release(world, "s1")
-    before = holders(world)
-    world.done(ExpireSessions(world.term, tuple((one, index) for one, index in created(world) if one in before)))
-    assert holders(world)["s4"] > max(before.values())
+        take(state, session, lock)
+    release(state, "s1")
+    before = holders(state)
+    state.done(ExpireSessions(state.term, tuple((one, index) for one, index in created(state) if one in before)))
+    assert holders(state)["s4"] > max(before.values())
 
 
-def created(world: StateHarness) -> list[tuple[str, int]]:
-    return [(one.id, one.create_index) for one in world.machine.sessions_alive()]
+def created(state: StateHarness) -> list[tuple[str, int]]:
+    return [(one.id, one.create_index) for one in state.machine.sessions_alive()]
 
 
 def test_each_holder_writes_under_its_own_token(many: StateHarness) -> None:
@@ -169,36 +125,36 @@ def test_an_upgrade_without_others_is_granted_at_once(many: StateHarness) -> Non
 
 def test_an_upgrade_whose_deadline_has_passed_unnoticed_is_forgotten_when_asked_again() -> None:
     """One command notes a bounded number of deadlines."""
-    world = raised(StateHarness(limits=Limits(portion=1)))
-    take(world, "s1", "l+")
-    take(world, "s2", "l+")
-    take(world, "s3", "a")
+    state = raised(StateHarness(limits=Limits(portion=1)))
+    take(state, "s1", "l+")
+    take(state, "s2", "l+")
+    take(state, "s3", "a")
     for session, lock in (("s4", "a"), ("s5", "a"), ("s1", "l")):
-        world.run(ask(session, lock, wait=1_000))
-    world.time += 2 * SECOND
-    release(world, "s2")
-    assert take(world, "s1", "l").token == world.index
-    assert queued(world) == []
+        state.run(ask(session, lock, wait=1_000))
+    state.time += 2 * SECOND
+    release(state, "s2")
+    assert take(state, "s1", "l").token == state.index
+    assert queued(state) == []
 
 
-def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(world: StateHarness) -> None:
-    token = world.run(LockAcquire("l", world.session("old"))).token  # type: ignore[union-attr]
-    world.session("waits")
-    world.run(LockAcquire("l", "waits", WAIT))
-    raised(world)
-    assert info(world) == LockInfo(
+def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(state: StateHarness) -> None:
+    token = state.run(LockAcquire("l", state.session("old"))).token  # type: ignore[union-attr]
+    state.session("waits")
+    state.run(LockAcquire("l", "waits", WAIT))
+    raised(state)
+    assert info(state) == LockInfo(
         "l",
         "old",
         token,
-        (LockWaiter("waits", world.time + 60 * SECOND),),
+        (LockWaiter("waits", state.time + 60 * SECOND),),
         0,
         holders=(LockHolder("old", token, False, LockUser(), 0),),
     )
-    take(world, "s1", "l+")
-    take(world, "old", "l+")
-    assert holders(world) == {"old": token}
-    release(world, "old")
-    assert list(holders(world)) == ["waits"]
+    take(state, "s1", "l+")
+    take(state, "old", "l+")
+    assert holders(state) == {"old": token}
+    release(state, "old")
+    assert list(holders(state)) == ["waits"]
 
 
 # --- places ------------------------------------------------------------------------------------------------------------
@@ -292,34 +248,34 @@ def test_requests_that_make_no_sense(many: StateHarness, command: AcquireLocks |
 
 
 def test_queues_and_sessions_are_bounded() -> None:
-    world = raised(StateHarness(limits=Limits(waiters_for_one_lock=1, held_by_one_session=3, holders_of_one_lock=2)))
-    take(world, "s1", "a+", "b+")
-    world.failed(ask("s1", "c", "d"), "busy")
-    take(world, "s1", "c")
-    world.failed(ask("s1", "d"), "busy")
-    take(world, "s2", "a+")
-    assert "2 sessions share" in world.failed(ask("s3", "a+"), "busy")
-    take(world, "s3", "a")
-    assert "1 sessions wait" in world.failed(ask("s4", "d", "a"), "busy")
+    state = raised(StateHarness(limits=Limits(waiters_for_one_lock=1, held_by_one_session=3, holders_of_one_lock=2)))
+    take(state, "s1", "a+", "b+")
+    state.failed(ask("s1", "c", "d"), "busy")
+    take(state, "s1", "c")
+    state.failed(ask("s1", "d"), "busy")
+    take(state, "s2", "a+")
+    assert "2 sessions share" in state.failed(ask("s3", "a+"), "busy")
+    take(state, "s3", "a")
+    assert "1 sessions wait" in state.failed(ask("s4", "d", "a"), "busy")
 
 
 # --- the end of a session ----------------------------------------------------------------------------------------------
 
 
-def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(world: StateHarness) -> None:
-    raised(world, lock_delay_ms=5_000)
-    world.done(RaiseFeatureLevel(world.term, 6))
-    take(world, "s1", "l/2")
-    take(world, "s2", "l/2")
-    world.done(DestroySession("s1"))
-    world.session("s1", lock_delay_ms=0)
-    take(world, "s1", "l/2")
-    take(world, "s3", "l/2")
-    world.done(DestroySession("s3"))
-    assert list(holders(world)) == ["s2"]
-    world.time += 5 * SECOND
-    world.done(ExpireClients(world.term, ()))
-    assert list(holders(world)) == ["s2", "s1"]
+def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(state: StateHarness) -> None:
+    raised(state, lock_delay_ms=5_000)
+    state.done(RaiseFeatureLevel(state.term, 6))
+    take(state, "s1", "l/2")
+    take(state, "s2", "l/2")
+    state.done(DestroySession("s1"))
+    state.session("s1", lock_delay_ms=0)
+    take(state, "s1", "l/2")
+    take(state, "s3", "l/2")
+    state.done(DestroySession("s3"))
+    assert list(holders(state)) == ["s2"]
+    state.time += 5 * SECOND
+    state.done(ExpireClients(state.term, ()))
+    assert list(holders(state)) == ["s2", "s1"]
 
 
 def test_a_session_that_ends_leaves_all_queues_and_locks(many: StateHarness) -> None:
@@ -418,23 +374,23 @@ def test_holders_waiters_and_past_holders(many: StateHarness) -> None:
 
 
 def test_few_past_holders_are_kept() -> None:
-    world = raised(StateHarness(limits=Limits(past_holders_of_one_lock=2, lock_holders=5)))
+    state = raised(StateHarness(limits=Limits(past_holders_of_one_lock=2, lock_holders=5)))
     for name in ("a", "b", "c"):
         for session in ("s1", "s2", "s3"):
-            take(world, session, name)
-            release(world, session, name)
-    value = world.get(Locks, ListLocks("c", past=True))
+            take(state, session, name)
+            release(state, session, name)
+    value = state.get(Locks, ListLocks("c", past=True))
     assert [one.holder.session for one in value.locks[0].past] == ["s3", "s2"]
-    assert world.machine.row_counts["lock_grants"] <= 5
-    assert world.value(ListLocks("a", past=True)) == Locks(())
-    assert world.machine.verify()
+    assert state.machine.row_counts["lock_grants"] <= 5
+    assert state.value(ListLocks("a", past=True)) == Locks(())
+    assert state.machine.verify()
 
 
 # --- who waits for whom ------------------------------------------------------------------------------------------------
 
 
-def graph(world: StateHarness, prefix: str = "") -> LockGraph:
-    return world.get(LockGraph, GetLockGraph(prefix))
+def graph(state: StateHarness, prefix: str = "") -> LockGraph:
+    return state.get(LockGraph, GetLockGraph(prefix))
 
 
 def test_wait_graph_names_holders_predecessors_and_deadlocks(many: StateHarness) -> None:

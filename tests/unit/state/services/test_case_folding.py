@@ -25,11 +25,11 @@ from tests.unit.state.harness import StateHarness
 
 
 @pytest.fixture
-def world() -> StateHarness:
-    world = StateHarness()
+def state() -> StateHarness:
+    state = StateHarness()
     services = tuple(ServiceDefinition(one, "web") for one in ("web-1", "WEB-2", "web-2"))
-    world.done(Register("n1", "10.1.1.1", services=services, checks=(CheckDefinition("up", "Up"),)))
-    return world
+    state.done(Register("n1", "10.1.1.1", services=services, checks=(CheckDefinition("up", "Up"),)))
+    return state
 
 
 @pytest.mark.parametrize(
@@ -48,11 +48,11 @@ def world() -> StateHarness:
         Transaction((Step(Expect("key", "WEB-1")), Step(look=Look("node", "N1")))),
     ],
 )
-def test_a_command_that_names_what_is_known_or_new_stays_as_it_is(world: StateHarness, command) -> None:
-    assert world.machine.known_ids(command) is command
+def test_a_command_that_names_what_is_known_or_new_stays_as_it_is(state: StateHarness, command) -> None:
+    assert state.machine.known_ids(command) is command
 
 
-def test_a_registration_means_the_services_and_checks_that_are_there(world: StateHarness) -> None:
+def test_a_registration_means_the_services_and_checks_that_are_there(state: StateHarness) -> None:
     given = Register(
         "N1",
         "10.1.1.1",
@@ -68,7 +68,7 @@ def test_a_registration_means_the_services_and_checks_that_are_there(world: Stat
         external=True,
         later_fields=(LaterFields("service", "Web-1"), LaterFields("check", "UP"), LaterFields("node", "")),
     )
-    meant = world.machine.known_ids(given)
+    meant = state.machine.known_ids(given)
     assert isinstance(meant, Register)
     assert [one.id for one in (*meant.services, *meant.service_details)] == ["web-1", "New", "web-1"]
     assert [one.id for one in (*meant.checks, *meant.check_details)] == ["up", "a", "b", "c", "up"]
@@ -76,19 +76,19 @@ def test_a_registration_means_the_services_and_checks_that_are_there(world: Stat
     assert [one.id for one in meant.later_fields] == ["web-1", "up", ""]
 
 
-def test_a_service_or_check_is_removed_by_any_spelling(world: StateHarness) -> None:
+def test_a_service_or_check_is_removed_by_any_spelling(state: StateHarness) -> None:
     for given, known in (
         (Deregister("N1", "WEB-1", external=True), Deregister("N1", "web-1", external=True)),
         (Deregister("N1", check_id="UP", external=True), Deregister("N1", check_id="up", external=True)),
     ):
-        assert world.machine.known_ids(given) == known
-        transaction = world.machine.known_ids(Transaction((Step(change=given),)))
+        assert state.machine.known_ids(given) == known
+        transaction = state.machine.known_ids(Transaction((Step(change=given),)))
         assert transaction == Transaction((Step(change=known),))
 
 
-def test_transaction_finds_ids_in_any_case(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(1, levels.SUPPORTED))
+def test_transaction_finds_ids_in_any_case(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(1, levels.SUPPORTED))
     steps = (Step(Expect("service", "N1", "WEB-1", exists=True)), Step(look=Look("check", "N1", "UP")))
-    found = world.machine.query(ReadTransaction(steps), ALLOW_ALL).value
+    found = state.machine.query(ReadTransaction(steps), ALLOW_ALL).value
     assert isinstance(found, Transacted)
     assert ([one.check.id for _, one in found.checks], found.errors) == (["up"], ())

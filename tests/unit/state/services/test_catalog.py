@@ -52,32 +52,32 @@ ALIVE = CheckDefinition("alive", "Web answers", "passing", "web1", "ok", "notes"
 DISK = CheckDefinition("disk", "Disk", "passing")
 
 
-def health(world: StateHarness, service: str = "web") -> Health:
-    return world.get(Health, ServiceHealth(service))
+def health(state: StateHarness, service: str = "web") -> Health:
+    return state.get(Health, ServiceHealth(service))
 
 
-def catalog(world: StateHarness, node: str = "n1") -> Catalog:
-    return world.get(Catalog, NodeCatalog(node))
+def catalog(state: StateHarness, node: str = "n1") -> Catalog:
+    return state.get(Catalog, NodeCatalog(node))
 
 
-def test_the_same_registration_again_changes_nothing(world: StateHarness) -> None:
+def test_the_same_registration_again_changes_nothing(state: StateHarness) -> None:
     command = Register("n1", "10.0.0.1", "id-1", {"a": "1", "b": "2"}, {}, (WEB,), (ALIVE,))
-    world.done(command)
-    before = world.content()
-    world.done(Register("n1", "10.0.0.1", "id-1", {"b": "2", "a": "1"}, {}, (WEB,), (ALIVE,)))
-    assert world.content() == before
-    assert world.machine.changes == set()
+    state.done(command)
+    before = state.content()
+    state.done(Register("n1", "10.0.0.1", "id-1", {"b": "2", "a": "1"}, {}, (WEB,), (ALIVE,)))
+    assert state.content() == before
+    assert state.machine.changes == set()
 
 
-def test_what_is_not_named_stays(world: StateHarness) -> None:
-    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
-    world.done(Register("n1", "10.0.0.2", meta={"x": "y"}))
-    (entry,) = health(world).entries
+def test_what_is_not_named_stays(state: StateHarness) -> None:
+    state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    state.done(Register("n1", "10.0.0.2", meta={"x": "y"}))
+    (entry,) = health(state).entries
     assert (entry.node.address, entry.node.create_index, entry.node.modify_index) == ("10.0.0.2", 1, 2)
     assert len(entry.checks) == 2
-    world.done(Register("n1", "", services=(ServiceDefinition("db1", "db"),), skip_node_update=True))
-    assert catalog(world).entries[0].node == entry.node
-    assert len(catalog(world).entries[0].services) == 2
+    state.done(Register("n1", "", services=(ServiceDefinition("db1", "db"),), skip_node_update=True))
+    assert catalog(state).entries[0].node == entry.node
+    assert len(catalog(state).entries[0].services) == 2
 
 
 @pytest.mark.parametrize(
@@ -109,69 +109,69 @@ def test_what_is_not_named_stays(world: StateHarness) -> None:
         (Register("n3", "10.0.0.3"), {("nodes",), ("node", "n3")}),
     ],
 )
-def test_whom_a_change_wakes(world: StateHarness, command: Register | Deregister, topics: set[Topic]) -> None:
+def test_whom_a_change_wakes(state: StateHarness, command: Register | Deregister, topics: set[Topic]) -> None:
     plain = ServiceDefinition("web1", "web")
-    world.done(Register("n1", "10.0.0.1", services=(plain, ServiceDefinition("db1", "db"))))
-    world.done(Register("n2", "10.0.0.2", services=(ServiceDefinition("cache1", "cache"),)))
-    world.done(command)
-    assert world.machine.changes == topics
+    state.done(Register("n1", "10.0.0.1", services=(plain, ServiceDefinition("db1", "db"))))
+    state.done(Register("n2", "10.0.0.2", services=(ServiceDefinition("cache1", "cache"),)))
+    state.done(command)
+    assert state.machine.changes == topics
 
 
 @pytest.mark.parametrize(
     "changed", [ServiceDefinition("web1", "web", ("new",)), ServiceDefinition("web1", "www")], ids=repr
 )
-def test_a_list_of_checks_shows_names_and_tags_of_services(world: StateHarness, changed: ServiceDefinition) -> None:
-    world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),), checks=(ALIVE,)))
-    before = world.ask(ListChecks())
-    world.done(Register("n1", "10.0.0.1", services=(changed,)))
-    after = world.ask(ListChecks())
+def test_a_list_of_checks_shows_names_and_tags_of_services(state: StateHarness, changed: ServiceDefinition) -> None:
+    state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),), checks=(ALIVE,)))
+    before = state.ask(ListChecks())
+    state.done(Register("n1", "10.0.0.1", services=(changed,)))
+    after = state.ask(ListChecks())
     assert after.value != before.value
     assert (before.index, after.index) == (1, 2)
 
 
-def test_indexes_survive_removal_and_return(world: StateHarness) -> None:
-    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
-    world.done(Register("n2", "10.0.0.2"))
-    world.done(Deregister("n1", service_id="web1"))
-    assert health(world).entries == ()
-    assert world.ask(ServiceHealth("web")).index == 3
-    assert world.ask(ListServices()).index == 3
-    assert world.ask(NodeCatalog("n2")).index == 2
-    world.done(Deregister("n1"))
-    assert world.ask(NodeCatalog("n1")).index == 4
-    assert world.ask(ListNodes()).index == 4
-    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
-    assert world.ask(ServiceHealth("web")).index == 5
+def test_indexes_survive_removal_and_return(state: StateHarness) -> None:
+    state.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    state.done(Register("n2", "10.0.0.2"))
+    state.done(Deregister("n1", service_id="web1"))
+    assert health(state).entries == ()
+    assert state.ask(ServiceHealth("web")).index == 3
+    assert state.ask(ListServices()).index == 3
+    assert state.ask(NodeCatalog("n2")).index == 2
+    state.done(Deregister("n1"))
+    assert state.ask(NodeCatalog("n1")).index == 4
+    assert state.ask(ListNodes()).index == 4
+    state.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    assert state.ask(ServiceHealth("web")).index == 5
 
 
-def test_everything_on_a_node_goes_with_it(world: StateHarness) -> None:
-    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
-    world.done(Deregister("n1"))
+def test_everything_on_a_node_goes_with_it(state: StateHarness) -> None:
+    state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    state.done(Deregister("n1"))
     for table in ("nodes", "services", "checks"):
-        assert world.content()[table] == []
+        assert state.content()[table] == []
 
 
-def test_a_service_takes_its_checks_along(world: StateHarness) -> None:
-    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
-    world.done(Deregister("n1", service_id="web1"))
-    value = world.get(Checks, ListChecks())
+def test_a_service_takes_its_checks_along(state: StateHarness) -> None:
+    state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    state.done(Deregister("n1", service_id="web1"))
+    value = state.get(Checks, ListChecks())
     assert [check.check.id for check in value.checks] == ["disk"]
 
 
-def test_names_are_the_same_in_any_case_when_asked_for(world: StateHarness) -> None:
-    world.done(Register("Node-1", "10.0.0.1", services=(ServiceDefinition("a", "Web"), ServiceDefinition("b", "web"))))
-    assert [entry.service.service.name for entry in health(world, "WEB").entries] == ["Web", "web"]
-    assert catalog(world, "NODE-1").entries[0].node.node == "Node-1"
-    assert world.ask(ServiceHealth("wEb")).index == 1
-    world.failed(Register("node-1", "10.0.0.2"), "conflict")
+def test_names_are_the_same_in_any_case_when_asked_for(state: StateHarness) -> None:
+    state.done(Register("Node-1", "10.0.0.1", services=(ServiceDefinition("a", "Web"), ServiceDefinition("b", "web"))))
+    assert [entry.service.service.name for entry in health(state, "WEB").entries] == ["Web", "web"]
+    assert catalog(state, "NODE-1").entries[0].node.node == "Node-1"
+    assert state.ask(ServiceHealth("wEb")).index == 1
+    state.failed(Register("node-1", "10.0.0.2"), "conflict")
 
 
-def test_checks_by_node_service_and_status(world: StateHarness) -> None:
-    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
-    world.done(Register("n2", "10.0.0.2", checks=(CheckDefinition("disk", "Disk", "warning"),)))
+def test_checks_by_node_service_and_status(state: StateHarness) -> None:
+    state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    state.done(Register("n2", "10.0.0.2", checks=(CheckDefinition("disk", "Disk", "warning"),)))
 
     def asked(query: ListChecks) -> list[tuple[str, str]]:
-        return [(check.node, check.check.id) for check in world.get(Checks, query).checks]
+        return [(check.node, check.check.id) for check in state.get(Checks, query).checks]
 
     assert asked(ListChecks()) == [("n1", "alive"), ("n1", "disk"), ("n2", "disk")]
     assert asked(ListChecks(node="N1")) == [("n1", "alive"), ("n1", "disk")]
@@ -184,57 +184,57 @@ def test_checks_by_node_service_and_status(world: StateHarness) -> None:
         asked(ListChecks(ids=("disk",) * 101))
 
 
-def test_node_status(world: StateHarness) -> None:
-    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
-    world.refused(SetNodeStatus(2, (NodeStatus("n1", "passing"),)))
-    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"), NodeStatus("n9", "passing"))))
-    (check,) = health(world).entries[0].checks
+def test_node_status(state: StateHarness) -> None:
+    state.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    state.refused(SetNodeStatus(2, (NodeStatus("n1", "passing"),)))
+    state.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"), NodeStatus("n9", "passing"))))
+    (check,) = health(state).entries[0].checks
     assert (check.check.id, check.check.name, check.check.output) == ("serfHealth", "Serf Health Status", "Agent alive")
-    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"),)))
-    assert world.machine.changes == set()
+    state.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"),)))
+    assert state.machine.changes == set()
 
 
 def test_statuses_of_nodes_in_one_command_are_bounded() -> None:
-    world = StateHarness(limits=Limits(rows_for_one_command=2))
+    state = StateHarness(limits=Limits(rows_for_one_command=2))
     for name in ("n1", "n2", "n3"):
-        world.done(Register(name, "10.0.0.1"))
-    world.failed(SetNodeStatus(1, tuple(NodeStatus(name, "passing") for name in ("n1", "n2", "n3"))))
-    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))))
+        state.done(Register(name, "10.0.0.1"))
+    state.failed(SetNodeStatus(1, tuple(NodeStatus(name, "passing") for name in ("n1", "n2", "n3"))))
+    state.done(SetNodeStatus(1, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))))
 
 
-def test_which_nodes_are_alive(world: StateHarness) -> None:
+def test_which_nodes_are_alive(state: StateHarness) -> None:
     """A node without an agent is neither alive nor dead; another check than `serfHealth` says nothing of it."""
-    world.done(Register("bare", "10.0.0.1", checks=(CheckDefinition("disk", "Disk", "critical"),)))
+    state.done(Register("bare", "10.0.0.1", checks=(CheckDefinition("disk", "Disk", "critical"),)))
     for status in (NodeStatus("dead", "critical"), NodeStatus("ill", "warning"), NodeStatus("well", "passing")):
-        world.done(Register(status.node, "10.0.0.1"))
-        world.done(SetNodeStatus(1, (status,)))
-    assert world.machine.nodes_alive() == {"bare": None, "dead": False, "ill": False, "well": True}
+        state.done(Register(status.node, "10.0.0.1"))
+        state.done(SetNodeStatus(1, (status,)))
+    assert state.machine.nodes_alive() == {"bare": None, "dead": False, "ill": False, "well": True}
 
 
-def test_a_check_that_moves_to_another_service_wakes_both(world: StateHarness) -> None:
+def test_a_check_that_moves_to_another_service_wakes_both(state: StateHarness) -> None:
     db = ServiceDefinition("db1", "db")
-    world.done(Register("n1", "10.0.0.1", services=(WEB, db, ServiceDefinition("x", "x")), checks=(ALIVE,)))
-    world.done(Register("n1", "10.0.0.1", checks=(msgspec.structs.replace(ALIVE, service_id="db1"),)))
-    assert world.machine.changes == {("checks",), ("node", "n1"), ("service", "web"), ("service", "db")}
+    state.done(Register("n1", "10.0.0.1", services=(WEB, db, ServiceDefinition("x", "x")), checks=(ALIVE,)))
+    state.done(Register("n1", "10.0.0.1", checks=(msgspec.structs.replace(ALIVE, service_id="db1"),)))
+    assert state.machine.changes == {("checks",), ("node", "n1"), ("service", "web"), ("service", "db")}
 
 
-def test_an_instance_without_its_node_is_a_contradiction(world: StateHarness) -> None:
+def test_an_instance_without_its_node_is_a_contradiction(state: StateHarness) -> None:
     """No command leaves one behind; such a row can only come from damage, and is not shown as if it were healthy."""
-    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
-    rows = world.machine._rows
+    state.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    rows = state.machine._rows
     rows.nodes.delete("n1")
     with pytest.raises(InvariantError, match="n1"):
-        health(world)
+        health(state)
     rows.nodes.flush()
 
 
-def test_a_node_name_is_taken_over_only_from_the_dead(world: StateHarness) -> None:
-    world.done(Register("n1", "10.0.0.1", "id-1"))
-    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
-    assert "reserved" in world.failed(Register("n1", "10.0.0.2", "id-2"), "conflict")
-    world.done(SetNodeStatus(1, (NodeStatus("n1", "critical"),)))
-    world.done(Register("n1", "10.0.0.2", "id-2"))
-    assert "belongs to" in world.failed(Register("n2", "10.0.0.2", "id-2"), "conflict")
+def test_a_node_name_is_taken_over_only_from_the_dead(state: StateHarness) -> None:
+    state.done(Register("n1", "10.0.0.1", "id-1"))
+    state.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
+    assert "reserved" in state.failed(Register("n1", "10.0.0.2", "id-2"), "conflict")
+    state.done(SetNodeStatus(1, (NodeStatus("n1", "critical"),)))
+    state.done(Register("n1", "10.0.0.2", "id-2"))
+    assert "belongs to" in state.failed(Register("n2", "10.0.0.2", "id-2"), "conflict")
 
 
 @pytest.mark.parametrize(
@@ -279,8 +279,8 @@ def test_a_node_name_is_taken_over_only_from_the_dead(world: StateHarness) -> No
         ),
     ],
 )
-def test_what_can_not_be_registered(world: StateHarness, command: Register, reason: str) -> None:
-    assert reason in world.failed(command)
+def test_what_can_not_be_registered(state: StateHarness, command: Register, reason: str) -> None:
+    assert reason in state.failed(command)
 
 
 @pytest.mark.parametrize(
@@ -292,36 +292,36 @@ def test_what_can_not_be_registered(world: StateHarness, command: Register, reas
     ],
     ids=["one tag", "tags", "id"],
 )
-def test_limits_are_higher_from_level_3(world: StateHarness, service: ServiceDefinition, reason: str) -> None:
+def test_limits_are_higher_from_level_3(state: StateHarness, service: ServiceDefinition, reason: str) -> None:
     command = Register("n", "1", services=(service,), checks=(CheckDefinition(f"service:{service.id}", "", "passing"),))
-    assert reason in world.failed(command)
-    world.done(RaiseFeatureLevel(world.term, 3))
-    world.done(command)
+    assert reason in state.failed(command)
+    state.done(RaiseFeatureLevel(state.term, 3))
+    state.done(command)
 
 
-def test_a_node_without_an_agent_has_any_name_from_level_3_on(world: StateHarness) -> None:
+def test_a_node_without_an_agent_has_any_name_from_level_3_on(state: StateHarness) -> None:
     command = Register("10.1.1.1:80 ü", "10.1.1.1", external=True)
-    assert "letters" in world.failed(command)
-    world.done(RaiseFeatureLevel(world.term, 3))
-    world.done(command)
-    assert "letters" in world.failed(msgspec.structs.replace(command, external=False))
-    assert "control" in world.failed(msgspec.structs.replace(command, node="a\n"))
+    assert "letters" in state.failed(command)
+    state.done(RaiseFeatureLevel(state.term, 3))
+    state.done(command)
+    assert "letters" in state.failed(msgspec.structs.replace(command, external=False))
+    assert "control" in state.failed(msgspec.structs.replace(command, node="a\n"))
 
 
-def test_all_tags_of_a_service_have_a_limit(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 3))
-    assert "65536 characters" in world.failed(
+def test_all_tags_of_a_service_have_a_limit(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 3))
+    assert "65536 characters" in state.failed(
         Register("n", "1", services=(ServiceDefinition("a", "a", tags=("t" * 8000,) * 9),))
     )
 
 
 def test_removal_of_a_node_is_capped() -> None:
-    world = StateHarness(limits=Limits(rows_for_one_command=3))
-    world.done(Register("n1", "1", services=tuple(ServiceDefinition(f"s{n}", "s") for n in range(4))))
-    world.failed(Deregister("n1"))
-    world.done(Deregister("n1", service_id="s0"))
-    world.done(Deregister("n1"))
-    assert world.value(ListNodes()) == Nodes(())
+    state = StateHarness(limits=Limits(rows_for_one_command=3))
+    state.done(Register("n1", "1", services=tuple(ServiceDefinition(f"s{n}", "s") for n in range(4))))
+    state.failed(Deregister("n1"))
+    state.done(Deregister("n1", service_id="s0"))
+    state.done(Deregister("n1"))
+    assert state.value(ListNodes()) == Nodes(())
 
 
 MANY = 100
@@ -342,15 +342,15 @@ def checks(status: CheckStatus, service: str = "") -> tuple[CheckDefinition, ...
     ],
     ids=["new and critical", "turning critical", "of a node with many services", "going with their node"],
 )
-def test_command_with_many_checks_reads_the_node_once(world: StateHarness, before: Register, command: Command) -> None:
+def test_command_with_many_checks_reads_the_node_once(state: StateHarness, before: Register, command: Command) -> None:
     """Not once for each check: that took a leader its office."""
-    world.done(before)
+    state.done(before)
     sessions = [CreateSession(f"s{n}", "n1", node_checks=()) for n in range(MANY)]
-    world.machine.apply(world.machine.applied + 1, [(1, entry(one, world.time)) for one in sessions])
+    state.machine.apply(state.machine.applied + 1, [(1, entry(one, state.time)) for one in sessions])
     asked: list[str] = []
-    world.machine._connection.set_trace_callback(asked.append)
-    world.done(command)
-    world.machine._connection.set_trace_callback(None)
+    state.machine._connection.set_trace_callback(asked.append)
+    state.done(command)
+    state.machine._connection.set_trace_callback(None)
     of_the_node = [
         sql for sql in asked if "FROM sessions WHERE node" in sql or sql.endswith(" WHERE node = 'n1' ORDER BY id")
     ]
@@ -366,131 +366,131 @@ TCP = CheckDetails("alive", '{"TCP":"10.1.1.1:80"}')
 ID = "11111111-0000-0000-0000-000000000000"
 
 
-def test_a_registration_replaces_the_details_too(world: StateHarness) -> None:
+def test_a_registration_replaces_the_details_too(state: StateHarness) -> None:
     command = Register("n1", "1", services=(WEB,), checks=(ALIVE,), check_details=(TCP,))
-    world.done(command)
-    world.done(command)
-    assert catalog(world).entries[0].checks[0].modify_index == 1
-    world.done(Register("n1", "1", checks=(ALIVE,)))
-    (check,) = catalog(world).entries[0].checks
+    state.done(command)
+    state.done(command)
+    assert catalog(state).entries[0].checks[0].modify_index == 1
+    state.done(Register("n1", "1", checks=(ALIVE,)))
+    (check,) = catalog(state).entries[0].checks
     assert (check.definition, check.modify_index) == ("", 3)
-    assert ("service", "web") in world.machine.changes
+    assert ("service", "web") in state.machine.changes
 
 
-def test_later_fields_are_kept_as_they_come(world: StateHarness) -> None:
+def test_later_fields_are_kept_as_they_come(state: StateHarness) -> None:
     values: dict[str, FieldValue] = {"text": "a", "flag": True, "list": ("x", "y"), "map": {"k": "v"}, "number": 7}
     command = Register("n1", "1", services=(WEB,), later_fields=(LaterFields("service", "web1", values),))
-    world.done(command)
-    world.done(command)
-    (service,) = catalog(world).entries[0].services
+    state.done(command)
+    state.done(command)
+    (service,) = catalog(state).entries[0].services
     assert (service.later, service.modify_index) == (values, 1)
-    assert health(world).entries[0].service.later == values
+    assert health(state).entries[0].service.later == values
     fewer = LaterFields("service", "web1", {"text": "a"})
-    world.done(msgspec.structs.replace(command, later_fields=(fewer,)))
-    assert ("service", "web") in world.machine.changes
-    assert catalog(world).entries[0].services[0].later == fewer.values
-    world.done(Register("n1", "1", services=(WEB,)))
-    assert catalog(world).entries[0].services[0].later == {}
-    world.done(command)
-    world.done(Deregister("n1", service_id="web1"))
-    assert world.content()["later_fields"] == []
+    state.done(msgspec.structs.replace(command, later_fields=(fewer,)))
+    assert ("service", "web") in state.machine.changes
+    assert catalog(state).entries[0].services[0].later == fewer.values
+    state.done(Register("n1", "1", services=(WEB,)))
+    assert catalog(state).entries[0].services[0].later == {}
+    state.done(command)
+    state.done(Deregister("n1", service_id="web1"))
+    assert state.content()["later_fields"] == []
 
 
-def test_nodes_and_checks_have_later_fields_too(world: StateHarness) -> None:
+def test_nodes_and_checks_have_later_fields_too(state: StateHarness) -> None:
     fields = (LaterFields("node", "", {"zone": "a"}), LaterFields("check", "alive", {"new": 1}))
     command = Register("n1", "1", services=(WEB,), checks=(ALIVE,), later_fields=fields)
-    world.done(command)
-    world.done(command)
-    (entry,) = catalog(world).entries
+    state.done(command)
+    state.done(command)
+    (entry,) = catalog(state).entries
     assert (entry.node.later, entry.checks[0].later) == ({"zone": "a"}, {"new": 1})
     assert (entry.node.modify_index, entry.checks[0].modify_index) == (1, 1)
-    world.done(Register("n1", "", skip_node_update=True, checks=(ALIVE,), later_fields=fields[1:]))
-    assert catalog(world).entries == (entry,)
-    world.done(Register("n1", "1", checks=(ALIVE,)))
-    assert ("service", "web") in world.machine.changes
-    (entry,) = catalog(world).entries
+    state.done(Register("n1", "", skip_node_update=True, checks=(ALIVE,), later_fields=fields[1:]))
+    assert catalog(state).entries == (entry,)
+    state.done(Register("n1", "1", checks=(ALIVE,)))
+    assert ("service", "web") in state.machine.changes
+    (entry,) = catalog(state).entries
     assert (entry.node.later, entry.checks[0].later) == ({}, {})
-    world.done(command)
-    world.done(Deregister("n1"))
-    assert world.content()["later_fields"] == []
+    state.done(command)
+    state.done(Deregister("n1"))
+    assert state.content()["later_fields"] == []
 
 
-def test_too_many_later_fields_are_refused(world: StateHarness) -> None:
+def test_too_many_later_fields_are_refused(state: StateHarness) -> None:
     fields = LaterFields("service", "web1", {"text": "a" * 8192})
-    failed = world.failed(Register("n1", "1", services=(WEB,), later_fields=(fields,)))
+    failed = state.failed(Register("n1", "1", services=(WEB,), later_fields=(fields,)))
     assert failed == "JSON of the later fields of a service is longer than 8192 characters"
 
 
-def test_instances_in_the_mesh(world: StateHarness) -> None:
-    world.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
+def test_instances_in_the_mesh(state: StateHarness) -> None:
+    state.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
     query = ServiceHealth("Web", mesh=True)
 
     def found() -> list[str]:
-        return [entry.service.service.id for entry in world.get(Health, query).entries]
+        return [entry.service.service.id for entry in state.get(Health, query).entries]
 
     assert found() == ["p"]
-    world.done(Register("n1", "1", checks=(CheckDefinition("c", "", "critical", "p"),)))
-    assert world.ask(query).index == 2
-    world.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),)))
-    assert (found(), world.ask(query).index) == ([], 3)
-    world.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,)))
-    world.done(Deregister("n1"))
-    assert (found(), world.ask(query).index) == ([], 5)
-    assert [world.content()[table] for table in ("service_details", "check_details")] == [[], []]
+    state.done(Register("n1", "1", checks=(CheckDefinition("c", "", "critical", "p"),)))
+    assert state.ask(query).index == 2
+    state.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),)))
+    assert (found(), state.ask(query).index) == ([], 3)
+    state.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,)))
+    state.done(Deregister("n1"))
+    assert (found(), state.ask(query).index) == ([], 5)
+    assert [state.content()[table] for table in ("service_details", "check_details")] == [[], []]
 
 
 @pytest.mark.parametrize(("readable", "seen"), [(("web-proxy",), 0), (("web",), 0), (("web", "web-proxy"), 1)])
 def test_proxies_are_shown_to_tokens_that_may_read_them_and_the_service(
-    world: StateHarness, readable: tuple[str, ...], seen: int
+    state: StateHarness, readable: tuple[str, ...], seen: int
 ) -> None:
-    world.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
+    state.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
     rules = Rules(exact={"node": {"n1": "read"}, "service": dict.fromkeys(readable, "read")})
-    found = world.get(Health, ServiceHealth("web", mesh=True), Authorizer([rules]))
+    found = state.get(Health, ServiceHealth("web", mesh=True), Authorizer([rules]))
     assert len(found.entries) == seen
 
 
-def test_instances_by_their_address(world: StateHarness) -> None:
+def test_instances_by_their_address(state: StateHarness) -> None:
     query = ServiceHealth("", address="10.9.0.1")
 
     def register(address: str) -> None:
         services = ServiceDefinition("db", "db", address=address), ServiceDefinition("other", "other")
-        world.done(Register("n1", "10.9.0.1", services=services))
+        state.done(Register("n1", "10.9.0.1", services=services))
 
     def found() -> list[str]:
-        return [entry.service.service.id for entry in world.get(Health, query).entries]
+        return [entry.service.service.id for entry in state.get(Health, query).entries]
 
     register("10.9.0.1")
     assert found() == ["db"]
     register("10.9.0.2")
-    assert (found(), world.ask(query).index) == ([], 1)  # a server of level 1 doesn't tell its watchers
-    world.done(RaiseFeatureLevel(world.term, 2))
+    assert (found(), state.ask(query).index) == ([], 1)  # a server of level 1 doesn't tell its watchers
+    state.done(RaiseFeatureLevel(state.term, 2))
     register("10.9.0.1")
-    assert (found(), world.ask(query).index) == (["db"], 4)
+    assert (found(), state.ask(query).index) == (["db"], 4)
 
 
-def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(world: StateHarness) -> None:
+def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(state: StateHarness) -> None:
     def told(port: int) -> bool:
-        world.done(Register("n1", "1", services=(ServiceDefinition("db", "db", port=port),)))
-        return ("services",) in world.machine.changes
+        state.done(Register("n1", "1", services=(ServiceDefinition("db", "db", port=port),)))
+        return ("services",) in state.machine.changes
 
-    world.done(RaiseFeatureLevel(world.term, 2))
+    state.done(RaiseFeatureLevel(state.term, 2))
     assert [told(1), told(2)] == [True, False]
-    world.done(RaiseFeatureLevel(world.term, 3))
+    state.done(RaiseFeatureLevel(state.term, 3))
     assert [told(3), told(3)] == [True, False]
 
 
-def test_an_external_node_needs_no_address_and_has_one_spelling(world: StateHarness) -> None:
-    world.done(Register("Ext", "", skip_node_update=True, services=(WEB,), external=True))
-    world.done(Register("ext", "10.0.0.1", external=True))
-    (entry,) = catalog(world, "ext").entries
+def test_an_external_node_needs_no_address_and_has_one_spelling(state: StateHarness) -> None:
+    state.done(Register("Ext", "", skip_node_update=True, services=(WEB,), external=True))
+    state.done(Register("ext", "10.0.0.1", external=True))
+    (entry,) = catalog(state, "ext").entries
     assert (entry.node.node, entry.node.address, len(entry.services)) == ("Ext", "10.0.0.1", 1)
 
 
-def test_another_spelling_of_an_external_node_needs_the_same_permissions(world: StateHarness) -> None:
-    world.done(Register("Ext", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK), external=True))
+def test_another_spelling_of_an_external_node_needs_the_same_permissions(state: StateHarness) -> None:
+    state.done(Register("Ext", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK), external=True))
 
     def needed(command: Command) -> set[tuple[str, str]]:
-        return {(one.resource, one.name.lower()) for one in world.machine.required(command)}
+        return {(one.resource, one.name.lower()) for one in state.machine.required(command)}
 
     for command in (
         Register("Ext", "", services=(ServiceDefinition(WEB.id, "mine"),), skip_node_update=True, external=True),
@@ -502,51 +502,51 @@ def test_another_spelling_of_an_external_node_needs_the_same_permissions(world: 
         assert needed(msgspec.structs.replace(command, node="ext")) == needed(command)
 
 
-def test_an_external_node_is_renamed_by_its_id(world: StateHarness) -> None:
-    world.done(Register("old", "10.0.0.1", ID, services=(WEB,), external=True))
-    world.done(Register("old", "10.0.0.1", skip_node_update=True, external=True))
-    required = world.machine.required(Register("new", "10.0.0.1", ID, external=True))
+def test_an_external_node_is_renamed_by_its_id(state: StateHarness) -> None:
+    state.done(Register("old", "10.0.0.1", ID, services=(WEB,), external=True))
+    state.done(Register("old", "10.0.0.1", skip_node_update=True, external=True))
+    required = state.machine.required(Register("new", "10.0.0.1", ID, external=True))
     assert {permission.name for permission in required} == {"old", "new"}
-    world.done(Register("new", "10.0.0.1", ID, external=True))
-    assert catalog(world, "old").entries == ()
-    assert catalog(world, "new").entries[0].services == ()
+    state.done(Register("new", "10.0.0.1", ID, external=True))
+    assert catalog(state, "old").entries == ()
+    assert catalog(state, "new").entries[0].services == ()
     other = Register("new", "10.0.0.1", ID.replace("1", "2"), external=True)
-    assert "reserved" in world.failed(other, "conflict")
+    assert "reserved" in state.failed(other, "conflict")
 
 
-def test_nodes_by_id_or_address_and_services_by_metadata_of_nodes(world: StateHarness) -> None:
-    world.done(Register("n1", "1", ID, {"rack": "1", "os": "linux"}, services=(WEB,)))
-    world.done(Register("n2", "1", meta={"rack": "2"}, services=(ServiceDefinition("db", "db"),)))
-    found = world.get(Nodes, ListNodes(ID))
+def test_nodes_by_id_or_address_and_services_by_metadata_of_nodes(state: StateHarness) -> None:
+    state.done(Register("n1", "1", ID, {"rack": "1", "os": "linux"}, services=(WEB,)))
+    state.done(Register("n2", "1", meta={"rack": "2"}, services=(ServiceDefinition("db", "db"),)))
+    found = state.get(Nodes, ListNodes(ID))
     assert [node.node for node in found.nodes] == ["n1"]
-    world.done(Register("n3", "3"))
-    found = world.get(Nodes, ListNodes(address="1"))
+    state.done(Register("n3", "3"))
+    found = state.get(Nodes, ListNodes(address="1"))
     assert [node.node for node in found.nodes] == ["n1", "n2"]
-    assert world.value(ListServices((("rack", "2"),))) == ServiceNames((("db", ()),))
-    assert world.value(ListServices((("rack", "1"), ("os", "bsd")))) == ServiceNames(())
+    assert state.value(ListServices((("rack", "2"),))) == ServiceNames((("db", ()),))
+    assert state.value(ListServices((("rack", "1"), ("os", "bsd")))) == ServiceNames(())
 
 
-def test_coordinates_of_nodes(world: StateHarness) -> None:
+def test_coordinates_of_nodes(state: StateHarness) -> None:
     here = Coordinate((0.1,) * 8, 0.5, 0.0, 0.001)
-    world.done(Register("n1", "1"))
-    world.done(UpdateCoordinates((("n1", here), ("nobody", here))))
-    world.done(UpdateCoordinates((("n1", here),)))
-    assert world.ask(ListCoordinates()).index == 2
-    assert world.value(ListCoordinates("N1")) == Coordinates((("n1", here),))
-    assert "incompatible" in world.failed(UpdateCoordinates((("n1", Coordinate((0.1,))),)))
-    assert "invalid" in world.failed(UpdateCoordinates((("n1", Coordinate(height=float("nan"))),)))
-    world.done(Deregister("n1"))
-    assert world.ask(ListCoordinates()).value == Coordinates(())
+    state.done(Register("n1", "1"))
+    state.done(UpdateCoordinates((("n1", here), ("nobody", here))))
+    state.done(UpdateCoordinates((("n1", here),)))
+    assert state.ask(ListCoordinates()).index == 2
+    assert state.value(ListCoordinates("N1")) == Coordinates((("n1", here),))
+    assert "incompatible" in state.failed(UpdateCoordinates((("n1", Coordinate((0.1,))),)))
+    assert "invalid" in state.failed(UpdateCoordinates((("n1", Coordinate(height=float("nan"))),)))
+    state.done(Deregister("n1"))
+    assert state.ask(ListCoordinates()).value == Coordinates(())
 
 
-def test_a_large_service_shows_the_same_checks_as_a_small_one(world: StateHarness) -> None:
+def test_a_large_service_shows_the_same_checks_as_a_small_one(state: StateHarness) -> None:
     """They are looked up in another way."""
     for number in range(12):
         name = "Web" if number % 3 else "web"
         services = (ServiceDefinition("w", name), ServiceDefinition("v", "web"), ServiceDefinition("other", "other"))
         checks = tuple(CheckDefinition(f"{one}c", "", "passing", one) for one in ("w", "", "v", "other"))
-        world.done(Register(f"n{number:02}", "1", services=services, checks=checks))
-    entries = health(world).entries
+        state.done(Register(f"n{number:02}", "1", services=services, checks=checks))
+    entries = health(state).entries
     assert len(entries) == 24
     for shown in entries:
         own = shown.service.service.id
@@ -554,42 +554,42 @@ def test_a_large_service_shows_the_same_checks_as_a_small_one(world: StateHarnes
         assert {check.service_name for check in shown.checks} == {"", shown.service.service.name}
 
 
-def test_an_external_node_that_is_there_keeps_its_record_and_id(world: StateHarness) -> None:
+def test_an_external_node_that_is_there_keeps_its_record_and_id(state: StateHarness) -> None:
     """With `skip_node_update` nobody is renamed."""
-    world.done(Register("n1", "1", ID, external=True))
-    world.done(Register("n2", "2", external=True))
-    world.done(Register("n2", "3", ID, skip_node_update=True, external=True))
-    assert [entry.node.address for name in ("n1", "n2") for entry in catalog(world, name).entries] == ["1", "2"]
+    state.done(Register("n1", "1", ID, external=True))
+    state.done(Register("n2", "2", external=True))
+    state.done(Register("n2", "3", ID, skip_node_update=True, external=True))
+    assert [entry.node.address for name in ("n1", "n2") for entry in catalog(state, name).entries] == ["1", "2"]
 
 
-def test_the_same_details_again_change_nothing(world: StateHarness) -> None:
+def test_the_same_details_again_change_nothing(state: StateHarness) -> None:
     command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
-    world.done(command)
-    before = world.content()
-    world.done(command)
-    assert world.content() == before
+    state.done(command)
+    before = state.content()
+    state.done(command)
+    assert state.content() == before
 
 
-def test_proxy_changes_wake_mesh_watchers_and_not_service_counters(world: StateHarness) -> None:
+def test_proxy_changes_wake_mesh_watchers_and_not_service_counters(state: StateHarness) -> None:
     command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
-    world.done(command)
+    state.done(command)
     other = msgspec.structs.replace(PROXY, mesh='{"Proxy":{"DestinationServiceName":"web","LocalServicePort":80}}')
-    world.done(msgspec.structs.replace(command, service_details=(other,)))
-    assert ("mesh", "web") in world.machine.changes
-    assert ("services",) not in world.machine.changes
-    assert catalog(world).entries[0].services[0].mesh == other.mesh
+    state.done(msgspec.structs.replace(command, service_details=(other,)))
+    assert ("mesh", "web") in state.machine.changes
+    assert ("services",) not in state.machine.changes
+    assert catalog(state).entries[0].services[0].mesh == other.mesh
 
 
 def test_coordinates_in_one_command_are_bounded() -> None:
-    world = StateHarness(limits=Limits(rows_for_one_command=1))
-    world.failed(UpdateCoordinates((("n1", Coordinate()), ("n2", Coordinate()))))
+    state = StateHarness(limits=Limits(rows_for_one_command=1))
+    state.failed(UpdateCoordinates((("n1", Coordinate()), ("n2", Coordinate()))))
 
 
-def test_index_is_known_without_the_answer_unless_permissions_are_restricted(world: StateHarness) -> None:
-    world.done(Register("n1", "1", services=(WEB,)))
-    world.done(Register("n2", "1"))
-    assert world.machine.index_of(ServiceHealth("web"), ALLOW_ALL) == world.ask(ServiceHealth("web")).index == 1
-    assert world.machine.index_of(ServiceHealth("web"), DENY_ALL) is None
+def test_index_is_known_without_the_answer_unless_permissions_are_restricted(state: StateHarness) -> None:
+    state.done(Register("n1", "1", services=(WEB,)))
+    state.done(Register("n2", "1"))
+    assert state.machine.index_of(ServiceHealth("web"), ALLOW_ALL) == state.ask(ServiceHealth("web")).index == 1
+    assert state.machine.index_of(ServiceHealth("web"), DENY_ALL) is None
 
 
 def test_which_answers_are_the_same_for_all() -> None:
@@ -629,21 +629,21 @@ def with_address(address: str) -> tuple[Register, ...]:
     )
 
 
-def test_addresses_are_ips_or_names(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 4))
-    world.node()
+def test_addresses_are_ips_or_names(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 4))
+    state.node()
     for address in NO_HOSTS:
         for command in with_address(address):
-            assert "neither an IP address nor a host's name" in world.failed(command)
+            assert "neither an IP address nor a host's name" in state.failed(command)
     for address in HOSTS:
         for command in with_address(address):
-            world.done(command)
+            state.done(command)
 
 
-def test_an_agent_keeps_the_addresses_that_it_had(world: StateHarness) -> None:
+def test_an_agent_keeps_the_addresses_that_it_had(state: StateHarness) -> None:
     """It judges new ones itself. Servers of lower levels take all, and their states must be the same."""
     for command in with_address("http://10.0.0.2")[:2]:
-        world.done(command)
-    world.done(RaiseFeatureLevel(world.term, 4))
+        state.done(command)
+    state.done(RaiseFeatureLevel(state.term, 4))
     old = ServiceDefinition("old", "old", address="http://10.0.0.2")
-    world.done(Register("h", "10.0.0.1", services=(old,), run=AgentRun("r1")))
+    state.done(Register("h", "10.0.0.1", services=(old,), run=AgentRun("r1")))

@@ -14,21 +14,21 @@ from coordd.messages.query import Checks, Health, ListChecks, ListServices, Serv
 from tests.unit.state.harness import SECOND, StateHarness, rows
 
 
-def report(world: StateHarness, status: CheckStatus, node: str = "n1", output: str = "") -> None:
+def report(state: StateHarness, status: CheckStatus, node: str = "n1", output: str = "") -> None:
     """Ten seconds later the check of `web` on the node has this status."""
-    world.time += 10 * SECOND
+    state.time += 10 * SECOND
     check = CheckDefinition("http", "HTTP", status, "web", output)
-    world.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(check,)))
+    state.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(check,)))
 
 
-def since(world: StateHarness) -> list[int]:
-    return [one.since // SECOND for one in world.get(Checks, ListChecks(times=True)).checks]
+def since(state: StateHarness) -> list[int]:
+    return [one.since // SECOND for one in state.get(Checks, ListChecks(times=True)).checks]
 
 
 @pytest.fixture
-def newest(world: StateHarness) -> StateHarness:
-    world.done(RaiseFeatureLevel(world.term, 7))
-    return world
+def newest(state: StateHarness) -> StateHarness:
+    state.done(RaiseFeatureLevel(state.term, 7))
+    return state
 
 
 def test_only_another_status_changes_the_time(newest: StateHarness) -> None:
@@ -52,14 +52,14 @@ def test_the_time_goes_with_its_check(newest: StateHarness) -> None:
     assert rows(newest.machine)["check_times"] == []
 
 
-def test_before_the_feature_level_no_time_is_known(world: StateHarness) -> None:
-    report(world, "passing")
-    report(world, "critical")
-    world.done(RaiseFeatureLevel(world.term, 7))
-    report(world, "critical", output="other")
-    assert since(world) == [0]
-    report(world, "passing")
-    assert since(world) == [41]
+def test_before_the_feature_level_no_time_is_known(state: StateHarness) -> None:
+    report(state, "passing")
+    report(state, "critical")
+    state.done(RaiseFeatureLevel(state.term, 7))
+    report(state, "critical", output="other")
+    assert since(state) == [0]
+    report(state, "passing")
+    assert since(state) == [41]
 
 
 def test_a_service_is_down_since_its_last_instance_is(newest: StateHarness) -> None:

@@ -27,27 +27,27 @@ def register(node: str, status: str, definition: str = LIMIT, service: str = "we
     )
 
 
-def agent_is(world: StateHarness, node: str, status: str) -> None:
-    world.done(SetNodeStatus(world.term, (NodeStatus(node, status),)))  # type: ignore[arg-type]
+def agent_is(state: StateHarness, node: str, status: str) -> None:
+    state.done(SetNodeStatus(state.term, (NodeStatus(node, status),)))  # type: ignore[arg-type]
 
 
-def test_the_agent_must_be_gone(world: StateHarness) -> None:
-    world.done(register("n1", "critical"))
-    agent_is(world, "n1", "passing")
-    assert world.machine.critical_services() == [], "it does so itself"
-    agent_is(world, "n1", "critical")
-    assert world.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
-    world.done(register("n1", "passing"))
-    assert world.machine.critical_services(), "nobody has looked at the service since"
-    world.done(Deregister("n1", "web"))
-    assert world.machine.critical_services() == []
+def test_the_agent_must_be_gone(state: StateHarness) -> None:
+    state.done(register("n1", "critical"))
+    agent_is(state, "n1", "passing")
+    assert state.machine.critical_services() == [], "it does so itself"
+    agent_is(state, "n1", "critical")
+    assert state.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
+    state.done(register("n1", "passing"))
+    assert state.machine.critical_services(), "nobody has looked at the service since"
+    state.done(Deregister("n1", "web"))
+    assert state.machine.critical_services() == []
 
 
-def test_where_no_agent_ever_was_the_check_itself_must_be_critical(world: StateHarness) -> None:
-    world.done(register("n1", "critical"))
-    assert world.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
-    world.done(register("n1", "passing"))
-    assert world.machine.critical_services() == []
+def test_where_no_agent_ever_was_the_check_itself_must_be_critical(state: StateHarness) -> None:
+    state.done(register("n1", "critical"))
+    assert state.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
+    state.done(register("n1", "passing"))
+    assert state.machine.critical_services() == []
 
 
 @pytest.mark.parametrize(
@@ -55,10 +55,10 @@ def test_where_no_agent_ever_was_the_check_itself_must_be_critical(world: StateH
     [("", "web"), ('{"HTTP":"x"}', "web"), ('{"DeregisterCriticalServiceAfter":"soon"}', "web"), (LIMIT, "")],
 )
 def test_without_a_limit_or_a_service_nothing_is_deregistered(
-    world: StateHarness, definition: str, service: str
+    state: StateHarness, definition: str, service: str
 ) -> None:
-    world.done(register("n1", "critical", definition, service))
-    assert world.machine.critical_services() == []
+    state.done(register("n1", "critical", definition, service))
+    assert state.machine.critical_services() == []
 
 
 def test_each_service_has_its_whole_time() -> None:
@@ -80,8 +80,8 @@ def test_each_service_has_its_whole_time() -> None:
     assert timers.due(2000.0) == []
 
 
-def test_what_is_not_critical_takes_no_time(world: StateHarness) -> None:
+def test_what_is_not_critical_takes_no_time(state: StateHarness) -> None:
     """There may be very many definitions, and the leader answers nobody meanwhile."""
     sql = f"EXPLAIN QUERY PLAN SELECT * FROM check_details {health._CRITICAL_WITHOUT_AGENT}"
-    plan = [str(row[3]) for row in world.machine._connection.execute(sql)]
+    plan = [str(row[3]) for row in state.machine._connection.execute(sql)]
     assert any(step.startswith("SEARCH check_details") for step in plan), plan

@@ -24,104 +24,104 @@ STILL_FIRST = AgentRun("run1", insists=True)
 
 
 @pytest.fixture
-def world(world: StateHarness) -> StateHarness:
+def state(state: StateHarness) -> StateHarness:
     """`h1` belongs to `FIRST`, which lives."""
-    claim(world, "h1", FIRST)
-    world.done(SetNodeStatus(world.term, (NodeStatus("h1", "passing"),)))
-    return world
+    claim(state, "h1", FIRST)
+    state.done(SetNodeStatus(state.term, (NodeStatus("h1", "passing"),)))
+    return state
 
 
-def claim(world: StateHarness, node: str, run: AgentRun, node_id: str = "id-1", address: str = "10.0.0.1") -> None:
-    world.done(Register(node, address, node_id, services=(WEB,), run=run))
+def claim(state: StateHarness, node: str, run: AgentRun, node_id: str = "id-1", address: str = "10.0.0.1") -> None:
+    state.done(Register(node, address, node_id, services=(WEB,), run=run))
 
 
-def refused(world: StateHarness, node: str, run: AgentRun, node_id: str = "id-1", address: str = "10.0.0.2") -> str:
-    return world.failed(Register(node, address, node_id, services=(WEB,), run=run), "conflict")
+def refused(state: StateHarness, node: str, run: AgentRun, node_id: str = "id-1", address: str = "10.0.0.2") -> str:
+    return state.failed(Register(node, address, node_id, services=(WEB,), run=run), "conflict")
 
 
-def nodes(world: StateHarness) -> dict[str, str]:
-    return {one.node: one.address for one in world.get(Nodes, ListNodes()).nodes}
+def nodes(state: StateHarness) -> dict[str, str]:
+    return {one.node: one.address for one in state.get(Nodes, ListNodes()).nodes}
 
 
-def dies(world: StateHarness, node: str = "h1") -> None:
-    world.done(SetNodeStatus(world.term, (NodeStatus(node, "critical"),)))
+def dies(state: StateHarness, node: str = "h1") -> None:
+    state.done(SetNodeStatus(state.term, (NodeStatus(node, "critical"),)))
 
 
-def test_an_agent_that_registers_again_changes_nothing(world: StateHarness) -> None:
-    before = world.content()
-    claim(world, "h1", FIRST)
-    assert world.content() == before
+def test_an_agent_that_registers_again_changes_nothing(state: StateHarness) -> None:
+    before = state.content()
+    claim(state, "h1", FIRST)
+    assert state.content() == before
 
 
-def test_an_agent_without_a_node_id_takes_no_other_node_along(world: StateHarness) -> None:
-    claim(world, "h2", AgentRun("run2"), node_id="")
-    claim(world, "h3", AgentRun("run3", ("run2",)), node_id="")
-    assert set(nodes(world)) == {"h1", "h2", "h3"}
+def test_an_agent_without_a_node_id_takes_no_other_node_along(state: StateHarness) -> None:
+    claim(state, "h2", AgentRun("run2"), node_id="")
+    claim(state, "h3", AgentRun("run3", ("run2",)), node_id="")
+    assert set(nodes(state)) == {"h1", "h2", "h3"}
 
 
-def test_another_agent_with_the_same_name_waits_until_the_first_is_dead(world: StateHarness) -> None:
-    text = refused(world, "h1", AgentRun("other"), "id-2")
+def test_another_agent_with_the_same_name_waits_until_the_first_is_dead(state: StateHarness) -> None:
+    text = refused(state, "h1", AgentRun("other"), "id-2")
     assert text.startswith("node 'h1' belongs to the agent at 10.0.0.1, which lives; the one at 10.0.0.2 is left out.")
     assert "the setting node" in text
-    world.failed(Deregister("h1", service_id="web", run="other"), "conflict")
-    dies(world)
-    claim(world, "h1", AgentRun("other"), "id-2", "10.0.0.2")
-    world.done(SetNodeStatus(world.term, (NodeStatus("h1", "passing"),)))
-    refused(world, "h1", FIRST)
+    state.failed(Deregister("h1", service_id="web", run="other"), "conflict")
+    dies(state)
+    claim(state, "h1", AgentRun("other"), "id-2", "10.0.0.2")
+    state.done(SetNodeStatus(state.term, (NodeStatus("h1", "passing"),)))
+    refused(state, "h1", FIRST)
 
 
-def test_the_original_takes_its_node_back_from_a_copy_of_its_disk(world: StateHarness) -> None:
-    claim(world, "h1", COPY, address="10.0.0.2")  # looks like a restart
-    refused(world, "h1", FIRST)  # it may be a late command of a run that is dead
-    claim(world, "h1", STILL_FIRST)
-    assert nodes(world) == {"h1": "10.0.0.1"}
-    assert "remove the file node-id" in refused(world, "h1", COPY)
-    refused(world, "h1", AgentRun("copy2", ("copy",)))
-    claim(world, "h1", SECOND)
-    refused(world, "h1", msgspec.structs.replace(COPY, insists=True))
+def test_the_original_takes_its_node_back_from_a_copy_of_its_disk(state: StateHarness) -> None:
+    claim(state, "h1", COPY, address="10.0.0.2")  # looks like a restart
+    refused(state, "h1", FIRST)  # it may be a late command of a run that is dead
+    claim(state, "h1", STILL_FIRST)
+    assert nodes(state) == {"h1": "10.0.0.1"}
+    assert "remove the file node-id" in refused(state, "h1", COPY)
+    refused(state, "h1", AgentRun("copy2", ("copy",)))
+    claim(state, "h1", SECOND)
+    refused(state, "h1", msgspec.structs.replace(COPY, insists=True))
 
 
-def test_a_copy_under_another_name_does_not_keep_the_originals_node(world: StateHarness) -> None:
-    claim(world, "h2", COPY, address="10.0.0.2")  # looks like a renamed host
-    claim(world, "h1", STILL_FIRST)
-    assert nodes(world) == {"h1": "10.0.0.1"}
-    assert "node 'h1' belongs to the agent at 10.0.0.1" in refused(world, "h2", COPY)
-    claim(world, "h2", AgentRun("new"), "id-2", "10.0.0.2")  # with an identity of its own
-    assert set(nodes(world)) == {"h1", "h2"}
+def test_a_copy_under_another_name_does_not_keep_the_originals_node(state: StateHarness) -> None:
+    claim(state, "h2", COPY, address="10.0.0.2")  # looks like a renamed host
+    claim(state, "h1", STILL_FIRST)
+    assert nodes(state) == {"h1": "10.0.0.1"}
+    assert "node 'h1' belongs to the agent at 10.0.0.1" in refused(state, "h2", COPY)
+    claim(state, "h2", AgentRun("new"), "id-2", "10.0.0.2")  # with an identity of its own
+    assert set(nodes(state)) == {"h1", "h2"}
 
 
-def test_only_the_owner_removes_services(world: StateHarness) -> None:
-    claim(world, "h1", SECOND)
-    assert "another agent" in world.failed(Deregister("h1", service_id="web", run="run1"), "conflict")
-    assert "another agent" in world.failed(Deregister("h1", run="run1"), "conflict")
-    world.done(Deregister("h1", service_id="web", run="run2"))
-    world.done(Deregister("h1"))  # an operator, or the leader
-    assert not nodes(world)
-    claim(world, "h1", FIRST)
+def test_only_the_owner_removes_services(state: StateHarness) -> None:
+    claim(state, "h1", SECOND)
+    assert "another agent" in state.failed(Deregister("h1", service_id="web", run="run1"), "conflict")
+    assert "another agent" in state.failed(Deregister("h1", run="run1"), "conflict")
+    state.done(Deregister("h1", service_id="web", run="run2"))
+    state.done(Deregister("h1"))  # an operator, or the leader
+    assert not nodes(state)
+    claim(state, "h1", FIRST)
 
 
-def test_agents_without_a_run_id_are_treated_as_before(world: StateHarness) -> None:
-    world.done(Register("h1", "10.0.0.1", "id-1", services=(WEB,)))
-    text = world.failed(Register("h1", "10.0.0.2", "id-2"), "conflict")
+def test_agents_without_a_run_id_are_treated_as_before(state: StateHarness) -> None:
+    state.done(Register("h1", "10.0.0.1", "id-1", services=(WEB,)))
+    text = state.failed(Register("h1", "10.0.0.2", "id-2"), "conflict")
     assert text == "node name 'h1' is reserved by node id 'id-1'"
-    world.done(Register("old", "10.0.0.3", "id-3"))
-    claim(world, "old", AgentRun("upgraded"), "id-3")
+    state.done(Register("old", "10.0.0.3", "id-3"))
+    claim(state, "old", AgentRun("upgraded"), "id-3")
 
 
-def test_only_a_run_that_takes_the_node_needs_permission_for_it(world: StateHarness) -> None:
+def test_only_a_run_that_takes_the_node_needs_permission_for_it(state: StateHarness) -> None:
     """So an agent registers a service in the name of who may write that alone."""
 
     def needed(run: AgentRun) -> set[str]:
         command = Register("h1", "10.0.0.1", "id-1", services=(WEB,), skip_node_update=True, run=run)
-        return {one.resource for one in world.machine.required(command)}
+        return {one.resource for one in state.machine.required(command)}
 
     assert needed(FIRST) == {"service"}
     assert needed(SECOND) == {"service", "node"}
 
 
-def test_which_agent_speaks_for_a_node(world: StateHarness) -> None:
+def test_which_agent_speaks_for_a_node(state: StateHarness) -> None:
     """The beats of any other agent do not keep it alive."""
-    lives_for = world.machine.lives_for
+    lives_for = state.machine.lives_for
     assert lives_for("h1", "id-1", "run1") is True
     assert lives_for("h1", "id-1", "run2") is False
     assert lives_for("h1", "id-2", "run1") is False
@@ -130,50 +130,50 @@ def test_which_agent_speaks_for_a_node(world: StateHarness) -> None:
 
 
 def test_a_node_from_before_there_were_runs_is_registered_again_once_the_cluster_knows_them(
-    world: StateHarness,
+    state: StateHarness,
 ) -> None:
-    world.done(Register("old", "10.0.0.3", "id-3"))
-    assert world.machine.lives_for("old", "id-3", "run3") is True
-    world.done(RaiseFeatureLevel(world.term, 2))
-    assert world.machine.lives_for("old", "id-3", "run3") is None
-    claim(world, "old", AgentRun("run3"), "id-3")
-    assert world.machine.lives_for("old", "id-3", "run3") is True
+    state.done(Register("old", "10.0.0.3", "id-3"))
+    assert state.machine.lives_for("old", "id-3", "run3") is True
+    state.done(RaiseFeatureLevel(state.term, 2))
+    assert state.machine.lives_for("old", "id-3", "run3") is None
+    claim(state, "old", AgentRun("run3"), "id-3")
+    assert state.machine.lives_for("old", "id-3", "run3") is True
 
 
-def test_limits(world: StateHarness) -> None:
-    world.failed(Register("h1", "1", "id-1", run=AgentRun("")))
-    world.failed(Register("h1", "1", "id-1", run=AgentRun("x", tuple(map(str, range(17))))))
+def test_limits(state: StateHarness) -> None:
+    state.failed(Register("h1", "1", "id-1", run=AgentRun("")))
+    state.failed(Register("h1", "1", "id-1", run=AgentRun("x", tuple(map(str, range(17))))))
 
 
-def test_agent_changes_the_case_of_its_name_from_level_13_on(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 12))
-    assert "another spelling" in refused(world, "H1", SECOND)
-    world.done(RaiseFeatureLevel(world.term, 13))
-    claim(world, "H1", SECOND)
-    assert list(nodes(world)) == ["H1"]
-    assert world.machine.lives_for("H1", "id-1", SECOND.id)
+def test_agent_changes_the_case_of_its_name_from_level_13_on(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 12))
+    assert "another spelling" in refused(state, "H1", SECOND)
+    state.done(RaiseFeatureLevel(state.term, 13))
+    claim(state, "H1", SECOND)
+    assert list(nodes(state)) == ["H1"]
+    assert state.machine.lives_for("H1", "id-1", SECOND.id)
 
 
-def test_replacement_host_takes_another_spelling_once_the_node_is_dead(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 13))
+def test_replacement_host_takes_another_spelling_once_the_node_is_dead(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 13))
     successor = AgentRun("successor")
-    assert "deregister it first" in refused(world, "H1", successor, "id-2")
-    dies(world)
-    world.failed(Register("H1", "10.0.0.2"), "conflict")
-    claim(world, "H1", successor, "id-2")
-    assert list(nodes(world)) == ["H1"]
-    refused(world, "h1", STILL_FIRST)
+    assert "deregister it first" in refused(state, "H1", successor, "id-2")
+    dies(state)
+    state.failed(Register("H1", "10.0.0.2"), "conflict")
+    claim(state, "H1", successor, "id-2")
+    assert list(nodes(state)) == ["H1"]
+    refused(state, "h1", STILL_FIRST)
 
 
-def test_agent_does_not_replace_an_external_node_of_another_spelling(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 13))
-    world.done(Register("db", "10.0.0.9", external=True))
-    assert "another spelling" in refused(world, "DB", AgentRun("other"), "id-2")
+def test_agent_does_not_replace_an_external_node_of_another_spelling(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 13))
+    state.done(Register("db", "10.0.0.9", external=True))
+    assert "another spelling" in refused(state, "DB", AgentRun("other"), "id-2")
 
 
-def test_token_for_the_new_spelling_may_replace_the_node(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(world.term, 13))
+def test_token_for_the_new_spelling_may_replace_the_node(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(state.term, 13))
     authorizer = Authorizer([parse_rules('{"node": {"H1": "write"}}')])
-    required = world.machine.required(Register("H1", "10.0.0.1", "id-1", run=SECOND))
+    required = state.machine.required(Register("H1", "10.0.0.1", "id-1", run=SECOND))
     assert {permission.name for permission in required} == {"h1", "H1"}
     assert all(permission.granted(authorizer) for permission in required)

@@ -35,34 +35,34 @@ from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness
 
 
-def put(world: StateHarness, query_id: str, service: str, name: str = "", **given: Any) -> None:
-    world.done(PutPreparedQuery(query_id, PreparedQuery(service, name, **given)))
+def put(state: StateHarness, query_id: str, service: str, name: str = "", **given: Any) -> None:
+    state.done(PutPreparedQuery(query_id, PreparedQuery(service, name, **given)))
 
 
-def found(world: StateHarness, name: str) -> str:
+def found(state: StateHarness, name: str) -> str:
     """The service that this name leads to; "" for none."""
-    answer = world.get(PreparedQueries, FindPreparedQuery(name))
+    answer = state.get(PreparedQueries, FindPreparedQuery(name))
     return answer.queries[0].query.service if answer.queries else ""
 
 
-def test_what_is_stored_is_shown_with_its_indexes(world: StateHarness) -> None:
+def test_what_is_stored_is_shown_with_its_indexes(state: StateHarness) -> None:
     query = PreparedQuery("web", "a", tags=("x", "!y"), node_meta={"b": "2", "a": "1"}, ttl="10s")
-    put(world, "id-1", "web", "a")
-    world.done(PutPreparedQuery("id-1", query, create=False))
-    assert world.value(ListPreparedQueries()) == PreparedQueries((PreparedQueryInfo("id-1", query, 1, 2),))
-    assert world.value(ListPreparedQueries("id-2")) == PreparedQueries(())
-    assert world.ask(ListPreparedQueries()).index == 2
+    put(state, "id-1", "web", "a")
+    state.done(PutPreparedQuery("id-1", query, create=False))
+    assert state.value(ListPreparedQueries()) == PreparedQueries((PreparedQueryInfo("id-1", query, 1, 2),))
+    assert state.value(ListPreparedQueries("id-2")) == PreparedQueries(())
+    assert state.ask(ListPreparedQueries()).index == 2
 
 
-def test_names_lead_to_one_query(world: StateHarness) -> None:
-    put(world, "id-1", "web", "a")
-    put(world, "id-2", "web", "a", template=True)
-    put(world, "id-3", "web", "b")
+def test_names_lead_to_one_query(state: StateHarness) -> None:
+    put(state, "id-1", "web", "a")
+    put(state, "id-2", "web", "a", template=True)
+    put(state, "id-3", "web", "b")
     strings = [
-        world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "A")), "conflict"),
-        world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "a", template=True)), "conflict"),
-        world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "ID-1")), "conflict"),
-        world.failed(PutPreparedQuery("id-3", PreparedQuery("web", "a"), create=False), "conflict"),
+        state.failed(PutPreparedQuery("id-9", PreparedQuery("web", "A")), "conflict"),
+        state.failed(PutPreparedQuery("id-9", PreparedQuery("web", "a", template=True)), "conflict"),
+        state.failed(PutPreparedQuery("id-9", PreparedQuery("web", "ID-1")), "conflict"),
+        state.failed(PutPreparedQuery("id-3", PreparedQuery("web", "a"), create=False), "conflict"),
     ]
     assert strings == [
         "name 'A' aliases an existing query name",
@@ -83,47 +83,47 @@ def test_names_lead_to_one_query(world: StateHarness) -> None:
         (PreparedQuery("web", "a", node_meta={"x" * 129: ""}), "longer than 128 characters"),
     ],
 )
-def test_what_is_refused(world: StateHarness, query: PreparedQuery, text: str) -> None:
-    assert text in world.failed(PutPreparedQuery("id-1", query))
+def test_what_is_refused(state: StateHarness, query: PreparedQuery, text: str) -> None:
+    assert text in state.failed(PutPreparedQuery("id-1", query))
 
 
-def test_what_is_not_there_is_neither_replaced_nor_deleted(world: StateHarness) -> None:
+def test_what_is_not_there_is_neither_replaced_nor_deleted(state: StateHarness) -> None:
     replace = PutPreparedQuery("id-1", PreparedQuery("web", "a"), create=False)
-    assert world.failed(replace, "not-found") == "Cannot modify non-existent prepared query: 'id-1'"
-    assert world.run(DeletePreparedQuery("id-1")) == Done(2, ok=False)
+    assert state.failed(replace, "not-found") == "Cannot modify non-existent prepared query: 'id-1'"
+    assert state.run(DeletePreparedQuery("id-1")) == Done(2, ok=False)
 
 
 def test_there_is_a_limit() -> None:
-    world = StateHarness(limits=Limits(prepared_queries=1))
-    put(world, "id-1", "web", "a")
-    assert "too many" in world.failed(PutPreparedQuery("id-2", PreparedQuery("web", "b")), "busy")
-    assert "exists already" in world.failed(PutPreparedQuery("id-1", PreparedQuery("web", "b")), "conflict")
+    state = StateHarness(limits=Limits(prepared_queries=1))
+    put(state, "id-1", "web", "a")
+    assert "too many" in state.failed(PutPreparedQuery("id-2", PreparedQuery("web", "b")), "busy")
+    assert "exists already" in state.failed(PutPreparedQuery("id-1", PreparedQuery("web", "b")), "conflict")
 
 
-def test_a_query_goes_with_its_session(world: StateHarness) -> None:
-    world.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
-    put(world, "id-1", "web", session="s1")
-    put(world, "id-2", "web", "stays")
-    assert found(world, "id-1") == "web"
-    world.done(DestroySession("s1"))
-    assert found(world, "id-1") == ""
-    assert found(world, "stays") == "web"
+def test_a_query_goes_with_its_session(state: StateHarness) -> None:
+    state.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    put(state, "id-1", "web", session="s1")
+    put(state, "id-2", "web", "stays")
+    assert found(state, "id-1") == "web"
+    state.done(DestroySession("s1"))
+    assert found(state, "id-1") == ""
+    assert found(state, "stays") == "web"
 
 
-def test_permissions_to_see_and_change_queries(world: StateHarness) -> None:
-    world.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
-    put(world, "id-1", "web", "a")
-    put(world, "id-2", "web", session="s1")
-    listed = world.ask(ListPreparedQueries(), DENY_ALL)
+def test_permissions_to_see_and_change_queries(state: StateHarness) -> None:
+    state.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    put(state, "id-1", "web", "a")
+    put(state, "id-2", "web", session="s1")
+    listed = state.ask(ListPreparedQueries(), DENY_ALL)
     assert listed.value == PreparedQueries(())
     assert listed.filtered
-    assert world.ask(ListPreparedQueries("id-1"), DENY_ALL).value == PreparedQueries(())
-    assert world.ask(ListPreparedQueries("id-2"), DENY_ALL).value != PreparedQueries(()), "it has no name"
-    assert len(world.ask(ListPreparedQueries(), Authorizer(management=True)).value.queries) == 2  # type: ignore[union-attr]
-    assert world.ask(FindPreparedQuery("a"), DENY_ALL).value != PreparedQueries(())
+    assert state.ask(ListPreparedQueries("id-1"), DENY_ALL).value == PreparedQueries(())
+    assert state.ask(ListPreparedQueries("id-2"), DENY_ALL).value != PreparedQueries(()), "it has no name"
+    assert len(state.ask(ListPreparedQueries(), Authorizer(management=True)).value.queries) == 2  # type: ignore[union-attr]
+    assert state.ask(FindPreparedQuery("a"), DENY_ALL).value != PreparedQueries(())
 
     def denied(command: Any) -> set[str]:
-        needed = world.machine.required(command)
+        needed = state.machine.required(command)
         return {one.name for one in needed if not one.granted(DENY_ALL)}
 
     assert denied(PutPreparedQuery("id-1", PreparedQuery("web", "b"), create=False)) == {"a", "b"}
@@ -139,21 +139,21 @@ OWNER = sha256(b"owner").digest()
 
 
 @pytest.fixture
-def lending(world: StateHarness) -> StateHarness:
+def lending(state: StateHarness) -> StateHarness:
     """The query `id-1` for `web` has the token `owner`; whoever has none may read nothing."""
-    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
-    world.done(AclStart("root", sha256(b"root").digest()))
-    world.done(AclSetPolicy("p", "all", '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}}'))
-    world.done(AclSetToken("owner", OWNER, grants=Grants(("all",))))
+    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.done(AclStart("root", sha256(b"root").digest()))
+    state.done(AclSetPolicy("p", "all", '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}}'))
+    state.done(AclSetToken("owner", OWNER, grants=Grants(("all",))))
     services = tuple(ServiceDefinition(name, name, address="10.1.1.1") for name in ("web", "db", "proxy"))
     details = (ServiceDetails("proxy", "connect-proxy", "web"),)
-    world.done(Register("n1", "10.0.0.1", services=services, service_details=details))
-    world.done(PutPreparedQuery("id-1", PreparedQuery("web", "a"), secret_hash=OWNER))
-    return world
+    state.done(Register("n1", "10.0.0.1", services=services, service_details=details))
+    state.done(PutPreparedQuery("id-1", PreparedQuery("web", "a"), secret_hash=OWNER))
+    return state
 
 
-def instances(world: StateHarness, query: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
-    return [entry.service.service.name for entry in world.get(Health, query, authorizer).entries]
+def instances(state: StateHarness, query: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
+    return [entry.service.service.name for entry in state.get(Health, query, authorizer).entries]
 
 
 def test_query_lends_its_token_only_for_what_it_selects(lending: StateHarness) -> None:
@@ -296,33 +296,33 @@ UUIDS = [f"00000000-0000-0000-0000-00000000000{digit}" for digit in "0123456789a
 
 
 def test_id_is_generated_and_differs_from_all_names() -> None:
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
-    put(world, UUIDS[0], "web", "prod-db")
-    put(world, UUIDS[1], "web", "geo-", template=True)
-    put(world, UUIDS[2], "web", UUIDS[3])
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    put(state, UUIDS[0], "web", "prod-db")
+    put(state, UUIDS[1], "web", "geo-", template=True)
+    put(state, UUIDS[2], "web", UUIDS[3])
     for taken in ("prod-db", "PROD-DB", "geo-", UUIDS[3]):
-        assert "draw another id" in world.failed(PutPreparedQuery(taken, PreparedQuery("evil", "new")), "conflict")
+        assert "draw another id" in state.failed(PutPreparedQuery(taken, PreparedQuery("evil", "new")), "conflict")
     for wrong in ("prod-web", "", UUIDS[15].upper(), UUIDS[4].replace("-", ""), "{" + UUIDS[4] + "}"):
-        world.failed(PutPreparedQuery(wrong, PreparedQuery("evil", "new"), owner="t"))
-    world.done(PutPreparedQuery(UUIDS[15], PreparedQuery("web", "new"), owner="t"))
-    assert found(world, "prod-db") == "web"
+        state.failed(PutPreparedQuery(wrong, PreparedQuery("evil", "new"), owner="t"))
+    state.done(PutPreparedQuery(UUIDS[15], PreparedQuery("web", "new"), owner="t"))
+    assert found(state, "prod-db") == "web"
 
 
 def test_token_has_a_quota_and_the_last_slots_are_reserved_for_management() -> None:
-    world = StateHarness(limits=Limits(prepared_queries=16))
-    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    state = StateHarness(limits=Limits(prepared_queries=16))
+    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
 
     def made(number: int, owner: str) -> PutPreparedQuery:
         return PutPreparedQuery(UUIDS[number], PreparedQuery("web", f"q{number}"), owner=owner)
 
     for number in range(4):
-        world.done(made(number, "greedy"))
-    assert "its share" in world.failed(made(4, "greedy"), "busy")
-    world.done(msgspec.structs.replace(made(3, "greedy"), create=False))
-    world.done(DeletePreparedQuery(UUIDS[3]))
+        state.done(made(number, "greedy"))
+    assert "its share" in state.failed(made(4, "greedy"), "busy")
+    state.done(msgspec.structs.replace(made(3, "greedy"), create=False))
+    state.done(DeletePreparedQuery(UUIDS[3]))
     for number in range(3, 15):
-        world.done(made(number, f"t{number // 4}" if number > 3 else "greedy"))
-    assert "for management" in world.failed(made(15, "modest"), "busy")
-    world.done(made(15, ""))
-    assert world.machine.row_counts["prepared_query_owners"] == 15
+        state.done(made(number, f"t{number // 4}" if number > 3 else "greedy"))
+    assert "for management" in state.failed(made(15, "modest"), "busy")
+    state.done(made(15, ""))
+    assert state.machine.row_counts["prepared_query_owners"] == 15

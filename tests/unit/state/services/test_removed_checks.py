@@ -15,36 +15,36 @@ def update(*checks: CheckDefinition, removed: tuple[str, ...]) -> Register:
 
 
 @pytest.fixture
-def world() -> StateHarness:
-    world = StateHarness()
-    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+def state() -> StateHarness:
+    state = StateHarness()
+    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
     services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
     checks = tuple(CheckDefinition(f"{one.id}-old", "", "passing", one.id) for one in services)
-    world.done(Register("n1", "10.0.0.1", services=services, checks=checks))
-    return world
+    state.done(Register("n1", "10.0.0.1", services=services, checks=checks))
+    return state
 
 
-def test_checks_are_replaced_in_one_command(world: StateHarness) -> None:
-    world.session(node="n1", service_checks=("web-old",))
-    world.done(update(CheckDefinition("web-new", "", "critical", "web"), removed=("web-old", "web-old", "unknown")))
-    assert [one.check.id for one in world.get(Checks, ListChecks()).checks] == ["db-old", "web-new"]
-    assert world.get(Sessions, ListSessions()).sessions == ()
+def test_checks_are_replaced_in_one_command(state: StateHarness) -> None:
+    state.session(node="n1", service_checks=("web-old",))
+    state.done(update(CheckDefinition("web-new", "", "critical", "web"), removed=("web-old", "web-old", "unknown")))
+    assert [one.check.id for one in state.get(Checks, ListChecks()).checks] == ["db-old", "web-new"]
+    assert state.get(Sessions, ListSessions()).sessions == ()
 
 
-def test_removal_wakes_watchers(world: StateHarness) -> None:
-    world.done(update(removed=("web-old",)))
-    assert world.ask(ServiceHealth("web")).index == world.ask(ListChecks()).index == world.index
+def test_removal_wakes_watchers(state: StateHarness) -> None:
+    state.done(update(removed=("web-old",)))
+    assert state.ask(ServiceHealth("web")).index == state.ask(ListChecks()).index == state.index
 
 
-def test_invalid_removals_change_nothing(world: StateHarness) -> None:
-    assert "missing check id" in world.failed(update(removed=("web-old", "")))
-    assert "more than" in world.failed(update(removed=("web-old",) * (MAX_PARTS + 1)))
+def test_invalid_removals_change_nothing(state: StateHarness) -> None:
+    assert "missing check id" in state.failed(update(removed=("web-old", "")))
+    assert "more than" in state.failed(update(removed=("web-old",) * (MAX_PARTS + 1)))
 
 
 @pytest.mark.parametrize("check_id", ["db-old", "unknown"])
-def test_removal_requires_the_permission_of_deregister(world: StateHarness, check_id: str) -> None:
+def test_removal_requires_the_permission_of_deregister(state: StateHarness, check_id: str) -> None:
     command = update(CheckDefinition("web-new", "", "critical", "web"), removed=(check_id,))
-    required = world.machine.required
+    required = state.machine.required
     alone = {*required(msgspec.structs.replace(command, removed_checks=()))}
     of_removal = {*required(Deregister("n1", check_id=check_id))}
     assert not of_removal <= alone

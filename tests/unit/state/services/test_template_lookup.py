@@ -7,12 +7,12 @@ from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, P
 from tests.unit.state.harness import StateHarness
 
 
-def test_longest_prefix_wins_in_any_case(world: StateHarness) -> None:
-    world.done(RaiseFeatureLevel(1, 4))
+def test_longest_prefix_wins_in_any_case(state: StateHarness) -> None:
+    state.done(RaiseFeatureLevel(1, 4))
     templates = ("a", "aB", "ab_", "abBa", "B_", "_a")
     for number, name in enumerate(templates):
-        world.done(PutPreparedQuery(f"t{number}", PreparedQuery("web", name, template=True)))
+        state.done(PutPreparedQuery(f"t{number}", PreparedQuery("web", name, template=True)))
     for name in map("".join, product("Ab_", repeat=4)):
         prefixes = [template for template in templates if name.lower().startswith(template.lower())]
         expected = [f"t{templates.index(max(prefixes, key=len))}"] if prefixes else []
-        assert [info.id for info in world.get(PreparedQueries, FindPreparedQuery(name)).queries] == expected, name
+        assert [info.id for info in state.get(PreparedQueries, FindPreparedQuery(name)).queries] == expected, name

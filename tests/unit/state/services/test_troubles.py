@@ -9,22 +9,22 @@ from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNa
 from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, status_of, trouble_of
 from coordd.state.queries import is_common
 from tests.unit.state.harness import StateHarness
-from tests.unit.state.test_properties import seeded
+from tests.unit.state.random_logs import seeded
 
 TROUBLES = ListServices(troubles=True)
 STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
 
 
-def troubles(world: StateHarness, authorizer: Authorizer = ALLOW_ALL) -> Troubles:
-    value = world.get(ServiceNames, TROUBLES, authorizer)
+def troubles(state: StateHarness, authorizer: Authorizer = ALLOW_ALL) -> Troubles:
+    value = state.get(ServiceNames, TROUBLES, authorizer)
     assert value.services == ()
     assert value.troubles is not None
     return value.troubles
 
 
-def own_view(world: StateHarness, name: str) -> Trouble:
+def own_view(state: StateHarness, name: str) -> Trouble:
     """What follows from the service's own view."""
-    value = world.get(Health, ServiceHealth(name))
+    value = state.get(Health, ServiceHealth(name))
     of_instances = [
         [one for one in entry.checks if one.check.service_id or one.check.status == "critical"]
         for entry in value.entries
@@ -47,53 +47,53 @@ def some_node(rng: random.Random, node: str) -> Register:
 def test_each_status_is_that_of_the_services_own_view() -> None:
     rng = seeded()
     for _ in range(60):
-        world = StateHarness()
+        state = StateHarness()
         for number in range(rng.randrange(5)):
-            world.done(some_node(rng, f"n{number}"))
-        told = {one.name: one for one in troubles(world).services}
+            state.done(some_node(rng, f"n{number}"))
+        told = {one.name: one for one in troubles(state).services}
         for name in "aBcd":
-            expected = own_view(world, name)
+            expected = own_view(state, name)
             found = told.get(name, Trouble(name, "passing", "", expected.instances, expected.instances))
             assert found == expected
-        world.close()
+        state.close()
 
 
 def test_each_of_very_many_is_reported() -> None:
-    world = StateHarness()
+    state = StateHarness()
     services = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(300))
-    world.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
-    found = troubles(world)
+    state.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
+    found = troubles(state)
     assert found.nodes == (Trouble("n1", "critical"),)
     assert {(one.status, one.serving, one.instances) for one in found.services} == {("critical", 0, 1)}
     assert len(found.services) == 300
 
 
 def test_what_a_token_may_not_read_counts_nowhere() -> None:
-    world = StateHarness()
+    state = StateHarness()
     for node in ("n1", "n2"):
         services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
-        world.done(Register(node, "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
+        state.done(Register(node, "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
     web_on_n1 = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')])
-    assert troubles(world, web_on_n1) == Troubles((Trouble("n1", "critical"),), (Trouble("web", "critical", "", 0, 1),))
-    assert troubles(world, Authorizer()) == Troubles()
+    assert troubles(state, web_on_n1) == Troubles((Trouble("n1", "critical"),), (Trouble("web", "critical", "", 0, 1),))
+    assert troubles(state, Authorizer()) == Troubles()
     only_services = Authorizer([parse_rules('{"service_prefix": {"": "read"}}')])
     assert is_common(TROUBLES, ALLOW_ALL)
     assert not is_common(TROUBLES, only_services)
 
 
 def test_long_reason_is_truncated() -> None:
-    world = StateHarness()
+    state = StateHarness()
     checks = tuple(
         CheckDefinition(id, "", "critical", of, notes="x" * 2 * LONGEST_REASON)
         for id, of in (("_node_maintenance", ""), ("_service_maintenance:web", "web"))
     )
-    world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
-    found = troubles(world)
+    state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
+    found = troubles(state)
     assert {len(one.reason) for one in (*found.nodes, *found.services)} == {LONGEST_REASON}
 
 
 def test_its_index_moves_with_checks_and_instances() -> None:
-    world = StateHarness()
+    state = StateHarness()
     web = (ServiceDefinition("web", "web"),)
     for command in (
         Register("n1", "10.0.0.1", services=web),
@@ -101,15 +101,15 @@ def test_its_index_moves_with_checks_and_instances() -> None:
         Register("n2", "10.0.0.2", services=web),
         Deregister("n1"),
     ):
-        world.done(command)
-        assert world.ask(TROUBLES).index == world.index
-    assert troubles(world) == Troubles()
+        state.done(command)
+        assert state.ask(TROUBLES).index == state.index
+    assert troubles(state) == Troubles()
 
 
 def test_service_is_healthy_for_tokens_that_cannot_see_its_failing_instance() -> None:
-    world = StateHarness()
+    state = StateHarness()
     for node, status in (("n1", "critical"), ("n2", "passing")):
         checks = (CheckDefinition("up", "", status),)
-        world.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
+        state.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
     on_n2 = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n2": "read"}}')])
-    assert troubles(world, on_n2) == Troubles()
+    assert troubles(state, on_n2) == Troubles()

@@ -70,42 +70,42 @@ def proxy(name: str, mesh_for: str) -> c.Register:
 
 @pytest.mark.parametrize("after", [proxy("hidden", "web"), proxy("proxy", "db"), proxy("hidden", "db")])
 def test_proxy_that_is_renamed_or_reassigned_is_removed(after: c.Register) -> None:
-    world, reader = StateHarness(), Reader(ServiceHealth("web", mesh=True), NARROW)
-    world.done(proxy("proxy", "web"))
-    assert reader.read(world.machine) != Health(())
-    world.done(after)
-    assert (reader.read(world.machine), reader.snapshots) == (Health(()), 1)
+    state, reader = StateHarness(), Reader(ServiceHealth("web", mesh=True), NARROW)
+    state.done(proxy("proxy", "web"))
+    assert reader.read(state.machine) != Health(())
+    state.done(after)
+    assert (reader.read(state.machine), reader.snapshots) == (Health(()), 1)
 
 
 @pytest.mark.parametrize("limit", ["MAX_ENTRIES", "MAX_BYTES"])
 def test_page_of_hidden_proxies_does_not_end_the_snapshot(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, limit, 1)
-    world, query = StateHarness(), ServiceHealth("web", mesh=True)
+    state, query = StateHarness(), ServiceHealth("web", mesh=True)
     for node in ("n0", "n1", "n2"):
-        world.done(replace(proxy("proxy", "web"), node=node))
-    assert Reader(query, NARROW).read(world.machine) == world.value(query, NARROW) != Health(())
-    assert world.machine.feeds.version(query) == world.index
+        state.done(replace(proxy("proxy", "web"), node=node))
+    assert Reader(query, NARROW).read(state.machine) == state.value(query, NARROW) != Health(())
+    assert state.machine.feeds.version(query) == state.index
 
 
 def test_large_backlog_is_read_in_chunks_without_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "MAX_TOUCHES", 100)
-    world, reader = StateHarness(), Reader(ServiceHealth("web"))
-    reader.read(world.machine)
+    state, reader = StateHarness(), Reader(ServiceHealth("web"))
+    reader.read(state.machine)
     for node in range(9):
-        world.done(
+        state.done(
             c.Register(f"n{node}", "10.0.0.1", services=tuple(c.ServiceDefinition(f"s{n}", "web") for n in range(500)))
         )
-    assert (reader.read(world.machine), reader.snapshots) == (world.value(ServiceHealth("web")), 1)
+    assert (reader.read(state.machine), reader.snapshots) == (state.value(ServiceHealth("web")), 1)
 
 
 def test_copy_of_the_changelog_misses_later_touches_and_keeps_the_floor() -> None:
-    world, query = StateHarness(), ListNodes()
-    world.node("a")
-    copy = world.machine.feeds.copy_changelog(query)
-    world.node("b")
+    state, query = StateHarness(), ListNodes()
+    state.node("a")
+    copy = state.machine.feeds.copy_changelog(query)
+    state.node("b")
     assert [touch.key for touch in copy.after(("nodes",), Position(0))] == ["a"]
-    world.machine.feeds.use_changelog(Changelog(world.index).copy([("nodes",)]))
-    assert world.machine.feeds.changes(query, ALLOW_ALL, Position(0)) is None
+    state.machine.feeds.use_changelog(Changelog(state.index).copy([("nodes",)]))
+    assert state.machine.feeds.changes(query, ALLOW_ALL, Position(0)) is None
 
 
 def test_superseded_touches_are_skipped_and_dropped() -> None:
@@ -142,10 +142,10 @@ def test_terms_are_known_from_the_start_on() -> None:
 
 
 def test_history_is_known_only_for_applied_entries() -> None:
-    world = StateHarness()
-    world.node()
-    assert world.machine.feeds.history(world.index) is not None
-    assert world.machine.feeds.history(world.index + 1) is None
+    state = StateHarness()
+    state.node()
+    assert state.machine.feeds.history(state.index) is not None
+    assert state.machine.feeds.history(state.index + 1) is None
 
 
 def test_only_whole_lists_have_a_feed() -> None:
@@ -163,7 +163,7 @@ def test_query_that_belongs_to_another_cluster_is_refused(monkeypatch: pytest.Mo
 
 
 def test_identical_put_is_reported_although_it_changes_no_topic() -> None:
-    world = StateHarness()
+    state = StateHarness()
     for value, expected in ((b"1", False), (b"1", True), (b"2", False)):
-        world.done(c.KvPut("a", value))
-        assert (world.machine.rewritten_at == world.index) is expected
+        state.done(c.KvPut("a", value))
+        assert (state.machine.rewritten_at == state.index) is expected

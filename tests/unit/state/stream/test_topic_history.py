@@ -46,8 +46,8 @@ def test_topic_is_dropped_with_its_last_user() -> None:
 
 
 def test_entries_of_one_batch_are_recorded_separately() -> None:
-    world = StateHarness()
-    machine, before = world.machine, world.index
+    state = StateHarness()
+    machine, before = state.machine, state.index
     machine.topic_history.track((PREFIX, NODES), before)
     commands = (c.KvPut("app/a", b""), c.Register("n1", "10.0.0.1"), c.KvDelete("app/a"))
     machine.apply(before + 1, [(1, entry(command)) for command in commands])

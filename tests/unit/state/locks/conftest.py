@@ -1,0 +1,12 @@
+"""Fixtures for the tests of locks."""
+
+import pytest
+
+from tests.unit.state.harness import StateHarness
+from tests.unit.state.locks.shared_locks import raised
+
+
+@pytest.fixture
+def many(state: StateHarness) -> StateHarness:
+    """Return a state at feature level 5 with the sessions s1 to s6, which have no lock delay."""
+    return raised(state)
