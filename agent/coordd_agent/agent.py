@@ -33,11 +33,11 @@ from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay
 from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.client import first_servers
 from coordd_agent.cluster.disk_cache import LastKnown
 from coordd_agent.cluster.relay import Relay
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.cluster_client import first_servers
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
 from coordd_agent.deps import Deps

@@ -5,13 +5,14 @@ no caller can cancel it for the others. Awaiting it resumes an `EagerTask` synch
 """
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar, cast
 
 from coordd_agent import eager_task
 from coordd_agent.internal_errors import to_client_error
 
 T = TypeVar("T")
+StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
 
 
 class Future(Generic[T]):

@@ -1,7 +1,7 @@
-"""The shape of the source: who imports whom, how long a function may be, and what no file may hold.
+"""Checks the source's structure: import contracts, function length and forbidden constructs.
 
-The import rules are import-linter's contracts in pyproject.toml. Each is broken on purpose here, in a copy of the
-tree's outline, because a contract that notices nothing looks just like one that is kept. Circles are looked for here.
+The import contracts are in pyproject.toml. A contract that detects nothing also passes, so each is
+violated on purpose in a tree of empty modules.
 """
 
 import ast
@@ -30,7 +30,7 @@ MAX_FUNCTION_LINES = 60
 # "path::Class.function" that may be longer, with the reason. A line that is no longer needed fails test_functions_stay_short.
 MAY_BE_LONGER: dict[str, str] = {}
 
-# The folders in which this project is or was worked on; spelled so that this file passes its own test.
+# Directories of development machines, split up so that this file passes its own test.
 MACHINE_PATHS = [b"/" + name + b"/" for name in (b"work", b"root")]
 
 
@@ -42,32 +42,32 @@ def relative(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-def is_text(statement: ast.stmt) -> bool:
-    """Whether it is a docstring, of a field too."""
+def is_docstring(statement: ast.stmt) -> bool:
+    """Return whether the statement is the docstring of a function or a field."""
     return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
 
 
 def functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, int]]:
-    """Qualified name and length in lines of each function, nested ones and methods too, without docstrings."""
+    """Yield the qualified name and line count of each function and method, not counting docstrings."""
     for node in ast.iter_child_nodes(tree):
         inner = prefix
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             inner = f"{prefix}{node.name}."
             if not isinstance(node, ast.ClassDef) and node.end_lineno is not None:
-                told = sum((one.end_lineno or 0) - one.lineno + 1 for one in node.body if is_text(one))
-                yield f"{prefix}{node.name}", node.end_lineno - node.lineno + 1 - told
+                docstring_lines = sum((doc.end_lineno or 0) - doc.lineno + 1 for doc in node.body if is_docstring(doc))
+                yield f"{prefix}{node.name}", node.end_lineno - node.lineno + 1 - docstring_lines
         yield from functions(node, inner)
 
 
 def test_functions_stay_short() -> None:
-    found = {
+    too_long = {
         f"{relative(path)}::{name}"
         for path in product_modules()
         for name, length in functions(ast.parse(path.read_text(encoding="utf-8")))
         if length > MAX_FUNCTION_LINES
     }
-    assert not found - set(MAY_BE_LONGER), f"longer than {MAX_FUNCTION_LINES} lines"
-    assert set(MAY_BE_LONGER) <= found, "no exemption outlives its need"
+    assert not too_long - set(MAY_BE_LONGER), f"longer than {MAX_FUNCTION_LINES} lines"
+    assert set(MAY_BE_LONGER) <= too_long, "remove exemptions that are no longer needed"
 
 
 def test_no_source_directory_is_crowded() -> None:
@@ -85,7 +85,7 @@ def test_no_source_directory_is_crowded() -> None:
 
 
 def test_every_module_has_a_docstring() -> None:
-    """The formatter writes all of them with these quotes. Parsing all modules would take seconds."""
+    """A regular expression suffices, because the formatter normalizes quotes. Parsing would take seconds."""
     modules = [*product_modules(), *sorted((ROOT / "tests").rglob("*.py"))]
     documented = re.compile(r'(#.*\n|\n)*r?"""\s*[^\s"]')
     assert not [relative(path) for path in modules if not documented.match(path.read_text(encoding="utf-8"))]
@@ -107,25 +107,25 @@ def test_only_the_command_line_prints() -> None:
 
 
 def test_task_cancellation_cannot_be_lost() -> None:
-    """`asyncio.wait_for` of Python 3.11 loses a cancellation that comes together with the result. `asyncio.timeout` does not."""
-    found = [path for path in product_modules() if "asyncio.wait_for(" in path.read_text(encoding="utf-8")]
-    assert not list(map(relative, found))
+    """On Python 3.11, `asyncio.wait_for` loses a cancellation that coincides with the result."""
+    offenders = [path for path in product_modules() if "asyncio.wait_for(" in path.read_text(encoding="utf-8")]
+    assert not list(map(relative, offenders))
 
 
-def test_what_cannot_be_looked_at_never_counts_as_missing() -> None:
-    """The methods of `Path` say False about it from Python 3.14 on. `coordd.processes.file_access` raises, as they did before."""
+def test_file_checks_do_not_hide_access_errors() -> None:
+    """From Python 3.14 on, `Path.exists` and its relatives hide errors. `coordd.processes.file_access` raises them."""
     silent = re.compile(r"(?<!os\.path)\.(exists|is_(dir|file|mount|symlink|socket|fifo|block_device|char_device))\(")
     assert not [relative(path) for path in product_modules() if silent.search(path.read_text(encoding="utf-8"))]
 
 
-def test_an_image_gets_all_that_the_package_is_made_from() -> None:
+def test_image_build_context_has_all_packaged_files() -> None:
     packaged = runpy.run_path(str(ROOT / "package_version.py"))["PACKAGED"]
     copied = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     assert {*packaged, "package_version.py", "README.md", "LICENSE"} <= copied
 
 
-def test_an_image_has_the_version_of_its_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its base has no git, so the commits are counted by other means (`Containerfile`)."""
+def test_image_version_counts_commits_without_git(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The base image has no git, so `Containerfile` passes the number of commits."""
     monkeypatch.setenv("PACKAGE_COMMITS", "7")
     assert runpy.run_path(str(ROOT / "package_version.py"))["_commits"]() == 7
     assert "!.git/objects" in (ROOT / ".dockerignore").read_text().splitlines()
@@ -138,13 +138,13 @@ def loaded_by(module: str) -> set[str]:
 
 
 @pytest.mark.parametrize("module", ["coordd.server.daemon", "coordd_agent.agent"])
-def test_a_daemon_starts_without_the_libraries_that_few_need(module: str) -> None:
-    """Each would make the start of every server and agent longer by a tenth of a second, or more."""
+def test_daemon_startup_imports_no_optional_library(module: str) -> None:
+    """Each of these libraries would add at least 100 ms to startup."""
     assert not loaded_by(module) & {"jwt", "lark", "rich", "sqlite_utils", "twisted"}
 
 
-def test_a_daemon_loads_little_before_it_handles_signals() -> None:
-    """Until then a rotated log's SIGHUP would end it."""
+def test_daemon_installs_signal_handlers_before_heavy_imports() -> None:
+    """Until the handlers are installed, the SIGHUP of a log rotation kills the process."""
     loaded = loaded_by("coordd.server.main") | loaded_by("coordd_agent.main")
     assert not loaded & {"coordd.server.daemon", "coordd_agent.agent", "coordd.messages", "sqlite3", "zmq"}
 
@@ -153,14 +153,14 @@ def test_a_daemon_loads_little_before_it_handles_signals() -> None:
 def test_no_tracked_file_names_a_developers_directory() -> None:
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, timeout=30).stdout
     files = [ROOT / os.fsdecode(name) for name in tracked.split(b"\0") if name]
-    found = [
+    offenders = [
         f"{relative(path)}:{number}"
         for path in files
         if path.is_file()
         for number, line in enumerate(path.read_bytes().splitlines(), start=1)
         if any(machine_path in line for machine_path in MACHINE_PATHS)
     ]
-    assert not found
+    assert not offenders
 
 
 # --- The import contracts ---------------------------------------------------------------------------------------------
@@ -174,41 +174,50 @@ class Import(NamedTuple):
 
 
 def contracts() -> dict[str, str]:
-    """The name of each, by its id."""
+    """Return the name of each contract by its id."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     return {contract["id"]: contract["name"] for contract in settings["tool"]["importlinter"]["contracts"]}
 
 
-def room(name: str) -> str:
-    """A module in the room `name` of coordd; the client library is named as a whole."""
-    return "coordd.client" if name == "client" else f"coordd.{name}.planted"
+def planted(package: str) -> str:
+    """Return the name of a new module in a package of coordd. The server's own directory allows no new module."""
+    return f"coordd.{'server.runtime' if package == 'server' else package}.planted"
 
 
-ROOMS = ["raft", "state", "storage", "transport", "access"]
+CORE = ["raft", "state", "storage", "transport"]
+COMPONENTS = [*CORE, "access"]
+PROGRAMS = ["coordd_cli.commands.planted", "coordd_agent.dns.planted"]
+AGENT = "coordd_agent.consul.planted"
 
-ROOM_TO_ROOM = [
-    Import(room(one), room(other))
-    for one, other in [
-        *itertools.permutations(ROOMS, 2),
-        *itertools.product(ROOMS, ["server", "client"]),
-        *itertools.product(["client"], [*ROOMS, "server"]),
-        *itertools.product(["messages"], [*ROOMS, "server", "client"]),
-    ]
-    if (one, other) != ("state", "access")
-]
-
-# For each contract the imports it must notice.
+# The imports that each contract must detect.
 FORBIDDEN: dict[str, list[Import]] = {
-    "packages": [
-        *ROOM_TO_ROOM,
-        Import("coordd.client", "coordd.transport.peers"),
-        Import(room("raft"), "coordd.new_room"),
-    ],
-    "base": [
-        Import(room("messages"), "coordd.settings.config"),
-        Import("coordd.types", room("messages")),
+    "coordd-layers": [
+        *(
+            Import(planted(importer), planted(imported))
+            for importer, imported in [
+                *itertools.product(COMPONENTS, ["server", "client"]),
+                *itertools.product(["access"], CORE),
+                *itertools.product(["raft", "storage", "transport"], ["access"]),
+                *itertools.product(["messages"], [*COMPONENTS, "server", "client"]),
+            ]
+        ),
+        Import("coordd.types", planted("messages")),
         Import("coordd.errors", "coordd.settings.config"),
-        Import("coordd.settings.config", room("messages")),
+    ],
+    "core": [Import(*map(planted, pair)) for pair in itertools.permutations(CORE, 2)],
+    "server-internals": [
+        Import(importer, planted(internal))
+        for importer in [*PROGRAMS, *map(planted, ["client", "gateway", "testing"])]
+        for internal in ["raft", "state", "storage", "server"]
+    ],
+    "client-transport": [
+        Import(importer, imported)
+        for importer in [*PROGRAMS, planted("client")]
+        for imported in ["coordd.transport.peers", planted("transport"), planted("gateway")]
+    ],
+    "messages": [
+        Import(planted("messages"), "coordd.settings.config"),
+        Import("coordd.settings.config", planted("messages")),
     ],
     "server-layers": [
         Import("coordd.server.gateway", "coordd.server.requests.planted"),
@@ -217,26 +226,25 @@ FORBIDDEN: dict[str, list[Import]] = {
     ],
     "programs": [
         Import("coordd_cli.planted", "coordd_agent.dns.planted"),
-        Import("coordd_agent.planted", "coordd_cli.commands.planted"),
+        Import(AGENT, "coordd_cli.commands.planted"),
     ],
-    "apis": [
+    "agent-layers": [
         Import(f"coordd_agent.{importer}.planted", f"coordd_agent.{imported}.planted")
         for importer, imported in [
             ("httpserver", "consul"),
             ("httpserver", "etcd"),
             ("consul", "etcd"),
             ("etcd", "consul"),
+            ("access", "cluster"),
+            ("keys", "cluster"),
+            ("services", "cluster"),
+            ("checks", "services"),
         ]
     ],
-    "direction": [Import(room("server"), "coordd_agent.planted"), Import("coordd.client", "coordd_cli.planted")],
-    "public-api": [
-        Import(program, internal)
-        for program in ("coordd_cli.commands.planted", "coordd_agent.dns.planted")
-        for internal in [*map(room, ["raft", "state", "storage", "server"]), "coordd.transport.peers"]
-    ],
+    "direction": [Import(planted("server"), AGENT), Import("coordd.client", "coordd_cli.planted")],
     "pure": [
         *(
-            Import(room("raft"), outside)
+            Import(planted("raft"), outside)
             for outside in ("asyncio", "os", "random", "sqlite3", "threading", "time", "zmq")
         ),
         Import("coordd.raft.through_types", "coordd.types"),
@@ -244,31 +252,29 @@ FORBIDDEN: dict[str, list[Import]] = {
     ],
     "zmq": [
         Import(anywhere, "zmq")
-        for anywhere in (room("server"), room("storage"), "coordd.client", "coordd_agent.planted", "coordd_cli.planted")
+        for anywhere in (planted("server"), planted("storage"), "coordd.client", AGENT, "coordd_cli.planted")
     ],
     "sqlite": [
         Import(anywhere, library)
-        for anywhere in (room("server"), room("transport"), "coordd_agent.planted", "coordd_cli.planted")
+        for anywhere in (planted("server"), planted("transport"), AGENT, "coordd_cli.planted")
         for library in ("sqlite3", "sqlite_utils")
     ],
-    "terminal": [
-        Import(anywhere, library) for anywhere in (room("server"), "coordd_agent.planted") for library in ("typer",)
-    ],
+    "terminal": [Import(anywhere, library) for anywhere in (planted("server"), AGENT) for library in ("typer",)],
     "dns": [
         Import(anywhere, "dnslib")
-        for anywhere in (room("server"), "coordd_agent.planted", "coordd_agent.checks.planted", "coordd_cli.planted")
+        for anywhere in (planted("server"), AGENT, "coordd_agent.checks.planted", "coordd_cli.planted")
     ],
 }
 
-# Imports that every contract must let pass.
+# Imports that every contract must allow.
 PERMITTED = [
-    *(Import(room(one), "coordd.types") for one in [*ROOMS, "server", "client", "messages"]),
-    *(Import(room(one), "coordd.errors") for one in [*ROOMS, "server", "client", "messages"]),
-    *(Import(room(one), room("messages")) for one in [*ROOMS, "server", "client"]),
-    *(Import(room("server"), room(other)) for other in ROOMS),
+    *(Import(planted(package), "coordd.types") for package in [*COMPONENTS, "server", "client", "messages"]),
+    *(Import(planted(package), "coordd.errors") for package in [*COMPONENTS, "server", "client", "messages"]),
+    *(Import(planted(package), planted("messages")) for package in [*COMPONENTS, "server", "client"]),
+    *(Import(planted("server"), planted(other)) for other in COMPONENTS),
     *(
         Import(importer, imported)
-        for importer in ("coordd_cli.commands.planted", "coordd_agent.dns.planted")
+        for importer in PROGRAMS
         for imported in (
             "coordd.types",
             "coordd.errors",
@@ -279,16 +285,16 @@ PERMITTED = [
     ),
     Import("coordd.settings.config", "coordd.types"),
     Import("coordd.errors", "coordd.types"),
-    Import("coordd.server.planted", "coordd.settings.config"),
+    Import("coordd.server.daemon", "coordd.settings.config"),
     Import("coordd.state.planted", "coordd.access.planted"),
     Import("coordd.state.planted", "sqlite3"),
     Import("coordd.inspection", "sqlite_utils"),
     Import("coordd.client", "coordd.transport.clients"),
     Import("coordd.client", "coordd.transport.security"),
     Import("coordd.transport.planted", "zmq"),
-    Import("coordd_agent.planted", "coordd.messages.planted"),
-    Import("coordd_agent.planted", "coordd.access.planted"),
-    Import("coordd_agent.planted", "coordd.transport"),
+    Import(AGENT, "coordd.messages.planted"),
+    Import(AGENT, "coordd.access.planted"),
+    Import(AGENT, "coordd.transport"),
     Import("coordd_agent.dns.planted", "dnslib"),
     Import("coordd_cli.planted", "coordd.transport.security"),
     Import("coordd_cli.commands.planted", "typer"),
@@ -313,22 +319,22 @@ def lint_imports(tree: Path) -> subprocess.CompletedProcess[str]:
 
 
 def module_file(tree: Path, module: str) -> Path:
-    """Where `module` lives below `tree`: its own file, or the __init__.py of a package that is there already."""
+    """Return the module's file below `tree`, or the __init__.py if it is an existing package."""
     package, *rest = module.split(".")
     directory = (tree / PACKAGES[package].name).joinpath(package, *rest)
     return directory / "__init__.py" if directory.is_dir() else directory.with_suffix(".py")
 
 
 def plant(tree: Path, imports: list[Import]) -> None:
-    """Write the packages' outline below `tree`, and modules that do the imports."""
+    """Create an empty copy of each module below `tree`, and add the imports."""
     shutil.copy(ROOT / "pyproject.toml", tree)
     for name, directory in PACKAGES.items():
-        for package in (directory / name).rglob("__init__.py"):
-            copy = tree / package.relative_to(ROOT)
+        for source in (directory / name).rglob("*.py"):
+            copy = tree / source.relative_to(ROOT)
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.touch()
     ours = [module for edge in imports for module in edge if module.split(".")[0] in PACKAGES]
-    for module in ["coordd.types", "coordd.errors", "coordd.settings.config", "coordd.client", *ours]:
+    for module in ours:
         module_file(tree, module).touch()
     for importer, imported in imports:
         with module_file(tree, importer).open("a", encoding="utf-8") as file:
@@ -336,17 +342,17 @@ def plant(tree: Path, imports: list[Import]) -> None:
 
 
 def test_no_import_cycles() -> None:
-    """Nor by an import inside a function, or for the type checker alone. Raises: CycleError, which names them."""
+    """Imports inside functions and under TYPE_CHECKING count too."""
     graph = grimp.build_graph(*PACKAGES, cache_dir=None)
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
 
 
-def test_the_contracts_are_kept() -> None:
+def test_import_contracts_hold() -> None:
     checked = lint_imports(ROOT)
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-def test_each_contract_notices_that_it_is_broken(tmp_path: Path) -> None:
+def test_import_contracts_detect_violations(tmp_path: Path) -> None:
     plant(tmp_path, [edge for edges in FORBIDDEN.values() for edge in edges])
     checked = lint_imports(tmp_path)
     assert checked.returncode == 1, checked.stdout + checked.stderr
@@ -358,7 +364,7 @@ def test_each_contract_notices_that_it_is_broken(tmp_path: Path) -> None:
     assert not any(missed.values()), checked.stdout
 
 
-def test_the_contracts_permit_what_the_design_permits(tmp_path: Path) -> None:
+def test_import_contracts_allow_intended_imports(tmp_path: Path) -> None:
     plant(tmp_path, PERMITTED)
     checked = lint_imports(tmp_path)
     assert checked.returncode == 0, checked.stdout + checked.stderr

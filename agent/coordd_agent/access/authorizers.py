@@ -24,7 +24,7 @@ from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.quotas import AcceptedTokens, token_key
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 

@@ -22,7 +22,7 @@ from coordd.messages.acl import AclEnrol
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.processes.file_access import exposure
-from coordd_agent.cluster.client import ClusterClient, send_with_downgrade
+from coordd_agent.cluster_client import ClusterClient, send_with_downgrade
 from coordd_agent.services.store import read_small, write_durably
 
 log = logging.getLogger(__name__)

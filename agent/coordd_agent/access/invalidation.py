@@ -18,7 +18,7 @@ from coordd.messages.query import ResolveToken, TokenRules
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.tokens import OwnToken
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 
 LAG_S = 0.5
 """Entries are invalidated again after this time: the next server to be queried may not have applied

@@ -14,7 +14,7 @@ from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.processes.file_access import exposure, is_file
 from coordd_agent.access.enrolment import kept_token, renewal
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.settings import AgentSettings
 
 log = logging.getLogger(__name__)

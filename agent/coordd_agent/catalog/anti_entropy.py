@@ -53,7 +53,7 @@ from coordd_agent.catalog.diff import (
     split_command,
     with_node_check,
 )
-from coordd_agent.cluster.client import ClusterClient, send_with_downgrade
+from coordd_agent.cluster_client import ClusterClient, send_with_downgrade
 from coordd_agent.services.registry import Registry, maintenance_check
 from coordd_agent.settings import SyncSettings
 

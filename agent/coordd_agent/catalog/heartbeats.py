@@ -15,7 +15,7 @@ from coordd.client.fleet import slowdown
 from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.client import AgentBeat, HeartbeatAck
 from coordd.messages.coordinate import ORIGIN, UpdateCoordinates, moved, round_trip
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from coordd.version import version
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
 from coordd_agent.catalog.locality import inherited
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.settings import AgentSettings
 
 log = logging.getLogger(__name__)

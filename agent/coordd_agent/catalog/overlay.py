@@ -29,7 +29,7 @@ from coordd.messages.query import (
 )
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.services.registry import Registry
 
 LINGER_S = 20.0

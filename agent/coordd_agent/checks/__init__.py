@@ -2,5 +2,5 @@
 
 Each kind of check has a function with its name, which runs the check once and returns an `Outcome`.
 `schedule.py` decides when it runs. Two kinds need no such function: TTL checks, where the service
-reports its status, and `alias.py`, which copies the status of another service.
+reports its status, and aliases, which copy the status of another service (`services/alias_check.py`).
 """

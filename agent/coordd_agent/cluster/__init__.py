@@ -1,1 +1,1 @@
-"""The connection to the servers, and a cache of their answers."""
+"""Reads from the servers, and the views that cache their results."""

@@ -8,9 +8,9 @@ caller shuffles them, or sorts them by distance if the query has a `near`.
 
 from collections.abc import Sequence
 
+from coordd.messages.durations import parse_duration
 from coordd.messages.prepared_query import PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import ServiceHealth
-from coordd_agent.services.consul_json import JsonError, parse_duration
 from coordd_agent.settings import MAX_TTL_S
 
 
@@ -24,7 +24,7 @@ def instances_query(prepared: PreparedQueryInfo, *, is_known: bool = True) -> Se
 def ttl_seconds(query: PreparedQuery) -> int | None:
     try:
         return min(max(0, parse_duration(query.ttl) // 10**9), MAX_TTL_S) if query.ttl else None
-    except JsonError:
+    except ValueError:
         return None
 
 

@@ -26,7 +26,8 @@ from coordd.messages.client import Credit, Error, Keepalive, Ok, Progress, Reply
 from coordd.messages.query import QueryResult
 from coordd.messages.stream import Delta, has_deltas
 from coordd.quotas import Share
-from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
+from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.future import StartTask
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import LoggedQuota
 

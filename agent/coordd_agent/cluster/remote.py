@@ -23,7 +23,7 @@ from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, S
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.datacenter import Datacenters, DatacentersRequest
 from coordd.messages.query import Query, ServiceHealth
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from coordd.client.pages import Pages
 from coordd.errors import ConflictError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
 from coordd.messages.query import Query
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.keys.replicas import Replicas

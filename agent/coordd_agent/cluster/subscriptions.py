@@ -28,7 +28,7 @@ import contextlib
 import math
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -57,7 +57,6 @@ from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S, Authorizers
 from coordd_agent.access.quotas import TokenQuota
-from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import (
     AnyQuery,
     ForwardedFreshness,
@@ -67,9 +66,9 @@ from coordd_agent.cluster.remote import (
     follow,
     poll,
 )
+from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.future import StartTask
 from coordd_agent.internal_errors import to_client_error
-
-StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
 
 LINGER_S, KEPT_S = 5.0, 600.0
 """How long a subscription is kept after its last use, and how long if it has answered `latest`."""

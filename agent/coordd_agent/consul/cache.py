@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 
 from coordd.messages.client import ReadResult
 from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.cluster_client import suppress_transient
 from coordd_agent.consul.parameters import CacheControl
-from coordd_agent.outcomes import suppress_transient
 from coordd_agent.requests.dispatch import Cached
 
 _REVALIDATION_SHARE = 0.5

@@ -17,8 +17,8 @@ from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import ListCoordinates, Query
 from coordd.types import Index
-from coordd_agent.cluster.client import send_with_downgrade
 from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.cluster_client import send_with_downgrade
 from coordd_agent.consul.cache import CachedReads, Fetch
 from coordd_agent.consul.parameters import DEFAULT_READ, ReadOptions
 from coordd_agent.requests.datacenters import Datacenter

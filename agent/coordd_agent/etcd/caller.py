@@ -58,7 +58,7 @@ from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
-from coordd_agent.cluster.client import send_with_downgrade
+from coordd_agent.cluster_client import send_with_downgrade, suppress_transient
 from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.endpoints import Endpoints
@@ -70,7 +70,6 @@ from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import LoggedQuota
-from coordd_agent.outcomes import suppress_transient
 from coordd_agent.requests.dispatch import Requests, time_left
 from coordd_agent.requests.leader_probe import LeaderProbe
 

@@ -18,6 +18,7 @@ from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.keyspace import MAX_LEASE_TTL_S, GetHistory, HistoryInfo, ReadRange
 from coordd.messages.query import ListSessions, Sessions
+from coordd_agent.cluster_client import unwrap
 from coordd_agent.etcd.caller import KEEP_ALIVE, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
@@ -27,7 +28,6 @@ from coordd_agent.etcd.kv import DELETE_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
 from coordd_agent.future import Future
-from coordd_agent.outcomes import unwrap
 from coordd_agent.requests.renewals import Outcome, outcome_by
 
 MIN_TTL_S = 2

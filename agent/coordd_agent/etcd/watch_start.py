@@ -24,12 +24,12 @@ from coordd.client.routing import cluster_of
 from coordd.messages.client import ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
 from coordd.types import Index
+from coordd_agent.cluster_client import suppress_transient
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import COMPACTED, EtcdError
 from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.etcd.keys import ALL, range_of
-from coordd_agent.outcomes import suppress_transient
 
 MAX_FEED_AGE_S = 2.0
 """How long after its last sync a feed can start a watch. From half of this on, a new watch causes

@@ -43,7 +43,7 @@ from coordd.messages.key_index import KeyIndex, Selector, selector_of
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KeyChange, KeyDelta, ListKvEvents, prefix_end
 from coordd.messages.stream import Delta
 from coordd.types import Index
-from coordd_agent.cluster.client import StreamClient
+from coordd_agent.cluster_client import StreamClient
 from coordd_agent.future import Future
 
 log = logging.getLogger(__name__)

@@ -25,7 +25,7 @@ from coordd.messages.key_bytes import behind, bytes_of, is_own_text, ordered_par
 from coordd.messages.keyspace import KeyChange, KvPair
 from coordd.messages.query import Keys, KvGet, KvList, KvPairs, Query
 from coordd.types import Index
-from coordd_agent.cluster.client import StreamClient
+from coordd_agent.cluster_client import StreamClient
 from coordd_agent.future import Future
 from coordd_agent.keys.feeds import Feed, Feeds, KeyRange, Refusals
 

@@ -2,19 +2,22 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import NoReturn, Protocol
 
 from coordd.errors import InvalidError
-from coordd.messages.client import ServerInfo
+from coordd.messages.client import Info, ServerInfo
 from coordd.messages.coordinate import Coordinate
 from coordd_agent.access.tokens import OwnToken
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.locality import Location
-from coordd_agent.info import Metrics
 from coordd_agent.requests.control import Control
 from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import LOCAL_ONLY_MESSAGE
 from coordd_agent.requests.local_requests import LocalRequests
+
+
+class MetricsSource(Protocol):
+    def info(self) -> Info: ...
 
 
 @dataclass
@@ -28,7 +31,7 @@ class AboutAgent:
     control: Control
     heartbeats: Heartbeats
     list_servers: Callable[[], tuple[ServerInfo, ...]]
-    all_metrics: Metrics
+    all_metrics: MetricsSource
     here: Location
     ui_enabled: bool
     dashboard_url: str

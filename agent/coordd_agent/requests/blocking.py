@@ -19,12 +19,11 @@ from coordd.messages.client import Read, ReadResult, Servers, ServersRequest, Vi
 from coordd.messages.query import ListNodes, ResolveToken, ServiceHealth
 from coordd.types import Index
 from coordd_agent.access.quotas import TokenQuota
-from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
-from coordd_agent.cluster.subscriptions import StartTask, Subscriptions, encoded_size
-from coordd_agent.future import Future
-from coordd_agent.outcomes import unwrap
+from coordd_agent.cluster.subscriptions import Subscriptions, encoded_size
+from coordd_agent.cluster_client import ClusterClient, unwrap
+from coordd_agent.future import Future, StartTask
 
 LAG_S = 0.05
 """Delay before retrying a server that has not applied the change yet."""

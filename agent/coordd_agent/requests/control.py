@@ -11,7 +11,7 @@ from coordd_agent.access.tokens import OwnToken, Tokens, Use
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.log_monitor import RecentLog
 from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registry import Registry

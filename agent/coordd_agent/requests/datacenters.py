@@ -13,10 +13,10 @@ from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
 from coordd.messages.query import Query
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import JoinedNames, Remote, RemoteQuery, joined
-from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
-from coordd_agent.future import Future
+from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.future import Future, StartTask
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 from coordd_agent.requests.dispatch import Requests

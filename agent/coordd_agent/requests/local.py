@@ -27,7 +27,7 @@ from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, decode_local_request
 from coordd.transport.clients import ClientSocket, Context, close_context, open_context
 from coordd_agent.cluster.relay import Relay, error_reply, without_way_back
-from coordd_agent.cluster.subscriptions import StartTask
+from coordd_agent.future import StartTask
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.requests.dispatch import AnyBody, Requests
 

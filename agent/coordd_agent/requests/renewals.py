@@ -36,10 +36,9 @@ from coordd.messages.renewals import DENIED, MAX_SESSIONS, Renewal, RenewalResul
 from coordd.quotas import Held
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import TokenQuota
-from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.remote import Remote
-from coordd_agent.cluster.subscriptions import StartTask
-from coordd_agent.future import Future
+from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.future import Future, StartTask
 from coordd_agent.internal_errors import to_client_error
 
 MAX_RENEWALS = 32_768

@@ -10,11 +10,11 @@ from typing import TypeAlias
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus
 from coordd.services.check_kinds import SCRIPTS_OFF, Kind, kind_of
-from coordd_agent.checks import alias
 from coordd_agent.checks.network import Network
 from coordd_agent.checks.schedule import Outcome, TtlTimer, run_check, shorten
-from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.subscriptions import StartTask
+from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.future import StartTask
+from coordd_agent.services import alias_check
 from coordd_agent.services.registry import CheckState, Registry
 from coordd_agent.settings import CheckSettings
 
@@ -120,9 +120,9 @@ class CheckRunner:
             self._report(check_id, outcome.status, shorten(outcome.output))
 
         if spec.alias_node and spec.alias_node.lower() != self._node.lower():
-            return alias.follow_catalog(spec, self._cluster, report)
+            return alias_check.follow_catalog(spec, self._cluster, report)
         changed = self._aliases[check_id] = asyncio.Event()
-        return alias.follow_registry(check_id, spec, self._registry, changed, report)
+        return alias_check.follow_registry(check_id, spec, self._registry, changed, report)
 
     @property
     def scripts_by_request(self) -> bool:

@@ -22,11 +22,11 @@ from coordd_agent.consul.host.access import FILTERED, READ, change_if_allowed, w
 from coordd_agent.consul.host.checks import ENDPOINTS as OF_CHECKS
 from coordd_agent.consul.host.services import ENABLE, REASON, flag
 from coordd_agent.consul.host.services import ENDPOINTS as OF_SERVICES
+from coordd_agent.consul.host.system import describe_host
 from coordd_agent.consul.locks.session import MIN_TTL_NS
 from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import Member
 from coordd_agent.consul.services.coordinate import coord
-from coordd_agent.host import describe_host
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.log_monitor import LEVELS, watch_log
 from coordd_agent.services.registrations import set_maintenance

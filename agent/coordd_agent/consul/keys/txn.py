@@ -12,7 +12,7 @@ from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
 from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
-from coordd_agent.cluster.client import send_with_downgrade
+from coordd_agent.cluster_client import send_with_downgrade
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.keys import kv, txn_recovery
 from coordd_agent.consul.keys.operations import Operation, TxnOp, operation

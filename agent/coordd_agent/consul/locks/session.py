@@ -12,11 +12,11 @@ from coordd.messages.client import ReadResult, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.query import Catalog, ListSessions, NodeCatalog, SessionInfo, Sessions
 from coordd.services.check_kinds import NODE_CHECK
+from coordd_agent.cluster_client import unwrap
 from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Read, Request, Write
 from coordd_agent.consul.schemas import Identity, Session
 from coordd_agent.httpserver.errors import HttpError
-from coordd_agent.outcomes import unwrap
 from coordd_agent.services.consul_json import Duration, JsonError, parse_duration
 
 SECOND, MILLISECOND = 10**9, 10**6

@@ -1,5 +1,7 @@
-"""The part of `coordd.client.AsyncClient` that the agent uses. Each call raises a RequestError, or
-TransportError once the client was closed."""
+"""The part of `coordd.client.AsyncClient` that the agent uses, and helpers for its errors.
+
+Each call raises a RequestError, or TransportError once the client was closed.
+"""
 
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -92,3 +94,20 @@ async def send_with_downgrade(send: Callable[[C], Awaitable[R]], command: C) -> 
             if downgraded is None or "unreadable command" not in error.text:
                 raise
             command = downgraded
+
+
+def unwrap(reply: T | CoorddError) -> T:
+    """Return the reply, or raise it if it is an error. Callers may share an error, so its traceback is reset."""
+    if isinstance(reply, CoorddError):
+        raise reply.with_traceback(None)
+    return reply
+
+
+class suppress_transient:  # noqa: N801  named like `contextlib.suppress`
+    """Suppresses timeouts and retryable errors in a `with` block."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, TimeoutError) or (isinstance(error, CoorddError) and error.retryable)

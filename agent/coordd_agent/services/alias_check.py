@@ -13,7 +13,7 @@ from coordd.messages.command import CheckStatus
 from coordd.messages.definition import severity
 from coordd.messages.query import Catalog, NodeCatalog, QueryResult
 from coordd_agent.checks.schedule import Outcome
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.services.registry import Registry
 
 DEBOUNCE_S = 0.1
