@@ -24,7 +24,8 @@ from coordd.messages.command import KvPut, Step, Transaction
 from tests.bench.load import VALUE_BYTES, Load, key_name
 from tests.bench.shared import in_parallel
 from tests.bench.writes import tokens
-from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.waiting import wait_for
 
 FEW_KEYS = 1_000
 KEYS_AT_ONCE = 60

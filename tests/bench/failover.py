@@ -27,8 +27,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.writers import Writers, violations
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 _DEFAULT = "[storage]\nreserve_mib = 64"
 """Clusters of tests hold less back."""
@@ -125,7 +126,7 @@ class Bench:
     def stop(self, leader: ServerProcess) -> Outage:
         asked = time.monotonic()
         leader.signal(signal.SIGTERM)
-        code = leader.process.wait(PATIENCE)
+        code = leader.process.wait(TIMEOUT_S)
         if code != 0:
             raise SystemExit(f"{leader.name} ended with {code} after SIGTERM")
         ended = time.monotonic()
@@ -154,7 +155,7 @@ class Bench:
         """What is wrong with what was written."""
         books = self._writers.finish()
         metrics = self._cluster.converged()
-        with self._cluster.client(timeout=PATIENCE) as client:
+        with self._cluster.client(timeout=TIMEOUT_S) as client:
             # In pieces: a long run writes more than fits into one answer.
             prefixes = sorted({key[: key.rindex("/") + 2] for key in books})
             found = [pair for prefix in prefixes for pair in client.kv_list(prefix, consistency="consistent")]

@@ -21,8 +21,8 @@ from tests.bench.speed import deployments
 from tests.bench.speed.deployments import Deployment
 from tests.bench.speed.loads import etcd_puts
 from tests.compat.clients.packages import LeftOutError
-from tests.e2e.cluster import wait_for
 from tests.support.etcd_client import DEADLINE_S, EtcdClient, LeaseKeeper, prefix
+from tests.support.waiting import wait_for
 
 TTL_S = 10
 _TIMED_PUTS = 200
@@ -116,7 +116,7 @@ def large_lease(run: Run) -> Results:
 
     def revoke() -> None:
         client.start("LeaseRevoke", ID=lease).code()  # it may time out, and still take effect
-        wait_for(lambda: not client.call("Range", key=b"leased/put/0").kvs, "the revocation", DEADLINE_S)
+        wait_for(lambda: not client.call("Range", key=b"leased/put/0").kvs, "the revocation", timeout_s=DEADLINE_S)
 
     yield f"CPU time to revoke a lease with {keys:,} keys of 800 bytes", f"{run.leader_cpu_s(revoke):.2f} s"
 

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
-from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.waiting import wait_for
 
 
 def main() -> None:

@@ -1,6 +1,7 @@
 """Real `coordd-agent` processes beside the servers of `cluster.py`. Each has a folder, and ports of its own on loopback."""
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -15,19 +16,21 @@ from coordd.messages.local import CheckSpec, ListLocalServices, LocalBody, Regis
 from coordd.messages.query import Registered, RegisteredService
 from coordd.testing.cluster import Cluster
 from coordd.testing.programs import LocalAgent
-from tests.e2e.cluster import PATIENCE, ServerCluster, run_as
+from tests.e2e.cluster import ServerCluster
+from tests.e2e.launchers import python_launcher
 from tests.support import fork_server
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 
 
 def coordctl(
     cluster: ServerCluster | Cluster, *arguments: str, agent: "AgentProcess | None" = None
 ) -> "subprocess.CompletedProcess[str]":
     """Of the servers, or of an agent."""
-    environment = {**cluster.environment, "COORD_TIMEOUT_S": f"{PATIENCE:g}"}
+    environment = {**cluster.environment, "COORD_TIMEOUT_S": f"{TIMEOUT_S:g}"}
     if agent is not None:
         environment = {**environment, "COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
-    return fork_server.run("coordctl", arguments, environment, timeout=2 * PATIENCE)
+    return fork_server.run("coordctl", arguments, environment, timeout=2 * TIMEOUT_S)
 
 
 class AgentProcess(LocalAgent):
@@ -63,13 +66,8 @@ class AgentProcess(LocalAgent):
     def start(self, first: str = "") -> None:  # type: ignore[override]
         """`first`: Python code that runs in its process before the agent. Its modules may be loaded already."""
         assert not self.running, f"{self.name} runs already"
-        if self.wrapper:
-            super().start()
-        else:
-            options = ["--config", str(self.config), "--log-format", "json"]
-            with self.log_file.open("ab") as log:
-                process = fork_server.start("coordd-agent", options, stderr=log.fileno(), first=first)
-                run_as(self, process)
+        self.launcher = None if self.wrapper else python_launcher(os.environ, preload=[first])
+        super().start()
         self.wait_ready()
 
     def reload(self) -> None:
@@ -81,7 +79,7 @@ class AgentProcess(LocalAgent):
         lines = [json.loads(line) for line in whole.splitlines() if line.startswith("{")]
         return [line["event"] for line in lines if level in ("", line["level"])]
 
-    def ask(self, body: Body | LocalBody, timeout: float = PATIENCE) -> ReplyBody:
+    def ask(self, body: Body | LocalBody, timeout: float = TIMEOUT_S) -> ReplyBody:
         with Client(agent=f"ipc://{self.socket}", timeout=timeout) as client:
             return client.ask(request_types.request(cast(Body, body)))
 

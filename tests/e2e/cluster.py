@@ -9,13 +9,11 @@ Ports are the cluster's own, keys are thrown away, processes are ended by their 
 
 import contextlib
 import os
-import subprocess
 import sys
-import time
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any
 
 import zmq
 
@@ -43,55 +41,28 @@ from coordd.messages.client import (
     ServersRequest,
 )
 from coordd.messages.codec import decode_reply, encode_request
-from coordd.processes.children import Daemon, clean_environment, hold_port
+from coordd.processes.children import clean_environment, hold_port
 from coordd.testing.programs import LocalProgram, LocalServer
 from coordd.transport.security import generate, secure_client
 from coordd.transport.sockets import Context, Socket, close_context, endpoint, open_context, open_socket, writable
-from tests.support import fork_server
-from tests.support.fork_server import Program
-
-T = TypeVar("T")
+from tests.e2e.launchers import python_launcher
+from tests.support import waiting
+from tests.support.waiting import TIMEOUT_S
 
 FOR_NOW = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
 """What a test that waits for something else gets over: on a busy machine there may be an election at any time."""
 
-PATIENCE = 60.0
-"""Deadline for anything that should happen soon, on a slow machine that is shared."""
+PATIENCE = TIMEOUT_S
 
 
-def wait_for(condition: Callable[[], T | None], what: str, patience: float = PATIENCE) -> T:
-    """Ask until the answer is true, and give it back. Less and less often: asking a server costs it and the test 10 ms."""
-    began = time.monotonic()
-    while True:
-        answer = condition()
-        if answer:
-            return answer
-        waited = time.monotonic() - began
-        if waited > patience:
-            raise AssertionError(f"not within {patience} s: {what}")
-        time.sleep(min(0.02 + waited / 10, 0.2))
+def wait_for(condition: Callable[[], Any], what: str, timeout_s: float = TIMEOUT_S) -> Any:
+    return waiting.wait_for(condition, what, timeout_s=timeout_s)
 
 
-class Logging(Protocol):
-    """A server or an agent."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def log(self) -> str: ...
-
-
-def await_log(process: Logging, *strings: str) -> None:
+def await_log(process: LocalProgram, *strings: str) -> None:
     """A running process writes its log in a thread of its own, some time after what it tells of."""
     for text in strings:
         wait_for(lambda text=text: text in process.log, f"{process.name} to log {text!r}")  # type: ignore[misc]
-
-
-def run_as(program: LocalProgram, process: "subprocess.Popen[bytes] | Program") -> None:
-    """Take a process that the test has started for the program's own."""
-    begin = program.log_file.stat().st_size if program.log_file.exists() else 0
-    program._daemon = Daemon(program.name, cast("subprocess.Popen[bytes]", process), program.log_file, begin)
 
 
 class ServerProcess(LocalServer):
@@ -107,22 +78,15 @@ class ServerProcess(LocalServer):
     def start(self, preload: list[str] | None = None) -> None:  # type: ignore[override]
         """`preload`: Python statements of a test to run in the server's process first. Its modules may be loaded already."""
         assert not self.running, f"{self.name} runs already"
-        options = ["--config", str(self.config)]
-        with self.log_file.open("ab") as log:
-            error_output = log.fileno() if self.error_output is None else self.error_output
-            # Benchmarks start servers as users do.
-            if "PYTEST_CURRENT_TEST" in os.environ and "PYTHONPATH" not in self.environment:
-                environment, first = os.environ | self.environment, "; ".join(preload or [])
-                run_as(self, fork_server.start("coordd", options, environment, stderr=error_output, first=first))
-                return
-            code = "; ".join([*(preload or []), "from coordd.server.main import main", "main()"])
-            process = subprocess.Popen(
-                [sys.executable, "-c", code, *options],
-                stderr=error_output,
-                stdin=subprocess.DEVNULL,
-                env=os.environ | self.environment,
-            )
-            run_as(self, process)
+        self.launcher = python_launcher(
+            os.environ | self.environment,
+            preload=preload or (),
+            source=self.environment.get("PYTHONPATH", ""),
+            stderr=self.error_output,
+            fork="PYTEST_CURRENT_TEST" in os.environ,  # benchmarks start servers as users do
+            json_log=False,
+        )
+        super().start()
 
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
@@ -180,7 +144,7 @@ class ServerCluster:
         """Start everything and found the cluster on the first server. Afterwards all have heard of it."""
         self.start(**options)
         with self.client(only=self.servers[0]) as client:
-            client.request(BootstrapRequest(), timeout=PATIENCE)
+            client.request(BootstrapRequest(), timeout=TIMEOUT_S)
         self.leader()
         wait_for(lambda: all((self.info(each) or {}).get("cluster_id") for each in self.servers), "all to hear of it")
 
@@ -194,7 +158,7 @@ class ServerCluster:
         server.start()
         return server
 
-    def client(self, only: ServerProcess | None = None, timeout: float = PATIENCE, token: str = "") -> Client:
+    def client(self, only: ServerProcess | None = None, timeout: float = TIMEOUT_S, token: str = "") -> Client:
         """`timeout`: less only where a request is to fail."""
         return Client([one.address for one in ([only] if only else self.servers)], timeout=timeout, token=token)
 
@@ -219,7 +183,7 @@ class ServerCluster:
         """For programs that find the cluster by themselves."""
         servers = ",".join(server.address for server in self.servers)
         return clean_environment(
-            self.directory, COORD_SERVERS=servers, COORD_TIMEOUT_S=f"{PATIENCE:g}", PYTHONUNBUFFERED="1"
+            self.directory, COORD_SERVERS=servers, COORD_TIMEOUT_S=f"{TIMEOUT_S:g}", PYTHONUNBUFFERED="1"
         )
 
     def followers(self) -> list[ServerProcess]:
@@ -336,7 +300,7 @@ class Straight:
     def __exit__(self, *exception: object) -> None:
         close_context(self._context)
 
-    def send(self, body: Body, budget: float = PATIENCE) -> int:
+    def send(self, body: Body, budget: float = TIMEOUT_S) -> int:
         """The request's number."""
         self._last += 1
         frame = encode_request(Request(PROTOCOL_VERSION, self._last, "", int(budget * 1000), body))
@@ -356,6 +320,6 @@ class Straight:
         wait_for(complete, f"{count} answers")
         return found
 
-    def ask(self, body: Body, budget: float = PATIENCE) -> ReplyBody:
+    def ask(self, body: Body, budget: float = TIMEOUT_S) -> ReplyBody:
         number = self.send(body, budget)
         return self.answers(1)[number]

@@ -20,11 +20,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from tempfile import TemporaryFile
 
+from coordd.processes.children import MODULES
 from coordd.processes.guarded import on_death_of
 
 __all__ = ["Program", "run", "start"]
 
-PROGRAMS = {"coordd": "coordd.server.main", "coordd-agent": "coordd_agent.main", "coordctl": "coordd_cli.main"}
 LOADED = ("coordd.server.daemon", "coordd_agent.agent", "coordd_cli.connect", "coordd_cli.commands.keys.kv")
 """What the programs load when they run."""
 MAX_BYTES = 1 << 17
@@ -128,7 +128,7 @@ def _server(libraries: str) -> socket.socket:
 
 def _serve(door: socket.socket) -> None:
     """Returns in each process that is to run a program."""
-    for module in (*PROGRAMS.values(), *LOADED):
+    for module in (*MODULES.values(), *LOADED):
         importlib.import_module(module)
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -178,4 +178,4 @@ def _watch(request: tuple[str, tuple[str, ...], dict[str, str], str, str], strea
 
 if __name__ == "__main__":
     _serve(socket.socket(fileno=int(sys.argv[1])))
-    sys.exit(importlib.import_module(PROGRAMS[sys.argv[0]]).main())
+    sys.exit(importlib.import_module(MODULES[sys.argv[0]]).main())

@@ -2,7 +2,7 @@
 
 import signal
 import subprocess
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar
@@ -20,6 +20,9 @@ from coordd.transport.security import generate, load_key_file, write_key_file
 
 LOOPBACK = "127.0.0.1"
 
+Launcher = Callable[["LocalProgram"], Daemon]
+"""Starts the process of a program in place of the default command, for example to run another version."""
+
 
 class LocalProgram:
     """A server or an agent on this host. Its process can be started several times."""
@@ -27,7 +30,15 @@ class LocalProgram:
     command: ClassVar[str]
     role: ClassVar[str]
 
-    def __init__(self, directory: Path, name: str, host: str = LOOPBACK, *, shared: bool = False) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        name: str,
+        host: str = LOOPBACK,
+        *,
+        shared: bool = False,
+        launcher: Launcher | None = None,
+    ) -> None:
         """`host` is the listen address (IPv6 in brackets). `shared` means that another program also
         uses the directory."""
         self.name = name
@@ -40,6 +51,8 @@ class LocalProgram:
         """The name used in error messages."""
         self.wrapper: list[str] = []
         """A prefix for the command line, such as `ip netns exec site1`."""
+        self.launcher = launcher
+        """If set, `start` calls it, and ignores `wrapper` and `guarded`."""
         self._daemon: Daemon | None = None
         directory.mkdir(parents=True, exist_ok=True)
 
@@ -77,7 +90,11 @@ class LocalProgram:
     def start(self, *, guarded: bool = True) -> None:
         """Start or restart the program, keeping its data. Do nothing if it is running. With
         `guarded`, it exits when this process does, even if this process is killed."""
-        if not self.running:
+        if self.running:
+            return
+        if self.launcher is not None:
+            self._daemon = self.launcher(self)
+        else:
             command = [*self.wrapper, *daemon_command(self.command, self.config)]
             environment = clean_environment(self.directory)
             self._daemon = Daemon.start(self._display_name, command, self.log_file, environment, guarded=guarded)

@@ -20,11 +20,12 @@ from coordd.errors import CoorddError
 from coordd.messages.client import InfoRequest
 from coordd.messages.command import AclBootstrap, Command
 from coordd.messages.levels import SUPPORTED
-from coordd.processes.children import Daemon, clean_environment, wait_for
+from coordd.processes.children import wait_for
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from tests.bench.scale.clock import SharedClock
 from tests.bench.scale.server import Counter, open_counters
 from tests.bench.shared import cpu_seconds
+from tests.e2e.launchers import command_launcher
 from tests.support.ports import own_ports
 
 TIMEOUT = 120.0
@@ -91,16 +92,10 @@ class Cluster(contextlib.ExitStack):
 
     def start(self, server: LocalServer) -> None:
         command = [sys.executable, "-m", "tests.bench.scale.server", str(server.directory / "counters")]
-        command += [
-            str(self.clock.path) if self.is_simulated else "",
-            "--config",
-            str(server.config),
-            "--log-format",
-            "json",
-        ]
-        environment = clean_environment(server.directory, PYTHONPATH=str(ROOT))
-        server._daemon = Daemon.start(server.name, command, server.log_file, environment)
-        self.callback(server._daemon.kill)
+        command += [str(self.clock.path) if self.is_simulated else "", "--config", str(server.config)]
+        server.launcher = command_launcher([*command, "--log-format", "json"], PYTHONPATH=str(ROOT))
+        server.start()
+        self.callback(server.kill)
 
     @property
     def timeout(self) -> float:

@@ -1,6 +1,5 @@
 """The clusters under test, as processes on loopback."""
 
-import signal
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -11,7 +10,7 @@ import grpc
 import psutil
 
 from coordd.messages.client import Info, InfoRequest
-from coordd.processes.children import Daemon, clean_environment
+from coordd.processes.children import Daemon
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_agent.etcd.connection import wire
 from tests.compat.clients.packages import debian_program
@@ -19,6 +18,7 @@ from tests.correctness.etcd_guarantees.activity import COORDD_MINIMUM, MINIMUM, 
 from tests.correctness.etcd_guarantees.admin import ADMIN_TOKEN, Admin
 from tests.correctness.etcd_guarantees.network import Network
 from tests.e2e.cluster import ask_once
+from tests.e2e.launchers import command_launcher
 from tests.support.ports import own_ports
 
 ETCD_RELEASE = "trixie"
@@ -36,42 +36,28 @@ main()
 """
 
 
-class Process:
-    """A program that can be killed and started again."""
+class Process(LocalProgram):
+    """A server or an endpoint of either target, started by its command line."""
+
+    role = "process"
 
     def __init__(self, name: str, command: Sequence[object], directory: Path) -> None:
-        self.name = name
-        self._command = [str(word) for word in command]
-        self._directory = directory
-        self._daemon: Daemon | None = None
-
-    def start(self) -> None:
-        log = self._directory / f"{self.name}.log"
-        self._daemon = Daemon.start(self.name, self._command, log, clean_environment(self._directory))
+        super().__init__(directory, name, launcher=command_launcher(command))
+        self.log_file = directory / f"{name}.log"
+        self._killed: Daemon | None = None
 
     def kill(self) -> None:
-        if self._daemon is not None:
-            self._daemon.kill()
-            self._daemon = None
-
-    def pause(self) -> None:
-        self._signal(signal.SIGSTOP)
-
-    def resume(self) -> None:
-        self._signal(signal.SIGCONT)
+        if self.started:
+            self._killed = self.daemon
+            super().kill()
 
     def check_alive(self) -> None:
         """Raise ProcessError if the program has exited by itself."""
-        if self._daemon is not None:
-            self._daemon.check_alive()
+        if self.started and self.daemon is not self._killed:
+            super().check_alive()
 
     def local_ports(self) -> set[int]:
-        assert self._daemon is not None
-        return {socket.laddr.port for socket in psutil.Process(self._daemon.process.pid).net_connections("tcp4")}
-
-    def _signal(self, number: int) -> None:
-        assert self._daemon is not None
-        self._daemon.process.send_signal(number)
+        return {socket.laddr.port for socket in psutil.Process(self.pid).net_connections("tcp4")}
 
 
 class Target(ABC):

@@ -8,7 +8,8 @@ from coordd.client import Client
 from coordd.client.archives import restore, save
 from coordd.errors import NotFoundError
 from coordd.messages.archive import ArchiveInfo
-from tests.e2e.cluster import FOR_NOW, ServerCluster, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster
+from tests.support.waiting import wait_for
 
 
 def packed(cluster: ServerCluster) -> tuple[ArchiveInfo, bytes]:

@@ -24,7 +24,8 @@ from coordd.processes.children import program
 from coordd.state.backups.loading import load
 from coordd.state.machine import Machine
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECONDS = float(os.environ.get("COORDD_BACKUP_SECONDS", "3"))
 APART_SECONDS = 2.5
@@ -48,7 +49,7 @@ def keep_writing(cluster: ServerCluster, name: str, written: list[int], ended: t
 
 def go_on_writing(written: list[int]) -> None:
     enough, until = len(written) + 50, time.monotonic() + SECONDS / 2
-    wait_for(lambda: len(written) > enough and time.monotonic() > until, "writes", SECONDS + PATIENCE)
+    wait_for(lambda: len(written) > enough and time.monotonic() > until, "writes", timeout_s=SECONDS + TIMEOUT_S)
 
 
 def mark_two(client: Client) -> str:

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import wait_for
 
 
 @pytest.mark.parametrize("way", ["its join token is in the state", "another join token", "another token"])

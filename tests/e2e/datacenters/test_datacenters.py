@@ -21,12 +21,13 @@ from coordd.messages.query import Health, KvGet, KvPairs, ListTokens, ServiceHea
 from coordd.processes.children import program
 from coordd.testing import Cluster
 from tests.e2e.agents import coordctl as of_site
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def coordctl(cluster: Cluster, *words: str, code: int = 0) -> str:
     done = subprocess.run(
-        [*program("coordctl"), *words], env=cluster.environment, capture_output=True, text=True, timeout=PATIENCE
+        [*program("coordctl"), *words], env=cluster.environment, capture_output=True, text=True, timeout=TIMEOUT_S
     )
     assert done.returncode == code, done
     return done.stdout + done.stderr
@@ -79,7 +80,7 @@ def processes(cluster: Cluster) -> list[int]:
 @pytest.mark.promised
 def test_two_clusters_join_by_one_file_and_ask_each_other(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as remote:
         remote.kv_put("a", "of dc2")
         soon(lambda: there(here, "dc2"), b"of dc2")
         here.ask(request_types.forward_to_datacenter("dc2", request_types.write(KvPut("b", b"from dc1"))))
@@ -105,7 +106,7 @@ def datacenters(client: Client) -> Datacenters:
 
 def test_partition_fails_remote_requests_at_once_and_costs_nothing_locally(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as remote:
         remote.kv_put("a", "1")
         soon(lambda: there(here, "dc2"), b"1")
         waiting = here.start(
@@ -113,7 +114,7 @@ def test_partition_fails_remote_requests_at_once_and_costs_nothing_locally(pair:
         )
         other.servers[0].partition()
         with pytest.raises((NoPathError, OutcomeUnknownError)):
-            waiting.result(timeout=PATIENCE)
+            waiting.result(timeout=TIMEOUT_S)
         with pytest.raises(NoPathError, match=r"^No path to datacenter$"):
             there(here, "dc2")
         here.kv_put("here", "works")
@@ -123,7 +124,7 @@ def test_partition_fails_remote_requests_at_once_and_costs_nothing_locally(pair:
 
 def test_a_gateway_that_is_killed_comes_back_and_ends_with_its_server(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as remote:
         remote.kv_put("a", "1")
         soon(lambda: there(here, "dc2"), b"1")
         (gateway,) = processes(one)
@@ -153,7 +154,7 @@ def test_with_access_control_only_what_was_named_may_be_read(tmp_path: Path) -> 
         root = coordctl(one, "acl", "bootstrap", "--out", str(tmp_path / "root"))
         assert root
         token = (tmp_path / "root").read_text().strip()
-        with one.client(token=token, timeout=PATIENCE) as client:
+        with one.client(token=token, timeout=TIMEOUT_S) as client:
             client.kv_put("app/a", "1")
             client.kv_put("secret", "1")
         words = ["datacenter", "invite", "--prefix", "app/", "--out", str(tmp_path / "file")]
@@ -161,11 +162,11 @@ def test_with_access_control_only_what_was_named_may_be_read(tmp_path: Path) -> 
         coordctl(other, "datacenter", "join", str(tmp_path / "file"))
         invited = json.loads((tmp_path / "file").read_text())
         for token in {invited["token"], invited["secret"]}:  # the file opens nothing
-            with other.client(token=token, timeout=PATIENCE) as client, pytest.raises(DeniedError):
+            with other.client(token=token, timeout=TIMEOUT_S) as client, pytest.raises(DeniedError):
                 soon(lambda client=client: there(client, "dc1", "app/a"), b"1")  # type: ignore[misc]
         coordctl(other, "kv", "follow", "app/", "--from", "dc1")
         coordctl(other, "kv", "follow", "secret", "--from", "dc1", code=1)
-        with other.client(timeout=PATIENCE) as client:
+        with other.client(timeout=TIMEOUT_S) as client:
             wait_for(lambda: client.kv_get("app/a"), "a copy")
             assert client.kv_get("secret") is None
 
@@ -175,7 +176,7 @@ def test_granting_permissions_in_a_join_requires_acl_write(tmp_path: Path) -> No
         coordctl(one, "datacenter", "invite", "--out", str(tmp_path / "file"))
         coordctl(other, "acl", "bootstrap", "--out", str(tmp_path / "root"))
         root = (tmp_path / "root").read_text().strip()
-        with other.client(token=root, timeout=PATIENCE) as client:
+        with other.client(token=root, timeout=TIMEOUT_S) as client:
             client.write(AclPutPolicy("operators", '{"operator": "write"}'))
             client.write(AclPutToken("op", sha256(b"operator").digest(), ("operators",)))
             (tmp_path / "operator").write_text("operator")
@@ -201,16 +202,16 @@ def test_granting_permissions_in_a_join_requires_acl_write(tmp_path: Path) -> No
 def test_a_client_of_the_other_datacenter_has_keys_and_locks_there(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
     with (
-        Client(one.addresses, datacenter="dc2", timeout=PATIENCE) as remote,
-        other.client(timeout=PATIENCE) as elsewhere,
-        one.client(timeout=PATIENCE) as here,
+        Client(one.addresses, datacenter="dc2", timeout=TIMEOUT_S) as remote,
+        other.client(timeout=TIMEOUT_S) as elsewhere,
+        one.client(timeout=TIMEOUT_S) as here,
     ):
         soon(lambda: remote.kv_put("a", "1") and b"", b"")
         with remote.lock("nightly", ttl=30) as lock:
             remote.kv_put("a", "2", fence=lock.fence)
             with pytest.raises(LockTakenError):
                 elsewhere.lock("nightly", wait=0.2).acquire()
-        with elsewhere.lock("nightly", wait=PATIENCE):
+        with elsewhere.lock("nightly", wait=TIMEOUT_S):
             pass
         assert here.kv_get("a") is None
     assert coordctl(one, "kv", "get", "a", "--datacenter", "dc2").strip() == "2"
@@ -226,18 +227,18 @@ def test_remote_lock_through_an_agent_needs_only_the_permissions_of_a_local_one(
     rules = 'lock "nightly" { policy = "write" } session_prefix "" { policy = "write" }'
     coordctl(other, *root, "acl", "policy", "write", "app", rules)
     coordctl(other, *root, "acl", "token", "create", "--policy", "app", "--out", str(app))
-    options = {"datacenter": "dc2", "token": app.read_text().strip(), "timeout": PATIENCE}
+    options = {"datacenter": "dc2", "token": app.read_text().strip(), "timeout": TIMEOUT_S}
     with one.agent() as agent:
         for client in (Client(agent=str(agent.socket), **options), HttpClient(agent.http, **options)):
             with client:
                 soon(lambda client=client: client.kv_list() or b"", b"")
-                with client.lock("nightly", ttl=30, wait=PATIENCE) as lock:
+                with client.lock("nightly", ttl=30, wait=TIMEOUT_S) as lock:
                     assert lock.token
 
 
 def test_a_waiting_read_ends_with_the_change_there(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as remote:
         index = remote.kv_put("a", "1").index
         soon(lambda: there(here, "dc2"), b"1")
         waiting = here.start(
@@ -245,7 +246,7 @@ def test_a_waiting_read_ends_with_the_change_there(pair: tuple[Cluster, Cluster]
         )
         time.sleep(0.2)
         remote.kv_put("a", "2")
-        found = waiting.result(timeout=PATIENCE)
+        found = waiting.result(timeout=TIMEOUT_S)
         assert isinstance(found, ReadResult)
         assert isinstance(found.value, KvPairs)
         assert found.value.pairs[0].value == b"2"
@@ -255,7 +256,7 @@ def test_heavy_waiter_leaves_link_capacity_to_others_and_its_waits_end_with_it(
     pair: tuple[Cluster, Cluster],
 ) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as remote:
 
         def watches() -> int:
             return int(request_types.expect(remote.request(InfoRequest()), Info).figures["watches"])
@@ -266,7 +267,7 @@ def test_heavy_waiter_leaves_link_capacity_to_others_and_its_waits_end_with_it(
         waiting = request_types.forward_to_datacenter(
             "dc2", request_types.read(KvGet("a"), index=remote.read(KvGet("a")).index, wait=600)
         )
-        with one.client(timeout=PATIENCE) as greedy:
+        with one.client(timeout=TIMEOUT_S) as greedy:
             begun = [greedy.start(waiting) for _ in range(600)]
             wait_for(lambda: watches() >= before + 600, "all to wait there")
             assert there(here, "dc2") == b"1"
@@ -285,7 +286,7 @@ def test_remote_service_is_known_during_a_partition_and_after_a_restart(pair: tu
         except (NoPathError, OutcomeUnknownError):
             return None
 
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as remote:
         remote.write(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),)))
         found = wait_for(lambda: health(here), "an answer")
         assert isinstance(found.value, Health)
@@ -306,7 +307,7 @@ def test_template_keeps_the_last_remote_value_during_a_partition(pair: tuple[Clu
     source, made = tmp_path / "in.ctmpl", tmp_path / "made"
     source.write_text('{{ key "a@dc2" }} {{ key "a@dc1" }}')
     command = [*program("coordctl"), "template", "--consul", f"{source}:{made}"]
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as remote:
         here.kv_put("a", "here")
         remote.kv_put("a", "there")
 

@@ -12,8 +12,8 @@ import pytest
 from coordd.client import Client
 from coordd.errors import ConflictError, CoorddError
 from coordd.testing import Cluster
-from tests.e2e.cluster import PATIENCE, wait_for
 from tests.e2e.datacenters.test_datacenters import coordctl, named
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
 
 
 def content(cluster: Cluster) -> dict[str, bytes]:
-    with cluster.client(timeout=PATIENCE) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         return {pair.key: pair.value for pair in client.kv_list("app/")}
 
 
@@ -66,7 +66,7 @@ class Writer(threading.Thread):
 
 def test_prefix_is_mirrored_through_a_partition_and_kills_at_both_ends(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as client:
+    with one.client(timeout=TIMEOUT_S) as client:
         for number in range(100):
             client.kv_put(f"app/{number}", b"first")
         coordctl(other, "kv", "follow", "app/", "--from", "dc1")
@@ -90,7 +90,7 @@ def test_prefix_is_mirrored_through_a_partition_and_kills_at_both_ends(pair: tup
 
 def test_the_side_that_was_in_charge_comes_back_read_only(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as there:
+    with one.client(timeout=TIMEOUT_S) as here, other.client(timeout=TIMEOUT_S) as there:
         for number in range(50):
             here.kv_put(f"app/{number}", b"0")
         coordctl(other, "kv", "follow", "app/", "--from", "dc1")
@@ -100,7 +100,7 @@ def test_the_side_that_was_in_charge_comes_back_read_only(pair: tuple[Cluster, C
         wait_for(lambda: len(writer.acknowledged) > 50, "writes")
         coordctl(other, "kv", "promote", "app/")
         there.kv_put("app/new", b"there")
-        writer.join(PATIENCE)
+        writer.join(TIMEOUT_S)
         assert not writer.is_alive()  # it was refused
         same(one, other)
         last = {number % 50: number for number in writer.acknowledged}
@@ -114,7 +114,7 @@ def test_the_side_that_was_in_charge_comes_back_read_only(pair: tuple[Cluster, C
 
 def test_a_restored_backup_deletes_nothing_without_a_question(tmp_path: Path, pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as client:
+    with one.client(timeout=TIMEOUT_S) as client:
         for number in range(5):
             client.kv_put(f"app/{number}", b"old")
         coordctl(one, "backup", "save", str(tmp_path / "backup"))

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.testing import Cluster
-from tests.e2e.cluster import PATIENCE
 from tests.e2e.datacenters.test_datacenters import coordctl, named, soon, there
+from tests.support.waiting import TIMEOUT_S
 
 
 def test_templates_list_datacenters_and_servers(tmp_path: Path) -> None:
@@ -18,10 +18,10 @@ def test_templates_list_datacenters_and_servers(tmp_path: Path) -> None:
         coordctl(dc2, "datacenter", "join", str(tmp_path / "invitation"))
         server = dc2.servers[0].name
         for cluster in (dc1, dc2):
-            with cluster.client(timeout=PATIENCE) as client:
+            with cluster.client(timeout=TIMEOUT_S) as client:
                 client.write(Register(server, "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
                 client.kv_put("a", "1")
-        with dc2.client(timeout=PATIENCE) as client:
+        with dc2.client(timeout=TIMEOUT_S) as client:
             soon(lambda: there(client, "dc1"), b"1")
 
         lines = {

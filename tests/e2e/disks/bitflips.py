@@ -18,9 +18,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.cluster import wait_for
 from tests.e2e.disks.flips import allocated, choose, flip
 from tests.e2e.disks.injuries import OUTCOMES, Patient, Verdict
+from tests.support.waiting import wait_for
 
 SETTINGS = """
 [raft]

@@ -12,8 +12,8 @@ import subprocess
 from pathlib import Path
 from typing import Self
 
-from tests.e2e.cluster import wait_for
 from tests.support.mounts import told_to_all
+from tests.support.waiting import wait_for
 
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN
 _NO_LOG_FLUSH = 2

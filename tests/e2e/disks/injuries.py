@@ -39,7 +39,8 @@ from coordd.messages.client import (
     TransferRequest,
 )
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, Query
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, Straight, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, Straight
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.storage.wal import read_frames
 
 OUTCOMES = ("refused", "refilled", "harmless", "wrong", "untidy")
@@ -49,7 +50,7 @@ LIVES = ("first", "older", "old", "new", "newest")
 """Values that a key has had, one after the other. Only some have the last one."""
 _MEANT = (2, 3, 4)
 """Exit codes of `coordd.server.main` for what was damaged on purpose."""
-_PATIENCE = PATIENCE
+_PATIENCE = TIMEOUT_S
 """For a server that refuses reads, perhaps only for now."""
 _REFILLED = re.compile(r"snapshot installed|state damaged|state lost")
 _RESTARTED = re.compile(r"event=restarted .*?last=(\d+) .*?promised=(\d+)")
@@ -302,7 +303,7 @@ class Patient:
 
     def _await_current(self, line: Straight) -> bool:
         """It holds all that is known, and follows or leads."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             metrics = self._metrics(line)
             if metrics and metrics["applied_index"] >= self.target and metrics["leader"] and not metrics["refilling"]:
@@ -338,7 +339,7 @@ class Patient:
             time.sleep(0.05)
 
     def _lead(self, line: Straight) -> bool:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             metrics = self._metrics(line)
             if metrics and metrics["role"] == "leader" and metrics["lease"]:

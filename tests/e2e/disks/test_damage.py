@@ -12,8 +12,9 @@ import pytest
 
 from coordd.storage.resync import KEPT
 from coordd.storage.snapshot_store import EVIDENCE
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, await_log
 from tests.e2e.members.test_snapshots import cut_behind, fill, metric, state_file
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 SMALL = """
 [raft]
@@ -132,10 +133,10 @@ def test_damaged_log_is_resynced_on_an_operators_order(small: ServerCluster) -> 
     with closing(sqlite3.connect(victim.data / "raft.db")) as connection, connection:
         connection.execute("UPDATE entries SET chain = chain + 1 WHERE idx = (SELECT max(idx) - 3 FROM entries)")
     command = [sys.executable, "-c", "from coordd.server.main import main; main()", "--config", str(victim.config)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=3 * TIMEOUT_S, check=False)
     assert done.returncode == 3, done.stderr
     assert "--resync" in done.stderr
-    done = subprocess.run([*command, "--refill"], capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
+    done = subprocess.run([*command, "--refill"], capture_output=True, text=True, timeout=3 * TIMEOUT_S, check=False)
     assert done.returncode == 0, done.stderr
     assert str(victim.data / KEPT) in done.stdout
     victim.start()
@@ -150,7 +151,9 @@ def test_sole_server_cannot_be_resynced(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster", 1) as cluster:
         [server] = cluster.servers
         command = [sys.executable, "-c", "from coordd.server.main import main; main()", "--config", str(server.config)]
-        done = subprocess.run([*command, "--refill"], capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
+        done = subprocess.run(
+            [*command, "--refill"], capture_output=True, text=True, timeout=3 * TIMEOUT_S, check=False
+        )
         assert done.returncode == 2
         assert "no server to resync from" in done.stderr
         assert not server.data.exists()
@@ -183,11 +186,13 @@ def test_a_state_damaged_while_its_server_runs(tmp_path: Path, which: str, where
                 before = beaten.read_bytes().count(text)
                 fill(cluster, "fresh", 1)
                 with contextlib.suppress(AssertionError):  # unless a checkpoint has begun the file anew
-                    wait_for(lambda: beaten.read_bytes().count(text) > before, "the end of a transaction", patience=1.0)
+                    wait_for(
+                        lambda: beaten.read_bytes().count(text) > before, "the end of a transaction", timeout_s=1.0
+                    )
             if text in beaten.read_bytes():
                 flip(beaten, text)
             with contextlib.suppress(AssertionError):
-                wait_for(found, "the damage to be found", patience=4.0)
+                wait_for(found, "the damage to be found", timeout_s=4.0)
             return found()
 
         wait_for(damaged, "damage that stays")

@@ -15,10 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.disks import shim
 from tests.e2e.disks.shim import Shim
 from tests.e2e.writers import Writers, violations
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 SETTINGS = """
 [storage]
@@ -115,7 +116,7 @@ def faulty(shared: Faulty) -> Faulty:
 
 def ended(server: ServerProcess, since: int, *words: str) -> None:
     """The process has ended by itself, with the storage's exit code and a line that says why."""
-    assert server.process.wait(2 * PATIENCE) == STORAGE
+    assert server.process.wait(2 * TIMEOUT_S) == STORAGE
     told = server.log[since:]
     assert "Traceback" not in told
     [line] = [line for line in told.splitlines() if re.search(r"\bstopped\b", line)]
@@ -184,7 +185,7 @@ def test_a_write_torn_by_a_kill_loses_nothing(faulty: Faulty, pattern: str, most
         for _ in range(3):
             victim = faulty.server(rng.choice(["leader", "follower"]))
             faulty.shim(victim).rule("write", pattern, "die", rng.randrange(most))
-            assert victim.process.wait(2 * PATIENCE) == -signal.SIGKILL
+            assert victim.process.wait(2 * TIMEOUT_S) == -signal.SIGKILL
             faulty.shim(victim).clear()
             victim.start()
             progress(writers)
@@ -225,7 +226,7 @@ def test_unreadable_file_prevents_the_start(faulty: Faulty, operation: str, patt
         since = len(victim.log)
         faulty.shim(victim).rule(operation, pattern, "EIO")
         victim.start()
-        assert victim.process.wait(2 * PATIENCE) == STORAGE, victim.log[since:]
+        assert victim.process.wait(2 * TIMEOUT_S) == STORAGE, victim.log[since:]
         told = victim.log[since:]
         [sentence] = [line for line in told.splitlines() if line.startswith("coordd: ")]
         assert pattern.removesuffix("-wal").partition("*")[0] in sentence

@@ -18,9 +18,10 @@ from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Consistency
 from coordd.messages.command import Deregister, KvDeleteTree, Register, ServiceDefinition
 from coordd.storage.snapshot_store import EVIDENCE
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, await_log
 from tests.e2e.writers import Writers, violations
 from tests.support.small_disk import fill, small_disk
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = [
     pytest.mark.needs("mounts"),
@@ -53,7 +54,7 @@ def writers_of(cluster: ServerCluster) -> Writers:
 
 def progress(writers: Writers, count: int = 50) -> None:
     before = writers.count
-    wait_for(lambda: writers.count >= before + count, "acknowledged writes", 2 * PATIENCE)
+    wait_for(lambda: writers.count >= before + count, "acknowledged writes", timeout_s=2 * TIMEOUT_S)
 
 
 def read(cluster: ServerCluster, server: ServerProcess, consistency: Consistency) -> bytes:
@@ -155,7 +156,7 @@ def test_a_disk_full_of_keys_is_emptied_by_deleting_them(tmp_path: Path, servers
             server.kill()
             server.start()
         cluster.whole()
-        with cluster.client(timeout=PATIENCE) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             wait_for(lambda: client.write(KvDeleteTree("many/", in_parts=True)).ok, "all parts to be deleted")
             assert client.kv_keys("many/") == ()
             wait_for(lambda: accepted(client), "a write")

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import wait_for
 from tests.e2e.disks import shim
 from tests.e2e.disks.disk import LoopDisk
 from tests.e2e.disks.shim import Shim
 from tests.e2e.disks.test_power_cut import SMALL_JOURNAL, cluster_on, cut, forgetful
 from tests.e2e.processes.test_kills import Storm, read_all
 from tests.e2e.writers import violations
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.needs("mounts", "mkfs.ext4", "gcc"),

@@ -41,8 +41,8 @@ from coordd.messages.command import CreateSession, Fence, LockAcquire, LockGrant
 from coordd.messages.query import ReadTransaction, Transacted
 from coordd.testing import Cluster
 from coordd.testing.cluster import Server
-from tests.e2e.cluster import PATIENCE, wait_for
 from tests.support import fork_server
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 GROUPS = ("a", "b", "c")
 ACCOUNTS = tuple(f"bank/{place}/{number}" for place in (*GROUPS, "root", "moving") for number in range(2))
@@ -57,8 +57,8 @@ EVERYTHING = (Step(look=Look("key", "bank/", prefix=True)),)
 
 def coordctl(cluster: Cluster, token: str, *arguments: str | Path) -> str | None:
     """Return a command's output, or None if it has failed."""
-    environment = cluster.environment | {"COORD_TOKEN": token, "COORD_TIMEOUT_S": f"{PATIENCE:g}"}
-    done = fork_server.run("coordctl", [*map(str, arguments)], environment, timeout=10 * PATIENCE)
+    environment = cluster.environment | {"COORD_TOKEN": token, "COORD_TIMEOUT_S": f"{TIMEOUT_S:g}"}
+    done = fork_server.run("coordctl", [*map(str, arguments)], environment, timeout=10 * TIMEOUT_S)
     if done.returncode:
         print("coordctl", *arguments, "failed:", done.stderr.strip(), flush=True)
     return None if done.returncode else str(done.stdout)
@@ -87,7 +87,7 @@ class Bank:
         self.admin = json.loads(self.operate("acl", "bootstrap", "-o", "json"))["secret"]
         self.operate("acl", "policy", "put", "teller", json.dumps(RULES))
         self.teller = json.loads(self.operate("acl", "token", "create", "--policy", "teller", "-o", "json"))["secret"]
-        with cluster.client(token=self.teller, timeout=PATIENCE) as client:
+        with cluster.client(token=self.teller, timeout=TIMEOUT_S) as client:
             client.transact(tuple(txn.put(account, "100") for account in ACCOUNTS))
         for group in GROUPS:
             self.operate("group", "add", group, "--prefix", f"bank/{group}/")
@@ -99,7 +99,7 @@ class Bank:
             output = coordctl(self.cluster, self.admin, *arguments)
             return [] if output is None else [output]
 
-        return wait_for(attempt, f"coordctl {arguments}", 4 * PATIENCE)[0]
+        return wait_for(attempt, f"coordctl {arguments}", timeout_s=4 * TIMEOUT_S)[0]
 
     @contextmanager
     def running(self, *workloads: Callable[[Client], str]) -> Iterator[None]:
@@ -137,7 +137,7 @@ class Bank:
             self._raise_failure()
             return all(self.counts[outcome] > before[outcome] for outcome in outcomes)
 
-        wait_for(has_progressed, f"more of {outcomes} than {before}", 2 * PATIENCE)
+        wait_for(has_progressed, f"more of {outcomes} than {before}", timeout_s=2 * TIMEOUT_S)
 
     def transfer(self, client: Client) -> str:
         source, target = (client.kv_get(account) for account in self.rng.sample(ACCOUNTS, 2))
@@ -222,13 +222,13 @@ class Bank:
 
 def restorable(fresh: Cluster, bank: Bank, archive: Path, moment: str) -> bool:
     """Restore a point in time and check its sum. Return False if the archive does not have it."""
-    environment = fresh.environment | {"COORD_TOKEN": bank.admin, "COORD_TIMEOUT_S": f"{PATIENCE:g}"}
+    environment = fresh.environment | {"COORD_TOKEN": bank.admin, "COORD_TIMEOUT_S": f"{TIMEOUT_S:g}"}
     arguments = ["backup", "restore", str(archive), "--at", moment]
-    done = fork_server.run("coordctl", arguments, environment, timeout=10 * PATIENCE)
+    done = fork_server.run("coordctl", arguments, environment, timeout=10 * TIMEOUT_S)
     if done.returncode:
         assert any(advice in done.stderr for advice in ("choose", "there is no backup")), done.stderr
         return False
-    with fresh.client(token=bank.teller, timeout=PATIENCE) as client:
+    with fresh.client(token=bank.teller, timeout=TIMEOUT_S) as client:
         require_total(client.read(ReadTransaction(EVERYTHING)).value)
     return True
 
@@ -264,7 +264,7 @@ def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
         for number, backup in enumerate(backups):
             token = bank.admin if number else ""
             assert coordctl(fresh, token, "backup", "restore", backup) is not None
-            with fresh.client(token=bank.teller, timeout=PATIENCE) as client:
+            with fresh.client(token=bank.teller, timeout=TIMEOUT_S) as client:
                 require_total(client.read(ReadTransaction(EVERYTHING)).value)
         bank.counts["moments restored"] = sum(restorable(fresh, bank, archive, moment) for moment in moments)
         for file, content in short_logs.items():

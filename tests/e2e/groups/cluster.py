@@ -10,7 +10,8 @@ from coordd.errors import ConflictError, CoorddError
 from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups, RemoveGroup
 from coordd.processes.children import TEST_PORTS, ProcessError, hold_port
 from coordd.state.groups import address_of
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECRET = "0123456789abcdef" * 4
 
@@ -57,7 +58,7 @@ class GroupCluster(ServerCluster):
         self._numbers[name] = found.number
         return found
 
-    def group_client(self, name: str, only: str = "", timeout: float = PATIENCE, token: str = "") -> Client:
+    def group_client(self, name: str, only: str = "", timeout: float = TIMEOUT_S, token: str = "") -> Client:
         """A client of a group's own servers, or of the one on a certain host."""
         servers = [server for server in self.servers if server.name == only or not only]
         addresses = [f"{self._address(name, server)}@{server.public_key}" for server in servers]

@@ -29,8 +29,8 @@ from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import KvGet, KvList, ReadTransaction
 from coordd.processes.children import TEST_PORTS, hold_port
 from coordd.testing import Cluster
-from tests.e2e.cluster import PATIENCE
 from tests.e2e.groups.bank import coordctl
+from tests.support.waiting import TIMEOUT_S
 
 WATCH = "a watch or blocking query that spans clusters"
 DELETE = "a recursive delete that spans clusters"
@@ -72,7 +72,7 @@ class Side:
         for group in groups:
             self._run("group", "add", group, "--prefix", f"{group}/")
         self._clients = {
-            name: stack.enter_context(self._cluster.client(token=secret, timeout=PATIENCE))
+            name: stack.enter_context(self._cluster.client(token=secret, timeout=TIMEOUT_S))
             for name, secret in self._secrets.items()
         }
         self.session = "11111111-1111-1111-1111-111111111111"
@@ -105,7 +105,7 @@ class Side:
 
 def _http(method: str, url: str, body: bytes | None, headers: dict[str, str]) -> tuple[int, Any]:
     try:
-        response = urllib.request.urlopen(urllib.request.Request(url, body, headers, method=method), timeout=PATIENCE)
+        response = urllib.request.urlopen(urllib.request.Request(url, body, headers, method=method), timeout=TIMEOUT_S)
     except urllib.error.HTTPError as error:
         response = error
     with response:

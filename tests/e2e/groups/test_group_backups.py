@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import wait_for
 from tests.e2e.groups.cluster import GroupCluster
+from tests.support.waiting import wait_for
 
 COORDCTL_WITHOUT_GROUPS = """
 from unittest import mock

@@ -16,9 +16,9 @@ from coordd.messages.client import View
 from coordd.messages.groups import Groups, ListGroups, MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys
-from tests.e2e.cluster import PATIENCE, wait_for
 from tests.e2e.groups.cluster import GroupCluster, removed
 from tests.e2e.keys.test_etcd import Api
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 MOVED = "metrics/"
 
@@ -34,13 +34,13 @@ class World:
         self.cluster.bootstrap()
         self.cluster.add_group("metrics")
         self.cluster.reached("metrics")
-        self.main = self.cluster.client(timeout=PATIENCE)
+        self.main = self.cluster.client(timeout=TIMEOUT_S)
         self.group = self.cluster.group_client("metrics")
         for client in (self.main, self.group):
             client.write(SetHistory(first_use=True))
         self.api = Api(self.cluster)
         self.agent = self.api.agent
-        self.local = Client(agent=f"ipc://{self.agent.socket}", timeout=PATIENCE)
+        self.local = Client(agent=f"ipc://{self.agent.socket}", timeout=TIMEOUT_S)
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -71,7 +71,7 @@ class World:
     def http(self, method: str, path: str, body: bytes | None = None) -> tuple[str, str]:
         """The content and index of an answer."""
         request = urllib.request.Request(self.agent.http + path, data=body, method=method)
-        with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
             return answer.read().decode(), answer.headers.get("X-Consul-Index", "")
 
 
@@ -171,7 +171,7 @@ def test_blocking_read_sees_a_change_in_the_group(world: World) -> None:
     watching.start()
     world.move()
     world.http("PUT", f"/v1/kv/{key}", b"new")
-    watching.join(PATIENCE)
+    watching.join(TIMEOUT_S)
     assert told == ["new"]
     wait_for(lambda: sum(view.value.pairs[0].value == b"new" for view in views) == 2, "both subscriptions")  # type: ignore[union-attr]
     assert cluster_of(int(world.http("GET", f"/v1/kv/{key}?cached")[1])) == 1
@@ -199,7 +199,7 @@ def test_change_follower_is_notified_that_the_keys_moved(world: World) -> None:
     next(watch)
     world.move()
     for follower in followers:
-        follower.join(PATIENCE)
+        follower.join(TIMEOUT_S)
     with pytest.raises(AssertionError, match="compact_revision"):
         next(watch)
     world.main.kv_put(f"{MOVED}1", b"2")

@@ -6,8 +6,8 @@ from typing import Any
 
 from coordd.client import Client
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, wait_for
 from tests.e2e.groups.cluster import Chains, GroupCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def written(chains: Chains) -> int:
@@ -27,7 +27,7 @@ def test_keys_move_there_and_back_while_an_agents_program_writes(tmp_path: Path)
 
         try:
             agent.start()
-            with Client(agent=f"ipc://{agent.socket}", timeout=PATIENCE) as client:
+            with Client(agent=f"ipc://{agent.socket}", timeout=TIMEOUT_S) as client:
                 chains = [Chains(client, prefix) for prefix in ("metrics/", "app/")]
                 for one in chains:
                     one.start()

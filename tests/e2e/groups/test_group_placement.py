@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import wait_for
 from tests.e2e.groups.cluster import Chains, GroupCluster
+from tests.support.waiting import wait_for
 
 IMPATIENT = [
     "from coordd.server.leader import placement as p",

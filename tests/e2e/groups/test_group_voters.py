@@ -8,8 +8,8 @@ from coordd.messages.client import AddServerRequest, ClusterHealth, HealthReques
 from coordd.messages.client import Servers as ServerList
 from coordd.types import server_name
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import wait_for
 from tests.e2e.groups.cluster import GroupCluster
+from tests.support.waiting import wait_for
 
 
 def add(cluster: GroupCluster, *names: str, replaces: str = "", standby: bool = False) -> None:

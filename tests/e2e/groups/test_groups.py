@@ -18,10 +18,11 @@ from coordd.messages.groups import Groups, ListGroups, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, Mirrors
 from coordd.messages.query import KvGet
-from tests.e2e.cluster import PATIENCE, ask_once, wait_for
+from tests.e2e.cluster import ask_once
 from tests.e2e.datacenters.test_datacenters import processes
 from tests.e2e.groups.cluster import Chains, GroupCluster, removed
 from tests.support.ended import has_ended
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 METRICS = "metrics/"
 
@@ -63,7 +64,7 @@ def test_a_prefix_moves_there_and_back_while_a_client_writes(tmp_path: Path) -> 
             wait_for(lambda: len(writer.acknowledged) == 20, "some keys")
             move(main, group, ("test", "metrics"))
             wait_for(lambda: lives_in(main) == ("metrics", 2), "the keys to live in the group alone")
-            refused = ask_once(cluster.leader(), Read(KvGet("metrics/1")), "", PATIENCE)
+            refused = ask_once(cluster.leader(), Read(KvGet("metrics/1")), "", TIMEOUT_S)
             assert isinstance(refused, Error)
             assert refused.code == "moved"
             move(group, main, ("metrics", "test"))

@@ -20,8 +20,8 @@ from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import Keys, KvGet, KvPairs, ReadPart, ReadTransaction, Transacted
 from coordd.messages.two_phase import ListIntents, PauseCommits, ResolveIntent, ResumeCommits
 from coordd.testing import Cluster
-from tests.e2e.cluster import PATIENCE
 from tests.e2e.groups import bank
+from tests.support.waiting import TIMEOUT_S
 
 pytestmark = pytest.mark.xdist_group("two-phase")
 
@@ -40,7 +40,7 @@ class World:
         self.app = json.loads(self.run("acl", "token", "create", "--policy", "app", "-o", "json"))["secret"]
         for group in "ab":
             self.run("group", "add", group, "--prefix", f"{group}/")
-        self.client = stack.enter_context(self.cluster.client(token=self.admin, timeout=PATIENCE))
+        self.client = stack.enter_context(self.cluster.client(token=self.admin, timeout=TIMEOUT_S))
 
     def run(self, *arguments: str | Path) -> str:
         output = bank.coordctl(self.cluster, self.admin, *arguments)
@@ -56,7 +56,7 @@ class World:
         assert isinstance(groups, Groups)
         (group,) = (group for group in groups.groups if group.name == name)
         return Client(
-            [f"{server.address}@{server.public_key}" for server in group.servers], token=token, timeout=PATIENCE
+            [f"{server.address}@{server.public_key}" for server in group.servers], token=token, timeout=TIMEOUT_S
         )
 
     def secret(self, name: str) -> str:
@@ -69,7 +69,7 @@ class World:
         url = f"http://{self.agent.host}:{self.agent.http_port}/v1/txn"
         request = urllib.request.Request(url, body, {"X-Consul-Token": self.admin}, method="PUT")
         try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
                 return response.status, json.load(response)
         except urllib.error.HTTPError as error:
             with error:
@@ -123,7 +123,7 @@ def test_fenced_writes(world: World) -> None:
         assert not client.kv_put("a/fenced", "2", cas=0, fence=fence).ok
         client.kv_put("b/fenced", "1", fence=fence)
         client.kv_delete("b/fenced", fence=fence)
-    with world.cluster.client(token=world.admin, timeout=PATIENCE) as late:
+    with world.cluster.client(token=world.admin, timeout=TIMEOUT_S) as late:
         with pytest.raises(ConflictError, match="is not held"):
             late.kv_put("a/fenced", "3", fence=fence)
         assert transacted(late, txn.delete("a/fenced", fence=fence)).errors
@@ -138,7 +138,7 @@ def test_sessions_still_cannot_hold_keys_in_a_group(world: World) -> None:
 def test_permissions_cover_every_part(world: World) -> None:
     transacted(world.client, txn.put("a/open", "1"), txn.put("b/secret", "1"))
     looks = (txn.get("a/open"), c.Step(look=c.Look("key", "b/s", prefix=True)))
-    with world.cluster.client(token=world.app, timeout=PATIENCE) as app:
+    with world.cluster.client(token=world.app, timeout=TIMEOUT_S) as app:
         denied = transacted(app, txn.put("a/mine", "1"), txn.put("b/other", "1"))
         assert ([(error.step, error.code) for error in denied.errors], world.value("a/mine")) == ([(1, "denied")], None)
         for result in (transacted(app, txn.put("b/mine", "1"), *looks), app.read(ReadTransaction(looks)).value):

@@ -15,7 +15,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import KvList
 from coordd.testing.cluster import Cluster
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE
+from tests.support.waiting import TIMEOUT_S
 
 CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))
 LAST = "app/last"
@@ -24,7 +24,7 @@ LAST = "app/last"
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     with Cluster(3) as cluster:
-        with cluster.client(timeout=PATIENCE) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             client.write(SetHistory())
         yield cluster
 
@@ -58,12 +58,12 @@ def test_every_change_arrives_once_and_in_order_under_faults(cluster: Cluster) -
     agent = AgentProcess(cluster, "a")
     agent.start()
     ways = [
-        lambda: cluster.client(timeout=PATIENCE),
-        lambda: Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=PATIENCE),
+        lambda: cluster.client(timeout=TIMEOUT_S),
+        lambda: Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=TIMEOUT_S),
     ]
     stories: list[list[Changes]] = [[] for _ in ways]
     hurts = itertools.cycle(["kill", "cut", "pause"])
-    with cluster.client(timeout=PATIENCE) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         since = client.kv_put("app/first", b"").index
         followers = [Thread(target=follow, args=(way, since, seen)) for way, seen in zip(ways, stories, strict=True)]
         for follower in followers:
@@ -79,7 +79,7 @@ def test_every_change_arrives_once_and_in_order_under_faults(cluster: Cluster) -
             write(client, "other", b"%d" % number)
         client.transact((Step(change=KvDelete("app/first")), Step(change=KvPut(LAST, b""))))
         for follower in followers:
-            follower.join(2 * PATIENCE)
+            follower.join(2 * TIMEOUT_S)
             assert not follower.is_alive()
     agent.kill()
     for seen in stories:
@@ -93,7 +93,7 @@ def test_a_program_reads_and_then_follows(cluster: Cluster) -> None:
     """The index of a read is where to go on, in asyncio too."""
 
     async def run() -> None:
-        async with AsyncClient(cluster.addresses, timeout=PATIENCE) as client:
+        async with AsyncClient(cluster.addresses, timeout=TIMEOUT_S) as client:
             await client.kv_put("quiet/a", b"1")
             found = await client.read(KvList("quiet/"))
             await client.kv_put("loud", b"1")
@@ -108,7 +108,7 @@ def test_a_program_reads_and_then_follows(cluster: Cluster) -> None:
 
 
 def test_the_end_of_the_history_says_from_where_to_begin(cluster: Cluster) -> None:
-    with cluster.client(timeout=PATIENCE) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         client.kv_put("old", b"1")
         client.write(SetHistory(enabled=False))
         with pytest.raises(HistoryOffError, match="coordctl operator history on"):

@@ -24,8 +24,9 @@ from coordd.messages.query import ListPolicies, ListTokens, ResolveToken
 from coordd.testing import Cluster
 from coordd_agent.etcd.connection import wire
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, Straight, wait_for
+from tests.e2e.cluster import ServerCluster, Straight
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))
 
@@ -53,7 +54,7 @@ class Api:
 
     def put(self, key: str, value: str, **more: Any) -> Any:
         request = wire.PutRequest(key=key.encode(), value=value.encode(), **more)
-        return self.method("KV/Put", "PutResponse")(request, timeout=PATIENCE)
+        return self.method("KV/Put", "PutResponse")(request, timeout=TIMEOUT_S)
 
     def watch(self, key: str, start: int = 0) -> Iterator[Any]:
         """Each event of all keys that begin so."""
@@ -63,11 +64,11 @@ class Api:
 
         def requests() -> Iterator[Any]:
             yield wire.WatchRequest(create_request=wanted)
-            open_end.wait(10 * PATIENCE)
+            open_end.wait(10 * TIMEOUT_S)
 
         try:
             for response in self.method("Watch/Watch", "WatchResponse", stream=True)(
-                requests(), timeout=10 * PATIENCE, wait_for_ready=True
+                requests(), timeout=10 * TIMEOUT_S, wait_for_ready=True
             ):
                 assert not response.canceled, response
                 yield from response.events
@@ -79,7 +80,7 @@ class Api:
         headers = {"Authorization": token} if token else {}
         url = f"http://{self.address}/v3/{path}"
         request = urllib.request.Request(url, json.dumps(document).encode(), headers, method="POST")
-        with urllib.request.urlopen(request, timeout=4 * PATIENCE) as reply:  # a lock may be waited for
+        with urllib.request.urlopen(request, timeout=4 * TIMEOUT_S) as reply:  # a lock may be waited for
             return json.load(reply)
 
 
@@ -107,11 +108,11 @@ def _works(api: Api) -> bool:
 def test_all_ways_in_lead_to_the_same_keys(cluster: ServerCluster, api: Api) -> None:
     api.put("app/limit", "10")
     assert coordctl(cluster, "kv", "get", "app/limit").stdout.strip() == "10"
-    with urllib.request.urlopen(f"{api.agent.http}/v1/kv/app/limit?raw", timeout=PATIENCE) as reply:
+    with urllib.request.urlopen(f"{api.agent.http}/v1/kv/app/limit?raw", timeout=TIMEOUT_S) as reply:
         assert reply.read() == b"10"
     with cluster.client() as client:
         client.kv_put("app/limit", b"11")
-        found = api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"app/limit"), timeout=PATIENCE)
+        found = api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"app/limit"), timeout=TIMEOUT_S)
         pair = client.kv_get("app/limit")
     assert pair is not None
     assert (found.kvs[0].value, found.kvs[0].mod_revision, found.kvs[0].version) == (b"11", pair.modify_index, 2)
@@ -120,7 +121,7 @@ def test_all_ways_in_lead_to_the_same_keys(cluster: ServerCluster, api: Api) -> 
 def test_a_lease_is_a_session_and_takes_its_keys_along(cluster: ServerCluster, api: Api) -> None:
     lease = api.ask("lease/grant", {"TTL": 600})["ID"]
     api.put("live/a", "1", lease=int(lease))
-    with urllib.request.urlopen(f"{api.agent.http}/v1/session/list", timeout=PATIENCE) as reply:
+    with urllib.request.urlopen(f"{api.agent.http}/v1/session/list", timeout=TIMEOUT_S) as reply:
         (session,) = json.load(reply)
     assert session["ID"].endswith(f"{int(lease):016x}"[-12:])
     with pytest.raises(urllib.error.HTTPError):
@@ -155,7 +156,7 @@ def test_watch_sends_every_change_once_under_faults() -> None:
                 api.agent.start()
             client.kv_put("w/number", str(number).encode())
         client.kv_put("w/number", b"last")
-        follower.join(PATIENCE)
+        follower.join(TIMEOUT_S)
         api.channel.close()
         api.agent.kill()
         assert not follower.is_alive()
@@ -179,7 +180,7 @@ def test_watch_and_serializable_transaction_need_no_quorum() -> None:
                     api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"a"), timeout=1)
             assert next(api.watch("w/", revision)).kv.value == b"1"
             txn = wire.TxnRequest(success=[{"request_range": {"key": b"w/a", "serializable": True}}])
-            assert api.method("KV/Txn", "TxnResponse")(txn, timeout=PATIENCE).responses[0].response_range.count == 1
+            assert api.method("KV/Txn", "TxnResponse")(txn, timeout=TIMEOUT_S).responses[0].response_range.count == 1
         finally:
             api.channel.close()
             api.agent.kill()
@@ -188,7 +189,7 @@ def test_watch_and_serializable_transaction_need_no_quorum() -> None:
 def test_large_revocation_reaches_its_watch_and_spares_other_waiters() -> None:
     """The lease has more keys than a server logs for one batch, and more bytes than the history keeps."""
     keys = [f"big/{number}".encode() for number in range(8_320)]
-    with Cluster(1) as cluster, cluster.client(timeout=PATIENCE) as client, ThreadPoolExecutor(1) as pool:
+    with Cluster(1) as cluster, cluster.client(timeout=TIMEOUT_S) as client, ThreadPoolExecutor(1) as pool:
         client.write(SetHistory(keep_bytes=1 << 20))
         api = Api(cluster)
         try:
@@ -204,7 +205,7 @@ def test_large_revocation_reaches_its_watch_and_spares_other_waiters() -> None:
                     {"request_put": {"key": key, "value": bytes(200), "lease": big}}
                     for key in keys[first : first + 128]
                 ]
-                api.method("KV/Txn", "TxnResponse")(wire.TxnRequest(success=puts), timeout=PATIENCE)
+                api.method("KV/Txn", "TxnResponse")(wire.TxnRequest(success=puts), timeout=TIMEOUT_S)
             deletions = api.watch("big/", api.put("big/first", "").header.revision)
             next(deletions)
             api.ask("lease/revoke", {"ID": big})
@@ -212,7 +213,7 @@ def test_large_revocation_reaches_its_watch_and_spares_other_waiters() -> None:
             assert sorted(event.kv.key for event in itertools.islice(deletions, len(keys))) == sorted(keys)
             assert next(quiet).kv.value == next(api.watch("quiet/", quiet_from + 1)).kv.value == b"2"
             api.ask("lock/unlock", {"key": held["key"]})
-            assert waiting.result(PATIENCE)["key"] != held["key"]
+            assert waiting.result(TIMEOUT_S)["key"] != held["key"]
         finally:
             api.channel.close()
             api.agent.kill()
@@ -315,7 +316,7 @@ def test_users_have_the_permissions_of_their_roles(api: Api) -> None:
         assert refused.value.code == status
         refused.value.close()
     request = urllib.request.Request(f"{api.agent.http}/v1/kv/conf/a?raw", headers={"X-Consul-Token": token})
-    with urllib.request.urlopen(request, timeout=PATIENCE) as reply:
+    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
         assert reply.read() == b"1"
 
 

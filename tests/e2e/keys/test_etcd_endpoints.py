@@ -8,9 +8,10 @@ from pathlib import Path
 
 from coordd.testing import Cluster
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.keys.test_etcd import Api
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def start_api(stack: ExitStack, cluster: ServerCluster | Cluster, name: str = "a") -> Api:
@@ -22,7 +23,7 @@ def start_api(stack: ExitStack, cluster: ServerCluster | Cluster, name: str = "a
 
 def status_of(request: str | urllib.request.Request) -> int:
     try:
-        with urllib.request.urlopen(request, timeout=PATIENCE) as reply:
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
             return int(reply.status)
     except urllib.error.HTTPError as error:
         error.close()

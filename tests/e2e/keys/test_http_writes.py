@@ -8,7 +8,8 @@ from functools import partial
 
 from coordd.client import Client, KvPair
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def read(client: Client) -> KvPair | None:
@@ -24,7 +25,7 @@ def test_a_write_that_meets_a_frozen_leader_is_sent_again(cluster: ServerCluster
 
     def put(path: str, body: bytes) -> object:
         request = urllib.request.Request(f"{agent.http}{path}", body, method="PUT")
-        with closing(urllib.request.urlopen(request, timeout=PATIENCE)) as reply:
+        with closing(urllib.request.urlopen(request, timeout=TIMEOUT_S)) as reply:
             return json.load(reply)
 
     try:

@@ -18,9 +18,10 @@ from coordd_agent.etcd.caller import KEEP_ALIVE
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.support import released
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 LEASES = {number: 600 + number for number in range(1, 21)}
 CONSUL_SESSION = "00000000-0000-4000-8000-000000000001"
@@ -38,7 +39,7 @@ def create_sessions(cluster: ServerCluster, token: str = "") -> None:
 def send(port: int, token: str, method: str, path: str, body: bytes = b"") -> Any:
     headers = {"X-Consul-Token": token} if path.startswith("v1") else {"Authorization": token}
     request = urllib.request.Request(f"http://127.0.0.1:{port}/{path}", body, headers, method=method)
-    with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
         return json.load(response)
 
 
@@ -47,14 +48,14 @@ def assert_all_are_renewed(agent: AgentProcess, etcd_port: int, token: str = "")
     with grpc.insecure_channel(f"127.0.0.1:{etcd_port}") as channel:
         requests = (wire.LeaseKeepAliveRequest(ID=lease).SerializeToString() for lease in leases)
         stream = channel.stream_stream(f"/{KEEP_ALIVE}", response_deserializer=wire.LeaseKeepAliveResponse.FromString)
-        responses = list(stream(requests, metadata=[("token", token)], timeout=PATIENCE))
+        responses = list(stream(requests, metadata=[("token", token)], timeout=TIMEOUT_S))
     assert [(response.ID, response.TTL) for response in responses] == [
         (lease, LEASES.get(lease, 0)) for lease in leases
     ]
     assert send(etcd_port, token, "POST", "v3/lease/keepalive", b'{"ID": 1}')["result"]["TTL"] == "601"
     (session,) = send(agent.http_port, token, "PUT", f"v1/session/renew/{CONSUL_SESSION}")
     assert (session["Name"], session["TTL"]) == ("job", "600s")
-    with Client(agent=f"ipc://{agent.socket}", token=token, timeout=PATIENCE) as client:
+    with Client(agent=f"ipc://{agent.socket}", token=token, timeout=TIMEOUT_S) as client:
         assert client.request(RenewSession(session_of(1), ("gone", session_of(2)))) == Renewed(601_000, ("gone",))
 
 

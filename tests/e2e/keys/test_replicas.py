@@ -10,8 +10,9 @@ from coordd.messages.command import KvPut
 from coordd.messages.keyspace import KeyChange
 from coordd_agent.etcd.connection import wire
 from coordd_agent.keys.feeds import Feeds, KeyRange
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.keys.test_etcd import Api, api
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["api"]
 
@@ -25,8 +26,8 @@ def test_both_apis_read_writes_that_bypass_the_agent(cluster: ServerCluster, api
             for _ in range(20):
                 value = b"%d" % client.write(KvPut("other", b"")).index
                 client.write(KvPut("app/key", value))
-                assert read_range(wire.RangeRequest(key=b"app/key"), timeout=PATIENCE).kvs[0].value == value
-                with urllib.request.urlopen(f"{api.agent.http}/v1/kv/app/key?raw", timeout=PATIENCE) as response:
+                assert read_range(wire.RangeRequest(key=b"app/key"), timeout=TIMEOUT_S).kvs[0].value == value
+                with urllib.request.urlopen(f"{api.agent.http}/v1/kv/app/key?raw", timeout=TIMEOUT_S) as response:
                     assert response.read() == value
             return bool(api.agent.metrics()["key_replica_reads"] - before == 40)
 
@@ -48,12 +49,12 @@ class _LastWrite:
 
 async def test_changes_precede_replies_under_each_leader(cluster: ServerCluster) -> None:
     """A follower's changes would arrive later than the leader's replies."""
-    async with AsyncClient([server.address for server in cluster.servers], timeout=PATIENCE) as client:
+    async with AsyncClient([server.address for server in cluster.servers], timeout=TIMEOUT_S) as client:
         last, pushed = _LastWrite(), list[int]()
         feeds = Feeds(client)
         query = KeyRange("key", None)
         for _ in range(2):
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT_S):
                 in_order = 0
                 while in_order < 20:
                     if not len(feeds) and (feed := feeds.open("", query)) is not None:

@@ -10,7 +10,8 @@ import pytest
 
 from coordd.messages.query import Checks, ListChecks
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 QUICK = 500
 RESTARTS = 4
@@ -53,7 +54,7 @@ def test_no_change_is_missed(cluster: ServerCluster, agent: AgentProcess, tmp_pa
             wait_for(lambda: seen(told) == last and kept(state) == newest(told)["index"], "the watch's last state")
 
             watch.terminate()
-            assert watch.wait(PATIENCE) == 143
+            assert watch.wait(TIMEOUT_S) == 143
             client.kv_delete("app/3")
             client.kv_put("app/4", b"changed meanwhile")
             told.unlink()

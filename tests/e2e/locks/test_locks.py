@@ -19,8 +19,9 @@ from coordd.messages.client import Body, Error, Read, Renewed, RenewSession, Rep
 from coordd.messages.command import Command, LockAcquire, LockGrant, encode
 from coordd.messages.query import KvGet, KvPairs, ListLocks, Locks
 from coordd.testing import Cluster
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, Straight, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, Straight
 from tests.support.ended import has_ended
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 TTL = 20.0
 """A busy machine keeps a holder from renewing for up to ten seconds."""
@@ -48,9 +49,9 @@ def newest_value(client: Client, key: str, value: bytes) -> None:
 def test_paused_leader_gives_no_stale_value_or_grant_when_it_resumes(cluster: ServerCluster) -> None:
     with cluster.client() as client, cluster.client() as second:
         newest_value(client, "a", b"old")
-        first = client.lock("job", ttl=TTL, wait=PATIENCE)
+        first = client.lock("job", ttl=TTL, wait=TIMEOUT_S)
         first.acquire()
-        waiter = second.lock("job", ttl=TTL, wait=PATIENCE)
+        waiter = second.lock("job", ttl=TTL, wait=TIMEOUT_S)
         leader = cluster.leader()
         with Straight(leader) as straight:
             leader.signal(signal.SIGSTOP)
@@ -159,7 +160,7 @@ def test_a_stopped_holder_loses_lock_command_and_writes(
     wait_for(lambda: "wrote" in lines(), "the command to write")
     _, pid, token = lines()[0].split()
     with cluster.client() as client:
-        waiter = client.lock("job", ttl=TTL, wait=2 * PATIENCE)
+        waiter = client.lock("job", ttl=TTL, wait=2 * TIMEOUT_S)
         stopped_at = time.monotonic()
         holder.send_signal(signal.SIGSTOP)
         waiter.acquire()
@@ -170,7 +171,7 @@ def test_a_stopped_holder_loses_lock_command_and_writes(
             client.kv_put("work", b"late", fence=Fence("job", int(token)))
         wait_for(lambda: time.monotonic() >= stopped_at + STANDSTILL, "the standstill's end")
         holder.send_signal(signal.SIGCONT)
-        assert holder.wait(PATIENCE) == 6
+        assert holder.wait(TIMEOUT_S) == 6
         waiter.check()
         pair = client.kv_get("work")
         assert pair is not None
@@ -193,10 +194,10 @@ def test_a_stopped_program_learns_that_its_lock_is_gone(cluster: ServerCluster) 
             assert process.stdout is not None
             token = int(process.stdout.readline())
             process.send_signal(signal.SIGSTOP)
-            with second.lock("job", ttl=TTL, wait=2 * PATIENCE) as lock:
+            with second.lock("job", ttl=TTL, wait=2 * TIMEOUT_S) as lock:
                 assert lock.token > token
                 process.send_signal(signal.SIGCONT)
-                output, _ = process.communicate("go on\n", timeout=PATIENCE)
+                output, _ = process.communicate("go on\n", timeout=TIMEOUT_S)
                 lock.check()
             assert output.split() == [LockLostError.__name__, ConflictError.__name__]
         finally:
@@ -225,11 +226,11 @@ def test_the_queue_keeps_its_order_while_no_server_answers_for_longer_than_the_t
             waiters[-1].start()
             wait_for(lambda number=number: queued() == number, f"{number} in the queue")
         cluster.servers[0].kill()
-        assert held.lost.wait(PATIENCE)
+        assert held.lost.wait(TIMEOUT_S)
         time.sleep(STANDSTILL / 2)
         cluster.start()
         for waiter in waiters:
-            waiter.join(PATIENCE)
+            waiter.join(TIMEOUT_S)
     assert order == ["1", "2", "3"]
 
 
@@ -237,7 +238,7 @@ PROGRAM = f"""
 from coordd.client import Client, Fence
 from coordd.errors import CoorddError
 
-with Client.from_environment(timeout={PATIENCE}) as client:
+with Client.from_environment(timeout={TIMEOUT_S}) as client:
     lock = client.lock("job", ttl={TTL})
     lock.acquire()
     print(lock.token, flush=True)

@@ -22,11 +22,11 @@ from coordd.messages.lock import ForceLockRelease
 from coordd.testing import Cluster
 from coordd.testing.links import Link
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, wait_for
 from tests.e2e.locks import lock_diary
 from tests.e2e.locks.contender import HANDS, NAMES, TTL
 from tests.e2e.locks.lock_diary import Claim, Write
 from tests.support import fork_server
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 GRANTS = int(os.environ.get("COORDD_GRANTS", "300"))
 PROGRAMS = 6
@@ -189,7 +189,7 @@ def test_exclusive_holders_never_overlap(tmp_path: Path, clocks: mmap.mmap) -> N
             hands = {claim.id.rsplit(".", 2)[0] for claim in grants() if claim.since > calm_at}
             return all(f"{program.name}.{hand}" in hands for program in programs for hand in range(HANDS))
 
-        wait_for(served, "a grant for each who waits", 2 * PATIENCE)
+        wait_for(served, "a grant for each who waits", timeout_s=2 * TIMEOUT_S)
     claims, writes = lock_diary.read(diaries)
     print(f"{len(claims)} grants, {len(writes)} writes under them; {dict(storm.counts)}")
     longest = max(claims, key=lambda claim: claim.since - claim.asked)

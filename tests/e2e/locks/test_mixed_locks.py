@@ -8,8 +8,9 @@ import pytest
 
 from coordd.client import Client
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.keys.test_etcd import Api, _works
+from tests.support.waiting import wait_for
 
 NAME = "job"
 TTL = 3600

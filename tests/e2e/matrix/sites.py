@@ -38,7 +38,7 @@ def hold_ports(held: ExitStack) -> int:
 
 def from_source(program: str, options: list[str]) -> str:
     """Code that runs the program anew, from the PYTHONPATH of its environment."""
-    code = f"import sys; from {fork_server.PROGRAMS[program]} import main; sys.exit(main())"
+    code = f"import sys; from {fork_server.MODULES[program]} import main; sys.exit(main())"
     return f"import os; os.execv({sys.executable!r}, {[sys.executable, '-c', code, *options]})"
 
 

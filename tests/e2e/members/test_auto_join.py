@@ -11,12 +11,13 @@ from coordd.messages import levels
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.client import AddServerRequest, TransferRequest
 from coordd.transport.security import ClusterSecret
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess, await_log
 from tests.e2e.members.test_bootstrap import follows, share_secret
 from tests.e2e.members.test_servers import is_voter
 from tests.e2e.processes.test_kills import read_all
 from tests.e2e.writers import Writers, violations
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def found(cluster: ServerCluster, *, admit: bool) -> None:
@@ -53,7 +54,7 @@ def test_server_with_an_empty_disk_rejoins_and_nothing_is_lost(tmp_path: Path) -
             now = cluster.members().get(lost.name)
             return now is not None and now.voter and now.id != before
 
-        wait_for(votes_again, "the new life to vote in the place of the old one", 3 * PATIENCE)
+        wait_for(votes_again, "the new life to vote in the place of the old one", timeout_s=3 * TIMEOUT_S)
         next(one for one in cluster.followers() if one is not lost).kill()  # now the new disk is needed for a majority
         books = writers.finish()
         assert sum(len(book.acknowledged) for book in books.values()) > 0
@@ -91,7 +92,7 @@ def test_earlier_incarnation_learns_that_it_was_removed(tmp_path: Path) -> None:
             now = cluster.members().get(lost.name)
             return now is not None and now.voter and now.id != before
 
-        wait_for(votes_again, "the new life to vote in the place of the old one", 3 * PATIENCE)
+        wait_for(votes_again, "the new life to vote in the place of the old one", timeout_s=3 * TIMEOUT_S)
         text = lost.config.read_text().replace(str(lost.directory), str(old.directory))
         text = text.replace(lost.raft_address, old.raft_address).replace(lost.client_address, old.client_address)
         old.config.write_text(re.sub('meeting_address = ".*"', f'meeting_address = "127.0.0.1:{meeting_port}"', text))

@@ -7,10 +7,11 @@ import msgspec
 import pytest
 
 from coordd.messages.autopilot import Autopilot, SetAutopilot
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.members.test_servers import addition
 from tests.e2e.processes.test_kills import read_all
 from tests.e2e.writers import Writers, violations
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 CALM = Autopilot(last_contact_ms=10_000, max_trailing_logs=10_000)
 """On a busy machine a healthy server may be silent, and lack entries, for some seconds."""
@@ -43,7 +44,7 @@ def test_two_of_five_die_in_turn_without_operator_action(tmp_path: Path) -> None
             victim.kill()
             dead.add(victim.name)
             # A leader that stood still judges nobody for a minute.
-            wait_for(lambda: len(voters(cluster) - dead) == 5, "five living voters again", 5 * PATIENCE)
+            wait_for(lambda: len(voters(cluster) - dead) == 5, "five living voters again", timeout_s=5 * TIMEOUT_S)
             print(f"{victim.name} died: five voters after {time.monotonic() - died:.1f} s")
         books = writers.finish()
         assert sum(len(book.acknowledged) for book in books.values()) > 0

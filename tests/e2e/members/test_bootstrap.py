@@ -9,8 +9,9 @@ from coordd.messages.client import BootstrapRequest
 from coordd.messages.query import Health, ServiceHealth
 from coordd.transport.security import ClusterSecret
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, await_log, wait_for
+from tests.e2e.cluster import ServerCluster, await_log
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], ClusterSecret]:
@@ -96,7 +97,7 @@ def test_bootstrap_may_be_requested_at_another_server(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         cluster.start()
         with cluster.client(only=cluster.servers[2]) as client:
-            client.request(BootstrapRequest(), timeout=PATIENCE)
+            client.request(BootstrapRequest(), timeout=TIMEOUT_S)
         wait_for(lambda: follows(cluster), "all servers to know a leader")
         assert len(clusters(cluster)) == 1
 
@@ -124,7 +125,7 @@ def test_agents_and_programs_continue_with_a_rebootstrapped_cluster(tmp_path: Pa
             cluster.start()
             agent.start()
             agent.register("web", port=80)
-            with Client(seeds, timeout=PATIENCE) as program:
+            with Client(seeds, timeout=TIMEOUT_S) as program:
                 program.kv_put("a", b"1")
                 for server in cluster.servers:
                     server.kill()

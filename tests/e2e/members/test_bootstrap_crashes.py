@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.members.test_bootstrap import clusters, follows, share_secret
+from tests.support.waiting import wait_for
 
 DIE_AT_WRITE = [
     "import os, coordd.server.bootstrap.driver as founders",

@@ -12,8 +12,9 @@ from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest
 from coordd.transport.security import ClusterSecret
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def configure(cluster: ServerCluster, **settings: object) -> str:
@@ -55,7 +56,7 @@ def test_first_server_with_an_empty_disk_waits_to_be_added(tmp_path: Path, is_re
     with ServerCluster(tmp_path) as cluster:
         seed, (first, *others) = configure(cluster), cluster.servers
         first.start()
-        with Client([seed], timeout=PATIENCE) as early:
+        with Client([seed], timeout=TIMEOUT_S) as early:
             early.kv_put("a", "1")
             for server in others:
                 server.start()

@@ -15,9 +15,10 @@ from coordd.messages.client import ChangeKeyRequest
 from coordd.transport.security import KeyPair, generate, secure_client, write_key_file
 from coordd.transport.sockets import close_context, endpoint, open_context, open_socket, writable
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess, await_log
+from tests.support.waiting import TIMEOUT_S, wait_for
 
-WRITE_SECONDS = PATIENCE
+WRITE_SECONDS = TIMEOUT_S
 """A write that takes longer fails. A change of the leader takes less, also on a busy machine."""
 
 

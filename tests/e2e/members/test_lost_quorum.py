@@ -9,14 +9,15 @@ from pathlib import Path
 from coordd.client import Client
 from coordd.errors import ConflictError
 from coordd.messages.client import AddServerRequest
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess
 from tests.e2e.members.test_servers import is_voter, put
 from tests.support import fork_server
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def recover(server: ServerProcess, *arguments: str, typed: str = "") -> subprocess.CompletedProcess[str]:
     words = ["operator", "recover", "--config", str(server.config), *arguments]
-    return fork_server.run("coordctl", words, stdin=typed.encode(), timeout=3 * PATIENCE)
+    return fork_server.run("coordctl", words, stdin=typed.encode(), timeout=3 * TIMEOUT_S)
 
 
 def survivor(server: ServerProcess) -> str:

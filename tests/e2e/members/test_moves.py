@@ -1,8 +1,9 @@
 """Servers whose addresses have changed: all at once, with nobody left to agree on it, and one at a time."""
 
 from coordd.messages.client import MoveServerRequest
-from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.members.test_servers import lead
+from tests.support.waiting import wait_for
 
 
 def renumber(cluster: ServerCluster, servers: list[ServerProcess]) -> None:

@@ -2,8 +2,9 @@
 
 from pathlib import Path
 
-from tests.e2e.cluster import ServerCluster, await_log, wait_for
+from tests.e2e.cluster import ServerCluster, await_log
 from tests.e2e.members import own_hosts
+from tests.support.waiting import wait_for
 
 
 class Hosts:

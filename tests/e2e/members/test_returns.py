@@ -7,8 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coordd.messages.client import RemoveServersRequest
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.members.test_servers import addition, is_voter, lead, put
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 PATIENT = "import coordd.server.notices as notices; notices._ANSWER_SECONDS = 600.0"
 """For a server's process: on a slow machine, too, it hears whether there is a cluster before it says what to do without one."""
@@ -121,4 +122,6 @@ def test_server_without_a_quorum_logs_it(cluster: ServerCluster) -> None:
     left, *lost = cluster.servers
     for server in lost:
         server.kill()
-    wait_for(lambda: "no leader, can't reach s2, s3" in left.log, "a word about the lost servers", 2 * PATIENCE)
+    wait_for(
+        lambda: "no leader, can't reach s2, s3" in left.log, "a word about the lost servers", timeout_s=2 * TIMEOUT_S
+    )

@@ -31,7 +31,8 @@ from coordd.messages.client import (
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvList, KvPairs
 from coordd.transport.security import generate
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, Straight, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, Straight
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 T = TypeVar("T")
 
@@ -148,7 +149,7 @@ def test_sigterm_hands_leadership_over(cluster: ServerCluster) -> None:
         """Not by one that has just lost leadership, nor if nobody can take over in time."""
         leader = cluster.leader()
         before = len(leader.log)
-        assert leader.stop(PATIENCE) == 0
+        assert leader.stop(TIMEOUT_S) == 0
         told = leader.log[before:]
         assert "event=stopped" in told
         cluster.leader()
@@ -163,7 +164,7 @@ def test_sigterm_hands_leadership_over(cluster: ServerCluster) -> None:
 def test_a_follower_stops_cleanly_and_hands_nothing_over(cluster: ServerCluster) -> None:
     before = {server: len(server.log) for server in cluster.servers}
     follower = cluster.followers()[0]
-    assert follower.stop(PATIENCE) == 0
+    assert follower.stop(TIMEOUT_S) == 0
     told = follower.log[before[follower] :]
     assert "event=stopped" in told
     assert "event=transfer" not in told.partition("event=leader")[0]  # it may have been elected meanwhile
@@ -176,7 +177,7 @@ def test_a_second_sigterm_ends_a_server_at_once(cluster: ServerCluster) -> None:
     leader.signal(signal.SIGTERM)
     leader.signal(signal.SIGINT)
     leader.signal(signal.SIGCONT)
-    assert leader.process.wait(PATIENCE) == 1
+    assert leader.process.wait(TIMEOUT_S) == 1
     assert "event=stopped" not in leader.log
 
 
@@ -331,11 +332,11 @@ def test_a_blocking_read_wakes_when_its_key_changes(cluster: ServerCluster, exis
         if exists:
             put(client, "a", b"1")
         before = retried(reader, request_types.read(KvGet("a")))
-        waiting = reader.start(request_types.read(KvGet("a"), index=before.index, wait=4 * PATIENCE))
+        waiting = reader.start(request_types.read(KvGet("a"), index=before.index, wait=4 * TIMEOUT_S))
         put(client, "another", b"x")
         assert not waiting.done()
         put(client, "a", b"2")
-        after = waiting.result(timeout=PATIENCE)
+        after = waiting.result(timeout=TIMEOUT_S)
     assert after.index > before.index
     assert isinstance(after.value, KvPairs)
     assert [pair.value for pair in after.value.pairs] == [b"2"]

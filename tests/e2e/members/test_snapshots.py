@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess
+from tests.support.waiting import wait_for
 
 SMALL = """
 [raft]

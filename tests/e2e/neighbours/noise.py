@@ -21,9 +21,9 @@ from coordd.messages.command import CreateSession, DestroySession, KvPut, Step
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.stream import END_STREAM
 from tests.bench import grpc_calls
-from tests.e2e.cluster import wait_for
 from tests.e2e.neighbours.quiet import TTL_S
 from tests.support.etcd_client import DEADLINE_S, EtcdClient, Fields, prefix
+from tests.support.waiting import wait_for
 
 KIB, MIB = 1 << 10, 1 << 20
 _DATA, _HEADERS = 0, 1
@@ -92,7 +92,7 @@ def revoke_largest_lease(neighbour: Neighbour) -> None:
     lease = etcd.call("LeaseGrant", TTL=9_000_000_000).ID
     etcd.fill(KEYS, 100_000, 800, lease)
     etcd.start("LeaseRevoke", ID=lease).code()  # it may time out, and still take effect
-    wait_for(lambda: etcd.count(KEYS) == 0, "the lease's keys to be deleted", DEADLINE_S)
+    wait_for(lambda: etcd.count(KEYS) == 0, "the lease's keys to be deleted", timeout_s=DEADLINE_S)
 
 
 def delete_max_bytes(neighbour: Neighbour) -> None:
@@ -198,7 +198,9 @@ def fill_memory_with_calls(neighbour: Neighbour) -> None:
     calls = [lock.future(request, metadata=[("token", neighbour.token)]) for _ in range(256 + 32)]
     neighbour.stack.callback(calls.clear)  # a call is cancelled once it is unreferenced
     refused = grpc.StatusCode.RESOURCE_EXHAUSTED
-    wait_for(lambda: sum(call.done() and call.code() == refused for call in calls) >= 32, "refusals", DEADLINE_S)
+    wait_for(
+        lambda: sum(call.done() and call.code() == refused for call in calls) >= 32, "refusals", timeout_s=DEADLINE_S
+    )
 
 
 def fill_memory_with_keepalives(neighbour: Neighbour) -> None:

@@ -9,8 +9,8 @@ from typing import Any
 
 from coordd.client import Client
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import wait_for
 from tests.support.etcd_client import DEADLINE_S, EtcdClient, LeaseKeeper, prefix
+from tests.support.waiting import wait_for
 
 TTL_S = 10
 """Consul's minimum."""

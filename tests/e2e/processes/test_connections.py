@@ -12,7 +12,8 @@ import zmq
 from coordd.client import Client
 from coordd.transport.security import generate, secure_client
 from coordd.transport.sockets import close_context, open_context, open_socket
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 IDLE, HALF_DONE = 1_000, 500
 AT_ONCE = 50
@@ -49,7 +50,7 @@ def half_done(addresses: list[str]) -> Iterator[None]:
     with contextlib.ExitStack() as held:
         for number in range(HALF_DONE):
             host, _, port = addresses[number % len(addresses)].rpartition(":")
-            one = held.enter_context(socket.create_connection((host, int(port)), timeout=PATIENCE))
+            one = held.enter_context(socket.create_connection((host, int(port)), timeout=TIMEOUT_S))
             one.sendall(GREETING)
         yield
 

@@ -8,7 +8,7 @@ import pytest
 
 from coordd.processes.children import MODULES, program
 from coordd.server.runtime.child_process import start_child
-from tests.e2e.cluster import PATIENCE
+from tests.support.waiting import TIMEOUT_S
 
 ROOT = Path(__file__).parents[3]
 
@@ -25,7 +25,7 @@ def marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("name", MODULES)
 def test_program_ignores_the_current_directory(name: str, marker: Path) -> None:
-    done = subprocess.run([*program(name), "--version"], capture_output=True, timeout=PATIENCE)
+    done = subprocess.run([*program(name), "--version"], capture_output=True, timeout=TIMEOUT_S)
     assert (done.returncode, marker.exists()) == (0, False)
 
 
@@ -33,7 +33,7 @@ def test_server_child_ignores_the_current_directory(marker: Path) -> None:
     channel, process = start_child("coordd.gateway.main", str(marker.with_name("cache")))
     channel.close()
     assert isinstance(process, subprocess.Popen)
-    process.wait(PATIENCE)
+    process.wait(TIMEOUT_S)
     assert not marker.exists()
 
 

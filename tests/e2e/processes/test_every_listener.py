@@ -26,8 +26,9 @@ from coordd.messages import local
 from coordd.messages.command import AclBootstrap, Command, RaiseFeatureLevel, encode
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, ask_once, wait_for
+from tests.e2e.cluster import ServerCluster, ask_once
 from tests.support.odd import STRINGS, of_type
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.agent.consul.test_every_endpoint import ENDLESS, body_for
 
 ROOT = "a secret of management"
@@ -67,7 +68,7 @@ def ask(agent: AgentProcess, method: str, target: str, body: bytes | None = None
     headers = {"X-Consul-Token": token} if token else {}
     request = urllib.request.Request(agent.http + target, body, headers, method=method)
     try:
-        with urllib.request.urlopen(request, timeout=PATIENCE) as reply:
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
             return int(reply.status)
     except urllib.error.HTTPError as error:
         return error.code

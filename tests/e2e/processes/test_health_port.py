@@ -5,8 +5,9 @@ import urllib.request
 from pathlib import Path
 
 from coordd.messages.client import BootstrapRequest
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def test_a_server_says_when_it_is_ready(tmp_path: Path) -> None:
@@ -27,5 +28,5 @@ def test_a_server_says_when_it_is_ready(tmp_path: Path) -> None:
         wait_for(lambda: status("alive") == 200, "the server to answer")
         assert status("ready") == 503
         with cluster.client() as client:
-            client.request(BootstrapRequest(), timeout=PATIENCE)
+            client.request(BootstrapRequest(), timeout=TIMEOUT_S)
         wait_for(lambda: status("ready") == 200, "the server to be ready")

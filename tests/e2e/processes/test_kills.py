@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.query import KvPair
-from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.logs import differences
 from tests.e2e.writers import Book, Writers, violations
+from tests.support.waiting import wait_for
 
 ONE, ALL = (int(number) for number in os.environ.get("COORDD_KILLS", "6,1").split(","))
 EXACTLY_ONCE_OFF = "from coordd.state.dedup import Clients; Clients.known_result = lambda self, header: None"

@@ -8,7 +8,8 @@ from coordd.messages.client import Read, ReadResult
 from coordd.messages.command import Command
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import wait_for
 from tests.unit.server.builders import expect
 
 KEYS = 3_000

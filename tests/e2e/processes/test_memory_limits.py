@@ -11,7 +11,8 @@ import zmq
 from coordd.transport.clients import Connection, close_context, open_context
 from coordd.transport.security import generate
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import ServerCluster, await_log, wait_for
+from tests.e2e.cluster import ServerCluster, await_log
+from tests.support.waiting import wait_for
 
 MIB = 1 << 20
 CAP_BYTES = 1024 * MIB

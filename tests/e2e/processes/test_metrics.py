@@ -10,7 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coordd_agent.metrics.definitions import TABLES
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.xdist_group("metrics")
 OPTIONAL = {"coordd": {"up"}, "coordd_agent": {"etcd_ready", "certificate_expires_ms", "limit_refusals"}}

@@ -16,6 +16,7 @@ import pytest
 from coordd.transport.security import generate, write_key_file
 from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.disks.test_damage import into_file
+from tests.support.waiting import wait_for
 
 CONFIG, STORAGE, IN_USE = 2, 3, 4
 NOBODY = 65534
@@ -124,8 +125,6 @@ def test_data_dir_in_use(used: ServerProcess, tmp_path: Path) -> None:
 
 
 def used_ready(server: ServerProcess) -> None:
-    from tests.e2e.cluster import wait_for
-
     wait_for(lambda: len(re.findall("event=ready", server.log)) >= 2, "the server to be ready again")
 
 

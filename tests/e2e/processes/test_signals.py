@@ -8,9 +8,12 @@ from pathlib import Path
 import pytest
 
 from coordd.processes.children import program
+from coordd.testing.programs import LocalProgram
 from coordd.transport.security import generate, write_key_file
-from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, run_as, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.e2e.launchers import command_launcher
 from tests.support.mounts import OWN_MOUNTS
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 NO_MEANING = [signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGIO, signal.SIGRTMIN]
 LOCK = ["lock", "a", "--ttl", "1h", "--"]
@@ -40,7 +43,7 @@ def test_hup_uses_what_can_change_and_names_what_needs_a_restart(cluster: Server
         "settings=raft.election_ms",
     )
     hang_up(server, "event=reloaded", "changed=nothing", "settings=raft.election_ms")
-    with cluster.client(timeout=PATIENCE) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         assert client.kv_put("a", b"b").ok
 
 
@@ -65,7 +68,7 @@ def test_signals_without_meaning_end_no_server(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
     for number in NO_MEANING:
         server.signal(number)
-    with cluster.client(timeout=PATIENCE) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         assert client.kv_put("a", b"b").ok
     assert server.stop() == 0
 
@@ -81,7 +84,7 @@ def test_the_first_process_of_a_container_collects_orphans(cluster: ServerCluste
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=TIMEOUT_S,
         check=False,
     )
     assert (done.returncode, done.stdout) == (0, "collected\n"), done.stderr
@@ -110,7 +113,7 @@ def test_a_locked_command_runs_with_closed_streams(cluster: ServerCluster, tmp_p
     command = [*program("coordctl"), *LOCK, "sh", "-c", "echo done >file"]
     script = f'exec "$@" {closed}'
     ended = subprocess.run(
-        ["sh", "-c", script, "sh", *command], env=cluster.environment, cwd=tmp_path, timeout=PATIENCE
+        ["sh", "-c", script, "sh", *command], env=cluster.environment, cwd=tmp_path, timeout=TIMEOUT_S
     )
     assert (ended.returncode, (tmp_path / "file").read_text()) == (0, "done\n")
 
@@ -120,11 +123,7 @@ def test_a_server_starts_with_closed_streams(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
     assert server.stop() == 0
     command = [*program("coordd"), "--config", str(server.config)]
-    process = subprocess.Popen(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *command])
-    try:
-        run_as(server, process)
-        assert cluster.leader() is server
-        assert server.stop() == 0
-    finally:
-        process.kill()
-        process.wait()
+    server.launcher = command_launcher(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *command])
+    LocalProgram.start(server)
+    assert cluster.leader() is server
+    assert server.stop() == 0

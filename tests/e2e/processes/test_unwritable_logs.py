@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import PATIENCE, ServerCluster
+from tests.e2e.cluster import ServerCluster
 from tests.support.unread import full_pipe
+from tests.support.waiting import TIMEOUT_S
 
 
 def test_a_full_log_disk_ends_no_server_and_no_election(tmp_path: Path) -> None:
@@ -19,7 +20,7 @@ def test_a_full_log_disk_ends_no_server_and_no_election(tmp_path: Path) -> None:
         first = cluster.leader()
         first.kill()
         assert cluster.leader() is not first
-        with cluster.client(timeout=PATIENCE) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             assert client.kv_put("a", b"b").ok
         assert [server.stop() for server in cluster.servers if server is not first] == [0, 0]
     os.close(full)
@@ -31,7 +32,7 @@ def test_unread_log_does_not_stop_a_server(tmp_path: Path, number: int) -> None:
         (server,) = cluster.servers
         server.error_output = writing
         cluster.bootstrap()
-        with cluster.client(timeout=PATIENCE) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             assert client.kv_put("a", b"b").ok
         server.signal(number)
         assert server.process.wait(60) == 0

@@ -24,9 +24,10 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec, RegisterService
 from coordd_agent.services.persistence import RESULTS_FILE
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.support.mounts import ask_names_at
 from tests.support.small_disk import BALLAST, fill, small_disk
+from tests.support.waiting import wait_for
 
 HOURS = 24
 INTERVAL_MS = 200

@@ -17,8 +17,9 @@ from coordd.messages.command import CreateSession, ServiceDefinition
 from coordd.messages.local import CheckSpec, DeregisterService, RegisterService, UpdateTtlCheck
 from coordd.messages.query import Catalog, Checks, ListChecks, ListSessions, NodeCatalog, Sessions
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.support.small_disk import fill, small_disk
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 TEN_MINUTES = 600_000
 PATIENT = "[clients]\nbeat_timeout_ms = 600000\n"
@@ -199,7 +200,7 @@ def test_what_operators_do_over_http(agent: AgentProcess) -> None:
     """A reload that names a wrong file, log lines as they come, and leaving the cluster for good."""
 
     def put(path: str) -> tuple[int, str]:
-        with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=PATIENCE)) as connection:
+        with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S)) as connection:
             connection.request("PUT", f"/v1/agent/{path}")
             reply = connection.getresponse()
             return reply.status, reply.read().decode()
@@ -207,7 +208,7 @@ def test_what_operators_do_over_http(agent: AgentProcess) -> None:
     agent.start()
     agent.register("web")
     wait_for(lambda: services(agent) == {"web"}, "the service")
-    with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=PATIENCE)) as watching:
+    with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S)) as watching:
         watching.request("GET", "/v1/agent/monitor")
         lines = watching.getresponse()
         assert put("reload") == (200, "")

@@ -13,7 +13,8 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Der
 from coordd.messages.query import Catalog, CatalogEntry, Checks, ListChecks, ListNodes, NodeCatalog, Nodes
 from coordd.transport.security import generate
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 TABLES = "[clients]\nbeat_interval_ms = 200\nbeat_timeout_ms = 600000\n"
 """An agent that is away keeps its node for the time of a whole test, unless `hurry` is called."""
@@ -117,7 +118,7 @@ def test_recreated_container_takes_over_from_its_predecessor(hosts: Hosts) -> No
         text = coordctl(hosts.cluster, "members").stderr
         return "10.0.0.1" in text and "10.0.0.2" in text
 
-    wait_for(told, "operators to hear of it", 2 * PATIENCE)
+    wait_for(told, "operators to hear of it", timeout_s=2 * TIMEOUT_S)
     first.kill()
     hosts.hurry()
     wait_for(lambda: hosts.has("h1", "10.0.0.2", "db") and hosts.passes("h1"), "the second in its place")
@@ -179,7 +180,7 @@ def test_service_is_registered_with_its_owners_permission(hosts: Hosts) -> None:
             {"X-Consul-Token": "web"},
             method="PUT",
         )
-        with urllib.request.urlopen(request, timeout=PATIENCE) as reply:
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
             assert reply.status == 200
 
     def in_catalog() -> dict[str, str]:

@@ -16,7 +16,8 @@ from coordd.messages.command import Register, ServiceDefinition
 from coordd.testing import Cluster
 from coordd_agent.consul.routes import ENDPOINTS, Routes
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.access.permission_matrix import PUBLIC_KEY
 
 NODE_ID = "11111111-2222-3333-4444-555555555555"
@@ -100,7 +101,7 @@ def call(agent: AgentProcess, target: str, token: str = "", control: str = "", b
     """Send a GET, or write `body`."""
     method = "GET" if body is None else "POST" if target == "/v1/query" else "PUT"
     headers = {"X-Consul-Token": token, "Cache-Control": control, "X-Forwarded-For": "10.0.0.2"}
-    with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=PATIENCE)) as connection:
+    with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S)) as connection:
         connection.request(method, target, None if body is None else json.dumps(body), headers)
         response = connection.getresponse()
         content = response.read()
@@ -236,7 +237,7 @@ def test_cached_reads_of_another_datacenter_survive_the_loss_of_the_servers(tmp_
     here, there = (stack.enter_context(Cluster(1, settings={"cluster_name": name})) for name in ("dc1", "dc2"))
     assert coordctl(here, "datacenter", "invite", "--out", str(tmp_path / "invitation")).returncode == 0
     assert coordctl(there, "datacenter", "join", str(tmp_path / "invitation")).returncode == 0
-    with there.client(timeout=PATIENCE) as client:
+    with there.client(timeout=TIMEOUT_S) as client:
         client.write(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=80),)))
     agent = AgentProcess(here, "h1")
     stack.callback(agent.kill)

@@ -8,7 +8,8 @@ import dns.rcode
 
 from coordd.messages.command import Register, ServiceDefinition
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 NAMES, CHUNK = 1_500, 150
 """More names than the agent's cache holds. A chunk fits into the kernel's default receive buffer."""
@@ -26,7 +27,7 @@ def test_burst_of_uncached_names_loses_no_query(tmp_path: Path) -> None:
         try:
             agent.start()
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-            udp.settimeout(PATIENCE)
+            udp.settimeout(TIMEOUT_S)
             udp.connect(("127.0.0.1", agent.dns_port))
             cluster.servers[0].pause()  # so that all queries wait at the same time
             for first in range(0, NAMES, CHUNK):

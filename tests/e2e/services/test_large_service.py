@@ -9,8 +9,9 @@ from coordd.errors import CoorddError
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.services.test_outage import call, resolve
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 NODES, CHECKS, OUTPUT = 22, 100, "x" * 4_000
 assert NODES * CHECKS * len(OUTPUT) > MAX_FRAME_BYTES
@@ -34,10 +35,10 @@ def test_service_larger_than_a_frame(tmp_path: Path) -> None:
         agent = AgentProcess(cluster, "h1")
         try:
             agent.start()
-            with Client(agent=f"ipc://{agent.socket}", timeout=PATIENCE) as client, ThreadPoolExecutor() as pool:
+            with Client(agent=f"ipc://{agent.socket}", timeout=TIMEOUT_S) as client, ThreadPoolExecutor() as pool:
                 index = max(client.write(instance(node, "passing")).index for node in range(NODES))
                 client.subscribe(ServiceHealth("web"), views.put)
-                while passing(views.get(timeout=PATIENCE)) < NODES:
+                while passing(views.get(timeout=TIMEOUT_S)) < NODES:
                     pass
                 assert len(resolve(agent, "web.service.coord")) == NODES
                 assert len(call(agent, "GET", "/v1/health/service/web?cached")) == NODES
@@ -45,7 +46,7 @@ def test_service_larger_than_a_frame(tmp_path: Path) -> None:
                 blocked = pool.submit(call, agent, "GET", f"/v1/health/service/web?passing&index={index}")
                 client.write(instance(0, "critical"))
                 assert len(blocked.result()) == NODES - 1
-                assert passing(views.get(timeout=PATIENCE)) == NODES - 1
+                assert passing(views.get(timeout=TIMEOUT_S)) == NODES - 1
                 wait_for(lambda: len(resolve(agent, "web.service.coord")) == NODES - 1, "DNS to follow the change")
         finally:
             agent.kill()

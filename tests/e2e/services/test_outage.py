@@ -14,7 +14,8 @@ import pytest
 
 from coordd.messages.command import Register, ServiceDefinition
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 OWN, OTHER = "10.1.0.1", "10.2.0.2"
 WEB = {"Name": "web", "Address": OWN, "Port": 80, "Tags": ["v1"], "Check": {"TTL": "10h", "Status": "passing"}}
@@ -42,7 +43,7 @@ def agent(tmp_path: Path) -> Iterator[AgentProcess]:
 
 
 def connect(agent: AgentProcess) -> "closing[http.client.HTTPConnection]":
-    return closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=PATIENCE))
+    return closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S))
 
 
 def call(agent: AgentProcess, method: str, path: str, body: object = None) -> Any:
@@ -56,7 +57,7 @@ def call(agent: AgentProcess, method: str, path: str, body: object = None) -> An
 
 def resolve(agent: AgentProcess, name: str, qtype: str = "A") -> set[str]:
     """Return the data of the answer's records, and for SRV those of the additional addresses."""
-    reply = dns.query.tcp(dns.message.make_query(name, qtype), "127.0.0.1", PATIENCE, agent.dns_port)
+    reply = dns.query.tcp(dns.message.make_query(name, qtype), "127.0.0.1", TIMEOUT_S, agent.dns_port)
     section = reply.additional if qtype == "SRV" else reply.answer
     return {str(record) for rrset in section for record in rrset if rrset.rdtype != dns.rdatatype.TXT}
 

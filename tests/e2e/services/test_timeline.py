@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.saved_data_dirs import SavedCluster
+from tests.support.waiting import wait_for
 
 
 def test_what_happened_to_web_in_the_last_minutes(tmp_path: Path) -> None:

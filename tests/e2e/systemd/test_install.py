@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import wait_for
 from tests.e2e.systemd.hosts import Host
 from tests.e2e.systemd.installed import ROOT, blocks, installed_hosts
+from tests.support.waiting import wait_for
 
 NUMBERS = {"alpha": 1, "beta": 2, "gamma": 3, "h1": 21}
 

@@ -11,9 +11,9 @@ import pytest
 
 from tests.compat.clients.packages import LeftOutError, debian_program
 from tests.compat.clients.team import MANAGEMENT, TEAM, copy_for_consul
-from tests.e2e.cluster import wait_for
 from tests.e2e.systemd.hosts import Host
 from tests.e2e.systemd.installed import ROOT, installed_hosts
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.needs("mounts", "systemd-nspawn", "ip"),

@@ -16,9 +16,9 @@ from selenium.common.exceptions import StaleElementReferenceException
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 
-from tests.e2e.cluster import PATIENCE, wait_for
 from tests.support import fork_server
 from tests.support.dev_ports import dev_ports, told_by
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["HOSTILE", "Dev", "Page", "browser", "dev", "drawn", "resize"]
 
@@ -47,7 +47,7 @@ def browser(width: int = 1100, height: int = 720) -> Iterator[webdriver.Chrome]:
         options.add_argument(flag)
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     driver = webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver")))
-    driver.set_script_timeout(PATIENCE)
+    driver.set_script_timeout(TIMEOUT_S)
     try:
         yield driver
     finally:
@@ -102,7 +102,7 @@ class Dev:
         self.agent = agent
         self.page = f"{http}/ui/"
         kept = {key: value for key, value in os.environ.items() if not key.startswith("COORD_")}
-        self.environment = {**kept, "COORD_TIMEOUT_S": str(PATIENCE)}
+        self.environment = {**kept, "COORD_TIMEOUT_S": str(TIMEOUT_S)}
 
     def coordctl(self, *arguments: str, token: str = "") -> str:
         environment = self.environment | ({"COORD_TOKEN": token} if token else {})
@@ -114,7 +114,7 @@ class Dev:
         """Ask the agent's HTTP API for a change."""
         address = f"{self.page.removesuffix('/ui/')}{path}"
         request = urllib.request.Request(address, json.dumps(document).encode(), method="PUT")
-        with urllib.request.urlopen(request, timeout=PATIENCE):
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S):
             pass
 
 

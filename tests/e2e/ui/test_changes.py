@@ -9,8 +9,8 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
 from coordd.client import Client
-from tests.e2e.cluster import wait_for
 from tests.e2e.ui.browser import HOSTILE, Dev, Page, dev, drawn, resize
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),

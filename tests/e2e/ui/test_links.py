@@ -5,8 +5,8 @@ from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-from tests.e2e.cluster import wait_for
 from tests.e2e.ui.browser import Dev, Page, drawn
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),

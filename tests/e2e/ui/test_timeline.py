@@ -7,8 +7,8 @@ import pytest
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-from tests.e2e.cluster import wait_for
 from tests.e2e.ui.browser import HOSTILE, Page
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),

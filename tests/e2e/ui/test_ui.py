@@ -17,9 +17,9 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 
 from coordd.client import Client
-from tests.e2e.cluster import wait_for
 from tests.e2e.ui.browser import HOSTILE, Dev, Page, dev, drawn
 from tests.support.ports import own_ports
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),

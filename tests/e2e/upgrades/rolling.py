@@ -23,10 +23,11 @@ from coordd.client import Client
 from coordd.errors import RequestError
 from coordd.messages.levels import SUPPORTED
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.e2e.members.test_servers import lead
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, unpack
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 WRITERS_PER_API = 3
 PUTS_PER_STAGE = 10
@@ -34,7 +35,7 @@ _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def _http(method: str, url: str, body: bytes) -> Any:
-    with _opener.open(urllib.request.Request(url, body, method=method), timeout=PATIENCE) as response:
+    with _opener.open(urllib.request.Request(url, body, method=method), timeout=TIMEOUT_S) as response:
         return json.load(response)
 
 
@@ -52,7 +53,7 @@ class Agent:
         process.wrapper = ["env", f"PYTHONPATH={source}"] if source else ["env"]
         process.start()
         stack.callback(process.kill)
-        self._client = stack.enter_context(Client(agent=str(process.socket), timeout=PATIENCE))
+        self._client = stack.enter_context(Client(agent=str(process.socket), timeout=TIMEOUT_S))
         self.apis: dict[str, Callable[[str, str], object]] = {
             "consul": lambda key, value: _http("PUT", f"{process.http}/v1/kv/{key}", value.encode()),
             "etcd": lambda key, value: self._call("put", key=_base64(key), value=_base64(value)),

@@ -13,10 +13,11 @@ from coordd.backups.log_file import log_of
 from coordd.messages import levels
 from coordd.messages.client import InfoRequest
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import ServerProcess, wait_for
+from tests.e2e.cluster import ServerProcess
 from tests.e2e.groups.cluster import GroupCluster
 from tests.e2e.writers import Writers, violations
 from tests.support.released import is_in_history, unpack
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.skipif(not is_in_history(), reason="needs the last release in the git history")
 OLD_LEVEL = 10

@@ -26,8 +26,9 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.query import Catalog, NodeCatalog
-from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, Straight, wait_for
+from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, Straight
 from tests.e2e.members.test_servers import lead
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 OLD, NEW = features.SUPPORTED, features.SUPPORTED + 1
 NEXT_VERSION = [
@@ -98,7 +99,7 @@ def test_rule_95_a_rolling_upgrade(cluster: ServerCluster) -> None:
     assert third.stop() == 0
     third.start()
     try:
-        assert third.process.wait(2 * PATIENCE) == UNSUPPORTED
+        assert third.process.wait(2 * TIMEOUT_S) == UNSUPPORTED
     except subprocess.TimeoutExpired:
         pytest.fail("an older version went on with the state of a newer one")
     assert f"is of feature level {NEW}, this version of coordd supports level {OLD}: install" in third.log

@@ -14,7 +14,8 @@ from coordd.client import Client
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConflictError
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import PATIENCE, ServerCluster
+from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S
 
 RELEASED = """
 from coordd.client import core, http_client
@@ -58,9 +59,9 @@ def agent(cluster: ServerCluster) -> Iterator[AgentProcess]:
 def test_locks_are_taken_through_an_agent_of_an_earlier_version(agent: AgentProcess) -> None:
     done = coordctl(agent.cluster, "lock", "nightly", "--", "echo", "worked", agent=agent)
     assert (done.returncode, done.stdout) == (0, "worked\n"), done.stderr
-    for client in (Client(agent=str(agent.socket), timeout=PATIENCE), HttpClient(agent.http, timeout=PATIENCE)):
+    for client in (Client(agent=str(agent.socket), timeout=TIMEOUT_S), HttpClient(agent.http, timeout=TIMEOUT_S)):
         with client:
-            with client.lock("nightly", wait=PATIENCE) as lock:
+            with client.lock("nightly", wait=TIMEOUT_S) as lock:
                 client.kv_put("report", "x", fence=lock.fence)
             with pytest.raises(ConflictError, match="restart coordd-agent"), client.lock("nightly", shared=True):
                 pass

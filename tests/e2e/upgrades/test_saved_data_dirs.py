@@ -7,8 +7,8 @@ import pytest
 from coordd.client import Client
 from coordd.messages import query as q
 from tests.e2e.agents import coordctl
-from tests.e2e.cluster import wait_for
 from tests.e2e.saved_data_dirs import DIRECTORY, KEYS, LOCK, NODE, POLICY, SavedCluster
+from tests.support.waiting import wait_for
 
 FILES = sorted(DIRECTORY.glob("*.tar.xz"))
 

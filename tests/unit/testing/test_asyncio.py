@@ -16,7 +16,7 @@ from coordd.client import (
 )
 from coordd.errors import TimedOutError
 from coordd.testing import Cluster
-from tests.unit.client.support import until
+from tests.support.waiting import eventually
 
 TTL = 600.0
 
@@ -57,7 +57,7 @@ async def test_the_recipes_in_one_loop(coordd_server: Cluster) -> None:
 
         limits = [AsyncRateLimit(client, "api", 20, ttl=TTL) for _ in range(2)]
         async with limits[0], limits[1]:
-            await until(lambda: [limit.members for limit in limits] == [2, 2])
+            await eventually(lambda: [limit.members for limit in limits] == [2, 2])
             began = asyncio.get_running_loop().time()
             await asyncio.gather(*(limit.wait() for limit in limits for _ in range(5)))
             assert asyncio.get_running_loop().time() - began > 0.39  # each has ten a second
@@ -72,8 +72,7 @@ async def test_the_recipes_in_one_loop(coordd_server: Cluster) -> None:
 async def test_cancelled_party_has_not_arrived_at_a_barrier(coordd_server: Cluster) -> None:
     async with AsyncClient(coordd_server.addresses, timeout=60) as client, asyncio.timeout(60):
         arriving = asyncio.create_task(AsyncBarrier(client, "start", 2, party="a").arrive())
-        while await client.kv_get("start") is None:  # noqa: ASYNC110 - it happens on the server
-            await asyncio.sleep(0.005)
+        await eventually(lambda: client.kv_get("start"))
         arriving.cancel()
         with pytest.raises(asyncio.CancelledError):
             await arriving

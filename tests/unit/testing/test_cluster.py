@@ -13,9 +13,10 @@ from coordd.messages.client import ReadResult
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import ListLocalServices, RegisterService
 from coordd.messages.query import Registered
-from coordd.processes.children import TEST_PORTS, ProcessError, hold_port, program, wait_for
+from coordd.processes.children import TEST_PORTS, ProcessError, hold_port, program
 from coordd.testing import Cluster, Server
 from coordd.testing.programs import LocalAgent
+from tests.support.waiting import wait_for
 
 PROJECT = """
 import subprocess, sys
@@ -107,7 +108,7 @@ def test_leader_is_killed_paused_and_partitioned() -> None:
             assert cluster.leader() is not leader
             leader.heal()
         cluster.heal()
-        wait_for("all servers answering", lambda: all(answers(client, server) for server in cluster.servers), 60)
+        wait_for(lambda: all(answers(client, server) for server in cluster.servers), "all servers answering")
 
 
 def answers(client: Client, server: Server) -> bool:

@@ -1,6 +1,5 @@
 """Keys and services that exist for as long as their process."""
 
-import asyncio
 import re
 import subprocess
 import sys
@@ -14,7 +13,7 @@ from coordd.client.http_client import HttpClient
 from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.testing import Cluster
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, wait_for
+from tests.support.waiting import TIMEOUT_S, eventually, wait_for
 from tests.unit.testing.programs import patient
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
@@ -94,14 +93,12 @@ def test_a_key_of_a_process_that_was_killed(client: Client, coordd_server: Clust
 
 @pytest.mark.asyncio
 async def test_a_key_of_a_coroutine(coordd_server: Cluster) -> None:
-    async with AsyncClient(coordd_server.addresses, timeout=PATIENCE) as client:
+    async with AsyncClient(coordd_server.addresses, timeout=TIMEOUT_S) as client:
         async with AsyncEphemeralKey(client, "workers/1", ttl=1):
             found = await client.kv_get("workers/1")
             assert found is not None
             await client.destroy_session(found.session)
-            async with asyncio.timeout(PATIENCE):
-                while await client.kv_get("workers/1") is None:  # noqa: ASYNC110  it has no event
-                    await asyncio.sleep(0.05)
+            await eventually(lambda: client.kv_get("workers/1"))
         assert await client.kv_get("workers/1") is None
 
 
@@ -118,7 +115,7 @@ def test_a_service_lives_as_long_as_its_process(client: Client, agent: AgentProc
     def found() -> list[tuple[str, int]]:
         return sorted((one.service.service.id, one.port) for one in client.instances("web"))
 
-    for through in (Client(agent=str(agent.socket), timeout=PATIENCE), HttpClient(agent.http, timeout=PATIENCE)):
+    for through in (Client(agent=str(agent.socket), timeout=TIMEOUT_S), HttpClient(agent.http, timeout=TIMEOUT_S)):
         with through:
             with (
                 Service(through, "web", port=80, tags=["v1"], meta={"a": "b"}, ttl=TTL),
@@ -129,7 +126,7 @@ def test_a_service_lives_as_long_as_its_process(client: Client, agent: AgentProc
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
     process = begin('Service(client, "web", port=80, ttl=3)', environment)
     wait_for(lambda: found() == [("web-80", 80)], "the service")
-    with Client(agent=str(agent.socket), timeout=PATIENCE) as other:
+    with Client(agent=str(agent.socket), timeout=TIMEOUT_S) as other:
         Service(other, "web", port=80)._end()
     wait_for(lambda: found() == [("web-80", 80)], "the service, registered anew")
     process.kill()

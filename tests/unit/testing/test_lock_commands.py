@@ -18,9 +18,9 @@ from coordd.errors import ConflictError, InvalidError, LockLostError, NotFoundEr
 from coordd.messages.command import CreateSession, DestroySession, KvPut, Step
 from coordd.messages.keyspace import lease_session
 from coordd.messages.query import Transacted
-from coordd.processes.children import wait_for
 from coordd.testing import Cluster
 from tests.support import fork_server
+from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import coordctl
 
 TTL = 600.0
@@ -163,14 +163,14 @@ def test_a_fence_that_is_refused_in_a_transaction_is_a_loss_at_once(client: Clie
 def test_wait_that_would_deadlock_is_refused(client: Client, run: Run) -> None:
     with client.lock("x", ttl=TTL) as x, client.lock("y", ttl=TTL) as y, ThreadPoolExecutor() as threads:
         crossing = threads.submit(client.lock("x", same_session_as=y, wait=300).acquire)
-        wait_for("one waiting", lambda: run("lock", "graph")[1].count("process") == 2, 60)
+        wait_for(lambda: run("lock", "graph")[1].count("process") == 2, "one waiting")
         with pytest.raises(ConflictError), client.lock("y", same_session_as=x, detect_deadlock=True):
             pass
         x.check()
         with pytest.raises(TimedOutError):
             client.lock("y", same_session_as=x, wait=0.3).acquire()
         closing = threads.submit(client.lock("y", same_session_as=x, wait=300).acquire)
-        wait_for("a circle", lambda: "they wait for each other" in run("lock", "graph")[1], 60)
+        wait_for(lambda: "they wait for each other" in run("lock", "graph")[1], "a circle")
         x.release()
         crossing.result()
         y.release()
@@ -247,8 +247,8 @@ def test_the_next_leads_when_a_leader_is_gone(
     arguments = ("elect", "main", "--value", "first", "--ttl", "12s", "--", "sleep", "600")
     first = fork_server.start("coordctl", arguments, coordd_server.environment)
     try:
-        wait_for("the first leading", lambda: run("elect", "main") == (0, "first\n"), 60)
-        wait_for("the observer seeing it", lambda: b"first" in seen, 60)
+        wait_for(lambda: run("elect", "main") == (0, "first\n"), "the first leading")
+        wait_for(lambda: b"first" in seen, "the observer seeing it")
         first.send_signal(number)
         with client.election("main", "second", ttl=TTL) as election:
             assert run("elect", "main") == (0, "second\n")
@@ -267,7 +267,7 @@ def test_a_leader_whose_key_is_deleted_is_found_again(client: Client, value: str
     with client.election("main", value, ttl=TTL) as election:
         for _ in range(2):
             client.kv_delete("main/.lock")
-            found = wait_for("the leader to proclaim again", lambda: client.leader("main"), 60)
+            found = wait_for(lambda: client.leader("main"), "the leader to proclaim again")
             assert found == (value.encode(), election.session)
         election.check()
     assert client.leader("main") is None

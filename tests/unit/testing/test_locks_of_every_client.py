@@ -19,6 +19,7 @@ from coordd.errors import ConflictError, LockLostError, LockTakenError
 from coordd.messages.lock import ForceLockRelease
 from coordd.messages.query import ListLocks
 from coordd.testing import Cluster, LocalAgent
+from tests.support.waiting import eventually
 
 TTL = 3600.0
 KINDS = ["Client", "AsyncClient", "HttpClient"]
@@ -58,12 +59,6 @@ async def call(method: Callable[..., Any], *arguments: Any, **options: Any) -> A
     return await result if inspect.isawaitable(result) else result
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - the condition is set by threads or by the cluster
-            await asyncio.sleep(0.02)
-
-
 def is_free(rival: Client, name: str, **options: Any) -> bool:
     try:
         with rival.lock(name, ttl=TTL, wait=0, **options):
@@ -92,7 +87,7 @@ async def test_waiter_times_out_or_gets_a_higher_token(tested: Any, rival: Clien
             await call(tested.lock(name, ttl=TTL, wait=0.2).acquire)
         second = tested.lock(name, ttl=TTL, wait=60)
         waiting = asyncio.create_task(call(second.acquire))
-        await until(lambda: any(waiter.session == second.session for waiter in waiters(rival, name)))
+        await eventually(lambda: any(waiter.session == second.session for waiter in waiters(rival, name)))
     await waiting
     assert second.token > token
     await call(second.release)
@@ -123,7 +118,7 @@ async def test_refused_fence_reports_the_loss(tested: Any, rival: Client, name: 
     rival.write(ForceLockRelease(name, "a test"))
     with pytest.raises(ConflictError):
         await call(tested.kv_put, name, "2", fence=fence)
-    await until(lost.is_set)
+    await eventually(lost.is_set)
     with pytest.raises(LockLostError, match="refused"):
         lock.check()
 
@@ -132,9 +127,9 @@ async def test_lock_is_renewed_until_its_session_is_destroyed(tested: Any, rival
     lock = tested.lock(name, ttl=15)
     await call(lock.acquire)
     lowest = [lock.left]
-    await until(lambda: lowest.append(min(lowest[-1], left := lock.left)) or left > lowest[-1] + 1)
+    await eventually(lambda: lowest.append(min(lowest[-1], left := lock.left)) or left > lowest[-1] + 1)
     rival.destroy_session(lock.session)
-    await until(lock.lost.is_set)
+    await eventually(lock.lost.is_set)
     assert lock.why_lost == "its session has ended"
 
 

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from contextlib import closing
 
 import pytest
-
-from coordd.client import Barrier, Client, RateLimit, Shards, WorkQueue
 from coordd.client._sync.lock import Lock
 from coordd.client._sync.members import Members
+
+from coordd.client import Barrier, Client, RateLimit, Shards, WorkQueue
 from coordd.errors import (
     ConflictError,
     InvalidError,
@@ -20,8 +20,8 @@ from coordd.errors import (
     request_error,
 )
 from coordd.messages.query import KvPair
-from coordd.processes.children import wait_for
 from coordd.testing import Cluster
+from tests.support.waiting import wait_for
 
 TTL = 600.0
 NOTHING = KvPair("", b"", 0, 0, 0, 0, 0)
@@ -94,7 +94,7 @@ def test_timed_out_wait_says_what_was_missing(client: Client, coordd_server: Clu
         with pytest.raises(NoJobError):
             queue.take(wait=0.1)
         coordd_server.leader().kill()
-        wait_for("the client having noticed", lambda: not client.connected, 60)
+        wait_for(lambda: not client.connected, "the client having noticed")
         client.timeout = 0.5
         with pytest.raises(NoAnswerError):
             client.lock("nightly", ttl=TTL, wait=0.1).acquire()
@@ -137,7 +137,7 @@ def test_parties_on_one_host_are_two(client: Client) -> None:
         first.arrive(wait=0)
     arriving = threading.Thread(target=first.arrive, args=(60,))
     arriving.start()
-    wait_for("one having arrived", lambda: b'arrived":["' in (client.kv_get("import") or NOTHING).value, 60)
+    wait_for(lambda: b'arrived":["' in (client.kv_get("import") or NOTHING).value, "one having arrived")
     with pytest.raises(ConflictError, match="2 parties, not 3"):
         other.arrive(wait=60)
     second.arrive(wait=60)

@@ -11,12 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from coordd.processes.children import wait_for
 from coordd.testing import Cluster
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.testing.programs import patient
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
-PATIENCE = 60.0
 
 Start = Callable[..., "Host"]
 
@@ -48,7 +47,7 @@ class Host:
 
     def ended(self) -> list[str]:
         """What it has printed, when it has ended well."""
-        assert self.process.wait(PATIENCE) == 0, self.lines
+        assert self.process.wait(TIMEOUT_S) == 0, self.lines
         return self.lines
 
 
@@ -66,13 +65,9 @@ def start(coordd_server: Cluster, tmp_path: Path) -> Iterator[Start]:
         host.process.communicate()
 
 
-def until(what: str, look: Callable[[], object]) -> None:
-    wait_for(what, lambda: bool(look()), PATIENCE)
-
-
 def test_a_nightly_job_is_done_once_though_its_host_dies(start: Start) -> None:
     hosts = [start("Run a job once") for _ in range(3)]
-    until("one working", lambda: any("working" in host.lines for host in hosts))
+    wait_for(lambda: any("working" in host.lines for host in hosts), "one working")
     worker = next(host for host in hosts if "working" in host.lines)
     worker.process.kill()
     hosts.remove(worker)
@@ -85,13 +80,13 @@ def test_all_jobs_of_a_queue_are_done(start: Start, coordd_server: Cluster) -> N
     workers = [start("Work queue") for _ in range(3)]
     done = [line for worker in workers for line in worker.ended()]
     assert sorted(done) == ["nothing left"] * 3 + ["sending to Ann"] * 3
-    with coordd_server.client(timeout=PATIENCE) as client:
+    with coordd_server.client(timeout=TIMEOUT_S) as client:
         assert client.kv_keys("mails/") == ()
 
 
 def test_a_barrier_opens_when_all_have_arrived(start: Start) -> None:
     first = [start("Barrier", name) for name in ("a", "b")]
-    until("two having begun", lambda: all(host.lines for host in first))
+    wait_for(lambda: all(host.lines for host in first), "two having begun")
     assert [host.lines for host in first] == [["load"], ["load"]]
     last = start("Barrier", "c")
     assert [host.ended() for host in (*first, last)] == [["load", "check"]] * 3
@@ -117,27 +112,27 @@ def shared(hosts: list[Host]) -> bool:
 
 def test_shards_are_handed_over_and_taken_from_the_dead(start: Start) -> None:
     hosts = [start("Shard assignment")]
-    until("one owner of all", lambda: shared(hosts))
+    wait_for(lambda: shared(hosts), "one owner of all")
     before = owned(hosts[0])
     hosts += [start("Shard assignment"), start("Shard assignment")]
-    until("three owners", lambda: shared(hosts))
+    wait_for(lambda: shared(hosts), "three owners")
     assert all(generation > before[shard] for host in hosts[1:] for shard, generation in owned(host).items())
     hosts.pop().process.kill()
-    until("the rest having all", lambda: shared(hosts))
+    wait_for(lambda: shared(hosts), "the rest having all")
     stopped = hosts.pop()
     lost = owned(stopped)
     stopped.process.send_signal(signal.SIGSTOP)
-    until("one having all", lambda: shared(hosts))
+    wait_for(lambda: shared(hosts), "one having all")
     assert all(owned(hosts[0])[shard] > generation for shard, generation in lost.items())
 
 
 def test_training_job_publishes_once_although_its_coordinator_stalls(start: Start, coordd_server: Cluster) -> None:
     workers = {name: start("Training job", "v7", name) for name in "abc"}
-    until("a coordinator", lambda: any("coordinating" in host.lines for host in workers.values()))
+    wait_for(lambda: any("coordinating" in host.lines for host in workers.values()), "a coordinator")
     stalled = workers.pop(next(name for name, host in workers.items() if "coordinating" in host.lines))
     stalled.process.send_signal(signal.SIGSTOP)
-    until("its successor", lambda: any("coordinating" in host.lines for host in workers.values()))
-    with coordd_server.client(timeout=PATIENCE) as client:
+    wait_for(lambda: any("coordinating" in host.lines for host in workers.values()), "its successor")
+    with coordd_server.client(timeout=TIMEOUT_S) as client:
         assert client.kv_list("model/") == ()
         for host in workers.values():
             host.end_work()
@@ -149,7 +144,7 @@ def test_training_job_publishes_once_although_its_coordinator_stalls(start: Star
 
         stalled.end_work()
         stalled.process.send_signal(signal.SIGCONT)
-        assert stalled.process.wait(PATIENCE) == 1
+        assert stalled.process.wait(TIMEOUT_S) == 1
         assert "LockLostError" in stalled.lines[-1]
         assert client.kv_list("model/") == (files, version)
     assert sorted(host.lines[0] for host in (stalled, *workers.values())) == ["rank 0", "rank 1", "rank 2"]
