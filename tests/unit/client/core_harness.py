@@ -28,7 +28,7 @@ from coordd.messages.query import KvGet, KvPairs
 PROBE = Keepalive(progress=True)
 
 
-class World:
+class CoreHarness:
     """A core with its clock. `now` moves only by `wait`; what it sends lies in `sent` until it is answered or not."""
 
     def __init__(
@@ -58,7 +58,7 @@ class World:
         self.done.update(self.core.take_completed())
         return fresh
 
-    def one(self) -> tuple[str, Request]:
+    def fetch_one(self) -> tuple[str, Request]:
         [only] = self.fetch()
         return only
 
@@ -84,7 +84,7 @@ class World:
 
     def registered(self, client: int = 77) -> None:
         """The registration that the last numbered write asked for."""
-        server, request = self.one()
+        server, request = self.fetch_one()
         assert isinstance(request.body, Write)
         command = command_decoder.decode(request.body.command)
         assert isinstance(command, RegisterClient)
@@ -98,9 +98,9 @@ class World:
         return result
 
 
-def subscribe(world: World) -> tuple[str, Request]:
-    world.core.follow(world.core.new_subscription(KvGet("k")), world.now)
-    server, request = world.one()
+def subscribe(harness: CoreHarness) -> tuple[str, Request]:
+    harness.core.follow(harness.core.new_subscription(KvGet("k")), harness.now)
+    server, request = harness.fetch_one()
     assert isinstance(request.body, Subscribe)
     return server, request
 
@@ -110,12 +110,12 @@ def view(request: Request, index: int, previous: int) -> View:
     return View(request.body.subscription, index, previous, KvPairs(()))
 
 
-def indexes(world: World) -> list[int]:
+def indexes(harness: CoreHarness) -> list[int]:
     """Of the views that are shown now."""
-    return [each.index for _, each in world.core.take_views() if isinstance(each, View)]
+    return [each.index for _, each in harness.core.take_views() if isinstance(each, View)]
 
 
-FOUND = ReadResult(5, KvPairs(()))
+EMPTY_RESULT = ReadResult(5, KvPairs(()))
 
 
 def put(key: str = "k") -> Write:

@@ -38,8 +38,8 @@ from coordd.messages.client import (
 from coordd.messages.command import Done, KvPut, encode
 from coordd.messages.query import KvGet, KvPairs
 from tests.support.garbage import no_collector
+from tests.support.waiting import eventually
 from tests.unit.client.fake_server import Machine, fake_server, listing
-from tests.unit.client.support import until
 
 DEADLINE_SECONDS = 240.0
 """On a busy machine a second of work may take more than one minute."""
@@ -216,7 +216,7 @@ def test_closing_ends_subscriptions() -> None:
     async def work() -> None:
         client = AsyncClient([server.target])
         waiting = asyncio.ensure_future(anext(client.subscribe(KvGet("k"))))
-        await until(lambda: bool(server.seen))
+        await eventually(lambda: bool(server.seen))
         client.close()
         with pytest.raises(TransportError, match="closed"):
             await waiting
@@ -232,7 +232,7 @@ def test_relay_can_check_whether_its_views_are_current() -> None:
         async with AsyncClient([server.target]) as client:
             with pytest.raises(NoLeaderError):
                 await client.keepalive(60)
-            await until(lambda: bool(client.connected))
+            await eventually(lambda: bool(client.connected))
             await client.keepalive(60)
             with pytest.raises(NotFoundError):
                 await client.keepalive(60)
@@ -248,7 +248,7 @@ def test_a_blocking_read_may_take_its_time() -> None:
     async def work() -> None:
         async with AsyncClient([server.target], timeout=60) as client:
             blocked = asyncio.get_running_loop().create_task(client.read(KvGet("k"), index=7, wait=30))
-            await until(lambda: bool(server.seen))
+            await eventually(lambda: bool(server.seen))
             await asyncio.sleep(1.3)
             assert not blocked.done()
             server.push(server.seen[0].id, ReadResult(8, KvPairs(())))
@@ -266,7 +266,7 @@ def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
             with no_collector(DeniedError) as left:
                 with contextlib.suppress(DeniedError):
                     await client.kv_get("k")
-                await until(lambda: not left())
+                await eventually(lambda: not left())
 
     with fake_server(lambda request: Error("denied", "no")) as server:
         run(work, False)
@@ -278,7 +278,7 @@ def test_known_servers_are_reported() -> None:
     async def work() -> None:
         async with AsyncClient([server.target], on_servers=told.append) as client:
             await client.kv_get("k")
-            await until(lambda: bool(told) and len(told[-1]) == 2)
+            await eventually(lambda: bool(told) and len(told[-1]) == 2)
 
     with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server, fake_server(lambda request: None) as other:
         server.list = listing(server, other)

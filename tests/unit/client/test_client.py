@@ -51,8 +51,8 @@ from coordd.transport.clients import ClientSocket, close_context, open_context
 from coordd.transport.security import generate
 from coordd.types import ServerId
 from tests.support.garbage import no_collector
+from tests.support.waiting import wait_for
 from tests.unit.client.fake_server import FakeServer, Machine, command_of, fake_server, listing
-from tests.unit.transport.support import wait_until
 
 PAIR = KvPair("k", b"v", 0, 5, 7, 0, 1)
 
@@ -75,7 +75,7 @@ def silent(request: Request) -> None:
 
 def connected(server: FakeServer) -> None:
     """Wait until the client has reached the server: a short deadline then tells of the answer alone."""
-    wait_until(lambda: server.list_requests > 0)
+    wait_for(lambda: server.list_requests > 0)
 
 
 def pair_reader(request: Request) -> ReplyBody:
@@ -153,7 +153,7 @@ def test_a_write_is_sent_again_under_its_number_when_the_server_dies() -> None:
             future = threading.Thread(target=lambda: results.append(client.kv_put("k", b"v")))
             results: list[object] = []
             future.start()
-            wait_until(lambda: bool(machine.applied))
+            wait_for(lambda: bool(machine.applied))
             other.answer = machine.write
             future.join()
         assert len(machine.applied) == 1
@@ -167,7 +167,7 @@ def test_a_one_shot_is_not_sent_again() -> None:
             client.write(KvPut("k", b"v"), numbered=False)
         with pytest.raises(OutcomeUnknownError):
             client.request(TransferRequest())
-        wait_until(lambda: len(server.seen) >= 2)
+        wait_for(lambda: len(server.seen) >= 2)
         assert [type(request.body) for request in server.seen] == [Write, TransferRequest]
 
 
@@ -185,8 +185,8 @@ def test_deadlines_without_a_server_and_without_a_leader() -> None:
                 ask()
             return error.type is NoLeaderError
 
-        wait_until(lambda: told(lambda: client.kv_get("k")))
-        wait_until(lambda: told(lambda: client.kv_put("k", b"")))
+        wait_for(lambda: told(lambda: client.kv_get("k")))
+        wait_for(lambda: told(lambda: client.kv_put("k", b"")))
 
 
 def test_an_error_comes_through_as_its_class() -> None:
@@ -231,7 +231,7 @@ def test_a_server_with_another_key_than_the_pinned_one_is_not_used() -> None:
                 ask()
             return "failed: check the configured public key" in str(error.value)
 
-        wait_until(lambda: told(lambda: client.kv_get("k")))
+        wait_for(lambda: told(lambda: client.kv_get("k")))
         assert told(lambda: client.request(InfoRequest(), server=server.address))
         assert not server.connections
 
@@ -264,22 +264,22 @@ def test_subscription_survives_its_server_and_can_be_closed(monkeypatch: pytest.
         address, pair = server.address, server.pair
         with Client([server.target]) as client:
             subscribed = client.subscribe(KvGet("k"), got.append)
-            wait_until(lambda: len(got) == 1)
+            wait_for(lambda: len(got) == 1)
             request = server.seen[0].id
             for index in range(8, 20):
                 server.push(request, View(1, index, index - 1, KvPairs(())))
-            wait_until(lambda: len(got) == 13)
-            wait_until(lambda: sum(r.body.credit for r in server.seen if isinstance(r.body, Credit)) >= 8)
+            wait_for(lambda: len(got) == 13)
+            wait_for(lambda: sum(r.body.credit for r in server.seen if isinstance(r.body, Credit)) >= 8)
             # One is missing between 19 and 21.
             server.push(request, View(1, 21, 20, KvPairs(())))
-            wait_until(lambda: len(got) == 14)
+            wait_for(lambda: len(got) == 14)
             assert isinstance(got[-1], View)
             assert got[-1].previous == 0
             server.stop()
             with fake_server(answer, address, pair) as again:
-                wait_until(lambda: len(got) == 15)
+                wait_for(lambda: len(got) == 15)
                 subscribed.close()
-                wait_until(lambda: any(isinstance(request.body, Unsubscribe) for request in again.seen))
+                wait_for(lambda: any(isinstance(request.body, Unsubscribe) for request in again.seen))
 
 
 def test_a_callback_that_fails_does_not_end_the_views(caplog: pytest.LogCaptureFixture) -> None:
@@ -294,7 +294,7 @@ def test_a_callback_that_fails_does_not_end_the_views(caplog: pytest.LogCaptureF
         Client([server.target]) as client,
     ):
         client.subscribe(KvGet("k"), fail)
-        wait_until(lambda: len(calls) == 2)
+        wait_for(lambda: len(calls) == 2)
     assert "planted" in caplog.text
 
 
@@ -302,7 +302,7 @@ def test_closing_ends_what_is_under_way() -> None:
     with fake_server(silent) as server:
         client = Client([server.target], timeout=60)
         future = client.start(request_types.read(KvGet("k")))
-        wait_until(lambda: bool(server.seen))
+        wait_for(lambda: bool(server.seen))
         client.close()
         client.close()
         with pytest.raises(TransportError, match="closed"):
@@ -316,7 +316,7 @@ def test_closing_notifies_subscribers() -> None:
     with fake_server(silent) as server, Client([server.target]) as client:
         subscribed = client.subscribe(KvGet("k"), got.append)
         client.subscribe(KvGet("k"), got.append).close()
-        wait_until(lambda: bool(server.seen))
+        wait_for(lambda: bool(server.seen))
         client.close()
         assert [str(each) for each in got] == ["this client was closed"]
         subscribed.close()
@@ -337,7 +337,7 @@ def test_client_failure_reaches_all_callers(monkeypatch: pytest.MonkeyPatch) -> 
         client.subscribe(KvGet("k"), got.append)
         monkeypatch.setattr(client._links, "turn", fail)
         answered = client.start(request_types.kv_get("k", "default"))
-        wait_until(lambda: bool(got))
+        wait_for(lambda: bool(got))
         assert "planted" in str(got)
         assert answered.result(60) == PAIR, "its answer was here"
         client._thread.join()  # or the next test hears of its end
@@ -380,7 +380,7 @@ def test_abandoned_call_completes_for_its_waiters(begun: bool) -> None:
             go_on.set()
         future = client.start(request_types.read(KvGet("k")))
         if begun:
-            wait_until(lambda: bool(server.seen))
+            wait_for(lambda: bool(server.seen))
         assert future.cancel()
         go_on.set()
         assert ends(future)
@@ -440,7 +440,7 @@ def test_an_agents_path(tmp_path: Path) -> None:
     environ = {"COORD_AGENT": socket.address, "COORD_TOKEN": "t"}
     with Client.from_environment(environ) as client:
         client.start(request_types.kv_get("k", "default"))
-        wait_until(lambda: bool(socket.receive(10, 10_000)))
+        wait_for(lambda: bool(socket.receive(10, 10_000)))
     socket.close()
     close_context(context)
 
@@ -513,7 +513,7 @@ def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
     ):
         with contextlib.suppress(DeniedError):
             client.kv_get("k")
-        wait_until(lambda: not left())  # the client's thread had it too
+        wait_for(lambda: not left())  # the client's thread had it too
 
 
 def test_close_wakes_the_client_thread_before_it_can_exit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -553,7 +553,7 @@ def test_closing_between_two_turns_of_the_thread_ends_it(monkeypatch: pytest.Mon
         monkeypatch.setattr(client._poller, "poll", sleep)
         closer = threading.Thread(target=client.close)
         closer.start()
-        wait_until(lambda: client._closing and not client._lock.locked())
+        wait_for(lambda: client._closing and not client._lock.locked())
         closing.set()
         closer.join()
     assert slept == []

@@ -42,7 +42,7 @@ from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import DeregisterService, ListLocalChecks, ListLocalServices, TraceQuestion
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
-from tests.unit.client.core_harness import FOUND, World, indexes, put, subscribe, view
+from tests.unit.client.core_harness import EMPTY_RESULT, CoreHarness, indexes, put, subscribe, view
 
 READ = Read(KvGet("k"))
 
@@ -56,49 +56,49 @@ def written(request: Request) -> Write:
 
 
 def test_a_read_is_answered() -> None:
-    world = World("a")
-    call = world.submit(READ)
-    world.reply(*world.one(), FOUND)
-    assert world.done == {call: FOUND}
+    harness = CoreHarness("a")
+    call = harness.submit(READ)
+    harness.reply(*harness.fetch_one(), EMPTY_RESULT)
+    assert harness.done == {call: EMPTY_RESULT}
 
 
 def test_a_request_waits_for_the_first_connection() -> None:
-    world = World("a", connect=False)
-    world.submit(READ)
-    assert not world.fetch()
-    world.core.connected("a", world.now)
-    assert world.one()[1].body == READ
+    harness = CoreHarness("a", connect=False)
+    harness.submit(READ)
+    assert not harness.fetch()
+    harness.core.connected("a", harness.now)
+    assert harness.fetch_one()[1].body == READ
 
 
 @pytest.mark.parametrize("given_up", [True, False])
 def test_call_that_ends_without_a_reachable_server_leaves_no_state(given_up: bool) -> None:
-    world = World("a", connect=False)
-    call = world.submit(READ, timeout=3)
+    harness = CoreHarness("a", connect=False)
+    call = harness.submit(READ, timeout=3)
     if given_up:
-        world.core.cancel(call)
-    world.wait(3)
-    world.done.clear()
+        harness.core.cancel(call)
+    harness.wait(3)
+    harness.done.clear()
     alone = object()
     assert sys.getrefcount(call) == sys.getrefcount(alone), "only this function knows it"
 
 
 def test_finished_deduplicated_write_is_not_kept_behind_one_with_a_later_deadline() -> None:
-    world = World("a", connect=False)
-    world.submit(put(), timeout=3600, numbered=True)
-    call = world.submit(put(), timeout=3, numbered=True)
-    world.wait(3)
-    world.done.clear()
+    harness = CoreHarness("a", connect=False)
+    harness.submit(put(), timeout=3600, numbered=True)
+    call = harness.submit(put(), timeout=3, numbered=True)
+    harness.wait(3)
+    harness.done.clear()
     alone = object()
     assert sys.getrefcount(call) == sys.getrefcount(alone), "only this function knows it"
 
 
 def test_each_attempt_carries_less_time() -> None:
-    world = World("a", "b", "c")
-    world.submit(READ, timeout=10)
-    _, first = world.one()
+    harness = CoreHarness("a", "b", "c")
+    harness.submit(READ, timeout=10)
+    _, first = harness.fetch_one()
     assert first.budget_ms == 10_000
-    world.wait(6.0)
-    budgets = [request.budget_ms for _, request in world.sent]
+    harness.wait(6.0)
+    budgets = [request.budget_ms for _, request in harness.sent]
     assert len(budgets) >= 3
     assert budgets == sorted(budgets, reverse=True)
     assert budgets[1] == 9_000
@@ -106,160 +106,160 @@ def test_each_attempt_carries_less_time() -> None:
 
 
 def test_an_unanswered_read_goes_to_another_server_and_any_answer_counts() -> None:
-    world = World("a", "b", "c")
-    call = world.submit(READ)
-    first, request = world.one()
-    world.wait(1.0)
-    second, _ = world.sent[-1]
+    harness = CoreHarness("a", "b", "c")
+    call = harness.submit(READ)
+    first, request = harness.fetch_one()
+    harness.wait(1.0)
+    second, _ = harness.sent[-1]
     assert second != first
-    world.reply(first, request, FOUND)
-    assert world.done == {call: FOUND}
-    world.wait(20)
-    assert len(world.sent) == 2
+    harness.reply(first, request, EMPTY_RESULT)
+    assert harness.done == {call: EMPTY_RESULT}
+    harness.wait(20)
+    assert len(harness.sent) == 2
 
 
 def test_waiter_at_a_stalled_leader_moves_to_the_next_one_as_soon_as_it_answers() -> None:
     """Who waits for a lock would else hear of its grant when the wait is over, and have kept it from everybody until then."""
-    world = World("a", "b")
-    world.submit(READ)
-    old, request = world.one()
-    world.reply(old, request, FOUND)
+    harness = CoreHarness("a", "b")
+    harness.submit(READ)
+    old, request = harness.fetch_one()
+    harness.reply(old, request, EMPTY_RESULT)
     body = Read(KvGet("k"), index=5, wait_ms=30_000)
-    waiting = world.submit(body, timeout=40, patience=31)
-    assert world.one()[0] == old
-    world.submit(READ)
-    world.wait(1.1)
-    new, request = world.sent[-1]
+    waiting = harness.submit(body, timeout=40, patience=31)
+    assert harness.fetch_one()[0] == old
+    harness.submit(READ)
+    harness.wait(1.1)
+    new, request = harness.sent[-1]
     assert new != old
-    world.reply(new, request, FOUND)
-    server, request = world.one()
+    harness.reply(new, request, EMPTY_RESULT)
+    server, request = harness.fetch_one()
     assert (server, request.body) == (new, body)
-    world.reply(old, world.sent[1][1], Error("not-leader", "", new))
-    assert not world.fetch()
-    world.reply(new, request, FOUND)
-    assert world.done[waiting] == FOUND
+    harness.reply(old, harness.sent[1][1], Error("not-leader", "", new))
+    assert not harness.fetch()
+    harness.reply(new, request, EMPTY_RESULT)
+    assert harness.done[waiting] == EMPTY_RESULT
 
 
 def test_a_write_that_waits_for_a_lost_leader_goes_to_the_next_one_as_soon_as_it_answers() -> None:
-    world = World("a", "b")
-    call = world.submit(put(), timeout=60, numbered=True)
-    world.registered()
-    old, _ = world.one()
-    world.wait(1.1)
-    new, request = world.sent[-1]
-    world.reply(new, request, Error("not-leader", ""))
-    world.wait(0.3)
-    assert (new, world.sent[-1][0]) == ("b" if old == "a" else "a", old)
-    world.submit(READ)
-    server, request = world.one()
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put(), timeout=60, numbered=True)
+    harness.registered()
+    old, _ = harness.fetch_one()
+    harness.wait(1.1)
+    new, request = harness.sent[-1]
+    harness.reply(new, request, Error("not-leader", ""))
+    harness.wait(0.3)
+    assert (new, harness.sent[-1][0]) == ("b" if old == "a" else "a", old)
+    harness.submit(READ)
+    server, request = harness.fetch_one()
     assert server == new
-    world.reply(server, request, FOUND)
-    server, request = world.one()
+    harness.reply(server, request, EMPTY_RESULT)
+    server, request = harness.fetch_one()
     assert (server, written(request).number) == (new, 1)
-    world.reply(server, request, Written(Done(9)))
-    assert call in world.done
+    harness.reply(server, request, Written(Done(9)))
+    assert call in harness.done
 
 
 @pytest.mark.parametrize("body", [READ, put()])
 def test_redirect_to_a_stalled_leader_tries_other_servers(body: Body) -> None:
     """The others do not know yet that it is gone."""
-    world = World("a", "b")
-    call = world.submit(body, timeout=60, numbered=body is not READ)
+    harness = CoreHarness("a", "b")
+    call = harness.submit(body, timeout=60, numbered=body is not READ)
     if body is not READ:
-        world.registered()
-    old, _ = world.one()
-    world.wait(1.1)
-    new, request = world.sent[-1]
+        harness.registered()
+    old, _ = harness.fetch_one()
+    harness.wait(1.1)
+    new, request = harness.sent[-1]
     assert new != old
-    world.reply(new, request, Error("not-leader", "", old))
-    world.wait(5)
-    server, request = world.sent[-1]
+    harness.reply(new, request, Error("not-leader", "", old))
+    harness.wait(5)
+    server, request = harness.sent[-1]
     assert server == new
-    world.reply(server, request, FOUND if body is READ else Written(Done(9)))
-    assert call in world.done
+    harness.reply(server, request, EMPTY_RESULT if body is READ else Written(Done(9)))
+    assert call in harness.done
 
 
 def test_an_answer_counts_only_from_the_server_that_was_asked() -> None:
-    world = World("a", "b")
-    world.submit(READ)
-    server, request = world.one()
-    world.reply("b" if server == "a" else "a", request, FOUND)
-    assert not world.done
-    world.core.received(server, b"\xc1 no frame", world.now)
-    world.reply(server, Request(1, 999, "", 1, READ), FOUND)
-    assert not world.done
+    harness = CoreHarness("a", "b")
+    harness.submit(READ)
+    server, request = harness.fetch_one()
+    harness.reply("b" if server == "a" else "a", request, EMPTY_RESULT)
+    assert not harness.done
+    harness.core.received(server, b"\xc1 no frame", harness.now)
+    harness.reply(server, Request(1, 999, "", 1, READ), EMPTY_RESULT)
+    assert not harness.done
 
 
 @pytest.mark.parametrize("body", [READ, put(), TransferRequest()])
 def test_nothing_was_sent_so_it_timed_out(body: Body) -> None:
-    world = World("a", connect=False)
-    call = world.submit(body, timeout=3)
-    world.wait(3)
-    assert isinstance(world.error(call), TimedOutError)
-    assert "a" in world.error(call).text
+    harness = CoreHarness("a", connect=False)
+    call = harness.submit(body, timeout=3)
+    harness.wait(3)
+    assert isinstance(harness.error(call), TimedOutError)
+    assert "a" in harness.error(call).text
 
 
 def test_an_unanswered_read_times_out_and_an_unanswered_write_is_unknown() -> None:
-    world = World("a")
-    read, write, operator = world.submit(READ, 3), world.submit(put(), 3), world.submit(TransferRequest(), 3)
-    world.wait(3)
-    assert isinstance(world.error(read), TimedOutError)
-    assert isinstance(world.error(write), OutcomeUnknownError)
-    assert isinstance(world.error(operator), OutcomeUnknownError)
+    harness = CoreHarness("a")
+    read, write, operator = harness.submit(READ, 3), harness.submit(put(), 3), harness.submit(TransferRequest(), 3)
+    harness.wait(3)
+    assert isinstance(harness.error(read), TimedOutError)
+    assert isinstance(harness.error(write), OutcomeUnknownError)
+    assert isinstance(harness.error(operator), OutcomeUnknownError)
 
 
 # --- whom to ask ----------------------------------------------------------------------------------------------------------
 
 
 def test_the_named_leader_is_asked_at_once_and_remembered() -> None:
-    world = World("a", "b", "c")
-    world.submit(READ)
-    first, request = world.one()
+    harness = CoreHarness("a", "b", "c")
+    harness.submit(READ)
+    first, request = harness.fetch_one()
     leader = next(each for each in "abc" if each != first)
-    world.reply(first, request, Error("not-leader", "", leader))
-    server, request = world.one()
+    harness.reply(first, request, Error("not-leader", "", leader))
+    server, request = harness.fetch_one()
     assert server == leader
-    world.reply(server, request, FOUND)
+    harness.reply(server, request, EMPTY_RESULT)
     for _ in range(10):
-        world.submit(READ)
-        server, request = world.one()
+        harness.submit(READ)
+        server, request = harness.fetch_one()
         assert server == leader
-        world.reply(server, request, FOUND)
+        harness.reply(server, request, EMPTY_RESULT)
 
 
 def test_a_leader_that_was_waited_for_is_asked_at_once() -> None:
     """However long the pauses have become meanwhile; and if it is not ready yet, it is asked again soon."""
-    world = World("a", "b", "c")
-    world.submit(put(), timeout=10)
-    server, request = world.one()
+    harness = CoreHarness("a", "b", "c")
+    harness.submit(put(), timeout=10)
+    server, request = harness.fetch_one()
     for _ in range(8):
-        world.reply(server, request, Error("no-leader", ""))
-        world.wait(0.26)
-        server, request = world.sent[-1]
+        harness.reply(server, request, Error("no-leader", ""))
+        harness.wait(0.26)
+        server, request = harness.sent[-1]
     leader = next(each for each in "abc" if each != server)
-    world.reply(server, request, Error("not-leader", "", leader))
-    server, request = world.one()
+    harness.reply(server, request, Error("not-leader", "", leader))
+    server, request = harness.fetch_one()
     assert server == leader
-    world.reply(server, request, Error("busy", "catching up"))
-    before = len(world.sent)
-    world.wait(0.09)
-    assert len(world.sent) == before + 1
+    harness.reply(server, request, Error("busy", "catching up"))
+    before = len(harness.sent)
+    harness.wait(0.09)
+    assert len(harness.sent) == before + 1
 
 
 def test_servers_that_redirect_to_each_other_are_retried_with_backoff() -> None:
-    world = World("a", "b")
-    call = world.submit(put(), timeout=5)
-    world.fetch()
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put(), timeout=5)
+    harness.fetch()
     answered = 0
-    start = world.now
-    while world.now < start + 5 and call not in world.done:
-        for server, request in world.sent[answered:]:
+    start = harness.now
+    while harness.now < start + 5 and call not in harness.done:
+        for server, request in harness.sent[answered:]:
             answered += 1
-            world.reply(server, request, Error("not-leader", "", "b" if server == "a" else "a"))
-        world.fetch()
-        world.wait(0.01)
-    assert 15 <= len(world.sent) <= 80, len(world.sent)
-    assert isinstance(world.error(call), NoLeaderError)
+            harness.reply(server, request, Error("not-leader", "", "b" if server == "a" else "a"))
+        harness.fetch()
+        harness.wait(0.01)
+    assert 15 <= len(harness.sent) <= 80, len(harness.sent)
+    assert isinstance(harness.error(call), NoLeaderError)
 
 
 @pytest.mark.parametrize(
@@ -269,464 +269,471 @@ def test_servers_that_redirect_to_each_other_are_retried_with_backoff() -> None:
 def test_a_refusal_without_effect_is_tried_on_until_the_deadline(
     code: str, kind: type[RequestError], body: Body
 ) -> None:
-    world = World("a", "b")
-    call = world.submit(body, timeout=4)
-    world.fetch()
+    harness = CoreHarness("a", "b")
+    call = harness.submit(body, timeout=4)
+    harness.fetch()
     answered = 0
-    while call not in world.done:
-        for server, request in world.sent[answered:]:
+    while call not in harness.done:
+        for server, request in harness.sent[answered:]:
             answered += 1
-            world.reply(server, request, Error(code, "no"))
-        world.wait(0.01)
+            harness.reply(server, request, Error(code, "no"))
+        harness.wait(0.01)
     assert answered >= 10
-    error = world.error(call)
+    error = harness.error(call)
     assert isinstance(error, kind)
     assert error.text == "no"  # an agent tells here why it can't reach the servers
 
 
 def test_write_whose_registration_times_out_reports_no_leader() -> None:
     """An agent answers at the end of the time that it was given, which must not be after the write's own."""
-    world = World("agent")
-    call = world.submit(put(), timeout=1.5, numbered=True)
-    server, request = world.one()
+    harness = CoreHarness("agent")
+    call = harness.submit(put(), timeout=1.5, numbered=True)
+    server, request = harness.fetch_one()
     assert 1000 < request.budget_ms <= 1500
-    world.wait(1.2)
-    world.reply(server, request, Error("no-leader", "no cluster has been founded"))
-    world.wait(0.3)
-    error = world.error(call)
+    harness.wait(1.2)
+    harness.reply(server, request, Error("no-leader", "no cluster has been founded"))
+    harness.wait(0.3)
+    error = harness.error(call)
     assert isinstance(error, NoLeaderError)
     assert error.text == "no cluster has been founded"
 
 
 def test_why_the_leader_refuses_is_not_forgotten_over_a_redirection() -> None:
-    world = World("a", "b")
-    call = world.submit(put(), timeout=4)
-    world.fetch()
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put(), timeout=4)
+    harness.fetch()
     answered = 0
-    while call not in world.done:
-        for server, request in world.sent[answered:]:
+    while call not in harness.done:
+        for server, request in harness.sent[answered:]:
             answered += 1
             other = "a" if server == "b" else "b"
-            world.reply(server, request, Error("not-leader", "", other) if answered > 1 else Error("busy", "no space"))
-        world.wait(0.01)
-    assert "no space" in str(world.error(call))
+            harness.reply(
+                server, request, Error("not-leader", "", other) if answered > 1 else Error("busy", "no space")
+            )
+        harness.wait(0.01)
+    assert "no space" in str(harness.error(call))
 
 
 def test_a_registration_is_not_waited_for_as_long_as_a_patient_write() -> None:
-    world = World("a")
-    world.submit(put(), timeout=60, numbered=True)
-    assert world.one()[1].budget_ms == 5_000
+    harness = CoreHarness("a")
+    harness.submit(put(), timeout=60, numbered=True)
+    assert harness.fetch_one()[1].budget_ms == 5_000
 
 
 def test_a_leader_that_we_do_not_know_makes_us_ask_for_the_list() -> None:
-    world = World("a")
-    world.wait(5)
-    world.submit(READ)
-    world.reply(*world.one(), Error("not-leader", "", "z"))
-    world.core.tick(world.now)
-    bodies = [decode_request(send.frame).body for send in world.core.take_sends(world.now)]
+    harness = CoreHarness("a")
+    harness.wait(5)
+    harness.submit(READ)
+    harness.reply(*harness.fetch_one(), Error("not-leader", "", "z"))
+    harness.core.tick(harness.now)
+    bodies = [decode_request(send.frame).body for send in harness.core.take_sends(harness.now)]
     assert ServersRequest() in bodies
 
 
 def test_lost_connection_moves_reads_to_another_server_at_once() -> None:
-    world = World("a", "b")
-    call = world.submit(READ)
-    first, _ = world.one()
-    world.core.lost(first, world.now)
-    second, request = world.one()
+    harness = CoreHarness("a", "b")
+    call = harness.submit(READ)
+    first, _ = harness.fetch_one()
+    harness.core.lost(first, harness.now)
+    second, request = harness.fetch_one()
     assert second != first
-    world.reply(second, request, FOUND)
-    assert world.done == {call: FOUND}
+    harness.reply(second, request, EMPTY_RESULT)
+    assert harness.done == {call: EMPTY_RESULT}
 
 
 def test_requests_that_any_server_answers_stay_at_one() -> None:
-    world = World("a", "b", "c")
+    harness = CoreHarness("a", "b", "c")
     asked = set()
     for _ in range(20):
-        world.submit(InfoRequest())
-        server, request = world.one()
+        harness.submit(InfoRequest())
+        server, request = harness.fetch_one()
         asked.add(server)
-        world.reply(server, request, Ok())
+        harness.reply(server, request, Ok())
     assert len(asked) == 1
 
 
 @pytest.mark.parametrize("body", [AgentBeat("n1"), Read(KvGet("k"), "stale")], ids=["beat", "stale read"])
 @pytest.mark.parametrize("code", ["no-leader", "busy"])
 def test_stale_read_moves_to_another_server_after_a_refusal(body: Body, code: str) -> None:
-    world = World("a", "b")
-    world.submit(body)
-    first, request = world.one()
-    world.reply(first, request, Error(code, "ask another"))
-    world.wait(0.1)
-    second, request = world.sent[-1]
+    harness = CoreHarness("a", "b")
+    harness.submit(body)
+    first, request = harness.fetch_one()
+    harness.reply(first, request, Error(code, "ask another"))
+    harness.wait(0.1)
+    second, request = harness.sent[-1]
     assert second != first
-    world.reply(second, request, Ok())
-    world.submit(body)
-    assert world.one()[0] == second, "it went back to the one that refuses"
+    harness.reply(second, request, Ok())
+    harness.submit(body)
+    assert harness.fetch_one()[0] == second, "it went back to the one that refuses"
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------------
 
 
 def test_a_one_shot_is_not_repeated_when_it_may_have_been_taken() -> None:
-    world = World("a", "b")
-    lost, silent = world.submit(put("lost")), world.submit(put("silent"), timeout=30)
-    for server in {server for server, _ in world.fetch()}:
-        if server != world.sent[1][0]:
-            world.core.lost(server, world.now)
-    world.wait(29)
-    assert len(world.sent) == 2, "sent twice"
-    world.core.lost(world.sent[1][0], world.now)
-    world.core.lost(world.sent[0][0], world.now)
-    world.fetch()
-    assert isinstance(world.error(lost), OutcomeUnknownError)
-    assert isinstance(world.error(silent), OutcomeUnknownError)
+    harness = CoreHarness("a", "b")
+    lost, silent = harness.submit(put("lost")), harness.submit(put("silent"), timeout=30)
+    for server in {server for server, _ in harness.fetch()}:
+        if server != harness.sent[1][0]:
+            harness.core.lost(server, harness.now)
+    harness.wait(29)
+    assert len(harness.sent) == 2, "sent twice"
+    harness.core.lost(harness.sent[1][0], harness.now)
+    harness.core.lost(harness.sent[0][0], harness.now)
+    harness.fetch()
+    assert isinstance(harness.error(lost), OutcomeUnknownError)
+    assert isinstance(harness.error(silent), OutcomeUnknownError)
 
 
 def test_a_one_shot_that_was_never_sent_is_tried_on() -> None:
-    world = World("a", "b")
-    call = world.submit(put())
-    sends = [send for send in world.core.take_sends(world.now) if decode_request(send.frame).body == put()]
-    world.core.not_sent(sends[0].request, world.now)
-    world.wait(0.5)
-    server, request = world.sent[-1]
-    world.reply(server, request, Written(Done(9)))
-    assert world.done == {call: Written(Done(9))}
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put())
+    sends = [send for send in harness.core.take_sends(harness.now) if decode_request(send.frame).body == put()]
+    harness.core.not_sent(sends[0].request, harness.now)
+    harness.wait(0.5)
+    server, request = harness.sent[-1]
+    harness.reply(server, request, Written(Done(9)))
+    assert harness.done == {call: Written(Done(9))}
 
 
 def test_deduplicated_writes_share_one_registration() -> None:
-    world = World("a")
-    calls = [world.submit(put(str(n)), numbered=True) for n in range(3)]
-    world.registered(77)
-    sent = world.fetch()
+    harness = CoreHarness("a")
+    calls = [harness.submit(put(str(n)), numbered=True) for n in range(3)]
+    harness.registered(77)
+    sent = harness.fetch()
     assert [(written(r).client, written(r).number, written(r).lowest) for _, r in sent] == [
         (77, n, 1) for n in (1, 2, 3)
     ]
     for server, request in sent:
-        world.reply(server, request, Written(Done(100)))
-    assert list(world.done) == calls
-    world.submit(put(), numbered=True)
-    assert (written(world.one()[1]).number, world.sent[-1][1].body) == (4, Write(put().command, 77, 4, 4))
+        harness.reply(server, request, Written(Done(100)))
+    assert list(harness.done) == calls
+    harness.submit(put(), numbered=True)
+    assert (written(harness.fetch_one()[1]).number, harness.sent[-1][1].body) == (4, Write(put().command, 77, 4, 4))
 
 
 def test_lowest_outstanding_sequence_number_is_sent() -> None:
-    world = World("a")
+    harness = CoreHarness("a")
     for n in range(4):
-        world.submit(put(str(n)), numbered=True, timeout=30)
-    world.registered()
-    sent = world.fetch()
+        harness.submit(put(str(n)), numbered=True, timeout=30)
+    harness.registered()
+    sent = harness.fetch()
     for n in (1, 3):
-        world.reply(*sent[n], Written(Done(100)))
-    world.submit(put(), numbered=True)
-    assert written(world.one()[1]).lowest == 1
-    world.reply(*sent[0], Written(Done(100)))
-    world.submit(put(), numbered=True)
-    assert written(world.one()[1]).lowest == 3
+        harness.reply(*sent[n], Written(Done(100)))
+    harness.submit(put(), numbered=True)
+    assert written(harness.fetch_one()[1]).lowest == 1
+    harness.reply(*sent[0], Written(Done(100)))
+    harness.submit(put(), numbered=True)
+    assert written(harness.fetch_one()[1]).lowest == 3
 
 
 @pytest.mark.parametrize(
     "body", [Read(KvGet("a"), index=7, wait_ms=9_000), wrap_for_forwarding("dc2", READ)], ids=["wait", "elsewhere"]
 )
 def test_servers_are_notified_of_an_abandoned_wait(body: Body) -> None:
-    world = World("a")
-    call, quick = world.submit(body), world.submit(READ)
-    (server, waiting), _ = world.fetch()
-    world.core.cancel(quick)
-    assert not world.fetch()
-    world.core.cancel(call)
-    assert [(to, one.body) for to, one in world.fetch()] == [(server, Unsubscribe(0, waiting.id))]
+    harness = CoreHarness("a")
+    call, quick = harness.submit(body), harness.submit(READ)
+    (server, waiting), _ = harness.fetch()
+    harness.core.cancel(quick)
+    assert not harness.fetch()
+    harness.core.cancel(call)
+    assert [(to, one.body) for to, one in harness.fetch()] == [(server, Unsubscribe(0, waiting.id))]
 
 
 def test_abandoned_write_is_not_outstanding() -> None:
-    world = World("a")
-    given_up, timed_out = world.submit(put("1"), numbered=True), world.submit(put("2"), 2.0, numbered=True)
-    world.registered()
-    world.fetch()
-    world.core.cancel(given_up)
-    world.wait(2.0)
-    assert isinstance(world.error(timed_out), OutcomeUnknownError)
-    world.submit(put("3"), numbered=True)
-    assert written(world.fetch()[0][1]).lowest == 3
+    harness = CoreHarness("a")
+    given_up, timed_out = harness.submit(put("1"), numbered=True), harness.submit(put("2"), 2.0, numbered=True)
+    harness.registered()
+    harness.fetch()
+    harness.core.cancel(given_up)
+    harness.wait(2.0)
+    assert isinstance(harness.error(timed_out), OutcomeUnknownError)
+    harness.submit(put("3"), numbered=True)
+    assert written(harness.fetch()[0][1]).lowest == 3
 
 
 @pytest.mark.parametrize("how", ["silence", "lost", "unknown"])
 def test_a_write_without_an_answer_is_sent_again_under_its_number(how: str) -> None:
-    world = World("a", "b")
-    call = world.submit(put(), numbered=True)
-    world.registered()
-    first, request = world.one()
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put(), numbered=True)
+    harness.registered()
+    first, request = harness.fetch_one()
     if how == "lost":
-        world.core.lost(first, world.now)
-        world.fetch()
+        harness.core.lost(first, harness.now)
+        harness.fetch()
     elif how == "unknown":
-        world.reply(first, request, Error("outcome-unknown", ""))
-        world.wait(0.5)
+        harness.reply(first, request, Error("outcome-unknown", ""))
+        harness.wait(0.5)
     else:
-        world.wait(1.0)
-    second, again = world.sent[-1]
+        harness.wait(1.0)
+    second, again = harness.sent[-1]
     assert again.id != request.id
     assert (written(again).client, written(again).number) == (written(request).client, written(request).number)
     if how != "unknown":
         assert second != first
-    world.reply(second, again, Written(Done(9)))
-    assert world.done == {call: Written(Done(9))}
+    harness.reply(second, again, Written(Done(9)))
+    assert harness.done == {call: Written(Done(9))}
 
 
 @pytest.mark.parametrize("where", ["result", "error"])
 def test_rule_92_an_expired_registration_leaves_what_was_sent_twice_unknown(where: str) -> None:
-    world = World("a")
-    calls = [world.submit(put(str(n)), numbered=True) for n in range(2)]
-    world.registered(77)
-    sent = world.fetch()
-    world.wait(1.0)
+    harness = CoreHarness("a")
+    calls = [harness.submit(put(str(n)), numbered=True) for n in range(2)]
+    harness.registered(77)
+    sent = harness.fetch()
+    harness.wait(1.0)
     unknown = Written(Failure(9, "unknown-client")) if where == "result" else Error("unknown-client", "")
-    world.reply(*sent[0], unknown)
-    world.reply(*sent[1], unknown)
-    assert all(isinstance(world.error(call), OutcomeUnknownError) for call in calls)
-    assert not world.fetch(), "sent again by itself"
-    new = world.submit(put("new"), numbered=True)
-    world.registered(88)
-    server, request = world.one()
+    harness.reply(*sent[0], unknown)
+    harness.reply(*sent[1], unknown)
+    assert all(isinstance(harness.error(call), OutcomeUnknownError) for call in calls)
+    assert not harness.fetch(), "sent again by itself"
+    new = harness.submit(put("new"), numbered=True)
+    harness.registered(88)
+    server, request = harness.fetch_one()
     assert (written(request).client, written(request).number) == (88, 1)
-    world.reply(server, request, Written(Done(9)))
-    assert world.done[new] == Written(Done(9))
+    harness.reply(server, request, Written(Done(9)))
+    assert harness.done[new] == Written(Done(9))
 
 
 def test_a_write_that_was_sent_once_under_an_expired_registration_goes_out_under_the_next() -> None:
     """That attempt had no effect."""
-    world = World("a")
-    calls = [world.submit(put(str(n)), numbered=True) for n in range(2)]
-    world.registered(77)
-    for sent in world.fetch():
-        world.reply(*sent, Error("unknown-client", ""))
-    assert not world.done
-    world.registered(88)
-    sent_again = world.fetch()
+    harness = CoreHarness("a")
+    calls = [harness.submit(put(str(n)), numbered=True) for n in range(2)]
+    harness.registered(77)
+    for sent in harness.fetch():
+        harness.reply(*sent, Error("unknown-client", ""))
+    assert not harness.done
+    harness.registered(88)
+    sent_again = harness.fetch()
     assert sorted((written(request).client, written(request).number) for _, request in sent_again) == [(88, 1), (88, 2)]
     for server, request in sent_again:
-        world.reply(server, request, Written(Done(9)))
-    assert set(world.done) == set(calls)
+        harness.reply(server, request, Written(Done(9)))
+    assert set(harness.done) == set(calls)
 
 
 def test_a_write_that_is_refused_for_long_holds_up_no_others() -> None:
-    world = World("a")
-    refused = world.submit(put("refused"), timeout=30, numbered=True)
-    world.registered()
-    world.fetch()
+    harness = CoreHarness("a")
+    refused = harness.submit(put("refused"), timeout=30, numbered=True)
+    harness.registered()
+    harness.fetch()
     number = 0
     for _ in range(3):
-        server, request = world.sent[-1]
+        server, request = harness.sent[-1]
         assert command_decoder.decode(written(request).command) == KvPut("refused", b"v")
-        world.reply(server, request, Error("busy", "you have your share"))
-        world.submit(put("other"), numbered=True)
-        server, request = world.one()
+        harness.reply(server, request, Error("busy", "you have your share"))
+        harness.submit(put("other"), numbered=True)
+        server, request = harness.fetch_one()
         assert written(request).lowest == written(request).number > number, "the one that was refused is outstanding"
         number = written(request).number
-        world.reply(server, request, Written(Done(9)))
-        world.wait(0.5)
-    world.reply(*world.sent[-1], Written(Done(9)))
-    assert refused in world.done
+        harness.reply(server, request, Written(Done(9)))
+        harness.wait(0.5)
+    harness.reply(*harness.sent[-1], Written(Done(9)))
+    assert refused in harness.done
 
 
 def test_rule_92_a_refusal_of_a_repeated_write_leaves_it_its_number() -> None:
     """The first attempt may still take effect."""
-    world = World("a", "b")
-    world.submit(put(), timeout=30, numbered=True)
-    world.registered()
-    _, first = world.one()
-    world.wait(1.0)
-    server, second = world.sent[-1]
+    harness = CoreHarness("a", "b")
+    harness.submit(put(), timeout=30, numbered=True)
+    harness.registered()
+    _, first = harness.fetch_one()
+    harness.wait(1.0)
+    server, second = harness.sent[-1]
     assert second.id != first.id
-    world.reply(server, second, Error("busy", "it is under way"))
-    world.submit(put("other"), numbered=True)
-    world.wait(0.5)
-    again = [request for _, request in world.sent if written(request).command == put().command]
+    harness.reply(server, second, Error("busy", "it is under way"))
+    harness.submit(put("other"), numbered=True)
+    harness.wait(0.5)
+    again = [request for _, request in harness.sent if written(request).command == put().command]
     assert len(again) == 3
     assert {written(request).number for request in again} == {1}
 
 
 @pytest.mark.parametrize("code", ["denied", "busy"])
 def test_without_a_registration_a_write_is_sent_once_if_that_will_do(code: str) -> None:
-    world = World("a", "b")
+    harness = CoreHarness("a", "b")
 
     def submit(key: str) -> Call:
-        return world.submit(put(key), timeout=30, numbered=True, or_once=True)
+        return harness.submit(put(key), timeout=30, numbered=True, or_once=True)
 
     first = submit("first")
-    world.fetch()
-    while not any(request.body == put("first") for _, request in world.sent):
-        asked, world.sent = world.sent, []
+    harness.fetch()
+    while not any(request.body == put("first") for _, request in harness.sent):
+        asked, harness.sent = harness.sent, []
         for server, request in asked:
-            world.reply(server, request, Error(code, "no registration for you"))
-        world.wait(0.1)
+            harness.reply(server, request, Error(code, "no registration for you"))
+        harness.wait(0.1)
     second = submit("second")
-    assert world.fetch()[-1][1].body == put("second"), "another registration was asked for"
-    assert not {first, second} & world.done.keys()
-    world.wait(5)
-    assert [request.body for _, request in world.sent].count(put("second")) == 1, "sent twice"
+    assert harness.fetch()[-1][1].body == put("second"), "another registration was asked for"
+    assert not {first, second} & harness.done.keys()
+    harness.wait(5)
+    assert [request.body for _, request in harness.sent].count(put("second")) == 1, "sent twice"
 
 
-def with_an_unsent_write_of_an_expired_client() -> World:
+def with_an_unsent_write_of_an_expired_client() -> CoreHarness:
     """One numbered write was sent twice and the next found no room; then the answer to the first is that nobody knows the
     client."""
-    world = World("a", "b")
-    world.submit(put("sent"), numbered=True)
-    world.registered(77)
-    sent = world.one()
-    world.wait(1.0)
-    world.submit(put("not sent"), numbered=True)
-    [send] = world.core.take_sends(world.now)
-    world.core.not_sent(send.request, world.now)
-    world.reply(*sent, Error("unknown-client", ""))
-    return world
+    harness = CoreHarness("a", "b")
+    harness.submit(put("sent"), numbered=True)
+    harness.registered(77)
+    sent = harness.fetch_one()
+    harness.wait(1.0)
+    harness.submit(put("not sent"), numbered=True)
+    [send] = harness.core.take_sends(harness.now)
+    harness.core.not_sent(send.request, harness.now)
+    harness.reply(*sent, Error("unknown-client", ""))
+    return harness
 
 
 def test_what_was_never_sent_gets_a_number_of_the_new_registration() -> None:
-    world = with_an_unsent_write_of_an_expired_client()
-    world.registered(88)
-    world.wait(0.5)
-    assert [(written(r).client, written(r).number) for _, r in world.sent[-1:]] == [(88, 1)]
-    assert command_decoder.decode(written(world.sent[-1][1]).command) == KvPut("not sent", b"v")
+    harness = with_an_unsent_write_of_an_expired_client()
+    harness.registered(88)
+    harness.wait(0.5)
+    assert [(written(r).client, written(r).number) for _, r in harness.sent[-1:]] == [(88, 1)]
+    assert command_decoder.decode(written(harness.sent[-1][1]).command) == KvPut("not sent", b"v")
 
 
 def test_rule_92_a_write_that_waits_for_its_next_number_is_not_sent_without_one() -> None:
-    world = with_an_unsent_write_of_an_expired_client()
-    server, registration = world.one()
-    world.sent.clear()
-    world.wait(0.5)  # its next attempt is due long before the registration is answered
-    assert not world.sent
-    world.reply(server, registration, Written(Done(88)))
-    _, request = world.one()
+    harness = with_an_unsent_write_of_an_expired_client()
+    server, registration = harness.fetch_one()
+    harness.sent.clear()
+    harness.wait(0.5)  # its next attempt is due long before the registration is answered
+    assert not harness.sent
+    harness.reply(server, registration, Written(Done(88)))
+    _, request = harness.fetch_one()
     assert (written(request).client, written(request).number) == (88, 1)
 
 
 def test_a_refusal_of_a_repeated_write_does_not_say_that_the_first_had_no_effect() -> None:
-    world = World("a", "b")
-    doubtful, certain = world.submit(put("1"), numbered=True), world.submit(put("2"), numbered=True)
-    world.registered()
-    sent = world.fetch()
-    world.reply(*sent[1], Error("denied", ""))
-    assert world.error(certain).code == "denied"
-    world.wait(1.0)
-    world.reply(*world.sent[-1], Error("denied", ""))
-    assert isinstance(world.error(doubtful), OutcomeUnknownError)
+    harness = CoreHarness("a", "b")
+    doubtful, certain = harness.submit(put("1"), numbered=True), harness.submit(put("2"), numbered=True)
+    harness.registered()
+    sent = harness.fetch()
+    harness.reply(*sent[1], Error("denied", ""))
+    assert harness.error(certain).code == "denied"
+    harness.wait(1.0)
+    harness.reply(*harness.sent[-1], Error("denied", ""))
+    assert isinstance(harness.error(doubtful), OutcomeUnknownError)
 
 
 def test_a_lost_attempt_leaves_a_doubt_whatever_comes_after() -> None:
-    world = World("a", "b")
-    call = world.submit(put(), timeout=3, numbered=True)
-    world.registered()
-    first, _ = world.one()
-    world.core.lost(first, world.now)
-    world.fetch()
-    answered = len(world.sent) - 1
-    while call not in world.done:
-        for server, request in world.sent[answered:]:
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put(), timeout=3, numbered=True)
+    harness.registered()
+    first, _ = harness.fetch_one()
+    harness.core.lost(first, harness.now)
+    harness.fetch()
+    answered = len(harness.sent) - 1
+    while call not in harness.done:
+        for server, request in harness.sent[answered:]:
             answered += 1
-            world.reply(server, request, Error("no-leader", ""))
-        world.wait(0.01)
-    assert isinstance(world.error(call), OutcomeUnknownError)
+            harness.reply(server, request, Error("no-leader", ""))
+        harness.wait(0.01)
+    assert isinstance(harness.error(call), OutcomeUnknownError)
 
 
 def test_an_unknown_outcome_says_where_the_doubt_comes_from_and_why_another_attempt_was_refused() -> None:
-    world = World("a")
-    call, silent = world.submit(put("1"), timeout=3, numbered=True), world.submit(put("2"), timeout=3, numbered=True)
-    world.registered()
-    first, _ = world.fetch()
-    world.reply(*first, Error("outcome-unknown", "leadership was lost"))
-    world.wait(0.5)
-    world.reply(*world.sent[-1], Error("busy", "no space left"))
-    world.wait(3)
+    harness = CoreHarness("a")
+    call, silent = (
+        harness.submit(put("1"), timeout=3, numbered=True),
+        harness.submit(put("2"), timeout=3, numbered=True),
+    )
+    harness.registered()
+    first, _ = harness.fetch()
+    harness.reply(*first, Error("outcome-unknown", "leadership was lost"))
+    harness.wait(0.5)
+    harness.reply(*harness.sent[-1], Error("busy", "no space left"))
+    harness.wait(3)
     doubt = "the write may or may not have taken effect"
-    assert world.error(call).text == f"leadership was lost; {doubt}; another attempt was refused: no space left"
-    assert world.error(silent).text == f"no response before the deadline; {doubt}"
+    assert harness.error(call).text == f"leadership was lost; {doubt}; another attempt was refused: no space left"
+    assert harness.error(silent).text == f"no response before the deadline; {doubt}"
 
 
 def test_a_result_is_believed_whatever_was_in_doubt_before() -> None:
-    world = World("a", "b")
-    call = world.submit(put(), numbered=True)
-    world.registered()
-    first, _ = world.one()
-    world.core.lost(first, world.now)
-    world.reply(*world.one(), Written(Failure(9, "conflict", "fence")))
-    assert world.done[call] == Written(Failure(9, "conflict", "fence"))
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put(), numbered=True)
+    harness.registered()
+    first, _ = harness.fetch_one()
+    harness.core.lost(first, harness.now)
+    harness.reply(*harness.fetch_one(), Written(Failure(9, "conflict", "fence")))
+    assert harness.done[call] == Written(Failure(9, "conflict", "fence"))
 
 
 def test_a_denied_registration_fails_those_that_wait_for_it() -> None:
-    world = World("a")
-    call = world.submit(put(), numbered=True)
-    world.reply(*world.one(), Error("denied", "no"))
-    assert world.error(call).code == "denied"
+    harness = CoreHarness("a")
+    call = harness.submit(put(), numbered=True)
+    harness.reply(*harness.fetch_one(), Error("denied", "no"))
+    assert harness.error(call).code == "denied"
 
 
 def test_client_id_in_use_is_generated_again() -> None:
     """An earlier attempt to register got through and its answer was lost; nobody need see it."""
-    world = World("a")
-    call = world.submit(put(), numbered=True)
-    server, request = world.one()
-    world.reply(server, request, Written(Failure(9, "conflict", "in use")))
-    server, again = world.one()
+    harness = CoreHarness("a")
+    call = harness.submit(put(), numbered=True)
+    server, request = harness.fetch_one()
+    harness.reply(server, request, Written(Failure(9, "conflict", "in use")))
+    server, again = harness.fetch_one()
     first, second = (command_decoder.decode(written(each).command) for each in (request, again))
     assert isinstance(first, RegisterClient)
     assert isinstance(second, RegisterClient)
     assert first.id != second.id
-    world.reply(server, again, Written(Done(second.id)))
-    server, request = world.one()
+    harness.reply(server, again, Written(Done(second.id)))
+    server, request = harness.fetch_one()
     assert written(request).client == second.id
-    world.reply(server, request, Written(Done(10)))
-    assert world.done == {call: Written(Done(10))}
+    harness.reply(server, request, Written(Done(10)))
+    assert harness.done == {call: Written(Done(10))}
 
 
 def test_the_window_of_numbers_is_bounded_and_moves_on() -> None:
-    world = World("a")
+    harness = CoreHarness("a")
     for n in range(MAX_WINDOW + 10):
-        world.submit(put(str(n)), numbered=True, timeout=30)
-    world.registered()
-    sent = world.fetch()
+        harness.submit(put(str(n)), numbered=True, timeout=30)
+    harness.registered()
+    sent = harness.fetch()
     assert len(sent) == MAX_WINDOW
-    world.reply(*sent[5], Written(Done(9)))
-    assert not world.fetch(), "the servers would have to keep too many results"
-    world.reply(*sent[0], Written(Done(9)))
-    assert written(world.one()[1]).number == MAX_WINDOW + 1
+    harness.reply(*sent[5], Written(Done(9)))
+    assert not harness.fetch(), "the servers would have to keep too many results"
+    harness.reply(*sent[0], Written(Done(9)))
+    assert written(harness.fetch_one()[1]).number == MAX_WINDOW + 1
 
 
 def test_a_passed_on_write_keeps_its_number_and_its_token() -> None:
-    world = World("a", "b")
+    harness = CoreHarness("a", "b")
     body = Write(put().command, 5, 6, 4)
-    call = world.submit(body, timeout=5, token="theirs")
-    first, request = world.one()
+    call = harness.submit(body, timeout=5, token="theirs")
+    first, request = harness.fetch_one()
     assert (request.body, request.token) == (body, "theirs")
-    world.core.lost(first, world.now)
-    server, request = world.one()
+    harness.core.lost(first, harness.now)
+    server, request = harness.fetch_one()
     assert (request.body, request.token) == (body, "theirs")
-    world.reply(server, request, Written(Failure(9, "unknown-client")))
-    assert world.done[call] == Written(Failure(9, "unknown-client")), "it is for its own client to deal with"
+    harness.reply(server, request, Written(Failure(9, "unknown-client")))
+    assert harness.done[call] == Written(Failure(9, "unknown-client")), "it is for its own client to deal with"
 
 
 def test_the_number_of_calls_is_bounded() -> None:
-    world = World("a", connect=False)
+    harness = CoreHarness("a", connect=False)
     for _ in range(MAX_CALLS):
-        world.submit(READ)
+        harness.submit(READ)
     with pytest.raises(BusyError):
-        world.submit(READ)
-    world.wait(10)
-    world.submit(READ)
+        harness.submit(READ)
+    harness.wait(10)
+    harness.submit(READ)
 
 
 def test_forwarded_calls_leave_quota_for_the_clients_own() -> None:
-    world = World("a", connect=False)
+    harness = CoreHarness("a", connect=False)
     for _ in range(MAX_CALLS - OWN_CALLS):
-        world.submit(READ, timeout=5, token="theirs")
+        harness.submit(READ, timeout=5, token="theirs")
     with pytest.raises(BusyError):
-        world.submit(READ, timeout=5, token="theirs")
-    world.submit(AgentBeat("n1", "", "run"), timeout=2)
+        harness.submit(READ, timeout=5, token="theirs")
+    harness.submit(AgentBeat("n1", "", "run"), timeout=2)
 
 
 # --- upkeep -----------------------------------------------------------------------------------------------------------------
 
 
-def asked_for_list(world: World) -> list[Send]:
-    return [send for send in world.core.take_sends(world.now) if decode_request(send.frame).body == ServersRequest()]
+def asked_for_list(harness: CoreHarness) -> list[Send]:
+    return [
+        send for send in harness.core.take_sends(harness.now) if decode_request(send.frame).body == ServersRequest()
+    ]
 
 
 def row(address: str, key: str, *, leader: bool = False) -> ServerInfo:
@@ -734,40 +741,40 @@ def row(address: str, key: str, *, leader: bool = False) -> ServerInfo:
 
 
 def test_the_list_of_servers_is_followed() -> None:
-    world = World("a", connect=False)
-    world.core.connected("a", world.now)
-    [send] = asked_for_list(world)
+    harness = CoreHarness("a", connect=False)
+    harness.core.connected("a", harness.now)
+    [send] = asked_for_list(harness)
     reply = Servers("c1", "test", (row("a", "key-a"), row("b", "key-b")), 5)
-    world.core.received(send.server, encode_reply(Reply(send.request, reply)), world.now)
-    assert world.core.targets == {"a": "key-a", "b": "key-b"}
-    world.now += 29
-    world.core.tick(world.now)
-    assert not asked_for_list(world)
-    world.now += 1
-    world.core.tick(world.now)
-    assert asked_for_list(world)
+    harness.core.received(send.server, encode_reply(Reply(send.request, reply)), harness.now)
+    assert harness.core.targets == {"a": "key-a", "b": "key-b"}
+    harness.now += 29
+    harness.core.tick(harness.now)
+    assert not asked_for_list(harness)
+    harness.now += 1
+    harness.core.tick(harness.now)
+    assert asked_for_list(harness)
 
 
 def test_server_list_without_reachable_servers_is_refreshed_soon() -> None:
     """All servers have moved. They are found by their names, and need a while to agree on where they are."""
-    world = World("seed", connect=False)
-    world.core.connected("seed", world.now)
+    harness = CoreHarness("seed", connect=False)
+    harness.core.connected("seed", harness.now)
 
     def lists_in(seconds: int, address: str, *, leader: bool) -> int:
         count = 0
         for _ in range(10 * seconds):
-            for send in asked_for_list(world):
+            for send in asked_for_list(harness):
                 reply = Reply(send.request, Servers("c1", "test", (row(address, "key-b", leader=leader),), 5))
-                world.core.received(send.server, encode_reply(reply), world.now)
+                harness.core.received(send.server, encode_reply(reply), harness.now)
                 count += 1
-            world.now += 0.1
-            world.core.tick(world.now)
+            harness.now += 0.1
+            harness.core.tick(harness.now)
         return count
 
     assert 10 <= lists_in(20, "old", leader=False) <= 15
     assert lists_in(120, "old", leader=True) < 12, "perhaps this client reaches no other one"
     lists_in(30, "new", leader=True)
-    world.core.connected("new", world.now)
+    harness.core.connected("new", harness.now)
     assert lists_in(25, "new", leader=True) <= 1
 
 
@@ -785,45 +792,45 @@ def test_a_list_that_is_old_empty_or_foreign_is_not_followed() -> None:
 
 
 def test_a_leader_that_removes_itself_is_listened_to_until_it_has_answered() -> None:
-    world = World("a", "b", connect=False)
+    harness = CoreHarness("a", "b", connect=False)
     for address in ("a", "b"):
-        world.core.connected(address, world.now)
-    (first,) = asked_for_list(world)
-    call = world.submit(RemoveServersRequest(("its name",)))
-    leader, request = world.one()
+        harness.core.connected(address, harness.now)
+    (first,) = asked_for_list(harness)
+    call = harness.submit(RemoveServersRequest(("its name",)))
+    leader, request = harness.fetch_one()
     other = "b" if leader == "a" else "a"
     without_leader = Servers("c1", "", (row(other, f"key-{other}"),), 5)
-    world.core.received(first.server, encode_reply(Reply(first.request, without_leader)), world.now)
-    assert leader in world.core.targets
-    world.reply(leader, request, Ok())
-    assert world.done[call] == Ok()
-    world.now += 1
-    world.core.tick(world.now)
-    (second,) = asked_for_list(world)
-    world.core.received(second.server, encode_reply(Reply(second.request, without_leader)), world.now)
-    assert set(world.core.targets) == {other}
+    harness.core.received(first.server, encode_reply(Reply(first.request, without_leader)), harness.now)
+    assert leader in harness.core.targets
+    harness.reply(leader, request, Ok())
+    assert harness.done[call] == Ok()
+    harness.now += 1
+    harness.core.tick(harness.now)
+    (second,) = asked_for_list(harness)
+    harness.core.received(second.server, encode_reply(Reply(second.request, without_leader)), harness.now)
+    assert set(harness.core.targets) == {other}
 
 
 def test_a_first_address_is_kept_until_it_has_answered_what_must_not_be_repeated() -> None:
     """The port where servers meet refuses such a request, and it goes on at a client port."""
-    world = World("meeting", connect=False)
-    world.core.connected("meeting", world.now)
-    (listing,) = asked_for_list(world)
+    harness = CoreHarness("meeting", connect=False)
+    harness.core.connected("meeting", harness.now)
+    (listing,) = asked_for_list(harness)
     known = Servers("c1", "", (row("a", "key-a", leader=True),), 5)
-    world.core.received(listing.server, encode_reply(Reply(listing.request, known)), world.now)
-    call = world.submit(TransferRequest())
-    _, request = world.one()
-    world.core.connected("a", world.now)
-    assert set(world.core.targets) == {"meeting", "a"}
-    world.reply("meeting", request, Error("no-leader", "they answer at their client ports"))
-    assert set(world.core.targets) == {"a"}
-    world.wait(1)
-    server, request = world.sent[-1]
-    world.reply(server, request, Ok())
-    assert (server, world.done[call]) == ("a", Ok())
+    harness.core.received(listing.server, encode_reply(Reply(listing.request, known)), harness.now)
+    call = harness.submit(TransferRequest())
+    _, request = harness.fetch_one()
+    harness.core.connected("a", harness.now)
+    assert set(harness.core.targets) == {"meeting", "a"}
+    harness.reply("meeting", request, Error("no-leader", "they answer at their client ports"))
+    assert set(harness.core.targets) == {"a"}
+    harness.wait(1)
+    server, request = harness.sent[-1]
+    harness.reply(server, request, Ok())
+    assert (server, harness.done[call]) == ("a", Ok())
 
 
-class Sites(World):
+class Sites(CoreHarness):
     """Three addresses where servers meet. Each says to which cluster it belongs, or nothing."""
 
     def __init__(self) -> None:
@@ -848,21 +855,21 @@ class Sites(World):
 
 
 def test_a_client_that_remembers_its_cluster_is_not_led_away_at_its_start() -> None:
-    world = Sites()
-    world.core.servers.cluster_id, world.core.servers.members = "before", ()
-    world.says = {"m1": "odd", "m2": "", "m3": ""}
-    assert world.run(60) == "before"
-    world.says = dict.fromkeys(world.says, "new")
-    assert world.run(60) == "new"
+    harness = Sites()
+    harness.core.servers.cluster_id, harness.core.servers.members = "before", ()
+    harness.says = {"m1": "odd", "m2": "", "m3": ""}
+    assert harness.run(60) == "before"
+    harness.says = dict.fromkeys(harness.says, "new")
+    assert harness.run(60) == "new"
 
 
 def test_client_follows_a_rebootstrapped_cluster() -> None:
-    world = Sites()
-    world.says |= dict.fromkeys(("m1", "m2"), "new")
-    world.says["m3"] = ""
-    assert world.run(60) == "new"
-    assert {"new0", "new1", "new2"} <= world.core.targets.keys()
-    assert [text.startswith("the cluster was bootstrapped again") for text in world.core.complaints] == [True]
+    harness = Sites()
+    harness.says |= dict.fromkeys(("m1", "m2"), "new")
+    harness.says["m3"] = ""
+    assert harness.run(60) == "new"
+    assert {"new0", "new1", "new2"} <= harness.core.targets.keys()
+    assert [text.startswith("the cluster was bootstrapped again") for text in harness.core.complaints] == [True]
 
 
 @pytest.mark.parametrize(
@@ -877,12 +884,12 @@ def test_client_follows_a_rebootstrapped_cluster() -> None:
 )
 def test_servers_of_another_cluster_do_not_lead_away_from_ones_own(says: dict[str, str]) -> None:
     """One that was founded alone, one that speaks for a whole cluster, and several while the own one still answers."""
-    world = Sites()
-    world.says |= says
-    assert world.run(60) == "old"
-    world.says = dict.fromkeys(world.says, "old")
-    assert world.run(60) == "old"
-    assert not any("bootstrapped again" in text for text in world.core.complaints)
+    harness = Sites()
+    harness.says |= says
+    assert harness.run(60) == "old"
+    harness.says = dict.fromkeys(harness.says, "old")
+    assert harness.run(60) == "old"
+    assert not any("bootstrapped again" in text for text in harness.core.complaints)
 
 
 def test_a_key_is_doubted_until_its_server_is_up() -> None:
@@ -917,35 +924,35 @@ def test_where_one_of_two_keys_is_rejected_the_other_is_tried() -> None:
 
 
 def test_rejected_client_fetches_new_keys_from_the_others_once() -> None:
-    world = World("a", "b", connect=False)
-    world.core.connected("a", world.now)
+    harness = CoreHarness("a", "b", connect=False)
+    harness.core.connected("a", harness.now)
     for expected in (1, 1, 0):
-        asked = asked_for_list(world)
+        asked = asked_for_list(harness)
         assert len(asked) == expected
         for send in asked:
             reply = Reply(send.request, Servers("c1", "", (row("a", "key-a"), row("b", "key-b")), 5))
-            world.core.received(send.server, encode_reply(reply), world.now)
-        world.core.rejected("b")
-        world.now += 1
-        world.core.tick(world.now)
+            harness.core.received(send.server, encode_reply(reply), harness.now)
+        harness.core.rejected("b")
+        harness.now += 1
+        harness.core.tick(harness.now)
 
 
 def test_list_is_fetched_again_while_the_leader_rejects_the_listed_key() -> None:
     """After a key rotation, the first list may come from a server that has not caught up."""
-    world = World("a", "b", connect=False)
-    world.core.connected("a", world.now)
-    world.core.rejected("b")
-    world.core.tick(world.now)
+    harness = CoreHarness("a", "b", connect=False)
+    harness.core.connected("a", harness.now)
+    harness.core.rejected("b")
+    harness.core.tick(harness.now)
     for _ in range(2):
-        (send,) = asked_for_list(world)
+        (send,) = asked_for_list(harness)
         stale = Servers("c1", "", (row("a", "key-a"), row("b", "key-b", leader=True)), 5)
-        world.core.received("a", encode_reply(Reply(send.request, stale)), world.now)
-        world.now += 1
-        world.core.tick(world.now)
-    world.submit(READ)
-    world.reply(*world.one(), Error("not-leader", "", "b"))
-    world.core.tick(world.now)
-    assert len(asked_for_list(world)) == 1
+        harness.core.received("a", encode_reply(Reply(send.request, stale)), harness.now)
+        harness.now += 1
+        harness.core.tick(harness.now)
+    harness.submit(READ)
+    harness.reply(*harness.fetch_one(), Error("not-leader", "", "b"))
+    harness.core.tick(harness.now)
+    assert len(asked_for_list(harness)) == 1
 
 
 def test_first_addresses_stay_in_reserve() -> None:
@@ -961,21 +968,21 @@ def test_first_addresses_stay_in_reserve() -> None:
 
 def test_first_addresses_are_used_again_when_the_listed_ones_are_connected_and_silent() -> None:
     """As behind a forwarder that has lost the servers."""
-    world = World("seed", connect=False)
-    world.core.connected("seed", world.now)
+    harness = CoreHarness("seed", connect=False)
+    harness.core.connected("seed", harness.now)
     listing = Servers("c1", "", (row("b", "key-b"),), 5)
-    [first] = asked_for_list(world)
-    world.core.received(first.server, encode_reply(Reply(first.request, listing)), world.now)
-    world.core.connected("b", world.now)
-    assert set(world.core.targets) == {"b"}
-    call = world.submit(READ)
-    _, request = world.one()
-    world.now += 5
-    world.core.tick(world.now)
-    assert set(world.core.targets) == {"seed", "b"}
-    world.reply("b", request, FOUND)
-    assert world.done[call] == FOUND
-    assert set(world.core.targets) == {"b"}
+    [first] = asked_for_list(harness)
+    harness.core.received(first.server, encode_reply(Reply(first.request, listing)), harness.now)
+    harness.core.connected("b", harness.now)
+    assert set(harness.core.targets) == {"b"}
+    call = harness.submit(READ)
+    _, request = harness.fetch_one()
+    harness.now += 5
+    harness.core.tick(harness.now)
+    assert set(harness.core.targets) == {"seed", "b"}
+    harness.reply("b", request, EMPTY_RESULT)
+    assert harness.done[call] == EMPTY_RESULT
+    assert set(harness.core.targets) == {"b"}
 
 
 def test_a_leader_that_has_moved_is_sought_where_it_was_first() -> None:
@@ -1005,248 +1012,248 @@ def test_client_never_bypasses_its_agent_for_the_servers() -> None:
 
 
 def test_a_server_that_is_asked_alone_gets_all_the_time() -> None:
-    world = World("a", "b")
-    call = world.submit(InfoRequest(), timeout=10, server="b")
-    server, request = world.one()
+    harness = CoreHarness("a", "b")
+    call = harness.submit(InfoRequest(), timeout=10, server="b")
+    server, request = harness.fetch_one()
     assert server == "b"
-    world.wait(9.5)
-    assert len(world.sent) == 1
-    world.reply(server, request, Ok())
-    assert world.done == {call: Ok()}
-    stranger = world.submit(InfoRequest(), timeout=1, server="z")
-    world.wait(1)
-    assert "z could not be reached" in world.error(stranger).text
+    harness.wait(9.5)
+    assert len(harness.sent) == 1
+    harness.reply(server, request, Ok())
+    assert harness.done == {call: Ok()}
+    stranger = harness.submit(InfoRequest(), timeout=1, server="z")
+    harness.wait(1)
+    assert "z could not be reached" in harness.error(stranger).text
 
 
 def test_a_registration_is_kept_alive_at_the_leader() -> None:
-    world = World("a")
-    world.wait(30)
-    assert not [r for _, r in world.sent if isinstance(r.body, Keepalive)]
-    world.submit(put(), numbered=True)
-    world.registered(77)
-    world.wait(10)
-    assert Keepalive(77) in [r.body for _, r in world.sent]
+    harness = CoreHarness("a")
+    harness.wait(30)
+    assert not [r for _, r in harness.sent if isinstance(r.body, Keepalive)]
+    harness.submit(put(), numbered=True)
+    harness.registered(77)
+    harness.wait(10)
+    assert Keepalive(77) in [r.body for _, r in harness.sent]
 
 
 # --- subscriptions ------------------------------------------------------------------------------------------------------------
 
 
 def test_views_arrive_in_order_and_a_gap_resubscribes() -> None:
-    world = World("a")
-    server, request = subscribe(world)
-    world.reply(server, request, view(request, 5, 0))
-    world.reply(server, request, view(request, 9, 5))
-    assert [each.index for _, each in world.core.take_views() if isinstance(each, View)] == [5, 9]
-    world.reply(server, request, view(request, 20, 15))
-    assert not world.core.take_views(), "a view with a gap was given on"
-    _, again = world.one()
+    harness = CoreHarness("a")
+    server, request = subscribe(harness)
+    harness.reply(server, request, view(request, 5, 0))
+    harness.reply(server, request, view(request, 9, 5))
+    assert [each.index for _, each in harness.core.take_views() if isinstance(each, View)] == [5, 9]
+    harness.reply(server, request, view(request, 20, 15))
+    assert not harness.core.take_views(), "a view with a gap was given on"
+    _, again = harness.fetch_one()
     assert again.body == Subscribe(1, KvGet("k"), CREDIT - 2), "two are unread"
-    world.reply(server, request, view(request, 21, 20))
-    world.reply(server, request, view(request, 21, 0))
-    assert not world.core.take_views(), "a view of the stretch with the gap was given on"
-    world.reply(server, again, view(again, 21, 0))
-    assert [each.index for _, each in world.core.take_views() if isinstance(each, View)] == [21]
+    harness.reply(server, request, view(request, 21, 20))
+    harness.reply(server, request, view(request, 21, 0))
+    assert not harness.core.take_views(), "a view of the stretch with the gap was given on"
+    harness.reply(server, again, view(again, 21, 0))
+    assert [each.index for _, each in harness.core.take_views() if isinstance(each, View)] == [21]
 
 
 def test_a_subscription_moves_when_its_connection_is_lost() -> None:
-    world = World("a", "b")
-    first, request = subscribe(world)
-    world.core.lost(first, world.now)
-    second, again = world.one()
+    harness = CoreHarness("a", "b")
+    first, request = subscribe(harness)
+    harness.core.lost(first, harness.now)
+    second, again = harness.fetch_one()
     assert second != first
     assert again.body == request.body
 
 
-def moved_to_one_that_lags() -> tuple[World, str, Request]:
+def moved_to_one_that_lags() -> tuple[CoreHarness, str, Request]:
     """A view of index 100 was shown; the next server has only 50."""
-    world = World("a", "b")
-    first, request = subscribe(world)
-    world.reply(first, request, view(request, 100, 0))
-    assert indexes(world) == [100]
-    world.core.lost(first, world.now)
-    second, request = world.one()
-    world.reply(second, request, view(request, 50, 0))
-    assert indexes(world) == []
-    return world, second, request
+    harness = CoreHarness("a", "b")
+    first, request = subscribe(harness)
+    harness.reply(first, request, view(request, 100, 0))
+    assert indexes(harness) == [100]
+    harness.core.lost(first, harness.now)
+    second, request = harness.fetch_one()
+    harness.reply(second, request, view(request, 50, 0))
+    assert indexes(harness) == []
+    return harness, second, request
 
 
-def prove_current(world: World) -> tuple[str, Request]:
+def prove_current(harness: CoreHarness) -> tuple[str, Request]:
     """Confirm probes as an older server does, until it has proved to be current. Return the next request."""
     for _ in range(3):
-        world.reply(*world.probes[-1], Ok())
-        assert not world.fetch(), "its state may be 5 s old"
-        world.wait(2)
-    world.reply(*world.probes[-1], Ok())
-    return world.one()
+        harness.reply(*harness.probes[-1], Ok())
+        assert not harness.fetch(), "its state may be 5 s old"
+        harness.wait(2)
+    harness.reply(*harness.probes[-1], Ok())
+    return harness.fetch_one()
 
 
 def test_a_subscriber_that_moves_is_not_shown_an_older_state() -> None:
-    world, server, request = moved_to_one_that_lags()
+    harness, server, request = moved_to_one_that_lags()
     for index, previous in ((70, 50), (90, 70), (99, 90)):
-        world.reply(server, request, view(request, index, previous))
-    assert indexes(world) == []
-    assert [r.body for _, r in world.fetch()] == [Credit(1, 4)], "what is not shown uses up no credit"
-    world.reply(server, request, view(request, 101, 99))
-    assert indexes(world) == [101]
+        harness.reply(server, request, view(request, index, previous))
+    assert indexes(harness) == []
+    assert [r.body for _, r in harness.fetch()] == [Credit(1, 4)], "what is not shown uses up no credit"
+    harness.reply(server, request, view(request, 101, 99))
+    assert indexes(harness) == [101]
 
 
 def test_a_subscriber_hears_when_the_server_has_caught_up_though_nothing_changes() -> None:
-    world, server, _ = moved_to_one_that_lags()
-    asked, again = prove_current(world)
+    harness, server, _ = moved_to_one_that_lags()
+    asked, again = prove_current(harness)
     assert (asked, again.body) == (server, Subscribe(1, KvGet("k"), CREDIT - 1))
-    world.reply(server, again, view(again, 120, 0))
-    assert indexes(world) == [120]
+    harness.reply(server, again, view(again, 120, 0))
+    assert indexes(harness) == [120]
 
 
 def test_rebootstrapped_cluster_is_trusted_once_proved_current() -> None:
-    world, server, _ = moved_to_one_that_lags()
-    _, again = prove_current(world)
-    world.reply(server, again, view(again, 50, 0))
-    world.reply(server, again, view(again, 51, 50))
-    assert indexes(world) == [50, 51]
+    harness, server, _ = moved_to_one_that_lags()
+    _, again = prove_current(harness)
+    harness.reply(server, again, view(again, 50, 0))
+    harness.reply(server, again, view(again, 51, 50))
+    assert indexes(harness) == [50, 51]
 
 
 def test_a_subscription_moves_when_its_server_does_not_answer() -> None:
-    world = World("a", "b")
-    first, _ = subscribe(world)
-    world.wait(5)
-    moved = [server for server, request in world.sent if isinstance(request.body, Subscribe)]
+    harness = CoreHarness("a", "b")
+    first, _ = subscribe(harness)
+    harness.wait(5)
+    moved = [server for server, request in harness.sent if isinstance(request.body, Subscribe)]
     assert moved[0] == first
     assert moved[-1] != first
 
 
 def test_an_agent_that_can_not_vouch_for_its_state_keeps_the_subscriptions_until_it_has_lost_them() -> None:
-    world = World("agent", agent=True)
-    server, request = subscribe(world)
-    world.reply(server, request, view(request, 5, 0))
+    harness = CoreHarness("agent", agent=True)
+    server, request = subscribe(harness)
+    harness.reply(server, request, view(request, 5, 0))
     for _ in range(15):
-        world.wait(2)
-        world.reply(*world.probes[-1], Error("no-leader", "no server can be reached"))
-    world.wait(0.5)
-    assert len(world.sent) == 1
-    world.reply(*world.probes[-1], Error("not-found", "subscribe again"))
-    assert isinstance(world.one()[1].body, Subscribe)
+        harness.wait(2)
+        harness.reply(*harness.probes[-1], Error("no-leader", "no server can be reached"))
+    harness.wait(0.5)
+    assert len(harness.sent) == 1
+    harness.reply(*harness.probes[-1], Error("not-found", "subscribe again"))
+    assert isinstance(harness.fetch_one()[1].body, Subscribe)
 
 
 def test_a_server_has_three_seconds_to_say_that_it_is_there() -> None:
-    world = World("a", "b")
-    subscribe(world)
-    world.wait(2.9)
-    world.reply(*world.probes[-1], Ok())
-    world.wait(2)
-    assert len([r for _, r in world.sent if isinstance(r.body, Subscribe)]) == 1
+    harness = CoreHarness("a", "b")
+    subscribe(harness)
+    harness.wait(2.9)
+    harness.reply(*harness.probes[-1], Ok())
+    harness.wait(2)
+    assert len([r for _, r in harness.sent if isinstance(r.body, Subscribe)]) == 1
 
 
 def test_a_subscription_waits_without_servers_and_after_a_refusal() -> None:
-    world = World("a")
-    server, request = subscribe(world)
-    world.core.lost(server, world.now)
-    assert not world.fetch()
-    world.core.connected(server, world.now)
-    _, request = world.one()
-    world.reply(server, request, Error("no-leader", ""))
-    assert not world.fetch()
-    world.wait(0.5)
-    assert isinstance(world.sent[-1][1].body, Subscribe)
+    harness = CoreHarness("a")
+    server, request = subscribe(harness)
+    harness.core.lost(server, harness.now)
+    assert not harness.fetch()
+    harness.core.connected(server, harness.now)
+    _, request = harness.fetch_one()
+    harness.reply(server, request, Error("no-leader", ""))
+    assert not harness.fetch()
+    harness.wait(0.5)
+    assert isinstance(harness.sent[-1][1].body, Subscribe)
 
 
 @pytest.mark.parametrize("code", ["no-leader", "busy"])
 def test_a_refused_subscription_goes_to_another_server(code: str) -> None:
-    world = World("a", "b")
-    first, request = subscribe(world)
-    world.reply(first, request, Error(code, ""))
-    world.wait(0.5)
-    [(second, again)] = [each for each in world.sent[1:] if isinstance(each[1].body, Subscribe)]
+    harness = CoreHarness("a", "b")
+    first, request = subscribe(harness)
+    harness.reply(first, request, Error(code, ""))
+    harness.wait(0.5)
+    [(second, again)] = [each for each in harness.sent[1:] if isinstance(each[1].body, Subscribe)]
     assert second != first
     assert again.body == request.body
 
 
 def test_refused_subscription_backs_off_and_is_logged_once() -> None:
-    world = World("a")
-    subscribe(world)
+    harness = CoreHarness("a")
+    subscribe(harness)
     answered = 0
     for _ in range(300):
-        asked = [(server, r) for server, r in world.sent if isinstance(r.body, Subscribe)]
+        asked = [(server, r) for server, r in harness.sent if isinstance(r.body, Subscribe)]
         for server, request in asked[answered:]:
-            world.reply(server, request, Error("busy", "no more of them"))
+            harness.reply(server, request, Error("busy", "no more of them"))
         answered = len(asked)
-        world.wait(0.2)
+        harness.wait(0.2)
     assert 15 <= answered <= 40
-    assert [text.endswith("keeps being rejected: no more of them") for text in world.core.complaints] == [True]
+    assert [text.endswith("keeps being rejected: no more of them") for text in harness.core.complaints] == [True]
 
 
 def test_a_denied_subscription_ends() -> None:
-    world = World("a")
-    server, request = subscribe(world)
-    world.reply(server, request, Error("denied", "no"))
-    [(subscription, error)] = world.core.take_views()
+    harness = CoreHarness("a")
+    server, request = subscribe(harness)
+    harness.reply(server, request, Error("denied", "no"))
+    [(subscription, error)] = harness.core.take_views()
     assert isinstance(error, RequestError)
     assert error.code == "denied"
     assert subscription.ended
-    world.wait(60)
-    assert not [r for _, r in world.sent[1:] if isinstance(r.body, Subscribe)]
+    harness.wait(60)
+    assert not [r for _, r in harness.sent[1:] if isinstance(r.body, Subscribe)]
 
 
 def test_credit_is_given_back_only_for_what_was_taken() -> None:
-    world = World("a")
-    server, request = subscribe(world)
+    harness = CoreHarness("a")
+    server, request = subscribe(harness)
     for index in range(1, 9):
-        world.reply(server, request, view(request, index, index - 1))
-    views = world.core.take_views()
-    assert not world.fetch()
+        harness.reply(server, request, view(request, index, index - 1))
+    views = harness.core.take_views()
+    assert not harness.fetch()
     for subscription, _ in views:
-        world.core.taken(subscription, world.now)
-    assert sum(r.body.credit for _, r in world.fetch() if isinstance(r.body, Credit)) == 8
+        harness.core.taken(subscription, harness.now)
+    assert sum(r.body.credit for _, r in harness.fetch() if isinstance(r.body, Credit)) == 8
 
 
 def test_slow_subscriber_gets_no_more_from_other_servers_and_resumes_when_it_reads() -> None:
-    world = World("a", "b")
-    server, request = subscribe(world)
+    harness = CoreHarness("a", "b")
+    server, request = subscribe(harness)
     index, unread = 0, list[Subscription]()
     for _ in range(5):
         assert isinstance(request.body, Subscribe)
         for previous in [0, *range(index + 1, index + 4)][: request.body.credit]:
             index += 1
-            world.reply(server, request, view(request, index, previous))
-        unread += [subscription for subscription, _ in world.core.take_views()]
-        world.core.lost(server, world.now)
-        world.core.connected(server, world.now)
-        [(server, request)] = [each for each in world.fetch() if isinstance(each[1].body, Subscribe)]
+            harness.reply(server, request, view(request, index, previous))
+        unread += [subscription for subscription, _ in harness.core.take_views()]
+        harness.core.lost(server, harness.now)
+        harness.core.connected(server, harness.now)
+        [(server, request)] = [each for each in harness.fetch() if isinstance(each[1].body, Subscribe)]
     assert len(unread) == CREDIT
     for subscription in unread:
-        world.core.taken(subscription, world.now)
-    assert sum(r.body.credit for _, r in world.fetch() if isinstance(r.body, Credit)) == CREDIT
+        harness.core.taken(subscription, harness.now)
+    assert sum(r.body.credit for _, r in harness.fetch() if isinstance(r.body, Credit)) == CREDIT
 
 
 def test_subscription_whose_credit_could_not_be_sent_is_recreated() -> None:
-    world = World("a")
-    server, request = subscribe(world)
+    harness = CoreHarness("a")
+    server, request = subscribe(harness)
     for index in range(1, 9):
-        world.reply(server, request, view(request, index, index - 1))
-    for subscription, _ in world.core.take_views():
-        world.core.taken(subscription, world.now)
-    for send in world.core.take_sends(world.now):
-        world.core.not_sent(send.request, world.now)
-    world.wait(0.5)
-    [again] = [r for _, r in world.sent[1:] if isinstance(r.body, Subscribe)]
-    world.reply(server, again, view(again, 9, 0))
-    assert [each.index for _, each in world.core.take_views() if isinstance(each, View)] == [9]
+        harness.reply(server, request, view(request, index, index - 1))
+    for subscription, _ in harness.core.take_views():
+        harness.core.taken(subscription, harness.now)
+    for send in harness.core.take_sends(harness.now):
+        harness.core.not_sent(send.request, harness.now)
+    harness.wait(0.5)
+    [again] = [r for _, r in harness.sent[1:] if isinstance(r.body, Subscribe)]
+    harness.reply(server, again, view(again, 9, 0))
+    assert [each.index for _, each in harness.core.take_views() if isinstance(each, View)] == [9]
 
 
 def test_unsubscribe_is_retried_until_it_is_sent() -> None:
-    world = World("a")
-    server, request = subscribe(world)
-    world.reply(server, request, view(request, 1, 0))
-    [(subscription, _)] = world.core.take_views()
-    world.core.unsubscribe(subscription, world.now)
+    harness = CoreHarness("a")
+    server, request = subscribe(harness)
+    harness.reply(server, request, view(request, 1, 0))
+    [(subscription, _)] = harness.core.take_views()
+    harness.core.unsubscribe(subscription, harness.now)
     for _ in range(2):
-        [send] = world.core.take_sends(world.now)
-        world.core.not_sent(send.request, world.now)
-        world.now += 0.5
-        world.core.tick(world.now)
-    assert [(to, r.body) for to, r in world.fetch()] == [(server, Unsubscribe(subscription.number))]
-    world.wait(5)
-    assert not any(isinstance(r.body, Unsubscribe) for _, r in world.fetch())
+        [send] = harness.core.take_sends(harness.now)
+        harness.core.not_sent(send.request, harness.now)
+        harness.now += 0.5
+        harness.core.tick(harness.now)
+    assert [(to, r.body) for to, r in harness.fetch()] == [(server, Unsubscribe(subscription.number))]
+    harness.wait(5)
+    assert not any(isinstance(r.body, Unsubscribe) for _, r in harness.fetch())
 
 
 def test_lists_of_the_agent_change_nothing() -> None:
@@ -1265,24 +1272,24 @@ def test_a_request_to_another_datacenter_is_repeated_only_if_the_one_in_it_may_b
 
 def test_a_client_of_another_datacenter_asks_it_through_the_servers_here() -> None:
     """Reads, the registration and numbered writes cross. The list of servers is that of here, since these are asked."""
-    world = World("a", "b", datacenter="dc2")
-    call = world.submit(READ, timeout=10)
-    server, request = world.one()
+    harness = CoreHarness("a", "b", datacenter="dc2")
+    call = harness.submit(READ, timeout=10)
+    server, request = harness.fetch_one()
     assert request.body == wrap_for_forwarding("dc2", READ)
-    world.reply(server, request, FOUND)
-    assert world.done[call] == FOUND
-    world.submit(put(), timeout=10, numbered=True)
-    server, request = world.one()
+    harness.reply(server, request, EMPTY_RESULT)
+    assert harness.done[call] == EMPTY_RESULT
+    harness.submit(put(), timeout=10, numbered=True)
+    server, request = harness.fetch_one()
     assert isinstance(request.body, Elsewhere)
     inner = unwrap_forwarded(request.body)
     assert isinstance(inner, Write)
     assert isinstance(command_decoder.decode(inner.command), RegisterClient)
-    world.reply(server, request, Written(Done(7)))
-    server, request = world.one()
+    harness.reply(server, request, Written(Done(7)))
+    server, request = harness.fetch_one()
     assert isinstance(request.body, Elsewhere)
     assert unwrap_forwarded(request.body) == Write(put().command, 7, 1, 1)
-    world.core.lost(server, world.now)  # the other server has a way there, too, and the number makes it safe
-    other, again = world.one()
+    harness.core.lost(server, harness.now)  # the other server has a way there, too, and the number makes it safe
+    other, again = harness.fetch_one()
     assert other != server
     assert again.body == request.body
 
@@ -1291,8 +1298,8 @@ def test_a_client_of_another_datacenter_asks_it_through_the_servers_here() -> No
     ("body", "server"), [(InfoRequest(), "a"), (AgentBeat("n1"), ""), (SaveRequest(), ""), (ListLocalServices(), "")]
 )
 def test_what_belongs_to_one_server_or_host_does_not_cross(body: Body, server: str) -> None:
-    world = World("a", datacenter="dc2")
+    harness = CoreHarness("a", datacenter="dc2")
     with pytest.raises(InvalidError, match="dc2"):
-        world.submit(body, timeout=1, server=server)
+        harness.submit(body, timeout=1, server=server)
     with pytest.raises(InvalidError, match="dc2"):
-        world.core.follow(world.core.new_subscription(KvGet("k")), world.now)
+        harness.core.follow(harness.core.new_subscription(KvGet("k")), harness.now)

@@ -20,7 +20,8 @@ from coordd.resolver.hosts import Resolver
 from coordd.transport.clients import ClientSocket, close_context, open_context
 from coordd.transport.security import generate
 from coordd.transport.sockets import readable
-from tests.unit.transport.support import collect, wait_until
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect
 
 NOW = 1000.0
 """It stands still: no look is due by the time that has passed."""
@@ -117,6 +118,6 @@ def test_an_answer_that_is_here_counts_however_late_it_is_looked_for(
     ((client, frame),) = collect(lambda: server.receive(10, 1000))
     assert server.send(client, encode_reply(Reply(decode_request(frame).id, HeartbeatAck(100))))
     (connection,) = (link.connection for link in links._links.values())
-    wait_until(lambda: readable(connection._dealer))
+    wait_for(lambda: readable(connection._dealer))
     links.turn(NOW + 60)
     assert core.take_completed() == [(call, HeartbeatAck(100))]

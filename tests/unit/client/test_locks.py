@@ -65,10 +65,9 @@ from coordd.messages.lock import (
 )
 from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
+from tests.support.waiting import eventually, wait_for
 from tests.unit.client.fake_server import command_of, fake_server
-from tests.unit.client.support import until
 from tests.unit.state.harness import StateHarness
-from tests.unit.transport.support import wait_until
 
 TTL = 10.0
 
@@ -94,7 +93,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
     before = set(threading.enumerate())
     yield clock
     clock.now += 10**9
-    wait_until(lambda: all(thread.name != "coordd-renewals" for thread in {*threading.enumerate()} - before))
+    wait_for(lambda: all(thread.name != "coordd-renewals" for thread in {*threading.enumerate()} - before))
 
 
 # --- the guard ----------------------------------------------------------------------------------------------------------
@@ -571,7 +570,7 @@ def test_a_lock_is_taken_renewed_and_given_back(clock: Clock) -> None:
             lock.check()
             for _ in range(2):
                 clock.now += 25
-                wait_until(lambda: 50 < lock.left <= 60)
+                wait_for(lambda: 50 < lock.left <= 60)
         assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
         (session,) = (command for command in script.commands if isinstance(command, CreateSession))
         assert (session.node, session.ttl_ms, session.node_checks) == ("h1", 60_000, ())
@@ -613,7 +612,7 @@ def test_the_time_that_an_answer_takes_is_not_ours(clock: Clock) -> None:
         lock = client.lock("job", ttl=60.0)
         lock.acquire()
         clock.now += 21
-        wait_until(lambda: lock.left > 40)  # the answer is here
+        wait_for(lambda: lock.left > 40)  # the answer is here
         clock.now = heard[0] + 59.9
         assert lock.lost.wait(60)
         lock.release()
@@ -700,9 +699,9 @@ def test_unanswered_renewal_blocks_no_other(clock: Clock, monkeypatch: pytest.Mo
     with fake_server(script) as server, Client([server.target]) as client, client.lock("job", ttl=86_400.0):
         clock.now += 30_000
         monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 0.2)
-        wait_until(lambda: asked(2))  # each is asked for anew, long before the lock is lost
+        wait_for(lambda: asked(2))  # each is asked for anew, long before the lock is lost
         monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 3600.0)
-        wait_until(lambda: asked(4))  # whoever waited for the last one would wait for an hour
+        wait_for(lambda: asked(4))  # whoever waited for the last one would wait for an hour
     assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 
 
@@ -825,7 +824,7 @@ async def test_an_async_lock_is_taken_renewed_and_given_back(clock: Clock) -> No
                 lock.check()
                 for _ in range(2):
                     clock.now += 25
-                    await until(lambda: lock.left > 50)
+                    await eventually(lambda: lock.left > 50)
             assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
 
 
@@ -864,7 +863,7 @@ async def test_an_error_of_one_holder_costs_no_other_its_lock(clock: Clock) -> N
             clock.now += 25
             await asyncio.wait_for(lost.lost.wait(), 60)
             clock.now += 25
-            await until(lambda: kept.left > 50)
+            await eventually(lambda: kept.left > 50)
             kept.check()
             await kept.release()
     assert [type(each) for each in complaints] == [ZeroDivisionError]
@@ -879,14 +878,14 @@ async def test_cancelled_async_waiter_leaves_no_state(times: int) -> None:
         async with AsyncClient([server.target]) as client:
             lock = client.lock("job", wait=60)
             task = asyncio.get_running_loop().create_task(lock.acquire())
-            await until(lambda: AcquireLocks in kinds(script))
+            await eventually(lambda: AcquireLocks in kinds(script))
             for _ in range(times):
                 task.cancel()
                 await asyncio.sleep(0)  # it begins to leave the queue
             with pytest.raises(asyncio.CancelledError):
                 await task
             if times == 2:  # then it goes on in the background
-                await until(lambda: DestroySession in kinds(script))
+                await eventually(lambda: DestroySession in kinds(script))
             assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
 
 
@@ -902,7 +901,7 @@ async def test_waiter_cancelled_before_it_has_a_session_leaves_none() -> None:
     with fake_server(without_answer) as server:
         async with AsyncClient([server.target]) as client:
             task = asyncio.get_running_loop().create_task(client.lock("job").acquire())
-            await until(lambda: CreateSession in kinds(script))
+            await eventually(lambda: CreateSession in kinds(script))
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
@@ -917,13 +916,13 @@ def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool
     with fake_server(script) as server, Client([server.target]) as client:
         with client.lock("alone", ttl=60.0) as alone:  # of the answer for a single one they must not conclude that
             clock.now += 25
-            wait_until(lambda: alone.left > 50)
+            wait_for(lambda: alone.left > 50)
         held = [client.lock(f"job{n}", ttl=60.0) for n in range(40)]
         for lock in held:
             lock.acquire()
         for _ in range(2):
             clock.now += 25
-            wait_until(lambda: all(lock.left > 50 for lock in held))
+            wait_for(lambda: all(lock.left > 50 for lock in held))
         assert least <= script.renewals <= most
         if together:
             script.gone = {held[7].session}
@@ -956,4 +955,4 @@ def test_waiter_interrupted_twice_leaves_no_state() -> None:
             signal.signal(signal.SIGUSR1, earlier)
         assert kinds(script)[-1] is ReleaseLocks, "the second interruption should come before the answer"
         interrupted.set()
-        wait_until(lambda: kinds(script)[-1] is DestroySession)
+        wait_for(lambda: kinds(script)[-1] is DestroySession)

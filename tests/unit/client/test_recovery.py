@@ -22,66 +22,66 @@ from coordd.messages.codec import decode_request, wrap_for_forwarding
 from coordd.messages.command import Done
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
-from tests.unit.client.core_harness import FOUND, PROBE, World, put, subscribe
+from tests.unit.client.core_harness import EMPTY_RESULT, PROBE, CoreHarness, put, subscribe
 
 BLOCKING_READ = Read(KvGet("k"), index=5, wait_ms=30_000)
 DENIED = Error("denied", "ACL token not found")
 
 
-def forward_write(world: World) -> Call:
-    return world.submit(put(), timeout=5, numbered=True, or_once=True)
+def forward_write(harness: CoreHarness) -> Call:
+    return harness.submit(put(), timeout=5, numbered=True, or_once=True)
 
 
-def with_denied_registration() -> World:
-    world = World("a")
-    call = forward_write(world)
-    world.reply(*world.one(), DENIED)
-    world.reply(*world.one(), Written(Done(9)))
+def with_denied_registration() -> CoreHarness:
+    harness = CoreHarness("a")
+    call = forward_write(harness)
+    harness.reply(*harness.fetch_one(), DENIED)
+    harness.reply(*harness.fetch_one(), Written(Done(9)))
     assert call.policy is Policy.ONCE
-    return world
+    return harness
 
 
 def test_new_token_enables_deduplication_again() -> None:
-    world = with_denied_registration()
-    world.core.token = ""
-    assert forward_write(world).policy is Policy.ONCE, "the token is the same"
-    world.core.token = "enrolled"
-    assert forward_write(world).policy is Policy.NUMBER
+    harness = with_denied_registration()
+    harness.core.token = ""
+    assert forward_write(harness).policy is Policy.ONCE, "the token is the same"
+    harness.core.token = "enrolled"
+    assert forward_write(harness).policy is Policy.NUMBER
 
 
 def test_denial_of_the_previous_token_does_not_disable_deduplication() -> None:
-    world = World("a")
-    call = forward_write(world)
-    registration = world.one()
-    world.core.token = "enrolled"
-    world.reply(*registration, DENIED)
-    world.registered(77)
+    harness = CoreHarness("a")
+    call = forward_write(harness)
+    registration = harness.fetch_one()
+    harness.core.token = "enrolled"
+    harness.reply(*registration, DENIED)
+    harness.registered(77)
     assert (call.policy, call.client) == (Policy.NUMBER, 77)
 
 
 def test_denied_registration_is_retried_in_case_the_token_was_created_since() -> None:
-    world = with_denied_registration()
-    world.wait(31)
-    assert forward_write(world).policy is Policy.NUMBER
+    harness = with_denied_registration()
+    harness.wait(31)
+    assert forward_write(harness).policy is Policy.NUMBER
 
 
 def test_start_and_end_of_writes_without_deduplication_are_logged_once() -> None:
-    world = with_denied_registration()
-    world.wait(31)
-    forward_write(world)
-    world.reply(*world.one(), DENIED)
-    world.fetch()
-    world.core.token = "enrolled"
-    forward_write(world)
-    world.registered()
-    start, end = world.core.complaints
+    harness = with_denied_registration()
+    harness.wait(31)
+    forward_write(harness)
+    harness.reply(*harness.fetch_one(), DENIED)
+    harness.fetch()
+    harness.core.token = "enrolled"
+    forward_write(harness)
+    harness.registered()
+    start, end = harness.core.complaints
     assert "without deduplication" in start
     assert DENIED.text in start
     assert "deduplicated again" in end
 
 
-class Probed(World):
-    """A world in which all servers but `silent` answer probes."""
+class Probed(CoreHarness):
+    """A harness in which all servers but `silent` answer probes."""
 
     silent = ""
 
@@ -103,52 +103,52 @@ class Probed(World):
 
 @pytest.mark.parametrize("body", [BLOCKING_READ, wrap_for_forwarding("dc2", BLOCKING_READ)], ids=["local", "remote"])
 def test_blocking_read_moves_when_its_server_goes_silent(body: Body) -> None:
-    world = Probed("a", "b")
-    call = world.submit(body, timeout=70, patience=31)
-    first, _ = world.one()
-    world.wait(10)
-    assert len(world.sent) == 1, "the server answers its probes"
-    world.silent = first
-    world.wait(5)
-    (second, request), *others = world.sent[1:]
+    harness = Probed("a", "b")
+    call = harness.submit(body, timeout=70, patience=31)
+    first, _ = harness.fetch_one()
+    harness.wait(10)
+    assert len(harness.sent) == 1, "the server answers its probes"
+    harness.silent = first
+    harness.wait(5)
+    (second, request), *others = harness.sent[1:]
     assert (second != first, request.body, others) == (True, body, [])
-    world.wait(17)
-    assert len(world.sent) == 2, "the first attempt was replaced already"
-    world.reply(second, request, FOUND)
-    assert world.done[call] == FOUND
+    harness.wait(17)
+    assert len(harness.sent) == 2, "the first attempt was replaced already"
+    harness.reply(second, request, EMPTY_RESULT)
+    assert harness.done[call] == EMPTY_RESULT
 
 
 def test_blocking_read_is_not_duplicated_at_the_only_server() -> None:
-    world = Probed("a")
-    world.submit(BLOCKING_READ, timeout=40, patience=31)
-    world.silent = "a"
-    world.wait(30)
-    assert len(world.sent) == 1
+    harness = Probed("a")
+    harness.submit(BLOCKING_READ, timeout=40, patience=31)
+    harness.silent = "a"
+    harness.wait(30)
+    assert len(harness.sent) == 1
 
 
 def test_subscription_moves_when_its_server_goes_silent() -> None:
-    world = Probed("a", "b")
-    world.silent, _ = subscribe(world)
-    world.wait(5)
-    assert {server for server, request in world.sent if isinstance(request.body, Subscribe)} == {"a", "b"}
+    harness = Probed("a", "b")
+    harness.silent, _ = subscribe(harness)
+    harness.wait(5)
+    assert {server for server, request in harness.sent if isinstance(request.body, Subscribe)} == {"a", "b"}
 
 
 def test_client_that_waits_for_nothing_sends_no_probes() -> None:
-    world = Probed("a", "b")
-    world.submit(BLOCKING_READ, timeout=40, patience=31)
-    world.reply(*world.one(), FOUND)
-    before = list(world.probes)
-    world.wait(20)
-    assert world.probes == before
+    harness = Probed("a", "b")
+    harness.submit(BLOCKING_READ, timeout=40, patience=31)
+    harness.reply(*harness.fetch_one(), EMPTY_RESULT)
+    before = list(harness.probes)
+    harness.wait(20)
+    assert harness.probes == before
 
 
 @pytest.mark.parametrize("interval", [1, 8])
 def test_agent_heartbeats_replace_probes(interval: int) -> None:
-    world = Probed("a", "b")
-    subscribe(world)
-    before = list(world.probes)
+    harness = Probed("a", "b")
+    subscribe(harness)
+    before = list(harness.probes)
     for _ in range(2):
-        world.submit(AgentBeat("node"))
-        world.reply(*world.one(), HeartbeatAck(interval * 1000, progress=Progress("id", 0, 1)))
-        world.wait(interval / 2 + 0.5)
-    assert world.probes == before
+        harness.submit(AgentBeat("node"))
+        harness.reply(*harness.fetch_one(), HeartbeatAck(interval * 1000, progress=Progress("id", 0, 1)))
+        harness.wait(interval / 2 + 0.5)
+    assert harness.probes == before

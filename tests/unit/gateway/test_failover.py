@@ -34,14 +34,14 @@ EVERYTHING = [("public", "db"), ("secret", "db")]
 class Remote(There):
     """Another datacenter that shows everything to this cluster's token."""
 
-    def __init__(self, world: StateHarness) -> None:
+    def __init__(self, harness: StateHarness) -> None:
         super().__init__()
-        self.world = world
+        self.harness = harness
 
     async def forward(self, body: Body, token: str, budget: float) -> ReadResult:
         query = expect(Read, body).query
         self.asked.append((query, token))
-        return ReadResult(1, self.world.value(query))
+        return ReadResult(1, self.harness.value(query))
 
     async def subscribe(self, query: Query, *, token: str) -> AsyncIterator[View]:  # type: ignore[override]
         yield View(1, 1, 0, (await self.forward(Read(query), token, 1)).value)
@@ -50,33 +50,33 @@ class Remote(There):
 
 @pytest.fixture
 def remote() -> Iterator[Remote]:
-    world = StateHarness()
+    harness = StateHarness()
     services = tuple(c.ServiceDefinition(name, name) for name in ("db", "db-proxy", "payroll-proxy"))
     details = tuple(c.ServiceDetails(one.id, "connect-proxy", "db", "{}") for one in services[1:])
     for node in ("public", "secret"):
-        world.done(c.Register(node, "10.0.0.1", services=services, service_details=details))
-    yield Remote(world)
-    world.close()
+        harness.done(c.Register(node, "10.0.0.1", services=services, service_details=details))
+    yield Remote(harness)
+    harness.close()
 
 
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
-    with closing(RequestHarness(tmp_path / "server", 3)) as desk:
-        desk.lead()
-        secured(lambda: desk)
+    with closing(RequestHarness(tmp_path / "server", 3)) as server:
+        server.become_leader()
+        secured(lambda: server)
         lending = PutPreparedQuery(
             str(UUID(int=1)), PreparedQuery("db", "q", datacenters=("dc2",)), secret_hash=hashed("db")
         )
         for command in (c.AclPutPolicy("db", RULES), c.AclPutToken("db", hashed("db"), ("db",)), lending):
-            desk.answer(write(command), token=ROOT)
-        for one in staged(desk):
+            server.request(write(command), token=ROOT)
+        for one in staged(server):
             one.joined(token=ROOT).heard()
             yield one
 
 
 async def instances(stage: Stage, remote: Remote, body: Read, token: str, prepared: str = "") -> list[tuple[str, str]]:
     """Pass a request through the server and the gateway, and return the nodes and services."""
-    stage.desk.ask(wrap_for_forwarding("dc2", body, "db", prepared), token=token)
+    stage.server.send(wrap_for_forwarding("dc2", body, "db", prepared), token=token)
     ours, theirs = map(Pipe, socket.socketpair())
     answers = StaleCache(None)
     gateway = Gateway(theirs, answers)

@@ -37,15 +37,15 @@ async def test_many_callers_share_one_subscription_and_none_sees_that_of_another
 
 
 async def test_only_what_a_prepared_query_chooses_is_passed_on() -> None:
-    world, answers, there = StateHarness(), StaleCache(None), There()
+    harness, answers, there = StateHarness(), StaleCache(None), There()
     services = tuple(ServiceDefinition(tag, "web", (tag,)) for tag in ("blue", "green"))
-    world.done(Register("n1", "10.2.0.1", services=services))
+    harness.done(Register("n1", "10.2.0.1", services=services))
     query = ServiceHealth("web")
     asked = asyncio.ensure_future(answers.read(there, Read(query), "t", 10, PreparedQuery("web", tags=("blue",))))
-    await there.say(View(1, 5, 0, world.value(query)))
+    await there.say(View(1, 5, 0, harness.value(query)))
     found = (await asked).value
     assert [entry.service.service.id for entry in found.entries] == ["blue"]
-    world.close()
+    harness.close()
 
 
 async def test_answer_reports_its_age_during_a_partition() -> None:

@@ -11,7 +11,7 @@ from coordd.messages.client import Written
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.event import FireEvent
 from tests.unit.server.builders import expect, hello, key, write
-from tests.unit.server.support import MakeDesk, RequestHarness, code, raise_level
+from tests.unit.server.support import MakeServer, RequestHarness, code, raise_level
 
 ROOT, NOBODY, USER = "root-secret-0001", "nobody-secret-0002", "user-secret-0003"
 SECRETS = (ROOT, NOBODY, USER)
@@ -22,15 +22,15 @@ def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def secured(make_desk: MakeDesk) -> RequestHarness:
+def secured(make_server: MakeServer) -> RequestHarness:
     """ACLs are on. ROOT may do everything, NOBODY nothing, USER a little. There are a node, a service, a session, a key."""
-    desk: RequestHarness = make_desk()
-    for number, peer in enumerate(desk.world.peers, start=2):
+    server: RequestHarness = make_server()
+    for number, peer in enumerate(server.peers, start=2):
         said = msgspec.structs.replace(hello(peer), level=levels.SUPPORTED, boot=1)
-        desk.levels.heard(key(f"s{number}"), said)
-    desk.side.tick(desk.now)
-    desk.run()
-    assert desk.world.node.machine.feature_level == levels.SUPPORTED
+        server.levels.heard(key(f"s{number}"), said)
+    server.clients.tick(server.now)
+    server.run()
+    assert server.node.machine.feature_level == levels.SUPPORTED
     commands: list[c.Command] = [
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("some", RULES),
@@ -42,9 +42,9 @@ def secured(make_desk: MakeDesk) -> RequestHarness:
         c.KvPut("other/a", b"1"),
     ]
     for command in commands:
-        body = expect(Written, desk.answer(write(command), token=ROOT))
+        body = expect(Written, server.request(write(command), token=ROOT))
         assert isinstance(body.result, c.Done), body
-    raise_level(desk)
+    raise_level(server)
     later: tuple[c.Command, ...] = (
         p.PutPreparedQuery("query1", p.PreparedQuery("web", "some")),
         FireEvent("event1", "deploy"),
@@ -53,5 +53,5 @@ def secured(make_desk: MakeDesk) -> RequestHarness:
         keyspace.KvChange(keyspace.Put("other/new", b"1")),
     )
     for command in later:
-        assert code(desk.answer(write(command), token=ROOT)) == "Written"
-    return desk
+        assert code(server.request(write(command), token=ROOT)) == "Written"
+    return server

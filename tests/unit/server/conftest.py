@@ -6,57 +6,57 @@ from pathlib import Path
 import pytest
 
 from coordd.server.settings import LimitSettings
-from tests.unit.server.support import MakeDesk, MakeWorld, RequestHarness, World, upgrade
+from tests.unit.server.support import MakeNode, MakeServer, NodeHarness, RequestHarness, upgrade
 
 
 @pytest.fixture
-def make_desk(tmp_path: Path) -> Iterator[MakeDesk]:
-    """`make_desk(servers=3, lead=True, bootstrapped=True, **limits)`."""
-    desks: list[RequestHarness] = []
+def make_server(tmp_path: Path) -> Iterator[MakeServer]:
+    """`make_server(servers=3, lead=True, bootstrapped=True, **limits)`."""
+    harnesses: list[RequestHarness] = []
 
     def make(servers: int = 3, *, lead: bool = True, bootstrapped: bool = True, **limits: int) -> RequestHarness:
-        directory = tmp_path / f"desk{len(desks)}"
-        desks.append(RequestHarness(directory, servers, bootstrapped=bootstrapped, limits=LimitSettings(**limits)))
+        directory = tmp_path / f"server{len(harnesses)}"
+        harnesses.append(RequestHarness(directory, servers, bootstrapped=bootstrapped, limits=LimitSettings(**limits)))
         if lead and bootstrapped:
-            desks[-1].lead()
-        return desks[-1]
+            harnesses[-1].become_leader()
+        return harnesses[-1]
 
     yield make
-    for desk in desks:
-        desk.close()
+    for server in harnesses:
+        server.close()
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> RequestHarness:
+def server(make_server: MakeServer) -> RequestHarness:
     """The leader of three servers."""
-    return make_desk()
+    return make_server()
 
 
 @pytest.fixture
-def upgraded(make_desk: MakeDesk) -> RequestHarness:
+def upgraded(make_server: MakeServer) -> RequestHarness:
     """A single server, which has raised the feature level."""
-    desk: RequestHarness = make_desk(1)
-    upgrade(desk)
-    return desk
+    server: RequestHarness = make_server(1)
+    upgrade(server)
+    return server
 
 
 @pytest.fixture
-def make_world(tmp_path: Path) -> Iterator[MakeWorld]:
-    """`make_world(servers=1, lead=False, bootstrapped=True)`."""
-    worlds: list[World] = []
+def make_node(tmp_path: Path) -> Iterator[MakeNode]:
+    """`make_node(servers=1, lead=False, bootstrapped=True)`."""
+    harnesses: list[NodeHarness] = []
 
-    def make(servers: int = 1, *, lead: bool = False, bootstrapped: bool = True) -> World:
-        worlds.append(World(tmp_path / f"world{len(worlds)}", servers, bootstrapped=bootstrapped))
+    def make(servers: int = 1, *, lead: bool = False, bootstrapped: bool = True) -> NodeHarness:
+        harnesses.append(NodeHarness(tmp_path / f"node{len(harnesses)}", servers, bootstrapped=bootstrapped))
         if lead:
-            worlds[-1].lead()
-        return worlds[-1]
+            harnesses[-1].become_leader()
+        return harnesses[-1]
 
     yield make
-    for world in worlds:
-        world.close()
+    for harness in harnesses:
+        harness.close()
 
 
 @pytest.fixture
-def world(make_world: MakeWorld) -> World:
+def harness(make_node: MakeNode) -> NodeHarness:
     """A leader that is alone."""
-    return make_world(lead=True)
+    return make_node(lead=True)

@@ -8,7 +8,7 @@ from coordd.state.machine import Machine
 from coordd.storage.writer import ChainFound, FindChain
 from coordd.types import Index, LogSlice, SnapshotMeta, Term
 from tests.unit.server.builders import expect, put
-from tests.unit.server.support import World
+from tests.unit.server.support import NodeHarness
 
 
 def value_of(machine: Machine, key: str) -> bytes | None:
@@ -17,20 +17,27 @@ def value_of(machine: Machine, key: str) -> bytes | None:
 
 
 def append(
-    world: World, term: Term, previous: tuple[Index, Term], entries: list[bytes], commit: Index
+    harness: NodeHarness, term: Term, previous: tuple[Index, Term], entries: list[bytes], commit: Index
 ) -> AppendEntries:
     runs = ((previous[0] + 1, term),) if entries else ()
     return AppendEntries(
-        term, world.peers[0], world.me, 1, previous[0], previous[1], commit, LogSlice(previous[0] + 1, entries, runs)
+        term,
+        harness.peers[0],
+        harness.me,
+        1,
+        previous[0],
+        previous[1],
+        commit,
+        LogSlice(previous[0] + 1, entries, runs),
     )
 
 
-def snapshot_of(world: World) -> tuple[SnapshotMeta, bytes]:
+def snapshot_of(harness: NodeHarness) -> tuple[SnapshotMeta, bytes]:
     """A leader's snapshot as a follower gets it."""
-    file = world.files.build(world.node.state_file)
-    position = read_position(world.files.path(file.name))
-    world.disk.submit(FindChain(position.applied))
-    found = expect(ChainFound, *world.disk.perform())
+    file = harness.files.build(harness.node.state_file)
+    position = read_position(harness.files.path(file.name))
+    harness.disk.submit(FindChain(position.applied))
+    found = expect(ChainFound, *harness.disk.perform())
     assert found.chain is not None
     meta = SnapshotMeta(
         position.applied,
@@ -41,19 +48,19 @@ def snapshot_of(world: World) -> tuple[SnapshotMeta, bytes]:
         file.size,
         file.digest,
     )
-    return meta, world.files.path(file.name).read_bytes()
+    return meta, harness.files.path(file.name).read_bytes()
 
 
 TERM = 5
 
 
-def following(world: World, count: int = 20) -> World:
+def following(harness: NodeHarness, count: int = 20) -> NodeHarness:
     """It follows s2 and has applied some entries of it."""
-    last = world.node.raft.replica.log.last
+    last = harness.node.raft.replica.log.last
     entries = [put(f"k{n}") for n in range(count)]
-    world.node.receive(
-        append(world, TERM, (last, world.node.raft.replica.log.last_term), entries, last + count), world.now
+    harness.node.receive(
+        append(harness, TERM, (last, harness.node.raft.replica.log.last_term), entries, last + count), harness.now
     )
-    world.settle()
-    assert value_of(world.node.machine, "k0") == b"v"
-    return world
+    harness.settle()
+    assert value_of(harness.node.machine, "k0") == b"v"
+    return harness

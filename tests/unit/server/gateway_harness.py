@@ -38,26 +38,26 @@ class Child:
 class Stage:
     """A server that leads, and its children."""
 
-    def __init__(self, desk: RequestHarness) -> None:
-        self.desk = desk
+    def __init__(self, server: RequestHarness) -> None:
+        self.server = server
         self.children: list[Child] = []
-        self.watched, self.logged = desk.world.watched, desk.world.log.events
-        desk.world.start_gateway = self._start
-        self.gateway = desk.side.gateway
-        raise_level(desk)
+        self.watched, self.logged = server.watched, server.log.events
+        server.start_gateway = self._start
+        self.gateway = server.clients.gateway
+        raise_level(server)
 
     def _start(self) -> tuple[Pipe, Child]:
         self.children.append(Child())
         return self.children[-1].server_end, self.children[-1]
 
     def tick(self, seconds: float = 0.0) -> None:
-        self.desk.world.now += seconds
-        self.gateway.take_in(self.desk.now)
-        self.gateway.tick(self.desk.now)
-        self.desk.run()
+        self.server.now += seconds
+        self.gateway.take_in(self.server.now)
+        self.gateway.tick(self.server.now)
+        self.server.run()
 
     def joined(self, *, up: bool = True, token: str = "") -> Child:
-        assert isinstance(self.desk.answer(write(DC2), token=token), Written)
+        assert isinstance(self.server.request(write(DC2), token=token), Written)
         self.tick()
         child = self.children[-1]
         child.say(g.StatusReport((line(up=up),)))
@@ -65,15 +65,15 @@ class Stage:
         return child
 
     def code(self, request: int) -> list[str]:
-        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.desk.told.to(request)]
+        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.server.replies.to(request)]
 
 
 def line(*, up: bool = True, key: str = "k" * 40) -> g.LinkStatus:
     return g.LinkStatus("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
 
 
-def staged(desk: RequestHarness) -> Iterator[Stage]:
-    stage = Stage(desk)
+def staged(server: RequestHarness) -> Iterator[Stage]:
+    stage = Stage(server)
     yield stage
     stage.gateway.close()
     for child in stage.children:

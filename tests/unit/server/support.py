@@ -1,6 +1,6 @@
 """One server without sockets and threads: real core, log store and state; time, disk and peers move when a test says so.
 
-`World` is the node; `RequestHarness` adds the side that faces clients, so that requests go in as frames and replies are collected.
+`NodeHarness` runs the node; `RequestHarness` adds the client API.
 The other servers are a script: they grant every vote and acknowledge everything, while `answering` is true.
 """
 
@@ -95,12 +95,12 @@ from tests.unit.server import builders
 KEY = builders.key
 
 
-class Told:
+class RecordedReplies:
     """`server.waiting.Answers`: what was answered, in order. Connections in `deaf` take nothing."""
 
     def __init__(self) -> None:
         self.bodies: list[tuple[Waiter, ReplyBody]] = []
-        self.deaf: set[bytes] = set()
+        self.blocked: set[bytes] = set()
 
     def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
         if waiter.then is not None:
@@ -108,7 +108,7 @@ class Told:
             return True
         if waiter.audit is not None:
             waiter.audit(body)
-        if waiter.connection in self.deaf:
+        if waiter.connection in self.blocked:
             return False
         self.bodies.append((waiter, body))
         return True
@@ -122,7 +122,7 @@ class Told:
         return [(w.request, b.code if isinstance(b, Error) else type(b).__name__) for w, b in self.bodies]
 
 
-class SlowDisk:
+class ManualWriter:
     """`server.node.Writer` on a real store: a job is done when the test performs it."""
 
     def __init__(self, store: LogStore) -> None:
@@ -158,7 +158,7 @@ class SlowDisk:
                 return BaseInstalled(base)
 
 
-class Wire:
+class FakeLinks:
     """`PeerLinks`: what was sent. Nothing reaches those in `cut`."""
 
     def __init__(self) -> None:
@@ -169,7 +169,7 @@ class Wire:
         self.wanted: list[StateWanted] = []
         self.heartbeats: list[AgentHeartbeats] = []
         self.reports: list[ServerReport] = []
-        self.cut: set[ServerId] = set()
+        self.unreachable: set[ServerId] = set()
 
     def send(self, message: PeerMessage) -> bool:
         if isinstance(message, AgentHeartbeats):
@@ -179,7 +179,7 @@ class Wire:
             self.reports.append(message)
             return True
         assert not isinstance(message, Hello | SnapshotChunk | SnapshotCredit | StateDigest)
-        if message.receiver in self.cut:
+        if message.receiver in self.unreachable:
             return False
         if isinstance(message, StateWanted):
             self.wanted.append(message)
@@ -188,10 +188,10 @@ class Wire:
         return True
 
     def reaches(self, server: ServerId) -> bool:
-        return server not in self.cut
+        return server not in self.unreachable
 
     def connected(self, servers: list[ServerId]) -> frozenset[ServerId]:
-        return frozenset(servers) - self.cut
+        return frozenset(servers) - self.unreachable
 
     def follow_roster(self) -> None:
         self.followed += 1
@@ -200,7 +200,7 @@ class Wire:
         return ""
 
 
-class Log:
+class RecordedLog:
     def __init__(self) -> None:
         self.events: list[str] = []
         self.lines: list[tuple[str, str]] = []
@@ -218,12 +218,12 @@ class Log:
     )
 
 
-def ports(**given: Any) -> Deps:
+def partial_deps(**given: Any) -> Deps:
     """Those of a part that needs no others."""
     return cast(Deps, SimpleNamespace(**given))
 
 
-class Shelf:
+class FakeSnapshots:
     """`Snapshots`: what was ordered; the file that was "received" is put there by the test."""
 
     def __init__(self, files: SnapshotStore) -> None:
@@ -263,7 +263,7 @@ def member(server: ServerId, voter: bool = True) -> Member:
     return Member(server, f"10.0.0.{number}:8310", f"10.0.0.{number}:8311", KEY(name), voter)
 
 
-class World:
+class NodeHarness:
     """The node of server s1. It leads after `lead`; `settle` does what disk and peers have to do until nothing is left."""
 
     def __init__(
@@ -278,16 +278,16 @@ class World:
         self.now = 1000.0
         self.directory = directory
         self.files = SnapshotStore(directory)
-        self.answering = True
+        self.peers_respond = True
         self.round = 0
         """Of the heartbeats that were heard."""
         self.peers = [make_server_id(f"s{n}", f"{n:032x}") for n in range(2, servers + 1)]
         self.batches: list[AppliedBatch] = []
         self.seed = seed
         self.wall = 2e9
-        self.told = Told()
-        self.mailbox = Mailbox()
-        self.log = Log()
+        self.replies = RecordedReplies()
+        self.inbox = FakeInbox()
+        self.log = RecordedLog()
         self.watched: list[bool] = []
         """Whether the loop was told to watch something, or to stop."""
         self.start_gateway: Callable[[], Any] = lambda: None
@@ -312,37 +312,37 @@ class World:
         if not recovered.base.state_file:
             named = msgspec.structs.replace(recovered.base, state_file=self.files.new_name(0))
             recovered = msgspec.structs.replace(recovered, base=self.store.set_base(named))
-        self.disk = SlowDisk(self.store)
-        self.wire = Wire()
-        self.shelf = Shelf(self.files)
-        self.observed = ServerMetrics()
+        self.disk = ManualWriter(self.store)
+        self.links = FakeLinks()
+        self.snapshots = FakeSnapshots(self.files)
+        self.metrics = ServerMetrics()
         self.budget = Budget()
-        self.ports = self._ports()
+        self.deps = self._deps()
         self.parts = Parts(
-            self.ports, Machine.open(str(self.files.path(recovered.base.state_file))), cast(Any, self.shelf)
+            self.deps, Machine.open(str(self.files.path(recovered.base.state_file))), cast(Any, self.snapshots)
         )
         self.node = self.parts.node
         self.node.on_configuration = self._configured
         self.node.start(self.me, self.store.identity.boot, recovered, self.now)
 
-    def _ports(self) -> Deps:
+    def _deps(self) -> Deps:
         return Deps(
             settings=self.settings,
             hello=builders.hello(self.me),
             raft=Raft(RaftSettings(), random.Random(self.seed)),
             writer=self.disk,
-            links=cast(PeerLinks, self.wire),
+            links=cast(PeerLinks, self.links),
             roster=self.roster,
             resolver=self.resolver,
-            requests=self.mailbox,
-            answers=self.told,
+            requests=self.inbox,
+            answers=self.replies,
             files=self.files,
             reserve=Reserve(self.directory, 0),
             worker=cast(Any, None),  # nobody turns what has work for them
             flusher=cast(Any, None),
-            server_metrics=self.observed,
+            server_metrics=self.metrics,
             log=cast(Any, self.log),
-            clock=lambda: self.now,
+            clock=self.clock,
             wall=lambda: self.wall,
             open_state=Machine.open,
             start_gateway=lambda: self.start_gateway(),
@@ -351,8 +351,11 @@ class World:
             budget=self.budget,
         )
 
+    def clock(self) -> float:
+        return self.now
+
     def _configured(self) -> None:
-        self.wire.cluster_id = "c1" if self.node.configuration else ""
+        self.links.cluster_id = "c1" if self.node.configuration else ""
 
     def close(self) -> None:
         self.node.cancel_tasks()
@@ -381,7 +384,7 @@ class World:
         for _ in range(1000):
             moved = bool(self.disk.jobs)
             self.persist()
-            moved |= self.let_peers_answer()
+            moved |= self.deliver_peer_responses()
             while self.apply() is not None:
                 moved = True
             if not (moved or self.disk.jobs or self.node.behind):
@@ -389,17 +392,17 @@ class World:
                 return
         raise AssertionError("it never settles")
 
-    def let_peers_answer(self) -> bool:
+    def deliver_peer_responses(self) -> bool:
         """Each other server does what a healthy one would do with what it was sent."""
-        if not self.answering:
+        if not self.peers_respond:
             return False
-        sent, self.wire.sent = self.wire.sent, []
-        answers = [answer for message in sent if (answer := healthy(message)) is not None]
+        sent, self.links.sent = self.links.sent, []
+        answers = [answer for message in sent if (answer := agreeing_response(message)) is not None]
         for answer in answers:
             self.node.receive(answer, self.now)
         return bool(answers)
 
-    def pass_time(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         """Tick whenever it is due, and settle."""
         end = self.now + seconds
         while self.node.next_deadline <= end:
@@ -408,14 +411,14 @@ class World:
             self.settle()
         self.now = end
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         for _ in range(100):
             if self.node.ready and self.node.raft.lease_valid(self.now):
                 return
-            self.pass_time(0.1)
+            self.advance(0.1)
         raise AssertionError("it does not come to lead")
 
-    def hear(self, leader_commit: Index, commit: Index = 0, *, session: int = 1) -> None:
+    def receive_heartbeats(self, leader_commit: Index, commit: Index = 0, *, session: int = 1) -> None:
         """Two heartbeats of a leader of term 5: the second proves by what it has heard that it is not old."""
         for number in (1, 2):
             self.round += 1
@@ -439,7 +442,7 @@ class World:
         self.node.receive(Heartbeat(term or self.node.raft.replica.term + 1, leader, self.me, 1, 0, 1), self.now)
 
 
-def healthy(message: RaftMessage) -> RaftMessage | None:
+def agreeing_response(message: RaftMessage) -> RaftMessage | None:
     """The answer of a server that agrees with everything."""
     term, me, sender = message.term, message.receiver, message.sender
     match message:
@@ -452,13 +455,13 @@ def healthy(message: RaftMessage) -> RaftMessage | None:
     return None
 
 
-class Mailbox:
+class FakeInbox:
     """Stands for the client socket: frames that were put in."""
 
     def __init__(self) -> None:
         self.frames: list[tuple[bytes, bytes]] = []
         self.lost: set[bytes] = set()
-        self.relief: list[bytes] = []
+        self.decongested_connections: list[bytes] = []
         """Connections that have room again."""
 
     def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
@@ -473,7 +476,7 @@ class Mailbox:
         return not self.frames
 
     def decongested(self) -> list[bytes]:
-        relieved, self.relief = self.relief, []
+        relieved, self.decongested_connections = self.decongested_connections, []
         return relieved
 
     def sender(self) -> str:
@@ -483,146 +486,113 @@ class Mailbox:
         return connection not in self.lost
 
 
-class RequestHarness:
-    """A world whose clients ask: requests go in as frames, and replies are collected."""
+class RequestHarness(NodeHarness):
+    """A `NodeHarness` with the real `Api`: requests go in as frames, and replies are recorded."""
 
-    def __init__(
-        self, directory: Path, servers: int = 1, *, bootstrapped: bool = True, limits: LimitSettings | None = None
-    ) -> None:
-        self.world = world = World(directory, servers, bootstrapped=bootstrapped, limits=limits)
-        self.told, self.mailbox, self.heartbeats, self.roster = (
-            world.told,
-            world.mailbox,
-            world.wire.heartbeats,
-            world.roster,
-        )
-        parts = world.parts
+    _last_id = 0
+
+    def open(self) -> None:
+        super().open()
+        parts = self.parts
         self.levels, self.duties, self.relay = parts.levels, parts.duties, parts.heartbeats
-        self.log_reader, self.operator, self.side = parts.log_reader, parts.operator, parts.clients
-        self._number = 0
+        self.log_reader, self.operator, self.clients = parts.log_reader, parts.operator, parts.clients
 
-    @property
-    def now(self) -> float:
-        return self.world.now
+    def enqueue(self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c") -> int:
+        """Put a request into the inbox without running the server, and return its id."""
+        self._last_id += 1
+        frame = encode_request(Request(PROTOCOL_VERSION, self._last_id, token, budget_ms, body))
+        self.inbox.frames.append((connection, frame))
+        return self._last_id
 
-    def clock(self) -> float:
-        return self.world.now
-
-    @property
-    def wall(self) -> float:
-        return self.world.wall
-
-    @wall.setter
-    def wall(self, now: float) -> None:
-        self.world.wall = now
-
-    # --- asking -------------------------------------------------------------------------------------------------------
-
-    def put_in(self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c") -> int:
-        """A request waits at the socket."""
-        self._number += 1
-        frame = encode_request(Request(PROTOCOL_VERSION, self._number, token, budget_ms, body))
-        self.mailbox.frames.append((connection, frame))
-        return self._number
-
-    def ask(self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c") -> int:
-        """Put a request in and let everything run."""
-        number = self.put_in(body, token=token, budget_ms=budget_ms, connection=connection)
+    def send(self, body: Body, **options: Any) -> int:
+        """Enqueue a request, run the server until it is idle, and return the request's id."""
+        request = self.enqueue(body, **options)
         self.run()
-        return number
+        return request
 
-    def answer(self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c") -> ReplyBody:
-        """The one answer to this request."""
-        number = self.ask(body, token=token, budget_ms=budget_ms, connection=connection)
-        bodies = self.told.to(number)
-        assert len(bodies) == 1, bodies
-        return bodies[0]
+    def request(self, body: Body, **options: Any) -> ReplyBody:
+        """Send a request, and return its only reply."""
+        replies = self.replies.to(self.send(body, **options))
+        assert len(replies) == 1, replies
+        return replies[0]
 
     def write(self, command: Command, **numbers: Any) -> int:
-        return self.ask(builders.write(command, **numbers))
+        return self.send(builders.write(command, **numbers))
 
-    # --- the daemon's turn ----------------------------------------------------------------------------------------------
-
-    def turn(self) -> None:
-        """One turn of the loop, without the disk and the peers."""
-        side, world = self.side, self.world
-        side.take_in(self.clock)
-        if world.node.next_deadline <= world.now:
-            world.node.tick(world.now)
-        batch = world.apply()
+    def run_once(self) -> None:
+        """Run one iteration of the event loop, without the disk and the peers."""
+        self.clients.take_in(self.clock)
+        if self.node.next_deadline <= self.now:
+            self.node.tick(self.now)
+        batch = self.apply()
         if batch is not None:
-            side.applied(batch, self.clock)
-        side.publish(self.clock)
+            self.clients.applied(batch, self.clock)
+        self.clients.publish(self.clock)
 
     def run(self) -> None:
-        """Turns, with disk and peers in between, until nothing moves."""
+        """Run the event loop, the disk and the peers until all are idle."""
         for _ in range(1000):
-            self.turn()
-            jobs = bool(self.world.disk.jobs)
-            for completion in self.world.disk.perform():
+            self.run_once()
+            jobs = bool(self.disk.jobs)
+            for completion in self.disk.perform():
                 if not (isinstance(completion, LogRead) and self.log_reader.taken(completion)):
-                    self.world.node.completed(completion, self.world.now)
-            answered = self.world.let_peers_answer()
-            has_requests = self.mailbox.frames or self.side.has_backlog or self.side.api.renewals.unfinished
-            if not (jobs or answered or self.world.node.behind or self.side.reads.unfinished or has_requests):
-                self.side.publish(self.clock)
+                    self.node.completed(completion, self.now)
+            responded = self.deliver_peer_responses()
+            has_requests = self.inbox.frames or self.clients.has_backlog or self.clients.api.renewals.unfinished
+            if not (jobs or responded or self.node.behind or self.clients.reads.unfinished or has_requests):
+                self.clients.publish(self.clock)
                 return
-        raise AssertionError("it never settles")
+        raise AssertionError("the server never becomes idle")
 
-    def pass_time(self, seconds: float) -> None:
-        """In steps of the daemon's `often`."""
-        end = self.world.now + seconds
-        while self.world.now < end:
-            self.world.now = min(end, self.world.now + 0.05)
+    def advance(self, seconds: float) -> None:
+        """Advance the clock in steps of the daemon's tick interval."""
+        end = self.now + seconds
+        while self.now < end:
+            self.now = min(end, self.now + 0.05)
             self.run()
-            self.side.tick(self.world.now)
+            self.clients.tick(self.now)
             self.run()
 
-    def lead(self) -> None:
-        for _ in range(100):
-            if self.world.node.ready and self.world.node.raft.lease_valid(self.world.now):
-                return
-            self.pass_time(0.1)
-        raise AssertionError("it does not come to lead")
-
-    def close(self) -> None:
-        self.world.close()
+    # Former names, until the tests of the agent and of permissions use the new ones.
+    world = property(lambda self: self)
+    told = property(lambda self: self.replies)
+    side = property(lambda self: self.clients)
+    put_in, ask, answer, turn, pass_time = enqueue, send, request, run_once, advance
+    lead, let_peers_answer = NodeHarness.become_leader, NodeHarness.deliver_peer_responses
 
 
-def until(desk: RequestHarness, condition: Callable[[], bool], seconds: float = 10.0) -> None:
+def run_until(server: RequestHarness, condition: Callable[[], bool], seconds: float = 10.0) -> None:
     """Let time pass until it is so."""
     for _ in range(int(seconds * 10)):
         if condition():
             return
-        desk.pass_time(0.1)
+        server.advance(0.1)
     raise AssertionError("it does not happen")
 
 
-def finished(desk: RequestHarness, body: Body) -> ReplyBody:
+def request_and_wait(server: RequestHarness, body: Body) -> ReplyBody:
     """Ask, and return the answer, for which time must pass."""
-    number = desk.ask(body)
-    until(desk, lambda: bool(desk.told.to(number)))
-    (answer,) = desk.told.to(number)
+    number = server.send(body)
+    run_until(server, lambda: bool(server.replies.to(number)))
+    (answer,) = server.replies.to(number)
     return answer
 
 
-def upgrade(desk: RequestHarness, level: int = levels.SUPPORTED) -> None:
+def upgrade(server: RequestHarness, level: int = levels.SUPPORTED) -> None:
     """Let the other servers say that they support this feature level, and the leader raise it."""
-    for server in desk.world.peers:
-        desk.levels.heard(
-            builders.key(server_name(server)), msgspec.structs.replace(builders.hello(server), level=level)
-        )
-    until(desk, lambda: desk.world.node.machine.feature_level >= level)
+    for peer in server.peers:
+        server.levels.heard(builders.key(server_name(peer)), msgspec.structs.replace(builders.hello(peer), level=level))
+    run_until(server, lambda: server.node.machine.feature_level >= level)
 
 
-MakeDesk = Callable[..., RequestHarness]
-MakeWorld = Callable[..., World]
+MakeServer = Callable[..., RequestHarness]
+MakeNode = Callable[..., NodeHarness]
 
 
-def raise_level(desk: RequestHarness) -> None:
+def raise_level(server: RequestHarness) -> None:
     """As the leader does once all servers support it."""
-    desk.side.writes.propose(c.RaiseFeatureLevel(desk.world.node.raft.replica.term, levels.SUPPORTED), desk.now)
-    desk.run()
+    server.clients.writes.propose(c.RaiseFeatureLevel(server.node.raft.replica.term, levels.SUPPORTED), server.now)
+    server.run()
 
 
 def code(body: ReplyBody) -> str:
@@ -642,11 +612,11 @@ def value(body: ReplyBody) -> bytes | None:
     return body.value.pairs[0].value if body.value.pairs else None
 
 
-def get(desk: RequestHarness, **given: object) -> ReplyBody:
-    return desk.answer(Read(KvGet("a"), **given))  # type: ignore[arg-type]
+def get(server: RequestHarness, **given: object) -> ReplyBody:
+    return server.request(Read(KvGet("a"), **given))  # type: ignore[arg-type]
 
 
-class Socket:
+class RecordingSocket:
     def __init__(self, room: int = 1 << 30) -> None:
         self.frames: list[bytes] = []
         self._room = room
@@ -660,7 +630,7 @@ class Socket:
     send_soon = send
 
 
-class Bench:
+class ManualWorker:
     """Stands for the helper thread: work is done when the test turns it."""
 
     def __init__(self) -> None:

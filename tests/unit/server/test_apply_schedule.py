@@ -13,7 +13,8 @@ from coordd.transport.clients import Connection
 from coordd.transport.security import generate
 from tests.bench import calls
 from tests.bench.load import Writer
-from tests.unit.transport.support import collect, wait_until, zmq_context
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect, zmq_context
 
 KEYS = KvList("bench/")
 
@@ -35,11 +36,11 @@ class World:
         for _ in range(count):
             self.cluster.write(self._writers)
         committed = self.cluster.servers[0].daemon._node.committed
-        wait_until(lambda: self._turn() or self.node.committed >= committed - 1)
+        wait_for(lambda: self._turn() or self.node.committed >= committed - 1)
 
     def ask(self, body: Body) -> ReplyBody:
         """Return the follower's reply, without moving the clock."""
-        wait_until(lambda: self._connection.up)
+        wait_for(lambda: self._connection.up)
         assert self._connection.send(encode_request(Request(PROTOCOL_VERSION, 1, calls.SECRET, 60_000, body)))
         return decode_reply(collect(lambda: self._turn() or self._connection.receive(1))[0]).body
 
@@ -50,36 +51,36 @@ class World:
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def harness() -> Iterator[World]:
     with calls.cluster_in_memory(1) as (cluster, writers), zmq_context() as context:
         follower = cluster.servers[1].daemon
         address, key = follower._client_socket.address, follower._pair.public
         with closing(Connection.to_server(context, address, key, generate())) as connection:
-            world = World(cluster, writers, connection)
-            world.write(5)
-            assert world.delayed >= 3
-            yield world
+            harness = World(cluster, writers, connection)
+            harness.write(5)
+            assert harness.delayed >= 3
+            yield harness
 
 
-def test_follower_applies_after_a_delay_or_when_many_entries_wait(world: World) -> None:
-    assert world.follower.daemon._sleep() <= DELAY_SECONDS + 1e-6
-    world.cluster._clock.next_chunk(DELAY_SECONDS)
-    world.follower.turn(0.0, time_passed=True)
-    assert world.delayed == 0
-    applied = world.node.machine.applied
-    world.write(MAX_DELAYED_ENTRIES + 2)
-    assert world.node.machine.applied >= applied + MAX_DELAYED_ENTRIES
+def test_follower_applies_after_a_delay_or_when_many_entries_wait(harness: World) -> None:
+    assert harness.follower.daemon._sleep() <= DELAY_SECONDS + 1e-6
+    harness.cluster._clock.next_chunk(DELAY_SECONDS)
+    harness.follower.turn(0.0, time_passed=True)
+    assert harness.delayed == 0
+    applied = harness.node.machine.applied
+    harness.write(MAX_DELAYED_ENTRIES + 2)
+    assert harness.node.machine.applied >= applied + MAX_DELAYED_ENTRIES
 
 
-def test_reads_and_subscriptions_see_no_delay(world: World) -> None:
-    committed = world.node.committed
-    stale = world.ask(Read(KEYS, "stale"))
+def test_reads_and_subscriptions_see_no_delay(harness: World) -> None:
+    committed = harness.node.committed
+    stale = harness.ask(Read(KEYS, "stale"))
     assert isinstance(stale, ReadResult)
     assert stale.index >= committed
-    world.write(3)
-    consistent = world.ask(Read(KEYS, "consistent"))
+    harness.write(3)
+    consistent = harness.ask(Read(KEYS, "consistent"))
     assert isinstance(consistent, ReadResult)
-    assert consistent.index == world.cluster.servers[0].daemon._node.committed
-    assert isinstance(world.ask(Subscribe(1, KEYS)), View)
-    world.write(3)
-    assert world.delayed == 0
+    assert consistent.index == harness.cluster.servers[0].daemon._node.committed
+    assert isinstance(harness.ask(Subscribe(1, KEYS)), View)
+    harness.write(3)
+    assert harness.delayed == 0

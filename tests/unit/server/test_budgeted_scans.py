@@ -5,45 +5,45 @@ import pytest
 from coordd.messages import command as c
 from coordd.state import leader_queries
 from tests.unit.server.requests.subscriber import Subscriber, register, run
-from tests.unit.server.support import RequestHarness, until
+from tests.unit.server.support import RequestHarness, run_until
 from tests.unit.server.work import WorkPerTurn
 
 
 def test_instance_with_very_many_checks_is_streamed_in_slices(
     upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk = upgraded
-    register(desk, 1)
-    run(desk, c.Register("n1", "10.0.0.1", checks=tuple(c.CheckDefinition(f"c{n}", "c") for n in range(400))))
-    desk.world.budget.query, desk.world.budget.slice = 400, 300
-    work, subscribers = WorkPerTurn(desk, monkeypatch), [Subscriber(desk), Subscriber(desk)]
+    server = upgraded
+    register(server, 1)
+    run(server, c.Register("n1", "10.0.0.1", checks=tuple(c.CheckDefinition(f"c{n}", "c") for n in range(400))))
+    server.budget.query, server.budget.slice = 400, 300
+    work, subscribers = WorkPerTurn(server, monkeypatch), [Subscriber(server), Subscriber(server)]
     for _ in range(2):
-        desk.pass_time(0.2)
+        server.advance(0.2)
         for subscriber in subscribers:
             subscriber.read()
             assert subscriber.is_current()
-        register(desk, 1, "critical")
-    assert desk.world.observed.long_queries == 2
+        register(server, 1, "critical")
+    assert server.metrics.long_queries == 2
     assert work.maximum < 1_500 < 5_000 < work.total
 
 
 def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: RequestHarness) -> None:
-    desk = upgraded
-    desk.world.budget.query = 0
+    server = upgraded
+    server.budget.query = 0
     details = (c.CheckDetails("c", '{"DeregisterCriticalServiceAfter":"65s"}'),)
     checks, services = (c.CheckDefinition("c", "c", "critical", "web"),), (c.ServiceDefinition("web", "web"),)
-    run(desk, c.Register("n1", "10.1.1.1", services=services, checks=checks, check_details=details))
-    until(desk, lambda: desk.world.node.machine.row_counts["services"] == 0, 80.0)
-    assert desk.world.observed.long_queries > 6
+    run(server, c.Register("n1", "10.1.1.1", services=services, checks=checks, check_details=details))
+    run_until(server, lambda: server.node.machine.row_counts["services"] == 0, 80.0)
+    assert server.metrics.long_queries > 6
 
 
 def test_recursive_deletion_does_not_count_a_large_prefix(
     upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk, machine = upgraded, upgraded.world.node.machine
+    server, machine = upgraded, upgraded.node.machine
     monkeypatch.setattr(leader_queries, "_MAX_COUNTED", 16)
     for first in range(0, 640, 64):
-        desk.write(c.Transaction(tuple(c.Step(change=c.KvPut(f"k{first + n}", b"")) for n in range(64))))
+        server.write(c.Transaction(tuple(c.Step(change=c.KvPut(f"k{first + n}", b"")) for n in range(64))))
     before = machine.meter.used
     assert len(machine.preceding(c.KvDeleteTree("k"), 1)) == 2
     assert machine.meter.used - before < 30

@@ -27,34 +27,34 @@ from coordd.server.rpc.replies import Waiter
 from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
 from tests.unit.server.builders import expect, write
 from tests.unit.server.gateway_harness import DC2, Child, Stage, line, staged
-from tests.unit.server.support import MakeDesk
+from tests.unit.server.support import MakeServer
 
 ASKED = wrap_for_forwarding("dc2", Read(KvGet("a")))
 
 
 @pytest.fixture
-def stage(make_desk: MakeDesk) -> Iterator[Stage]:
-    yield from staged(make_desk(1))
+def stage(make_server: MakeServer) -> Iterator[Stage]:
+    yield from staged(make_server(1))
 
 
 @pytest.fixture
-def guarded(make_desk: MakeDesk) -> Iterator[Stage]:
+def guarded(make_server: MakeServer) -> Iterator[Stage]:
     """One with access control."""
-    yield from staged(secured(lambda: make_desk(1)))
+    yield from staged(secured(lambda: make_server(1)))
 
 
 def test_a_cluster_alone_has_no_process(stage: Stage) -> None:
     for _ in range(3):
         stage.tick(10)
     assert stage.children == []
-    assert stage.code(stage.desk.ask(ASKED)) == ["no-path"]
+    assert stage.code(stage.server.send(ASKED)) == ["no-path"]
 
 
 def test_a_request_passes_with_the_token_of_its_caller_and_comes_back_as_it_is(stage: Stage) -> None:
     child = stage.joined()
     (configured,) = child.heard()
     assert configured == g.Configure((g.Joined("dc2", "c2", DC2.servers, "its token"),), leads=True)
-    number = stage.desk.ask(ASKED, token="caller's", budget_ms=10_000)
+    number = stage.server.send(ASKED, token="caller's", budget_ms=10_000)
     asked = expect(g.Forward, *child.heard())
     assert (asked.datacenter, asked.token, asked.body) == ("dc2", "caller's", ASKED.body)
     assert 9_000 <= asked.budget_ms < 10_000
@@ -62,20 +62,20 @@ def test_a_request_passes_with_the_token_of_its_caller_and_comes_back_as_it_is(s
     child.say(g.Answer(asked.number, reply))
     child.say(g.Answer(asked.number, reply))  # a second one is nobody's
     stage.tick()
-    assert stage.desk.told.to(number) == [reply]
+    assert stage.server.replies.to(number) == [reply]
 
 
 def test_what_finds_no_path_is_counted(stage: Stage) -> None:
     child = stage.joined(up=False)
     child.heard()
-    number = stage.desk.ask(ASKED)  # the gateway may have a copy of the answer
+    number = stage.server.send(ASKED)  # the gateway may have a copy of the answer
     asked = expect(g.Forward, *child.heard())
     child.say(g.Failed(asked.number, Error("no-path", "No path to datacenter")))
     stage.tick()
     assert stage.code(number) == ["no-path"]
-    assert stage.code(stage.desk.ask(wrap_for_forwarding("dc3", Read(KvGet("a"))))) == ["no-path"]
+    assert stage.code(stage.server.send(wrap_for_forwarding("dc3", Read(KvGet("a"))))) == ["no-path"]
     assert child.heard() == []
-    shown = expect(Datacenters, stage.desk.answer(DatacentersRequest()))
+    shown = expect(Datacenters, stage.server.request(DatacentersRequest()))
     assert (shown.name, [(one.name, one.up, one.refused, one.fault) for one in shown.joined]) == (
         "test",
         [("dc2", False, 1, "cut")],
@@ -85,7 +85,7 @@ def test_what_finds_no_path_is_counted(stage: Stage) -> None:
 
 
 def test_connecting_link_is_not_reported_as_lost(stage: Stage) -> None:
-    assert isinstance(stage.desk.answer(write(DC2)), Written)
+    assert isinstance(stage.server.request(write(DC2)), Written)
     stage.tick()
     for told in (g.LinkStatus("dc2", False, 0, -1, "", ()), line(), line(up=False)):
         stage.children[-1].say(g.StatusReport((told,)))
@@ -95,11 +95,11 @@ def test_connecting_link_is_not_reported_as_lost(stage: Stage) -> None:
 
 def test_exited_process_is_restarted_with_backoff(stage: Stage) -> None:
     child = stage.joined()
-    number = stage.desk.ask(ASKED, budget_ms=60_000)
+    number = stage.server.send(ASKED, budget_ms=60_000)
     child.pipe.close()
     stage.tick()
     assert stage.code(number) == ["outcome-unknown"]
-    assert stage.code(stage.desk.ask(ASKED)) == ["no-path"]
+    assert stage.code(stage.server.send(ASKED)) == ["no-path"]
     assert child.killed
     stage.tick(0.5)
     assert len(stage.children) == 1
@@ -126,7 +126,7 @@ def test_a_process_that_hangs_or_talks_nonsense_is_replaced(stage: Stage) -> Non
 
 def test_requests_end_with_their_time(stage: Stage) -> None:
     child = stage.joined()
-    number = stage.desk.ask(ASKED, budget_ms=2_000)
+    number = stage.server.send(ASKED, budget_ms=2_000)
     stage.tick(3)
     assert stage.code(number) == ["outcome-unknown"]
     assert not child.killed
@@ -136,8 +136,10 @@ def test_requests_end_with_their_time(stage: Stage) -> None:
 def waits(stage: Stage, count: int, connection: bytes, token: str = "") -> list[str]:
     """Reads that wait in dc2 for a change. How those end that did not pass."""
     asked = wrap_for_forwarding("dc2", Read(KvGet("a"), "stale", index=7, wait_ms=600_000))
-    numbers = [stage.desk.put_in(asked, token=token, connection=connection, budget_ms=3_600_000) for _ in range(count)]
-    stage.desk.run()
+    numbers = [
+        stage.server.enqueue(asked, token=token, connection=connection, budget_ms=3_600_000) for _ in range(count)
+    ]
+    stage.server.run()
     return [code for number in numbers for code in stage.code(number)]
 
 
@@ -153,16 +155,16 @@ def test_remote_blocking_reads_leave_capacity_and_end_with_their_clients(
     assert waits(stage, 20, b"greedy") == ["busy"] * 4
     assert waits(stage, 16, b"modest") == []
     child.heard()
-    assert stage.code(stage.desk.ask(ASKED, connection=b"greedy")) == []  # it passes, and is no wait
+    assert stage.code(stage.server.send(ASKED, connection=b"greedy")) == []  # it passes, and is no wait
     quick = expect(g.Forward, *child.heard())
-    assert stage.code(stage.desk.ask(Unsubscribe(0, quick.number), connection=b"stranger")) == ["Ok"]
+    assert stage.code(stage.server.send(Unsubscribe(0, quick.number), connection=b"stranger")) == ["Ok"]
     assert forgotten(child) == 0
-    stage.desk.mailbox.lost.add(b"greedy")
-    stage.desk.pass_time(3)
+    stage.server.inbox.lost.add(b"greedy")
+    stage.server.advance(3)
     assert forgotten(child) == 17
     assert waits(stage, 16, b"other") == []
-    last = stage.desk._number
-    stage.desk.ask(Unsubscribe(0, last), connection=b"other")
+    last = stage.server._last_id
+    stage.server.send(Unsubscribe(0, last), connection=b"other")
     assert forgotten(child) == 1
     assert waits(stage, 2, b"other") == ["busy"]
 
@@ -173,14 +175,14 @@ def test_clients_without_a_token_leave_capacity_for_tokens_accepted_remotely(
     monkeypatch.setattr(gateway, "MAX_WAITING", 64)
     child = guarded.joined(token=ROOT)
     child.heard()
-    guarded.desk.ask(ASKED, token="of dc2")
+    guarded.server.send(ASKED, token="of dc2")
     asked = expect(g.Forward, *child.heard())
     child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
     guarded.tick()
     assert [len(waits(guarded, 8, b"%d" % number, f"guess {number}")) for number in range(4)] == [0, 0, 8, 8]
     assert waits(guarded, 8, b"honest", "of dc2") == []
     child.heard()
-    guarded.desk.ask(wrap_for_forwarding("dc2", ServersRequest()), token="guess 4")  # whose token is not looked at
+    guarded.server.send(wrap_for_forwarding("dc2", ServersRequest()), token="guess 4")  # whose token is not looked at
     asked = expect(g.Forward, *child.heard())
     child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
     guarded.tick()
@@ -193,7 +195,7 @@ def test_the_leader_keeps_the_present_servers_of_the_other_side(stage: Stage) ->
     child.say(g.StatusReport((line(key="n" * 40),)))
     stage.tick()
     stage.tick(0.1)
-    ((row, servers),) = stage.desk.world.node.machine.datacenters()
+    ((row, servers),) = stage.server.node.machine.datacenters()
     assert (servers[0].public_key, row.token) == ("n" * 40, "its token")
 
 
@@ -217,18 +219,18 @@ def test_local_token_is_authorized_locally_for_failover(guarded: Stage) -> None:
     child = guarded.joined(token=ROOT)
     child.heard()
     asked = wrap_for_forwarding("dc2", Read(ServiceHealth("web")), "web")
-    assert guarded.code(guarded.desk.ask(asked, token=NOBODY)) == ["denied"]
-    guarded.desk.ask(asked, token=ROOT)
+    assert guarded.code(guarded.server.send(asked, token=NOBODY)) == ["denied"]
+    guarded.server.send(asked, token=ROOT)
     assert expect(g.Forward, *child.heard()).service == "web"
 
 
 def test_a_prepared_query_fails_over_with_its_own_token(guarded: Stage) -> None:
     query = PreparedQuery("web", "best", datacenters=("dc2",))
     stored = PutPreparedQuery(str(UUID(int=1)), query, secret_hash=hashed(ROOT))
-    assert isinstance(guarded.desk.answer(write(stored), token=ROOT), Written)
+    assert isinstance(guarded.server.request(write(stored), token=ROOT), Written)
     child = guarded.joined(token=ROOT)
     child.heard()
-    guarded.desk.ask(wrap_for_forwarding("dc2", Read(ServiceHealth("web")), "web", "best"), token=NOBODY)
+    guarded.server.send(wrap_for_forwarding("dc2", Read(ServiceHealth("web")), "web", "best"), token=NOBODY)
     passed = expect(g.Forward, *child.heard())
     assert passed.choice is not None
     assert (passed.service, passed.choice.name) == ("web", "best")
@@ -236,12 +238,12 @@ def test_a_prepared_query_fails_over_with_its_own_token(guarded: Stage) -> None:
         wrap_for_forwarding("dc2", Read(ServiceHealth("db")), "db", "best"),
         wrap_for_forwarding("dc2", ASKED, "web", "best"),
     ):
-        assert guarded.code(guarded.desk.ask(other, token=NOBODY)) == ["denied"]
+        assert guarded.code(guarded.server.send(other, token=NOBODY)) == ["denied"]
 
 
 def test_the_process_ends_when_the_last_datacenter_is_left(stage: Stage) -> None:
     child = stage.joined()
-    assert isinstance(expect(Written, stage.desk.answer(write(LeaveDatacenter("dc2")))).result, c.Done)
+    assert isinstance(expect(Written, stage.server.request(write(LeaveDatacenter("dc2")))).result, c.Done)
     stage.tick()
     assert child.killed
     stage.tick(100)
@@ -249,7 +251,7 @@ def test_the_process_ends_when_the_last_datacenter_is_left(stage: Stage) -> None
 
 
 def test_group_is_not_a_datacenter_and_its_id_is_learned(stage: Stage) -> None:
-    assert isinstance(stage.desk.answer(write(AddGroup("metrics", "test", "s" * 64))), Written)
+    assert isinstance(stage.server.request(write(AddGroup("metrics", "test", "s" * 64))), Written)
     stage.tick()
     (child,) = stage.children
     configured = expect(g.Configure, *child.heard())
@@ -257,10 +259,10 @@ def test_group_is_not_a_datacenter_and_its_id_is_learned(stage: Stage) -> None:
     child.say(g.StatusReport((g.LinkStatus("metrics", True, 1000, 10, "", configured.joined[0].servers, "c9"),)))
     stage.tick()
     stage.tick()
-    ((row, _),) = stage.desk.world.node.machine.datacenters()
+    ((row, _),) = stage.server.node.machine.datacenters()
     assert row.cluster_id == "c9"
     for groups, names in ((False, []), (True, ["metrics"])):
-        shown = expect(Datacenters, stage.desk.answer(DatacentersRequest(groups)))
+        shown = expect(Datacenters, stage.server.request(DatacentersRequest(groups)))
         assert [one.name for one in shown.joined] == names
     metrics = stage.gateway.metrics()
     assert [metrics[name] for name in ("datacenters_joined", "groups", "groups_cut")] == [0, 1, 0]
@@ -272,7 +274,7 @@ def test_group_is_not_a_datacenter_and_its_id_is_learned(stage: Stage) -> None:
     child.say(g.StatusReport((g.LinkStatus("metrics", False, 1000, 10, fault, configured.joined[0].servers, "c10"),)))
     stage.tick()
     stage.tick()
-    ((row, _),) = stage.desk.world.node.machine.datacenters()
+    ((row, _),) = stage.server.node.machine.datacenters()
     assert row.cluster_id == "c10"
 
 
@@ -280,8 +282,8 @@ def test_what_the_server_itself_asks_comes_back_to_it(stage: Stage) -> None:
     child = stage.joined()
     child.heard()
     answers: list[object] = []
-    waiter = Waiter(b"", 0, stage.desk.now + 5, then=answers.append)
-    stage.gateway.ask("t", ASKED, waiter, stage.desk.now)
+    waiter = Waiter(b"", 0, stage.server.now + 5, then=answers.append)
+    stage.gateway.ask("t", ASKED, waiter, stage.server.now)
     asked = expect(g.Forward, *child.heard())
     child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
     stage.tick()
@@ -292,13 +294,13 @@ def test_what_another_cluster_says_of_its_servers_is_checked_as_files_are(stage:
     for address, key in (("no address", "k" * 40), ("10.2.0.1:0", "k" * 40), ("10.2.0.1:8311", "\\" * 40)):
         servers = (ServerElsewhere(address, key),)
         for said in (msgspec.structs.replace(DC2, servers=servers), RenewDatacenter("dc2", "c2", servers)):
-            assert expect(Error, stage.desk.answer(write(said))).code == "invalid"
+            assert expect(Error, stage.server.request(write(said))).code == "invalid"
 
 
 def test_token_of_another_cluster_is_not_confused_with_a_similar_one(stage: Stage) -> None:
     offer = Offer("ABCDEF01")
     for said in (InviteDatacenter(bytes(32), 1 << 62, offer), msgspec.structs.replace(DC2, offer=offer)):
-        assert "capital letters" in expect(Error, stage.desk.answer(write(said))).text
+        assert "capital letters" in expect(Error, stage.server.request(write(said))).text
 
 
 def test_addresses_announced_by_a_datacenter_outlive_those_of_its_lost_link(stage: Stage) -> None:
@@ -306,14 +308,14 @@ def test_addresses_announced_by_a_datacenter_outlive_those_of_its_lost_link(stag
     child.say(g.StatusReport((line(up=False),)))
     stage.tick()
     moved = (ServerElsewhere("10.2.0.99:8311", "k" * 40),)
-    assert isinstance(stage.desk.answer(write(RenewDatacenter("dc2", "c2", moved))), Written)
+    assert isinstance(stage.server.request(write(RenewDatacenter("dc2", "c2", moved))), Written)
     stage.tick(60)
-    ((_, servers),) = stage.desk.world.node.machine.datacenters()
+    ((_, servers),) = stage.server.node.machine.datacenters()
     assert servers == moved
 
 
 def test_only_operators_see_why_a_datacenter_is_lost(guarded: Stage) -> None:
     guarded.joined(up=False, token=ROOT)
     for token, fault in ((ROOT, "cut"), (NOBODY, ""), ("", "")):
-        found = expect(Datacenters, guarded.desk.answer(DatacentersRequest(), token=token))
+        found = expect(Datacenters, guarded.server.request(DatacentersRequest(), token=token))
         assert [one.fault for one in found.joined] == [fault]

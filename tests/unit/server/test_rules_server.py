@@ -30,14 +30,14 @@ def test_rule_60_the_clock_counts_suspend(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
-def test_rule_64_reads_leave_the_log_alone(desk: RequestHarness, consistency: str) -> None:
-    desk.write(KvPut("a", b"1"))
-    log = desk.world.node.raft.replica.log
+def test_rule_64_reads_leave_the_log_alone(server: RequestHarness, consistency: str) -> None:
+    server.write(KvPut("a", b"1"))
+    log = server.node.raft.replica.log
     before = log.last
     for _ in range(20):
         if consistency == "default":
-            desk.world.node.raft.replica.leading.lease_until = 0.0  # type: ignore[union-attr]
-        assert isinstance(desk.answer(Read(KvGet("a"), consistency)), ReadResult)  # type: ignore[arg-type]
+            server.node.raft.replica.leading.lease_until = 0.0  # type: ignore[union-attr]
+        assert isinstance(server.request(Read(KvGet("a"), consistency)), ReadResult)  # type: ignore[arg-type]
     assert log.last == before
 
 

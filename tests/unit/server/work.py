@@ -9,9 +9,9 @@ from tests.unit.server.support import RequestHarness
 
 
 class WorkPerTurn:
-    def __init__(self, desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
         self.maximum = self.total = 0
-        meters, turn, create = [desk.world.node.machine.meter], desk.turn, Meter.__init__
+        meters, turn, create = [server.node.machine.meter], server.run_once, Meter.__init__
 
         def created(meter: Meter, *arguments: Any) -> None:
             create(meter, *arguments)
@@ -24,4 +24,4 @@ class WorkPerTurn:
             self.maximum, self.total = max(self.maximum, used), self.total + used
 
         monkeypatch.setattr(Meter, "__init__", created)
-        monkeypatch.setattr(desk, "turn", counted)
+        monkeypatch.setattr(server, "run_once", counted)

@@ -8,6 +8,7 @@ from typing import TypeVar
 from coordd.transport.security import Gate
 from coordd.transport.sockets import Context, close_context, open_context
 from tests.support.ports import own_ports
+from tests.support.waiting import wait_for
 
 T = TypeVar("T")
 
@@ -15,15 +16,6 @@ T = TypeVar("T")
 def own_address() -> str:
     """Nobody else gets it while nobody listens there: a server can come back to it."""
     return f"127.0.0.1:{own_ports(1)[0]}"
-
-
-def wait_until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    """Fail if the condition does not come true in time."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            raise AssertionError("the condition did not come true in time")
-        time.sleep(0.005)
 
 
 def collect(receive: Callable[[], list[T]], count: int = 1) -> list[T]:
@@ -34,7 +26,7 @@ def collect(receive: Callable[[], list[T]], count: int = 1) -> list[T]:
         got.extend(receive())
         return len(got) >= count
 
-    wait_until(complete)
+    wait_for(complete)
     return got
 
 

@@ -8,13 +8,13 @@ ACTOR = """
 import time
 from coordd.transport.clients import ClientSocket, Connection
 from coordd.transport.security import Gate, generate
-from tests.unit.transport.support import collect, gated_context, wait_until, zmq_context
+from tests.unit.transport.support import collect, gated_context, zmq_context
 
 pair = generate()
 with gated_context() as (inside, gate), zmq_context() as outside:
     clients = ClientSocket.on_network(inside, pair, "127.0.0.1:0", gate)
     connection = Connection.to_server(outside, clients.address, pair.public, generate())
-    wait_until(lambda: connection.up)
+    wait_for(lambda: connection.up)
     sent = 0
 
     def full():
@@ -23,16 +23,16 @@ with gated_context() as (inside, gate), zmq_context() as outside:
         sent += sum(tried)
         return sent > 1500 and not any(tried)
 
-    wait_until(full)
+    wait_for(full)
     connection.close()
     # Longer than any heartbeat's interval: there is nothing to see while all is well.
     until = time.monotonic() + 2.5
-    wait_until(lambda: time.monotonic() > until)
+    wait_for(lambda: time.monotonic() > until)
     got = collect(lambda: clients.receive(100, 10_000_000), 500)
     other = Connection.to_server(outside, clients.address, pair.public, generate())
-    wait_until(lambda: other.up)
+    wait_for(lambda: other.up)
     assert other.send(b"after")
-    wait_until(lambda: any(data == b"after" for _, data in clients.receive(100, 10_000_000)))
+    wait_for(lambda: any(data == b"after" for _, data in clients.receive(100, 10_000_000)))
     other.close()
     clients.close()
 print("alive")

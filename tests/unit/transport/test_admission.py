@@ -7,7 +7,8 @@ import pytest
 from coordd.transport import security
 from coordd.transport.clients import ClientSocket, Connection
 from coordd.transport.security import generate
-from tests.unit.transport.support import gated_context, own_address, wait_until
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import gated_context, own_address
 
 
 def test_clients_beyond_the_burst_wait_and_are_admitted_later(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -22,11 +23,11 @@ def test_clients_beyond_the_burst_wait_and_are_admitted_later(monkeypatch: pytes
             stack.enter_context(closing(Connection.to_server(context, server.address, pair.public, generate())))
             for _ in range(5)
         ]
-        wait_until(lambda: len(gate._waiting) == 3 and sum(client.up for client in clients) == 2)
+        wait_for(lambda: len(gate._waiting) == 3 and sum(client.up for client in clients) == 2)
 
         def all_admitted() -> bool:
             now[0] += 0.125
             return all(client.up for client in clients)
 
-        wait_until(all_admitted)
+        wait_for(all_admitted)
         assert gate.admitted == 5

@@ -16,7 +16,8 @@ from coordd.messages.local import decode_local_request
 from coordd.transport import batches
 from coordd.transport.clients import ClientSocket, Connection, Poller
 from coordd.transport.sockets import Context, Socket, open_socket, readable, writable
-from tests.unit.transport.support import collect, wait_until, zmq_context
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect, zmq_context
 
 MESSAGES = [b"one", b"two", b"three"]
 
@@ -37,7 +38,7 @@ def server(context: Context, tmp_path: Path) -> Iterator[ClientSocket]:
 def raw_client(context: Context, server: ClientSocket) -> Iterator[Socket]:
     dealer = open_socket(context, zmq.DEALER, queue=10)
     dealer.connect(server.address)
-    wait_until(lambda: writable(dealer))
+    wait_for(lambda: writable(dealer))
     yield dealer
     dealer.close()
 
@@ -53,7 +54,7 @@ def raw_server(context: Context, tmp_path: Path) -> Iterator[Socket]:
 @pytest.fixture
 def connection(context: Context, raw_server: Socket, tmp_path: Path) -> Iterator[Connection]:
     with closing(Connection.to_path(context, tmp_path / "socket")) as connection:
-        wait_until(lambda: connection.up)
+        wait_for(lambda: connection.up)
         yield connection
 
 
@@ -98,13 +99,13 @@ def test_every_message_of_a_refused_batch_is_reported(connection: Connection, ra
     raw_server.send_multipart([frames(raw_server, 1)[0][0], batches.pack(MESSAGES)])
     collect(lambda: connection.receive(10), 3)
     raw_server.close()
-    wait_until(lambda: not connection.up)
+    wait_for(lambda: not connection.up)
     assert connection.send_all([b"x"] * 100) == list(range(100))
 
 
 def test_server_accepts_an_offer(raw_client: Socket, server: ClientSocket) -> None:
     raw_client.send(batches.OFFER)
-    wait_until(lambda: not server.receive(10, 1000) and readable(raw_client))
+    wait_for(lambda: not server.receive(10, 1000) and readable(raw_client))
     assert raw_client.recv() == batches.OFFER
 
 
@@ -128,7 +129,7 @@ def test_replies_share_a_frame_and_are_not_overtaken(raw_client: Socket, server:
 def test_dropped_replies_are_counted(raw_client: Socket, server: ClientSocket) -> None:
     client = send_batch(raw_client, server)
     raw_client.close()
-    wait_until(lambda: not server.receive(10, 1000) and not server.is_connected(client))
+    wait_for(lambda: not server.receive(10, 1000) and not server.is_connected(client))
     for message in MESSAGES:
         server.send_soon(client, message)
     assert not server.send(client, b"pushed")

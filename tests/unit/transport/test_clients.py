@@ -14,7 +14,8 @@ from coordd.transport.clients import MAX_REQUEST_BYTES, ClientSocket, Connection
 from coordd.transport.security import Gate, generate, secure_client
 from coordd.transport.sockets import Context, open_socket, writable
 from tests.support.descriptors import no_descriptors
-from tests.unit.transport.support import collect, gated_context, own_address, stays_false, wait_until, zmq_context
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect, gated_context, own_address, stays_false, zmq_context
 
 PAIR = generate()
 
@@ -33,7 +34,7 @@ def outside() -> Iterator[Context]:
 
 def connect(context: Context, clients: ClientSocket) -> Connection:
     connection = Connection.to_server(context, clients.address, PAIR.public, generate())
-    wait_until(lambda: connection.up)
+    wait_for(lambda: connection.up)
     return connection
 
 
@@ -46,7 +47,7 @@ def bind_again(context: Context, gate: Gate, address: str) -> ClientSocket:
             bound.append(ClientSocket.on_network(context, PAIR, address, gate))
         return bool(bound)
 
-    wait_until(try_again)
+    wait_for(try_again)
     return bound[0]
 
 
@@ -83,7 +84,7 @@ def test_a_reply_to_a_client_that_left_is_reported_as_dropped(inside: tuple[Cont
     [(who, _)] = take(clients)
     assert not clients.send(b"nobody", b"answer")
     connection.close()
-    wait_until(lambda: not clients.send(who, b"answer"))
+    wait_for(lambda: not clients.send(who, b"answer"))
     clients.close()
 
 
@@ -97,7 +98,7 @@ def test_whether_a_client_is_still_there(inside: tuple[Context, Gate], outside: 
     assert collect(lambda: connection.receive(10), 1) == [b"answer"]
     assert not clients.is_connected(b"nobody")
     connection.close()
-    wait_until(lambda: not clients.is_connected(who))
+    wait_for(lambda: not clients.is_connected(who))
     clients.close()
 
 
@@ -120,7 +121,7 @@ def test_unread_large_answers_are_bounded_in_bytes(inside: tuple[Context, Gate],
     reader = open_socket(outside, zmq.DEALER, queue=1)  # or ZeroMQ reads for whoever does not
     secure_client(reader, PAIR.public, generate())
     reader.connect(f"tcp://{clients.address}")
-    wait_until(lambda: writable(reader))
+    wait_for(lambda: writable(reader))
     reader.send(b"question")
     [(who, _)] = take(clients)
     taken = 0
@@ -132,7 +133,7 @@ def test_unread_large_answers_are_bounded_in_bytes(inside: tuple[Context, Gate],
         assert taken < 500, "of 100 KB each; the kernel's buffers hold some"
         return not any(tried)
 
-    wait_until(full)
+    wait_for(full)
     assert clients.decongested() == []
     assert clients.send(who, b"small")
     for _ in range(taken):
@@ -152,7 +153,7 @@ def test_a_client_that_is_busy_for_some_seconds_loses_no_answer(inside: tuple[Co
     reader.setsockopt(zmq.RCVBUF, 4096)
     secure_client(reader, PAIR.public, generate())
     reader.connect(f"tcp://{clients.address}")
-    wait_until(lambda: writable(reader))
+    wait_for(lambda: writable(reader))
     reader.send(b"question")
     [(who, _)] = take(clients)
     assert all(clients.send(who, bytes(100_000)) for _ in range(50))
@@ -187,7 +188,7 @@ def test_message_with_very_many_parts_is_read_in_batches(inside: tuple[Context, 
     stranger = open_socket(outside, zmq.DEALER, queue=10)
     secure_client(stranger, PAIR.public, generate())
     stranger.connect(f"tcp://{clients.address}")
-    wait_until(lambda: writable(stranger))
+    wait_for(lambda: writable(stranger))
     stranger.send_multipart([b"part"] * 1000)
     stranger.send(b"whole")
     assert clients.poll_target.poll(60_000)
@@ -222,7 +223,7 @@ def test_wrong_key_is_distinguished_from_an_absent_server(inside: tuple[Context,
     right = connect(outside, clients)
     wrong = Connection.to_server(outside, clients.address, generate().public, generate())
     nobody = Connection.to_server(outside, "127.0.0.1:1", PAIR.public, generate())
-    wait_until(lambda: not wrong.up and wrong.rejected)
+    wait_for(lambda: not wrong.up and wrong.rejected)
     assert not right.rejected
     assert not nobody.up
     assert not nobody.rejected
@@ -236,7 +237,7 @@ def test_a_lost_connection_stays_lost(inside: tuple[Context, Gate], outside: Con
     clients = ClientSocket.on_network(context, PAIR, address, gate)
     connection = connect(outside, clients)
     clients.close()
-    wait_until(lambda: not connection.up)
+    wait_for(lambda: not connection.up)
     again = bind_again(context, gate, address)
     # ZeroMQ connects again by itself: a fresh connection gets through, this one must not.
     fresh = connect(outside, again)
@@ -256,7 +257,7 @@ def test_loss_between_two_checks_is_detected(inside: tuple[Context, Gate], outsi
     # Not looked at meanwhile: by now ZeroMQ has connected it again, as the second one shows by its own connection.
     fresh = connect(outside, again)
     stays_false(lambda: False, 0.8)
-    wait_until(lambda: not connection.up)  # the first look tells it, unless ZeroMQ itself was held up
+    wait_for(lambda: not connection.up)  # the first look tells it, unless ZeroMQ itself was held up
     for each in (connection, fresh, again):
         each.close()
 
@@ -293,7 +294,7 @@ def test_a_request_that_is_too_large_ends_its_connection_only(inside: tuple[Cont
     clients = ClientSocket.on_network(inside[0], PAIR, "127.0.0.1:0", inside[1])
     greedy, modest = connect(outside, clients), connect(outside, clients)
     assert greedy.send(b"x" * (MAX_REQUEST_BYTES + 1))
-    wait_until(lambda: not greedy.up)
+    wait_for(lambda: not greedy.up)
     assert modest.send(b"small")
     assert [data for _, data in take(clients)] == [b"small"]
     for each in (greedy, modest, clients):
@@ -306,7 +307,7 @@ def test_a_path_is_for_its_owner_alone(tmp_path: Path, outside: Context) -> None
         clients = ClientSocket.on_path(context, path)
         assert path.stat().st_mode & 0o777 == 0o600
         connection = Connection.to_path(outside, path)
-        wait_until(lambda: connection.up)
+        wait_for(lambda: connection.up)
         assert connection.send(b"local")
         assert [data for _, data in take(clients)] == [b"local"]
         with pytest.raises(InUseError, match=r"agent\.sock"):

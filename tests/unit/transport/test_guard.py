@@ -18,7 +18,8 @@ from coordd.transport.join import JoinSocket
 from coordd.transport.peers import PeerSockets
 from coordd.transport.security import Gate, generate, secure_client
 from coordd.transport.sockets import Socket, open_socket, wire_size, writable
-from tests.unit.transport.support import collect, wait_until, zmq_context
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect, zmq_context
 
 PAIR = generate()
 ANY_PORT, MIB = "127.0.0.1:0", 1 << 20
@@ -50,7 +51,7 @@ class Server:
 
     def connect(self, address: str = "") -> Connection:
         connection = self.own(Connection.to_server(self.outside, address or self.clients.address, PAIR.public, PAIR))
-        wait_until(lambda: connection.up)
+        wait_for(lambda: connection.up)
         return connection
 
     def dealer(self) -> Socket:
@@ -68,7 +69,7 @@ class Server:
         """Wait until a scan has begun and ended after this call."""
         for _ in range(2):
             before = self.gate.guard._scanned_at
-            wait_until(lambda: self.gate.guard._scanned_at > before)  # noqa: B023
+            wait_for(lambda: self.gate.guard._scanned_at > before)  # noqa: B023
 
 
 @contextlib.contextmanager
@@ -79,7 +80,7 @@ def serving(**limits: int) -> Iterator[Server]:
 
 def is_served(listener: ClientSocket, connection: Connection) -> bool:
     assert connection.send(b"request")
-    wait_until(lambda: any(data == b"request" for _, data in listener.receive(100, MIB)))
+    wait_for(lambda: any(data == b"request" for _, data in listener.receive(100, MIB)))
     return connection.up
 
 
@@ -97,7 +98,7 @@ def test_oversized_multipart_message_disconnects_only_its_sender(port: Port) -> 
             listener = server.own(JoinSocket.open(server.context, PAIR, ANY_PORT, server.gate, 65_536))
         bystander, offender = server.connect(listener.address), server.connect(listener.address)
         offender._dealer.send_multipart([zmq.Frame(bytes(60_000))] * 10_000, copy=False)
-        wait_until(lambda: not offender.up)
+        wait_for(lambda: not offender.up)
         assert server.reports == [(port, "127.0.0.1", "message")]
         assert is_served(listener, bystander)
 
@@ -121,11 +122,11 @@ def test_backpressure_on_the_largest_requests_keeps_the_connection() -> None:
         client, request = server.dealer(), zmq.Frame(bytes(MAX_REQUEST_BYTES - 100))
         client.tcp_maxrt = 0  # a client otherwise leaves a server that reads nothing for 3 s
         client.connect(f"tcp://{server.clients.address}")
-        wait_until(lambda: writable(client))
+        wait_for(lambda: writable(client))
         (fd,) = server.listener.connections
         for _ in range(60):
             client.send(request, copy=False)
-        wait_until(lambda: tcp.byte_counts(fd)[1] - tcp.unread_bytes(fd) >= 32 * wire_size(len(request)))
+        wait_for(lambda: tcp.byte_counts(fd)[1] - tcp.unread_bytes(fd) >= 32 * wire_size(len(request)))
         server.await_scan()
         collect(lambda: [len(data) for _, data in server.clients.receive(100, 64 * MIB)], 60)
         assert (server.reports, list(server.listener.connections)) == ([], [fd])
@@ -137,7 +138,7 @@ def test_total_limit_disconnects_the_largest_buffers() -> None:
         assert modest.send(b"queued")
         for client in greedy:
             client._dealer.send_multipart([bytes(MIB)] * 4)
-        wait_until(lambda: sum(client.up for client in greedy) <= 2)
+        wait_for(lambda: sum(client.up for client in greedy) <= 2)
         assert server.reports == [("client", "127.0.0.1", "memory")]
         assert is_served(server.clients, modest)
 
@@ -148,7 +149,7 @@ def test_client_with_oversized_handshake_is_never_admitted() -> None:
         for number in range(40):
             dealer.set(METADATA, f"X-{number}:{'v' * 100}".encode())
         dealer.connect(f"tcp://{server.clients.address}")
-        wait_until(lambda: bool(server.reports))
+        wait_for(lambda: bool(server.reports))
         assert server.reports == [("client", "127.0.0.1", "handshake")]
         assert is_served(server.clients, server.connect())
         assert not writable(dealer)
@@ -167,7 +168,7 @@ def test_raft_port_limits_handshakes_but_not_servers() -> None:
             await_close(plain)
             return bool(server.reports)
 
-        wait_until(oversized_handshake_is_reported)
+        wait_for(oversized_handshake_is_reported)
         assert [len(data) for _, data in collect(lambda: peers.receive(1, MIB))] == [4 * MIB]
         assert (server.reports, peer.up) == ([("raft", "127.0.0.1", "handshake")], True)
 
@@ -189,7 +190,7 @@ def test_connections_are_limited_per_address_and_in_total() -> None:
 
         for plain in (*crowd, *others):
             plain.close()
-        wait_until(lambda: len(connections) == 2)
+        wait_for(lambda: len(connections) == 2)
         assert server.gate.guard.disconnects == 4
 
 
@@ -206,7 +207,7 @@ def test_reused_descriptor_is_not_shut_down() -> None:
         tcp.disconnect(connection.fd, bytes(8))
         assert is_served(server.clients, client)
         tcp.disconnect(connection.fd, connection.cookie)
-        wait_until(lambda: not client.up)
+        wait_for(lambda: not client.up)
 
 
 def test_requests_of_closed_connections_are_shed_while_memory_grows(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,19 +216,19 @@ def test_requests_of_closed_connections_are_shed_while_memory_grows(monkeypatch:
     with serving() as server:
         leaving = Connection.to_server(server.outside, server.clients.address, PAIR.public, PAIR)
         with closing(leaving):
-            wait_until(lambda: leaving.up)
+            wait_for(lambda: leaving.up)
             (fd,) = server.listener.connections
             staying, expected = server.connect(), tcp.byte_counts(fd)[1] + 20 * wire_size(4)
             server.await_scan()
             assert all(client.send(data) for client, data in [(leaving, b"gone")] * 20 + [(staying, b"here")] * 2)
-            wait_until(lambda: tcp.byte_counts(fd)[1] == expected)
-        wait_until(lambda: len(server.listener.connections) == 1)
+            wait_for(lambda: tcp.byte_counts(fd)[1] == expected)
+        wait_for(lambda: len(server.listener.connections) == 1)
         assert not server.clients._incoming.shedding
         memory[0] = 100 * MIB
-        wait_until(lambda: server.clients._incoming.shedding)
+        wait_for(lambda: server.clients._incoming.shedding)
         server.connect()  # the I/O thread has finished closing the other connection
         assert [data for _, data in collect(lambda: server.clients.receive(100, MIB), 2)] == [b"here"] * 2
-        wait_until(lambda: not server.clients.receive(100, MIB) and not server.clients._incoming.shedding)
+        wait_for(lambda: not server.clients.receive(100, MIB) and not server.clients._incoming.shedding)
 
 
 def test_deliveries_during_a_scan_never_count_as_buffered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,7 +266,7 @@ def test_total_limit_on_replies_disconnects_clients_that_do_not_read(size: int) 
             dealer = server.dealer()
             dealer.rcvhwm, dealer.rcvbuf = 1, 65_536
             dealer.connect(f"tcp://{server.clients.address}")
-            wait_until(partial(writable, dealer))
+            wait_for(partial(writable, dealer))
             stalled.append(request(dealer.send))
         for connection in stalled:
             for _ in range(14 * MIB // size):

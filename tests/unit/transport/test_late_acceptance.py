@@ -8,7 +8,8 @@ from coordd.transport.peers import PeerSockets
 from coordd.transport.security import Gate, generate
 from coordd.transport.sockets import close_context, open_context
 from coordd.types import ServerId
-from tests.unit.transport.support import collect, stays_false, wait_until
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect, stays_false
 
 
 @pytest.fixture
@@ -32,6 +33,6 @@ def test_a_key_accepted_later_is_let_in(sides: tuple[PeerSockets, Gate, str, Pee
     here, gate, key, there = sides
     assert stays_false(lambda: bool(there.connected_peers()))
     gate.accept([key])
-    wait_until(lambda: bool(there.connected_peers()))
+    wait_for(lambda: bool(there.connected_peers()))
     assert there.send(ServerId("here"), b"hello")
     assert collect(lambda: here.receive(1, 1000)) == [(key, b"hello")]

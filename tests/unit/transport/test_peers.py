@@ -12,7 +12,8 @@ from coordd.transport.peers import PeerSockets
 from coordd.transport.security import Gate, KeyPair, generate, secure_client
 from coordd.transport.sockets import close_context, endpoint, open_context, open_socket, writable
 from coordd.types import ServerId
-from tests.unit.transport.support import collect, own_address, stays_false, wait_until
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect, own_address, stays_false
 
 ONE, TWO = ServerId("one#1"), ServerId("two#1")
 
@@ -47,7 +48,7 @@ def servers() -> Iterator[list[Server]]:
     opened[1].gate.accept([opened[0].pair.public])  # or it could refuse the first handshake
     opened[0].knows(TWO, opened[1])
     opened[1].knows(ONE, opened[0])
-    wait_until(lambda: TWO in opened[0].peers.connected_peers() and ONE in opened[1].peers.connected_peers())
+    wait_for(lambda: TWO in opened[0].peers.connected_peers() and ONE in opened[1].peers.connected_peers())
     yield opened
     for server in opened:
         server.close()
@@ -58,8 +59,8 @@ def test_messages_go_both_ways_in_order(servers: list[Server]) -> None:
     for number in range(20):
         assert one.peers.send(TWO, b"%d" % number)
     assert two.peers.send(ONE, b"answer")
-    wait_until(lambda: two.received(20))
-    wait_until(lambda: one.received(1))
+    wait_for(lambda: two.received(20))
+    wait_for(lambda: one.received(1))
     assert two.got == [(one.pair.public, b"%d" % number) for number in range(20)]
     assert one.got == [(two.pair.public, b"answer")]
 
@@ -68,7 +69,7 @@ def test_peer_that_was_heard_is_known_by_address(servers: list[Server]) -> None:
     one, two = servers
     assert two.peers.host_of(one.pair.public) == ""
     one.peers.send(TWO, b"x")
-    wait_until(lambda: two.received(1))
+    wait_for(lambda: two.received(1))
     assert two.peers.host_of(one.pair.public) == "127.0.0.1"
     two.peers.set_peers({})
     assert two.peers.host_of(one.pair.public) == ""
@@ -79,22 +80,22 @@ def test_another_server_at_the_address_of_a_peer_is_noticed(servers: list[Server
     assert one.peers.refused_peers() == frozenset()
     three = ServerId("three#1")
     one.peers.set_peers({three: (two.peers.address, generate().public)})
-    wait_until(lambda: three in one.peers.refused_peers())
+    wait_for(lambda: three in one.peers.refused_peers())
     assert one.peers.connected_peers() == frozenset()
 
 
 def test_bulk_goes_over_a_connection_of_its_own(servers: list[Server]) -> None:
     one, two = servers
-    wait_until(lambda: one.peers.send(TWO, b"x" * 300_000, bulk=True))
+    wait_for(lambda: one.peers.send(TWO, b"x" * 300_000, bulk=True))
     # The receiver does not read: the bulk connection fills up, messages still go.
-    wait_until(lambda: not one.peers.send(TWO, b"x" * 300_000, bulk=True))
+    wait_for(lambda: not one.peers.send(TWO, b"x" * 300_000, bulk=True))
     assert one.peers.send(TWO, b"heartbeat")
 
     def heard() -> bool:
         two.received(1)
         return (one.pair.public, b"heartbeat") in two.got
 
-    wait_until(heard)
+    wait_for(heard)
 
 
 def test_a_slice_is_bounded_in_messages_and_bytes(servers: list[Server]) -> None:
@@ -110,7 +111,7 @@ def test_a_slice_is_bounded_in_messages_and_bytes(servers: list[Server]) -> None
         rest.extend(part)
         return len(rest) == 9
 
-    wait_until(taken)
+    wait_for(taken)
 
 
 def test_nothing_waits_for_an_absent_peer() -> None:
@@ -124,8 +125,8 @@ def test_nothing_waits_for_an_absent_peer() -> None:
     assert not one.peers.send(ServerId("stranger#1"), b"stale")
     two = Server(address, pair)
     two.knows(ONE, one)
-    wait_until(lambda: one.peers.send(TWO, b"fresh"))
-    wait_until(lambda: two.received(1))
+    wait_for(lambda: one.peers.send(TWO, b"fresh"))
+    wait_for(lambda: two.received(1))
     assert two.got == [(one.pair.public, b"fresh")]
     one.close()
     two.close()
@@ -135,14 +136,14 @@ def test_what_is_queued_when_the_connection_ends_is_dropped(servers: list[Server
     one, two = servers
     address, pair = two.peers.address, two.pair
     # Nobody reads: the network's buffers fill, then the queue.
-    wait_until(lambda: not one.peers.send(TWO, b"s" * 500_000))
+    wait_for(lambda: not one.peers.send(TWO, b"s" * 500_000))
     two.close()
-    wait_until(lambda: TWO not in one.peers.connected_peers())
+    wait_for(lambda: TWO not in one.peers.connected_peers())
     assert not one.peers.send(TWO, b"stale")
     again = Server(address, pair)
     again.knows(ONE, one)
-    wait_until(lambda: one.peers.send(TWO, b"fresh"))
-    wait_until(lambda: again.received(1))
+    wait_for(lambda: one.peers.send(TWO, b"fresh"))
+    wait_for(lambda: again.received(1))
     assert again.got == [(one.pair.public, b"fresh")]
     servers[1] = again
 
@@ -155,7 +156,7 @@ def test_unchanged_peers_keep_their_connection(servers: list[Server]) -> None:
         # With a new connection each time, none would be up at once.
         one.peers.set_peers({TWO: peer, ServerId(f"three#{number}"): (three.peers.address, three.pair.public)})
         assert one.peers.send(TWO, b"%d" % number)
-    wait_until(lambda: two.received(50))
+    wait_for(lambda: two.received(50))
     one.peers.set_peers({TWO: (two.peers.address, three.pair.public)})
     assert stays_false(lambda: one.peers.send(TWO, b"to another key"))
     one.peers.set_peers({})
@@ -168,10 +169,10 @@ def test_messages_of_several_parts_are_dropped(servers: list[Server]) -> None:
     socket = open_socket(one.context, zmq.DEALER, queue=10)
     secure_client(socket, two.pair.public, one.pair)
     socket.connect(endpoint(socket, two.peers.address))
-    wait_until(lambda: writable(socket))
+    wait_for(lambda: writable(socket))
     socket.send_multipart([b"part"] * 1000)
     socket.send(b"whole")
-    wait_until(lambda: two.received(1))
+    wait_for(lambda: two.received(1))
     assert two.got == [(one.pair.public, b"whole")]
     assert two.peers.dropped == 1
     socket.close()
@@ -207,7 +208,7 @@ def test_an_address_that_zeromq_refuses_keeps_no_server_from_the_others(servers:
     good = two.peers.address, two.pair.public
     refused = one.peers.set_peers({ONE: ("[fe80::1%eth 0]:8310", two.pair.public), TWO: good})
     assert refused.keys() == {ONE}
-    wait_until(lambda: one.peers.send(TWO, b"heard"))
+    wait_for(lambda: one.peers.send(TWO, b"heard"))
 
 
 def test_ipv6_loopback() -> None:
@@ -219,7 +220,7 @@ def test_ipv6_loopback() -> None:
     one, two = Server("[::1]:0"), Server("[::1]:0")
     one.knows(TWO, two)
     two.knows(ONE, one)
-    wait_until(lambda: one.peers.send(TWO, b"six"))
-    wait_until(lambda: two.received(1))
+    wait_for(lambda: one.peers.send(TWO, b"six"))
+    wait_for(lambda: two.received(1))
     one.close()
     two.close()

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from coordd.transport.clients import ClientSocket, Connection
 from coordd.transport.poller import Poller, Wakeup
-from tests.unit.transport.support import wait_until, zmq_context
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import zmq_context
 
 
 def test_a_wakeup_ends_a_sleep_of_another_thread() -> None:
@@ -74,14 +75,12 @@ def test_socket_is_reported_until_it_is_drained(tmp_path: Path) -> None:
     with zmq_context() as context:
         socket = ClientSocket.on_path(context, tmp_path / "socket")
         connection = Connection.to_path(context, tmp_path / "socket")
-        wait_until(lambda: connection.up)
+        wait_for(lambda: connection.up)
         assert socket.receive(10, 1000) == []
         poller = Poller()
         poller.register(socket)
         assert connection.send(b"one")
-        wait_until(
-            lambda: poller.poll(1) == {socket}
-        )  # a sleep may end early, when the connection is not quite made yet
+        wait_for(lambda: poller.poll(1) == {socket})  # a sleep may end early, when the connection is not quite made yet
         assert poller.poll(0) == {socket}, "nobody has taken it"
         assert len(socket.receive(10, 1000)) == 1
         assert poller.poll(0) == set()

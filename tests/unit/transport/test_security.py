@@ -27,7 +27,8 @@ from coordd.transport.security import (
 )
 from coordd.transport.sockets import Socket, close_context, endpoint, open_context, open_socket
 from coordd.types import ServerId
-from tests.unit.transport.support import collect, gated_context, stays_false, wait_until, zmq_context
+from tests.support.waiting import wait_for
+from tests.unit.transport.support import collect, gated_context, stays_false, zmq_context
 
 PEER = ServerId("n2#1")
 PUBLIC_OF_SECRET = "G1-DiL^oI>*^>^?gq/O(zWwTx+RnPj3IJ{F]M%2p"
@@ -151,7 +152,7 @@ def test_an_accepted_key_is_heard_and_known_by_its_key() -> None:
         gate.accept([theirs.public])
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
         socket = dial(outside, peers.address, mine.public, theirs)
-        wait_until(lambda: sockets.writable(socket))
+        wait_for(lambda: sockets.writable(socket))
         # The routing id is the other side's own choice and means nothing.
         socket.send(b"hello")
         assert collect(lambda: peers.receive(10, 1000)) == [(theirs.public, b"hello")]
@@ -166,7 +167,7 @@ def test_the_sender_is_the_key_whatever_routing_id_it_claims() -> None:
         for pair in (one, other):
             victim = other if pair is one else one
             socket = dial(outside, peers.address, mine.public, pair, routing_id=victim.public)
-            wait_until(partial(sockets.writable, socket))
+            wait_for(partial(sockets.writable, socket))
             socket.send(b"from " + pair.public.encode())
         got = collect(lambda: peers.receive(10, 1000), 2)
         assert sorted(got) == sorted((pair.public, b"from " + pair.public.encode()) for pair in (one, other))
@@ -180,7 +181,7 @@ def test_unknown_key_is_refused_and_logged_once() -> None:
         gate.accept([generate().public])
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
         attempts = [dial(outside, peers.address, mine.public, impostor) for _ in range(3)]
-        wait_until(lambda: bool(told))
+        wait_for(lambda: bool(told))
         assert stays_false(lambda: any(map(sockets.writable, attempts)) or bool(peers.receive(10, 1000)))
         assert told == [("raft", impostor.public)]
         peers.close()
@@ -207,13 +208,13 @@ def test_the_accepted_set_changes_while_running() -> None:
         assert stays_false(lambda: sockets.writable(early), 0.3)
         gate.accept([theirs.public])
         late = dial(outside, peers.address, mine.public, theirs)
-        wait_until(lambda: sockets.writable(late))
+        wait_for(lambda: sockets.writable(late))
         late.send(b"member")
         assert collect(lambda: peers.receive(10, 1000)) == [(theirs.public, b"member")]
         # Its connection is still there after the removal, but is listened to no more.
         gate.accept([])
         late.send(b"removed")
-        wait_until(lambda: peers.receive(10, 1000) == [] and peers.dropped == 1)
+        wait_for(lambda: peers.receive(10, 1000) == [] and peers.dropped == 1)
         peers.close()
 
 
@@ -285,7 +286,7 @@ def test_nothing_ends_the_gate(monkeypatch: pytest.MonkeyPatch) -> None:
 
         monkeypatch.setattr(gate, "_authenticate", failing_judge)
         dial(outside, peers.address, mine.public, theirs)
-        wait_until(lambda: bool(failed))
+        wait_for(lambda: bool(failed))
         # Malformed ZAP requests, the shapes that indexing and decoding would stumble over.
         asker = context.socket(zmq.DEALER)
         asker.connect("inproc://zeromq.zap.01")
@@ -298,7 +299,7 @@ def test_nothing_ends_the_gate(monkeypatch: pytest.MonkeyPatch) -> None:
             asker.send_multipart(parts)
         dial(outside, peers.address, mine.public, generate())
         good = dial(outside, peers.address, mine.public, theirs)
-        wait_until(lambda: sockets.writable(good))
+        wait_for(lambda: sockets.writable(good))
         asker.close(linger=0)
         peers.close()
 

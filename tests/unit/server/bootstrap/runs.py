@@ -106,7 +106,7 @@ class Run:
             return self.lives[ServerId(to)]
         return self.rng.choice([life for life in self.lives.values() if life.member.name == to])
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """A leader brings its log to the members that can be reached."""
         for configuration in self.found():
             for life in self.lives.values():
@@ -139,7 +139,7 @@ class Run:
                     self.guarded(life, lambda one=(sender, life, message): self.deliver(*one))  # type: ignore[misc]
                 assert len(self.found()) <= 1, "two clusters"
             if self.calm or self.rng.random() < 0.2:
-                self.lead()
+                self.become_leader()
 
     def guarded(self, life: Life, step: Callable[[], None]) -> None:
         try:

@@ -74,7 +74,9 @@ class Host:
         )
         settings = SimpleNamespace(name=name, seeds=seeds, cluster_name="test")
         self.meeting = JoinPort(
-            support.ports(settings=settings, links=SimpleNamespace(cluster_id=""), resolver=Resolver(), log=self.log),
+            support.partial_deps(
+                settings=settings, links=SimpleNamespace(cluster_id=""), resolver=Resolver(), log=self.log
+            ),
             cast(Any, doors),
             self.pair,
             self.talk,

@@ -8,7 +8,7 @@ from coordd.messages.query import KvGet
 from coordd.server.groups.root_link import Belonging
 from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
 from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
-from tests.unit.server.support import MakeDesk, raise_level
+from tests.unit.server.support import MakeServer, raise_level
 
 FIRST = FirstCluster(
     name="main",
@@ -19,38 +19,38 @@ FIRST = FirstCluster(
 SETTINGS = GroupSettings(name="s1", cluster_name="metrics", data_dir=Path("/nowhere"), first_cluster=FIRST)
 
 
-def test_the_leader_says_it_once_all_servers_can_know_it(make_desk: MakeDesk) -> None:
-    desk = make_desk(3)
-    machine = desk.world.node.machine
+def test_the_leader_says_it_once_all_servers_can_know_it(make_server: MakeServer) -> None:
+    server = make_server(3)
+    machine = server.node.machine
     belonging = Belonging(
-        desk.world.node, SETTINGS, desk.side.writes.propose_for, DelegatedAcl(cast(Any, None), lambda: 0.0)
+        server.node, SETTINGS, server.clients.writes.propose_for, DelegatedAcl(cast(Any, None), lambda: 0.0)
     )
-    belonging.tick(desk.now)
-    desk.pass_time(1)
+    belonging.tick(server.now)
+    server.advance(1)
     assert machine.datacenters() == []
-    raise_level(desk)
+    raise_level(server)
     for _ in range(3):
-        belonging.tick(desk.now)
-        desk.pass_time(1)
+        belonging.tick(server.now)
+        server.advance(1)
     ((row, servers),) = machine.datacenters()
     assert (row.name, row.cluster_id, row.known_as, servers[0].address) == ("main", "c1", "metrics", "h:1")
     assert machine.is_colocated_with("main")
     applied = machine.applied
-    belonging.tick(desk.now)
-    desk.pass_time(0.1)
+    belonging.tick(server.now)
+    server.advance(0.1)
     assert machine.applied == applied
-    assert desk.answer(Read(KvGet("a"))).code == "moved"  # type: ignore[union-attr]
+    assert server.request(Read(KvGet("a"))).code == "moved"  # type: ignore[union-attr]
 
 
-def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_desk: MakeDesk) -> None:
-    desk = make_desk(3)
-    raise_level(desk)
-    told = DelegatedAcl(cast(Any, None), desk.clock)
-    belonging = Belonging(desk.world.node, SETTINGS, desk.side.writes.propose_for, told)
-    belonging.tick(desk.now)
-    leading = desk.world.node.raft.replica.leading
+def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_server: MakeServer) -> None:
+    server = make_server(3)
+    raise_level(server)
+    told = DelegatedAcl(cast(Any, None), server.clock)
+    belonging = Belonging(server.node, SETTINGS, server.clients.writes.propose_for, told)
+    belonging.tick(server.now)
+    leading = server.node.raft.replica.leading
     assert leading is not None
     assert leading.transfer is None
-    desk.pass_time(2 * KEPT_SECONDS)
-    belonging.tick(desk.now)
+    server.advance(2 * KEPT_SECONDS)
+    belonging.tick(server.now)
     assert leading.transfer is not None

@@ -26,7 +26,7 @@ from coordd.transport.pipe import Pipe
 from coordd.transport.security import ClusterSecret, generate, load_key_file
 from coordd.types import Member, make_server_id
 from tests.unit.server.builders import write
-from tests.unit.server.support import MakeDesk, RequestHarness, raise_level
+from tests.unit.server.support import MakeServer, RequestHarness, raise_level
 
 SECRET = "s" * 64
 GROUP = GroupRow("metrics", 1, SECRET, "s2", "main", 7)
@@ -165,26 +165,26 @@ class Process:
 class Stage:
     """A server that leads, and its groups."""
 
-    def __init__(self, desk: RequestHarness) -> None:
-        self.desk = desk
+    def __init__(self, server: RequestHarness) -> None:
+        self.server = server
         self.processes: list[Process] = []
         self.watched: set[Pipe] = set()
         self.fault = ""
-        self.directory = desk.world.directory / "groups"
-        raise_level(desk)
+        self.directory = server.directory / "groups"
+        raise_level(server)
         self.groups = self.begin()
 
     def begin(self) -> Groups:
         ports = replace(
-            self.desk.world.ports,
+            self.server.deps,
             watch=lambda pipe, begins: (self.watched.add if begins else self.watched.discard)(pipe),
         )
         return Groups(
-            self.desk.world.node,
+            self.server.node,
             ports,
             wake=lambda: None,
             start=self._start,
-            send_permissions=self.desk.side.send_permissions,
+            send_permissions=self.server.clients.send_permissions,
         )
 
     def _start(self, directory: Path, plan: Plan) -> Child:
@@ -194,14 +194,14 @@ class Stage:
         return Child(self.processes[-1].pipe, self.processes[-1])
 
     def tick(self, seconds: float = 0.0) -> None:
-        self.desk.world.now += seconds
-        self.desk.world.settle()
+        self.server.now += seconds
+        self.server.settle()
         for _ in range(3):
-            self.groups.tick(self.desk.now)
+            self.groups.tick(self.server.now)
             self.groups.turn()
 
     def run(self, command: Any) -> None:
-        assert isinstance(self.desk.answer(write(command)), Written)
+        assert isinstance(self.server.request(write(command)), Written)
         self.tick()
 
     @property
@@ -210,9 +210,9 @@ class Stage:
 
 
 @pytest.fixture
-def stage(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stage]:
+def stage(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stage]:
     monkeypatch.setattr(module, "WorkerThread", AtOnce)
-    stage = Stage(make_desk(1))
+    stage = Stage(make_server(1))
     yield stage
     for process in stage.processes:
         process.pipe.close()
@@ -247,14 +247,14 @@ def test_group_server_receives_the_permissions_of_a_token(stage: Stage) -> None:
     (process,) = stage.processes
     assert stage.watched == {process.pipe}
     process.theirs.send(encode_request(Request(PROTOCOL_VERSION, 7, "", 1_000, Read(ResolveToken(), "stale"))))
-    stage.groups.take_in({process.pipe}, stage.desk.now)
+    stage.groups.take_in({process.pipe}, stage.server.now)
     stage.tick()
     (reply,) = map(decode_reply, process.theirs.receive())
     assert isinstance(reply.body, ReadResult)
     assert isinstance(reply.body.value, TokenRules)
     assert (reply.id, reply.body.value.enabled) == (7, False)
     process.theirs.close()
-    stage.groups.take_in({process.pipe}, stage.desk.now)
+    stage.groups.take_in({process.pipe}, stage.server.now)
     assert stage.watched == set()
 
 
@@ -295,7 +295,7 @@ def test_one_that_does_not_end_is_killed(stage: Stage) -> None:
 
 def test_all_group_servers_stop_with_this_server(stage: Stage) -> None:
     stage.run(ADD)
-    stage.groups.stop(stage.desk.now)
+    stage.groups.stop(stage.server.now)
     (process,) = stage.processes
     assert process.told_to_end
     assert not stage.groups.ended
@@ -320,8 +320,8 @@ def test_servers_that_bootstrap_a_group_agree_on_its_members(stage: Stage) -> No
 
 
 def test_initial_members_that_change_during_startup_count_too(stage: Stage) -> None:
-    assert isinstance(stage.desk.answer(write(ADD)), Written)
-    stage.groups.tick(stage.desk.now)
+    assert isinstance(stage.server.request(write(ADD)), Written)
+    stage.groups.tick(stage.server.now)
     (process,), (server,) = stage.processes, stage.groups.servers.values()
     assert server.starting
     server.plan = server.plan._replace(members=MEMBERS)
@@ -332,8 +332,8 @@ def test_initial_members_that_change_during_startup_count_too(stage: Stage) -> N
 def test_a_removed_groups_files_are_deleted_after_a_restart(stage: Stage) -> None:
     stage.run(ADD)
     stage.run(AddGroup("other", "test", SECRET))
-    stage.groups.stop(stage.desk.now)
-    assert isinstance(stage.desk.answer(write(RemoveGroup("metrics"))), Written)
+    stage.groups.stop(stage.server.now)
+    assert isinstance(stage.server.request(write(RemoveGroup("metrics"))), Written)
     stage.groups = stage.begin()
     stage.tick()
     assert stage.directories == ["other"]
@@ -341,7 +341,7 @@ def test_a_removed_groups_files_are_deleted_after_a_restart(stage: Stage) -> Non
 
 def test_a_state_that_may_lag_deletes_nothing(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     stage.run(ADD)
-    node = stage.desk.world.node
+    node = stage.server.node
     with monkeypatch.context() as behind:
         behind.setattr(node, "age", lambda now: 60.0)
         stage.run(RemoveGroup("metrics"))

@@ -14,7 +14,7 @@ from coordd.server.leader.auto_join import Decision, Membership, decide_admissio
 from coordd.server.leader.autopilot import Server, advise
 from coordd.types import Configuration, ServerId
 from tests.unit.server.builders import expect, key, sid
-from tests.unit.server.support import RequestHarness, member, until, upgrade
+from tests.unit.server.support import RequestHarness, member, run_until, upgrade
 
 NEW = sid("s3", 2)
 A, B = Server(sid("s1"), voter=True, leads=True), Server(sid("s2"), voter=True)
@@ -112,109 +112,109 @@ def test_rule_75_learner_is_removed_if_the_earlier_incarnation_returns_before_th
 # --- what is done -----------------------------------------------------------------------------------------------------
 
 
-def configuration(desk: RequestHarness) -> Configuration:
-    found = desk.world.node.configuration
+def configuration(server: RequestHarness) -> Configuration:
+    found = server.node.configuration
     assert found is not None
     return found
 
 
-def greet(desk: RequestHarness, seconds: float) -> str:
+def greet(server: RequestHarness, seconds: float) -> str:
     """The new server greets once a second. Returns what it is told last."""
     told = ""
     for _ in range(int(seconds)):
-        told = desk.operator.admissions.greeted(HERE)
-        desk.pass_time(1.0)
+        told = server.operator.admissions.greeted(HERE)
+        server.advance(1.0)
     return told
 
 
-def admits(desk: RequestHarness) -> bool:
-    return expect(AutopilotInfo, desk.world.node.machine.query(GetAutopilot(), ALLOW_ALL).value).admit
+def admits(server: RequestHarness) -> bool:
+    return expect(AutopilotInfo, server.node.machine.query(GetAutopilot(), ALLOW_ALL).value).admit
 
 
-def allow(desk: RequestHarness, *, admit: bool | None = True) -> None:
-    upgrade(desk)
+def allow(server: RequestHarness, *, admit: bool | None = True) -> None:
+    upgrade(server)
     if admit is not None:
-        desk.write(SetAutopilot(Autopilot(), admit=admit))
+        server.write(SetAutopilot(Autopilot(), admit=admit))
 
 
-def test_the_leader_takes_in_a_server_that_has_lost_its_disk(desk: RequestHarness) -> None:
-    allow(desk)
-    old = desk.world.peers[1]
-    desk.world.wire.cut = {old}
-    assert "was heard less than 10 s ago" in greet(desk, 8)
-    assert configuration(desk).member(NEW) is None
-    desk.pass_time(60.0)
-    greet(desk, 2)
-    desk.roster.greeted(NEW, key("s3"))
-    until(desk, lambda: NEW in configuration(desk).voters and not configuration(desk).joint)
-    assert configuration(desk).member(old) is None
-    assert greet(desk, 2) == ""
+def test_the_leader_takes_in_a_server_that_has_lost_its_disk(server: RequestHarness) -> None:
+    allow(server)
+    old = server.peers[1]
+    server.links.unreachable = {old}
+    assert "was heard less than 10 s ago" in greet(server, 8)
+    assert configuration(server).member(NEW) is None
+    server.advance(60.0)
+    greet(server, 2)
+    server.roster.greeted(NEW, key("s3"))
+    run_until(server, lambda: NEW in configuration(server).voters and not configuration(server).joint)
+    assert configuration(server).member(old) is None
+    assert greet(server, 2) == ""
 
 
-def test_new_incarnation_is_removed_if_the_old_one_returns_first(desk: RequestHarness) -> None:
-    allow(desk)
-    old = desk.world.peers[1]
-    desk.world.wire.cut = {old, NEW}  # so that it does not catch up
-    desk.pass_time(70.0)
-    greet(desk, 2)
-    desk.roster.greeted(NEW, key("s3"))
-    until(desk, lambda: configuration(desk).member(NEW) is not None)
-    desk.pass_time(2.0)
-    assert old in configuration(desk).voters
-    desk.world.wire.cut = {NEW}
-    until(desk, lambda: configuration(desk).member(NEW) is None)
-    assert old in configuration(desk).voters
+def test_new_incarnation_is_removed_if_the_old_one_returns_first(server: RequestHarness) -> None:
+    allow(server)
+    old = server.peers[1]
+    server.links.unreachable = {old, NEW}  # so that it does not catch up
+    server.advance(70.0)
+    greet(server, 2)
+    server.roster.greeted(NEW, key("s3"))
+    run_until(server, lambda: configuration(server).member(NEW) is not None)
+    server.advance(2.0)
+    assert old in configuration(server).voters
+    server.links.unreachable = {NEW}
+    run_until(server, lambda: configuration(server).member(NEW) is None)
+    assert old in configuration(server).voters
 
 
-def test_no_command_is_suggested_for_invalid_addresses(desk: RequestHarness) -> None:
-    allow(desk, admit=False)
+def test_no_command_is_suggested_for_invalid_addresses(server: RequestHarness) -> None:
+    allow(server, admit=False)
     odd = msgspec.structs.replace(HERE, member=msgspec.structs.replace(HERE.member, raft_address="$(reboot):1"))
     for _ in range(2):
-        assert "the server's Raft address" in desk.operator.admissions.greeted(odd)
-        desk.pass_time(1.0)
-    assert desk.operator.admissions.reasons == []
+        assert "the server's Raft address" in server.operator.admissions.greeted(odd)
+        server.advance(1.0)
+    assert server.operator.admissions.reasons == []
 
 
-def test_replaced_server_logs_it_once(desk: RequestHarness) -> None:
+def test_replaced_server_logs_it_once(server: RequestHarness) -> None:
     facts: list[str] = []
-    desk.world.node.on_fact = lambda fact: facts.append(fact.name)
+    server.node.on_fact = lambda fact: facts.append(fact.name)
     for _ in range(3):
-        desk.operator.refused("server s1 was removed from this cluster")
+        server.operator.refused("server s1 was removed from this cluster")
     assert facts == ["server not admitted"]
 
 
-def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_nothing(desk: RequestHarness) -> None:
-    desk.duties._admit = desk.duties._admission_due = True
-    allow(desk, admit=None)
-    until(desk, lambda: admits(desk))
-    desk.write(SetAutopilot(Autopilot(), admit=False))
-    desk.duties._admission_due = True
-    desk.pass_time(1.0)
-    assert not admits(desk)
+def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_nothing(server: RequestHarness) -> None:
+    server.duties._admit = server.duties._admission_due = True
+    allow(server, admit=None)
+    run_until(server, lambda: admits(server))
+    server.write(SetAutopilot(Autopilot(), admit=False))
+    server.duties._admission_due = True
+    server.advance(1.0)
+    assert not admits(server)
 
 
-def test_what_keeps_a_server_out_is_logged_once_and_shown(desk: RequestHarness) -> None:
-    allow(desk, admit=False)
-    desk.world.wire.cut = {desk.world.peers[1]}
+def test_what_keeps_a_server_out_is_logged_once_and_shown(server: RequestHarness) -> None:
+    allow(server, admit=False)
+    server.links.unreachable = {server.peers[1]}
     facts: list[str] = []
-    desk.world.node.on_fact = lambda fact: facts.append(fact.name)
-    told = greet(desk, 5)
+    server.node.on_fact = lambda fact: facts.append(fact.name)
+    told = greet(server, 5)
     assert "Admit is off" in told
     assert facts.count("server not admitted") == 1
-    health = expect(ClusterHealth, desk.answer(HealthRequest()))
+    health = expect(ClusterHealth, server.request(HealthRequest()))
     assert told in health.advice
-    desk.pass_time(11.0)
-    health = expect(ClusterHealth, desk.answer(HealthRequest()))
+    server.advance(11.0)
+    health = expect(ClusterHealth, server.request(HealthRequest()))
     assert told not in health.advice, "it is gone"
 
 
-def test_advice_to_add_a_server_disappears_once_it_is_added(desk: RequestHarness) -> None:
-    allow(desk, admit=False)
+def test_advice_to_add_a_server_disappears_once_it_is_added(server: RequestHarness) -> None:
+    allow(server, admit=False)
     here = JoinRequest(member(sid("s4")), "", 1, 7)
-    desk.operator.admissions.greeted(here)
-    desk.pass_time(1.0)
-    assert desk.operator.admissions.reasons
-    desk.world.node.change(ChangeRequested(AddServer(here.member)), desk.world.now)
-    desk.pass_time(1.0)
-    assert configuration(desk).member(here.member.id) is not None
-    assert desk.operator.admissions.reasons == []
+    server.operator.admissions.greeted(here)
+    server.advance(1.0)
+    assert server.operator.admissions.reasons
+    server.node.change(ChangeRequested(AddServer(here.member)), server.now)
+    server.advance(1.0)
+    assert configuration(server).member(here.member.id) is not None
+    assert server.operator.admissions.reasons == []

@@ -26,7 +26,7 @@ from coordd.server.leader.auto_join import Membership, decide_admission
 from coordd.server.leader.autopilot import Advice, Server
 from coordd.server.leader.group_voters import follow_root, newest_status, removal_obstacle
 from tests.unit.server.builders import expect, hello, key, sid, write
-from tests.unit.server.support import RequestHarness, member, raise_level, until
+from tests.unit.server.support import RequestHarness, member, raise_level, run_until
 
 A, B, C = (Server(sid(name), voter=True, stable=60) for name in "abc")
 D = Server(sid("d"), voter=False, standby=True, stable=60)
@@ -73,88 +73,88 @@ def test_group_admits_only_root_members_even_if_it_removed_them() -> None:
     assert refused == ("server s4 is not a member of the root cluster", None)
 
 
-def with_group(desk: RequestHarness) -> tuple[str, ...]:
+def with_group(server: RequestHarness) -> tuple[str, ...]:
     """Add the group g, and return the names of the root cluster's servers."""
-    raise_level(desk)
-    assert isinstance(desk.answer(write(AddGroup("g", "main", "s" * 64))), Written)
-    desk.side.writes.propose(RenewDatacenter("g", "c2", SERVERS), desk.now)
-    desk.pass_time(0.2)
-    return tuple(server.name for server in desk.world.node.members)
+    raise_level(server)
+    assert isinstance(server.request(write(AddGroup("g", "main", "s" * 64))), Written)
+    server.clients.writes.propose(RenewDatacenter("g", "c2", SERVERS), server.now)
+    server.advance(0.2)
+    return tuple(peer.name for peer in server.node.members)
 
 
-def report(desk: RequestHarness, leader: str, voters: tuple[str, ...], healthy: tuple[str, ...] = ()) -> None:
+def report(server: RequestHarness, leader: str, voters: tuple[str, ...], healthy: tuple[str, ...] = ()) -> None:
     status = ClusterStatus("g", 1, leader, 1, voters, healthy, servers=SERVERS)
-    desk.operator.reports.local_groups = lambda now: (status,)
+    server.operator.reports.local_groups = lambda now: (status,)
 
 
-def health(desk: RequestHarness) -> tuple[bool, int, tuple[str, ...]]:
-    reply = desk.answer(HealthRequest())
+def health(server: RequestHarness) -> tuple[bool, int, tuple[str, ...]]:
+    reply = server.request(HealthRequest())
     assert isinstance(reply, ClusterHealth)
     return reply.healthy, reply.failure_tolerance, reply.advice
 
 
-def test_failure_tolerance_is_that_of_the_weakest_group(desk: RequestHarness) -> None:
-    names = with_group(desk)
-    report(desk, names[0], names, names)
-    assert health(desk) == (True, 1, ())
-    report(desk, names[0], names[:2], names[:2])
+def test_failure_tolerance_is_that_of_the_weakest_group(server: RequestHarness) -> None:
+    names = with_group(server)
+    report(server, names[0], names, names)
+    assert health(server) == (True, 1, ())
+    report(server, names[0], names[:2], names[:2])
     text = f"group g can tolerate 0 voter failures: it is waiting for {names[2]} to become a voter"
-    assert health(desk) == (False, 0, (text,))
-    report(desk, names[0], names, names[:2])
-    assert health(desk) == (False, 0, ("group g can tolerate 0 voter failures: not all of its voters are healthy",))
-    report(desk, "", names)
-    assert health(desk) == (False, 0, ("group g has no leader",))
+    assert health(server) == (False, 0, (text,))
+    report(server, names[0], names, names[:2])
+    assert health(server) == (False, 0, ("group g can tolerate 0 voter failures: not all of its voters are healthy",))
+    report(server, "", names)
+    assert health(server) == (False, 0, ("group g has no leader",))
 
 
-def roles(desk: RequestHarness) -> dict[str, str]:
-    members = desk.world.node.members
+def roles(server: RequestHarness) -> dict[str, str]:
+    members = server.node.members
     return {m.name: "voter" if m.voter else "learner" for m in members}
 
 
-def test_forced_removal_does_not_wait_for_the_groups(desk: RequestHarness) -> None:
-    names = with_group(desk)
-    report(desk, names[2], names[2:])
-    number = desk.ask(RemoveServersRequest(names[2:], force=True))
-    desk.pass_time(0.5)
-    assert [type(reply) for reply in desk.told.to(number)] == [Ok]
+def test_forced_removal_does_not_wait_for_the_groups(server: RequestHarness) -> None:
+    names = with_group(server)
+    report(server, names[2], names[2:])
+    number = server.send(RemoveServersRequest(names[2:], force=True))
+    server.advance(0.5)
+    assert [type(reply) for reply in server.replies.to(number)] == [Ok]
 
 
-def test_removed_server_stays_a_member_until_the_groups_have_followed(desk: RequestHarness) -> None:
-    names = with_group(desk)
-    report(desk, names[0], names, names)
-    number = desk.ask(RemoveServersRequest(names[2:]))
-    desk.pass_time(0.5)
-    assert (roles(desk).get("s3"), desk.told.to(number)) == ("learner", [])
-    assert "keep s3 running until it has been removed: s3 still votes in group g" in health(desk)[2]
-    report(desk, names[0], names[:2], names[:2])
-    desk.pass_time(0.3)
-    assert ("s3" in roles(desk), [type(reply) for reply in desk.told.to(number)]) == (False, [Ok])
+def test_removed_server_stays_a_member_until_the_groups_have_followed(server: RequestHarness) -> None:
+    names = with_group(server)
+    report(server, names[0], names, names)
+    number = server.send(RemoveServersRequest(names[2:]))
+    server.advance(0.5)
+    assert (roles(server).get("s3"), server.replies.to(number)) == ("learner", [])
+    assert "keep s3 running until it has been removed: s3 still votes in group g" in health(server)[2]
+    report(server, names[0], names[:2], names[:2])
+    server.advance(0.3)
+    assert ("s3" in roles(server), [type(reply) for reply in server.replies.to(number)]) == (False, [Ok])
 
 
-def test_replaced_server_stays_a_member_until_the_groups_have_followed(desk: RequestHarness) -> None:
-    names = with_group(desk)
-    report(desk, names[0], names, names)
-    add_server(desk, "s4", replaces="s3")
-    until(desk, lambda: roles(desk).get("s4") == "voter")
-    desk.pass_time(5)
-    assert roles(desk) == {"s1": "voter", "s2": "voter", "s3": "learner", "s4": "voter"}
-    report(desk, "s1", ("s1", "s2", "s4"))
-    desk.pass_time(0.3)
-    assert "s3" not in roles(desk)
+def test_replaced_server_stays_a_member_until_the_groups_have_followed(server: RequestHarness) -> None:
+    names = with_group(server)
+    report(server, names[0], names, names)
+    add_server(server, "s4", replaces="s3")
+    run_until(server, lambda: roles(server).get("s4") == "voter")
+    server.advance(5)
+    assert roles(server) == {"s1": "voter", "s2": "voter", "s3": "learner", "s4": "voter"}
+    report(server, "s1", ("s1", "s2", "s4"))
+    server.advance(0.3)
+    assert "s3" not in roles(server)
 
 
-def test_autopilot_removal_waits_for_the_groups(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    names = with_group(desk)
-    report(desk, names[0], names, names)
-    removal = Advice("s3 is dead", RemoveServers((desk.world.peers[1],)))
+def test_autopilot_removal_waits_for_the_groups(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = with_group(server)
+    report(server, names[0], names, names)
+    removal = Advice("s3 is dead", RemoveServers((server.peers[1],)))
     monkeypatch.setattr(server_health, "advise", lambda servers, _: [removal] * all(s.voter for s in servers))
-    desk.pass_time(1)
-    assert roles(desk).get("s3") == "learner"
+    server.advance(1)
+    assert roles(server).get("s3") == "learner"
 
 
-def test_running_voter_is_not_replaced_under_its_own_name(desk: RequestHarness) -> None:
-    with_group(desk)
-    refusal = desk.answer(AddServerRequest("s3", "10.0.0.4:8310", "10.0.0.4:8311", key("s4"), replaces="s3"))
+def test_running_voter_is_not_replaced_under_its_own_name(server: RequestHarness) -> None:
+    with_group(server)
+    refusal = server.request(AddServerRequest("s3", "10.0.0.4:8310", "10.0.0.4:8311", key("s4"), replaces="s3"))
     assert "give its replacement another name" in expect(Error, refusal).text
 
 
@@ -168,38 +168,38 @@ def test_removal_waits_for_a_report_and_for_the_shard_map() -> None:
 # --- the timeline -----------------------------------------------------------------------------------------------------
 
 
-def add_server(desk: RequestHarness, name: str, replaces: str = "") -> None:
-    desk.ask(AddServerRequest(name, "10.0.0.4:8310", "10.0.0.4:8311", key(name), replaces=replaces))
-    desk.roster.greeted(sid(name), key(name))
-    desk.levels.heard(key(name), replace(hello(sid(name)), level=levels.SUPPORTED))
-    until(desk, lambda: name in roles(desk))
+def add_server(server: RequestHarness, name: str, replaces: str = "") -> None:
+    server.send(AddServerRequest(name, "10.0.0.4:8310", "10.0.0.4:8311", key(name), replaces=replaces))
+    server.roster.greeted(sid(name), key(name))
+    server.levels.heard(key(name), replace(hello(sid(name)), level=levels.SUPPORTED))
+    run_until(server, lambda: name in roles(server))
 
 
-def age_of_event(desk: RequestHarness, name: str, what: str) -> float:
+def age_of_event(server: RequestHarness, name: str, what: str) -> float:
     """Return how many seconds of replicated time ago the timeline dates an event."""
-    timeline = expect(Timeline, desk.world.node.machine.query(ListTimeline(), ALLOW_ALL).value)
-    desk.side.writes.propose(NoteLeaderMove("", "s2", "now"), desk.now)
-    desk.pass_time(0.1)
-    latest = expect(Timeline, desk.world.node.machine.query(ListTimeline(), ALLOW_ALL).value).rows[0]
+    timeline = expect(Timeline, server.node.machine.query(ListTimeline(), ALLOW_ALL).value)
+    server.clients.writes.propose(NoteLeaderMove("", "s2", "now"), server.now)
+    server.advance(0.1)
+    latest = expect(Timeline, server.node.machine.query(ListTimeline(), ALLOW_ALL).value).rows[0]
     return (latest.time - next(row.time for row in timeline.rows if (row.name, row.what) == (name, what))) / 1e9
 
 
 def test_timeline_of_a_quiet_cluster_dates_changes_when_they_happen(
-    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    raise_level(desk)
-    desk.pass_time(4)
+    raise_level(server)
+    server.advance(4)
     with monkeypatch.context() as slow_learner:
         slow_learner.setattr(membership, "consider_promotions", lambda *_: None)
-        add_server(desk, "s4")
-        desk.pass_time(0.1)
-        assert age_of_event(desk, "s4", "joined") < 2
-        desk.pass_time(4)
-    until(desk, lambda: roles(desk)["s4"] == "voter")
-    desk.pass_time(0.1)
-    assert age_of_event(desk, "s4", "votes") < 2
-    desk.pass_time(4)
+        add_server(server, "s4")
+        server.advance(0.1)
+        assert age_of_event(server, "s4", "joined") < 2
+        server.advance(4)
+    run_until(server, lambda: roles(server)["s4"] == "voter")
+    server.advance(0.1)
+    assert age_of_event(server, "s4", "votes") < 2
+    server.advance(4)
     removal = Advice("s4 is dead", RemoveServers((sid("s4"),)))
     monkeypatch.setattr(server_health, "advise", lambda servers, _: [removal] * (len(servers) == 4))
-    desk.pass_time(0.3)
-    assert age_of_event(desk, "s4", "left") < 2
+    server.advance(0.3)
+    assert age_of_event(server, "s4", "left") < 2

@@ -11,33 +11,33 @@ from coordd.messages.client import Error, Keepalive, Ok, Renewed, RenewSession, 
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.state.limits import Limits
 from tests.unit.server.builders import expect, write
-from tests.unit.server.support import RequestHarness, until
+from tests.unit.server.support import RequestHarness, run_until
 
 
 def hashed(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def register(desk: RequestHarness) -> int:
-    return expect(Written, desk.answer(write(c.RegisterClient()))).result.index
+def register(server: RequestHarness) -> int:
+    return expect(Written, server.request(write(c.RegisterClient()))).result.index
 
 
-def test_a_client_that_leaves_is_forgotten(desk: RequestHarness) -> None:
-    stays, leaves = register(desk), register(desk)
-    assert desk.answer(Keepalive(leaves, leaving=True)) == Ok()
-    assert desk.answer(Keepalive(12345, leaving=True)) == Ok()
-    until(desk, lambda: desk.world.node.machine.clients_alive() == [stays], 1.0)
+def test_a_client_that_leaves_is_forgotten(server: RequestHarness) -> None:
+    stays, leaves = register(server), register(server)
+    assert server.request(Keepalive(leaves, leaving=True)) == Ok()
+    assert server.request(Keepalive(12345, leaving=True)) == Ok()
+    run_until(server, lambda: server.node.machine.clients_alive() == [stays], 1.0)
 
 
-def test_silent_clients_go_soon_where_there_are_many(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = desk.duties._settings
+def test_silent_clients_go_soon_where_there_are_many(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = server.duties._settings
     object.__setattr__(settings, "expiry_s", 3600)
-    few = register(desk)
-    desk.pass_time(100.0)
-    machine = desk.world.node.machine
+    few = register(server)
+    server.advance(100.0)
+    machine = server.node.machine
     assert machine.clients_alive() == [few]
     monkeypatch.setattr(machine._rows, "limits", Limits(clients=3))
-    desk.pass_time(100.0)
+    server.advance(100.0)
     assert machine.clients_alive() == []
 
 
@@ -83,12 +83,12 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
         c.AclPutToken("operator", hashed(OPERATOR), ("operator",)),
         c.Register("n1", "10.0.0.1"),
     ):
-        assert isinstance(upgraded.answer(write(command), token=ROOT), Written)
+        assert isinstance(upgraded.request(write(command), token=ROOT), Written)
 
     def create(token: str, *names: str, node: str = "") -> bool:
         made = [c.CreateSession(name, node, ttl_ms=10_000, node_checks=()) for name in names]
         command = made[0] if len(made) == 1 else c.Transaction(tuple(c.Step(change=one) for one in made))
-        body = upgraded.answer(write(command), token=token)
+        body = upgraded.request(write(command), token=token)
         assert isinstance(body, Written) or (isinstance(body, Error) and body.code == "busy"), body
         return isinstance(body, Written)
 
@@ -97,7 +97,7 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
     assert create(GREEDY, "g4", node="n1")
     assert not create(GREEDY, "g5")
     assert create(MODEST, "m1")
-    upgraded.answer(write(c.DestroySession("g4")), token=GREEDY)
+    upgraded.request(write(c.DestroySession("g4")), token=GREEDY)
     assert create(GREEDY, "g5")
     assert create(OPERATOR, *(f"o{number}" for number in range(10)))
     assert not create(MODEST, "m2")
@@ -105,28 +105,28 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
 
 
 def test_a_new_leader_knows_whose_sessions_there_are(upgraded: RequestHarness) -> None:
-    upgraded.answer(write(c.AclBootstrap("root", hashed(ROOT))))
-    upgraded.answer(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
+    upgraded.request(write(c.AclBootstrap("root", hashed(ROOT))))
+    upgraded.request(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
     upgraded.duties._take_office(upgraded.now, upgraded.wall)
     assert list(upgraded.duties._session_shares._owners.values()) == ["root"]
 
 
-def test_a_write_that_comes_again_gets_its_result_whatever_the_share(desk: RequestHarness) -> None:
-    desk.duties._session_shares = Shares(16, "sessions")
+def test_a_write_that_comes_again_gets_its_result_whatever_the_share(server: RequestHarness) -> None:
+    server.duties._session_shares = Shares(16, "sessions")
     for command in (
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("sessions", '{"session_prefix": {"": "write"}}'),
         c.AclPutToken("greedy", hashed(GREEDY), ("sessions",)),
     ):
-        desk.answer(write(command), token=ROOT)
-    registered = expect(Written, desk.answer(write(c.RegisterClient()), token=GREEDY))
+        server.request(write(command), token=ROOT)
+    registered = expect(Written, server.request(write(c.RegisterClient()), token=GREEDY))
     client = registered.result.index
     for number in (1, 2, 3, 4, 1):
         command = c.CreateSession(f"g{number}", "", ttl_ms=10_000, node_checks=())
-        expect(Written, desk.answer(write(command, client=client, number=number, lowest=1), token=GREEDY))
+        expect(Written, server.request(write(command, client=client, number=number, lowest=1), token=GREEDY))
         if number == 4:
-            desk.duties._session_shares.left("g1")
-            desk.duties._session_shares.take(["other"], "greedy", 4)
+            server.duties._session_shares.left("g1")
+            server.duties._session_shares.take(["other"], "greedy", 4)
 
 
 def test_no_token_replaces_all_events_at_once() -> None:
@@ -142,44 +142,45 @@ def test_no_token_replaces_all_events_at_once() -> None:
 
 
 def test_node_cannot_hold_more_than_can_be_removed_with_it(
-    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a node could never leave the catalog."""
-    monkeypatch.setattr(desk.world.node.machine._rows, "limits", Limits(rows_for_one_command=5))
+    monkeypatch.setattr(server.node.machine._rows, "limits", Limits(rows_for_one_command=5))
     for command in (
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("web", '{"service": {"web": "write"}, "session": {"n1": "write"}}'),
         c.AclPutToken("greedy", hashed(GREEDY), ("web",)),
         c.Register("n1", "10.0.0.1"),
     ):
-        assert isinstance(desk.answer(write(command), token=ROOT), Written)
+        assert isinstance(server.request(write(command), token=ROOT), Written)
 
     def register(*ids: str) -> str:
         services = tuple(c.ServiceDefinition(id, "web", port=len(ids)) for id in ids)
         return type(
-            desk.answer(write(c.Register("n1", "", services=services, skip_node_update=True)), token=GREEDY)
+            server.request(write(c.Register("n1", "", services=services, skip_node_update=True)), token=GREEDY)
         ).__name__
 
     session = c.CreateSession("s", "n1", node_checks=())
     assert register("w1", "w2", "w3") == "Written"
     assert register("w4", "w5", "w6") == "Error"
     assert register("w4", "w5") == register("w3", "w4", "w5") == "Written"
-    assert "as can be removed with it" in expect(Error, desk.answer(write(session), token=GREEDY)).text
+    assert "as can be removed with it" in expect(Error, server.request(write(session), token=GREEDY)).text
     for number in range(9):  # those of locks are on no node
         assert isinstance(
-            desk.answer(write(c.CreateSession(f"lock{number}", "", ttl_ms=9_000, node_checks=())), token=ROOT), Written
+            server.request(write(c.CreateSession(f"lock{number}", "", ttl_ms=9_000, node_checks=())), token=ROOT),
+            Written,
         )
-        assert not desk.world.node.machine.outgrows_removal(c.CreateSession("next", "", ttl_ms=9_000, node_checks=()))
+        assert not server.node.machine.outgrows_removal(c.CreateSession("next", "", ttl_ms=9_000, node_checks=()))
     own = c.Register("n1", "", services=(c.ServiceDefinition("w6", "web"),), skip_node_update=True, run=c.AgentRun("r"))
-    assert not desk.world.node.machine.outgrows_removal(own)
-    assert desk.answer(write(c.Deregister("n1")), token=ROOT) == Written(c.Done(desk.world.node.machine.applied))
+    assert not server.node.machine.outgrows_removal(own)
+    assert server.request(write(c.Deregister("n1")), token=ROOT) == Written(c.Done(server.node.machine.applied))
 
 
-def test_sessions_are_renewed_together(desk: RequestHarness) -> None:
+def test_sessions_are_renewed_together(server: RequestHarness) -> None:
     for name in ("s1", "s2", "s3"):
-        desk.write(c.CreateSession(name, "", ttl_ms=10_000, node_checks=()))
+        server.write(c.CreateSession(name, "", ttl_ms=10_000, node_checks=()))
     for _ in range(3):
-        desk.pass_time(6.0)
-        assert desk.answer(RenewSession("s1", ("gone", "s2"))) == Renewed(10_000, ("gone",))
-    assert [one.id for one in desk.world.node.machine.sessions_alive()] == ["s1", "s2"]
-    assert desk.answer(RenewSession("gone", ("s2",))) == Renewed(0, ("gone",))
+        server.advance(6.0)
+        assert server.request(RenewSession("s1", ("gone", "s2"))) == Renewed(10_000, ("gone",))
+    assert [one.id for one in server.node.machine.sessions_alive()] == ["s1", "s2"]
+    assert server.request(RenewSession("gone", ("s2",))) == Renewed(0, ("gone",))

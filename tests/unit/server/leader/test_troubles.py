@@ -12,7 +12,7 @@ from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.output import LogEvent
 from coordd.server.runtime.metrics import ServerMetrics, log_event
 from tests.unit.server.leader.health_harness import Cluster
-from tests.unit.server.support import Log
+from tests.unit.server.support import RecordedLog
 
 
 def test_healthy_and_older_servers_report_no_problem() -> None:
@@ -39,11 +39,11 @@ def test_what_was_forgotten_before_this_start_stays_known() -> None:
 
 def test_leader_reports_its_own_problems_and_those_of_others(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "a", 3)
-    node, now = cluster.world.node, cluster.world.now
+    node, now = cluster.harness.node, cluster.harness.now
     leading = node.raft.replica.leading
     assert leading is not None
     assert cluster.watch.report(now).advice == ()
-    second, third = cluster.world.peers
+    second, third = cluster.harness.peers
     node.reserve.whole = False
     leading.peers[second].forgotten = 4
     for _ in range(4):
@@ -78,6 +78,6 @@ def test_slow_disk_is_reported() -> None:
     ],
 )
 def test_failures_are_logged_above_info_level(event: str, level: str) -> None:
-    log = Log()
+    log = RecordedLog()
     log_event(cast(Any, log), event, detail="why")
     assert log.lines == [(level, event)]

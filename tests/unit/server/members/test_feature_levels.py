@@ -22,7 +22,7 @@ from coordd.messages.codec import decode_peer, encode_peer
 from coordd.messages.command import KvDeleteTree, KvPut, RaiseFeatureLevel
 from coordd.server.members.feature_levels import next_level
 from tests.unit.server.builders import expect, hello, key, sid, write
-from tests.unit.server.support import MakeDesk, RequestHarness, until
+from tests.unit.server.support import MakeServer, RequestHarness, run_until
 
 NEW, OLD = levels.SUPPORTED + 1, levels.FIRST
 
@@ -34,21 +34,19 @@ def new_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(levels.INTRODUCED, KvDeleteTree, NEW)
 
 
-def say(desk: RequestHarness, number: int, level: int, boot: int = 1) -> None:
+def say(server: RequestHarness, number: int, level: int, boot: int = 1) -> None:
     """The other server of this number says hello. Its acknowledgements carry boot 1."""
-    said = msgspec.structs.replace(
-        hello(desk.world.peers[number - 2]), level=level, boot=boot, reached_at="10.0.0.1:8310"
-    )
-    desk.levels.heard(key(f"s{number}"), said)
+    said = msgspec.structs.replace(hello(server.peers[number - 2]), level=level, boot=boot, reached_at="10.0.0.1:8310")
+    server.levels.heard(key(f"s{number}"), said)
 
 
-def level(desk: RequestHarness) -> int:
-    return desk.world.node.machine.feature_level
+def level(server: RequestHarness) -> int:
+    return server.node.machine.feature_level
 
 
-def wait(desk: RequestHarness) -> None:
-    desk.side.tick(desk.now)
-    desk.run()
+def wait(server: RequestHarness) -> None:
+    server.clients.tick(server.now)
+    server.run()
 
 
 def refusal(body: ReplyBody) -> tuple[str, str]:
@@ -64,78 +62,78 @@ def test_the_next_level_is_the_highest_that_all_support(active: int, supported: 
     assert next_level(active, supported) == max(fit, default=None)
 
 
-def test_rule_95_the_level_rises_when_the_last_server_was_upgraded(desk: RequestHarness) -> None:
-    wait(desk)
-    assert sorted(desk.levels.to_ask()) == [key("s2"), key("s3")]
-    say(desk, 2, NEW)
-    say(desk, 3, OLD)
-    assert desk.levels.to_ask() == []
-    wait(desk)
-    assert level(desk) == OLD
-    say(desk, 3, NEW)
-    wait(desk)
-    assert level(desk) == NEW
-    log = expect(LogTail, desk.answer(LogRequest()))
+def test_rule_95_the_level_rises_when_the_last_server_was_upgraded(server: RequestHarness) -> None:
+    wait(server)
+    assert sorted(server.levels.to_ask()) == [key("s2"), key("s3")]
+    say(server, 2, NEW)
+    say(server, 3, OLD)
+    assert server.levels.to_ask() == []
+    wait(server)
+    assert level(server) == OLD
+    say(server, 3, NEW)
+    wait(server)
+    assert level(server) == NEW
+    log = expect(LogTail, server.request(LogRequest()))
     assert [record.kind for record in log.records].count("RaiseFeatureLevel") == 1
-    wait(desk)
-    assert desk.levels.due() is None
+    wait(server)
+    assert server.levels.due() is None
 
 
-def test_rule_95_level_of_an_earlier_boot_does_not_count(desk: RequestHarness) -> None:
-    say(desk, 2, NEW)
-    say(desk, 3, NEW, boot=9)  # not the life whose acknowledgements come
-    assert desk.levels.to_ask() == [key("s3")]
-    desk.levels.heard(key("s3"), msgspec.structs.replace(hello(sid("s3", 77)), level=NEW))  # nor is this the member
-    assert desk.levels.to_ask() == [key("s3")]
-    wait(desk)
-    assert level(desk) == OLD
+def test_rule_95_level_of_an_earlier_boot_does_not_count(server: RequestHarness) -> None:
+    say(server, 2, NEW)
+    say(server, 3, NEW, boot=9)  # not the life whose acknowledgements come
+    assert server.levels.to_ask() == [key("s3")]
+    server.levels.heard(key("s3"), msgspec.structs.replace(hello(sid("s3", 77)), level=NEW))  # nor is this the member
+    assert server.levels.to_ask() == [key("s3")]
+    wait(server)
+    assert level(server) == OLD
 
 
-def test_rule_95_learners_count_too(desk: RequestHarness) -> None:
-    say(desk, 2, OLD)
-    say(desk, 3, OLD)
-    number = add(desk, OLD)
-    until(desk, lambda: bool(desk.told.to(number)))
-    say(desk, 2, NEW)
-    say(desk, 3, NEW)
-    wait(desk)
-    assert level(desk) == OLD
+def test_rule_95_learners_count_too(server: RequestHarness) -> None:
+    say(server, 2, OLD)
+    say(server, 3, OLD)
+    number = add(server, OLD)
+    run_until(server, lambda: bool(server.replies.to(number)))
+    say(server, 2, NEW)
+    say(server, 3, NEW)
+    wait(server)
+    assert level(server) == OLD
 
 
-def test_follower_asks_no_server_for_its_level(make_desk: MakeDesk) -> None:
-    desk = make_desk(lead=False)
-    assert not desk.world.node.leading
-    assert desk.levels.to_ask() == []
+def test_follower_asks_no_server_for_its_level(make_server: MakeServer) -> None:
+    server = make_server(lead=False)
+    assert not server.node.leading
+    assert server.levels.to_ask() == []
 
 
-def test_a_refused_proposal_is_made_again(desk: RequestHarness) -> None:
-    say(desk, 2, NEW)
-    say(desk, 3, NEW)
-    assert desk.levels.due() == RaiseFeatureLevel(desk.world.node.raft.replica.term, NEW)
-    assert desk.levels.due() is None
-    desk.duties.refused(RaiseFeatureLevel(1, NEW))
-    wait(desk)
-    assert level(desk) == NEW
+def test_a_refused_proposal_is_made_again(server: RequestHarness) -> None:
+    say(server, 2, NEW)
+    say(server, 3, NEW)
+    assert server.levels.due() == RaiseFeatureLevel(server.node.raft.replica.term, NEW)
+    assert server.levels.due() is None
+    server.duties.refused(RaiseFeatureLevel(1, NEW))
+    wait(server)
+    assert level(server) == NEW
 
 
-def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_server(desk: RequestHarness) -> None:
-    say(desk, 2, OLD)
-    assert refusal(desk.answer(write(KvDeleteTree("a")))) == (
+def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_server(server: RequestHarness) -> None:
+    say(server, 2, OLD)
+    assert refusal(server.request(write(KvDeleteTree("a")))) == (
         "conflict",
         f"KvDeleteTree needs feature level {NEW}, the cluster is at 1: not until every server has been upgraded:"
         " s2 supports level 1 only, s3 is not reached",
     )
-    assert isinstance(desk.answer(write(KvPut("a", b""))), Written)
-    say(desk, 2, NEW)
-    say(desk, 3, NEW)
-    assert refusal(desk.answer(write(KvDeleteTree("a"))))[0] == "busy"
-    wait(desk)
-    assert isinstance(desk.answer(write(KvDeleteTree("a"))), Written)
+    assert isinstance(server.request(write(KvPut("a", b""))), Written)
+    say(server, 2, NEW)
+    say(server, 3, NEW)
+    assert refusal(server.request(write(KvDeleteTree("a"))))[0] == "busy"
+    wait(server)
+    assert isinstance(server.request(write(KvDeleteTree("a"))), Written)
 
 
-def test_rule_95_the_leader_itself_proposes_nothing_above_the_level(desk: RequestHarness) -> None:
+def test_rule_95_the_leader_itself_proposes_nothing_above_the_level(server: RequestHarness) -> None:
     with pytest.raises(InvariantError, match="not all can read"):
-        desk.side.writes.propose(KvDeleteTree("a"), desk.now)
+        server.clients.writes.propose(KvDeleteTree("a"), server.now)
 
 
 def test_versions_read_each_others_hellos() -> None:
@@ -156,101 +154,101 @@ def test_versions_read_each_others_hellos() -> None:
 # --- newcomers --------------------------------------------------------------------------------------------------------
 
 
-def test_rule_76_a_server_with_the_history_of_another_cluster_is_not_added(desk: RequestHarness) -> None:
+def test_rule_76_a_server_with_the_history_of_another_cluster_is_not_added(server: RequestHarness) -> None:
     for cluster in ("", "c1"):
-        desk.levels.heard(key("s4"), hello(sid("s4"), cluster=cluster))
-        desk.levels.require_of_newcomer(key("s4"))
-    desk.levels.heard(key("s4"), hello(sid("s4"), cluster="c0"))
+        server.levels.heard(key("s4"), hello(sid("s4"), cluster=cluster))
+        server.levels.require_of_newcomer(key("s4"))
+    server.levels.heard(key("s4"), hello(sid("s4"), cluster="c0"))
     with pytest.raises(ConflictError, match="s4 has the data of another cluster"):
-        desk.levels.require_of_newcomer(key("s4"))
+        server.levels.require_of_newcomer(key("s4"))
 
 
-def add(desk: RequestHarness, supported: int | None) -> int:
-    number = desk.ask(AddServerRequest("s4", "10.0.0.4:8310", "10.0.0.4:8311", key("s4")))
+def add(server: RequestHarness, supported: int | None) -> int:
+    number = server.send(AddServerRequest("s4", "10.0.0.4:8310", "10.0.0.4:8311", key("s4")))
     if supported is not None:
-        desk.levels.heard(key("s4"), msgspec.structs.replace(hello(sid("s4")), level=supported))
-    desk.roster.greeted(sid("s4"), key("s4"))
-    desk.side.tick(desk.now)
-    desk.run()
+        server.levels.heard(key("s4"), msgspec.structs.replace(hello(sid("s4")), level=supported))
+    server.roster.greeted(sid("s4"), key("s4"))
+    server.clients.tick(server.now)
+    server.run()
     return number
 
 
-def raised(desk: RequestHarness) -> None:
-    say(desk, 2, NEW)
-    say(desk, 3, NEW)
-    wait(desk)
-    assert level(desk) == NEW
+def raised(server: RequestHarness) -> None:
+    say(server, 2, NEW)
+    say(server, 3, NEW)
+    wait(server)
+    assert level(server) == NEW
 
 
-def test_joining_server_is_added_once_it_has_reported_its_level(desk: RequestHarness) -> None:
-    raised(desk)
-    number = add(desk, None)
-    assert not desk.told.to(number)
-    desk.levels.heard(key("s4"), msgspec.structs.replace(hello(sid("s4")), level=NEW))
-    desk.side.tick(desk.now)
-    desk.run()
-    assert desk.world.node.configuration is not None
-    assert desk.world.node.configuration.member(sid("s4")) is not None
+def test_joining_server_is_added_once_it_has_reported_its_level(server: RequestHarness) -> None:
+    raised(server)
+    number = add(server, None)
+    assert not server.replies.to(number)
+    server.levels.heard(key("s4"), msgspec.structs.replace(hello(sid("s4")), level=NEW))
+    server.clients.tick(server.now)
+    server.run()
+    assert server.node.configuration is not None
+    assert server.node.configuration.member(sid("s4")) is not None
 
 
-def test_rule_95_a_server_that_supports_less_is_not_added(desk: RequestHarness) -> None:
-    raised(desk)
-    (body,) = desk.told.to(add(desk, OLD))
+def test_rule_95_a_server_that_supports_less_is_not_added(server: RequestHarness) -> None:
+    raised(server)
+    (body,) = server.replies.to(add(server, OLD))
     assert refusal(body)[0] == "conflict"
     assert f"supports feature level 1, the cluster is at {NEW}: first upgrade" in refusal(body)[1]
-    assert desk.world.node.configuration is not None
-    assert desk.world.node.configuration.member(sid("s4")) is None
+    assert server.node.configuration is not None
+    assert server.node.configuration.member(sid("s4")) is None
 
 
-def test_rule_95_nor_while_the_raise_is_under_way(desk: RequestHarness) -> None:
-    say(desk, 2, NEW)
-    say(desk, 3, NEW)
-    desk.world.answering = False
-    desk.side.tick(desk.now)
-    desk.run()
-    assert level(desk) == OLD  # proposed, and not committed
-    (body,) = desk.told.to(add(desk, OLD))
+def test_rule_95_nor_while_the_raise_is_under_way(server: RequestHarness) -> None:
+    say(server, 2, NEW)
+    say(server, 3, NEW)
+    server.peers_respond = False
+    server.clients.tick(server.now)
+    server.run()
+    assert level(server) == OLD  # proposed, and not committed
+    (body,) = server.replies.to(add(server, OLD))
     assert refusal(body)[0] == "conflict"
 
 
-def test_one_that_supports_as_much_is_added(desk: RequestHarness) -> None:
-    raised(desk)
-    number = add(desk, NEW)
-    until(desk, lambda: bool(desk.told.to(number)))
-    (body,) = desk.told.to(number)
+def test_one_that_supports_as_much_is_added(server: RequestHarness) -> None:
+    raised(server)
+    number = add(server, NEW)
+    run_until(server, lambda: bool(server.replies.to(number)))
+    (body,) = server.replies.to(number)
     assert not isinstance(body, Error), body
 
 
-def test_levels_are_among_the_metrics(desk: RequestHarness) -> None:
-    say(desk, 2, OLD)
-    info = expect(Info, desk.answer(InfoRequest()))
+def test_levels_are_among_the_metrics(server: RequestHarness) -> None:
+    say(server, 2, OLD)
+    info = expect(Info, server.request(InfoRequest()))
     assert (info.figures["feature_level"], info.figures["feature_level_supported"]) == (OLD, NEW)
     assert {peer.id.partition("#")[0]: peer.level for peer in info.peers} == {"s1": NEW, "s2": OLD, "s3": 0}
 
 
-def test_hold_of_one_member_keeps_the_level_until_it_is_finalized(desk: RequestHarness) -> None:
-    say(desk, 2, NEW)
-    holding = msgspec.structs.replace(hello(desk.world.peers[1]), level=NEW, boot=1, holds_upgrade=True)
-    desk.levels.heard(key("s3"), holding)
-    wait(desk)
-    assert level(desk) == OLD
-    assert desk.levels.to_ask() == [key("s3")]
+def test_hold_of_one_member_keeps_the_level_until_it_is_finalized(server: RequestHarness) -> None:
+    say(server, 2, NEW)
+    holding = msgspec.structs.replace(hello(server.peers[1]), level=NEW, boot=1, holds_upgrade=True)
+    server.levels.heard(key("s3"), holding)
+    wait(server)
+    assert level(server) == OLD
+    assert server.levels.to_ask() == [key("s3")]
     with pytest.raises(ConflictError, match="operator upgrade finalize"):
-        desk.levels.require_level(NEW, "this")
-    say(desk, 3, NEW)  # it has lost its hold, as with a new disk
-    wait(desk)
-    assert level(desk) == OLD
-    desk.answer(UpgradeRequest(hold=False))
-    desk.levels.heard(key("s3"), holding)  # `finalize` has not reached this server yet
-    say(desk, 3, NEW)
-    wait(desk)
-    assert level(desk) == NEW
+        server.levels.require_level(NEW, "this")
+    say(server, 3, NEW)  # it has lost its hold, as with a new disk
+    wait(server)
+    assert level(server) == OLD
+    server.request(UpgradeRequest(hold=False))
+    server.levels.heard(key("s3"), holding)  # `finalize` has not reached this server yet
+    say(server, 3, NEW)
+    wait(server)
+    assert level(server) == NEW
 
 
 @pytest.mark.parametrize(("root_level", "reached"), [(0, OLD), (OLD, OLD), (NEW, NEW), (NEW + 1, NEW)])
-def test_group_does_not_rise_above_its_root_cluster(desk: RequestHarness, root_level: int, reached: int) -> None:
-    desk.levels.root_level = root_level
-    say(desk, 2, NEW)
-    say(desk, 3, NEW)
-    wait(desk)
-    assert level(desk) == reached
+def test_group_does_not_rise_above_its_root_cluster(server: RequestHarness, root_level: int, reached: int) -> None:
+    server.levels.root_level = root_level
+    say(server, 2, NEW)
+    say(server, 3, NEW)
+    wait(server)
+    assert level(server) == reached

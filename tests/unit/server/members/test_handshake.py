@@ -11,7 +11,7 @@ from coordd.server.members.handshake import Handshake
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member, ServerId
 from tests.unit.server.builders import hello, key, sid
-from tests.unit.server.support import Log, ports
+from tests.unit.server.support import RecordedLog, partial_deps
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
 
@@ -25,10 +25,10 @@ class Around:
         self.places: dict[str, str] = {}
         self.roster = Roster(key("s1"), [Contact(f"s{n}", f"s{n}:1", f"s{n}:2", key(f"s{n}")) for n in (1, 2, 3)])
         self.levels = _Levels()
-        self.log = Log()
+        self.log = RecordedLog()
         self.reached: dict[str, str] = {}
         self.node = _Node(self)
-        around = ports(me=ONE, hello=hello(ONE), links=self, roster=self.roster, log=self.log)
+        around = partial_deps(me=ONE, hello=hello(ONE), links=self, roster=self.roster, log=self.log)
         self.handshake = Handshake(cast(Any, self.node), around, cast(Any, self.levels), cast(Any, self))
 
     def contacts(self) -> list[str]:

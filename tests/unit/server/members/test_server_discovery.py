@@ -17,7 +17,7 @@ from coordd.server.peers.roster import Contact, Roster
 from coordd.transport.clients import Connection
 from coordd.types import Member
 from tests.unit.server.builders import key, literal, settings, sid
-from tests.unit.server.support import MakeWorld, World, ports
+from tests.unit.server.support import MakeNode, NodeHarness, partial_deps
 
 FOUR = sid("s4")
 
@@ -59,8 +59,8 @@ class Line:
 class Room:
     """The discovery beside a real node (s1 of three), whose file lists s1, s2 and s8."""
 
-    def __init__(self, world: World, directory: Path, join: JoinSettings | None = None) -> None:
-        self.world = world
+    def __init__(self, harness: NodeHarness, directory: Path, join: JoinSettings | None = None) -> None:
+        self.harness = harness
         self.cluster_id = "c1"
         self.followed = 0
         self.lines: list[Line] = []
@@ -69,11 +69,11 @@ class Room:
         self.roster = Roster(
             key("s1"), [Contact(f"s{n}", f"10.0.0.{n}:8310", f"10.0.0.{n}:8311", key(f"s{n}")) for n in listed]
         )
-        if world.node.configuration:
-            self.roster.follow([world.node.configuration], [])
+        if harness.node.configuration:
+            self.roster.follow([harness.node.configuration], [])
         given = settings(directory, join=join)
-        around = ports(links=self, roster=self.roster, resolver=literal(), settings=given, log=self)
-        self.discovery = ServerDiscovery(world.node, around, cast(Any, None))
+        around = partial_deps(links=self, roster=self.roster, resolver=literal(), settings=given, log=self)
+        self.discovery = ServerDiscovery(harness.node, around, cast(Any, None))
 
     def info(self, event: str, **facts: Any) -> None:
         self.said.append((event, facts))
@@ -88,13 +88,13 @@ class Room:
         return self.lines[-1]
 
     def turn(self, seconds: float = 0.1) -> None:
-        self.world.now += seconds
-        self.discovery.turn(self.world.now)
+        self.harness.now += seconds
+        self.discovery.turn(self.harness.now)
 
     def hear(self, leader_commit: int, commit: int = 0) -> None:
         """A little later, a leader: what it has committed, and how far this log is known to agree."""
-        self.world.now += 0.1
-        self.world.hear(leader_commit, commit)
+        self.harness.now += 0.1
+        self.harness.receive_heartbeats(leader_commit, commit)
         self.turn()
 
     def round(self) -> list[str]:
@@ -116,9 +116,9 @@ MakeRoom = Callable[..., Room]
 
 
 @pytest.fixture
-def make_room(make_world: MakeWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MakeRoom:
+def make_room(make_node: MakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MakeRoom:
     def make(*, bootstrapped: bool = True, join: JoinSettings | None = None) -> Room:
-        room = Room(make_world(3, bootstrapped=bootstrapped), tmp_path, join)
+        room = Room(make_node(3, bootstrapped=bootstrapped), tmp_path, join)
         monkeypatch.setattr(Connection, "to_server", room.call)
         return room
 
@@ -139,7 +139,7 @@ def test_server_without_a_leader_asks_at_once_and_then_periodically(room: Room) 
         before = len(room.lines)
         room.turn()
         if len(room.lines) > before:
-            starts.append(room.world.now)
+            starts.append(room.harness.now)
             assert all(line.closed for line in room.lines[:before])
     pauses = [later - earlier for earlier, later in itertools.pairwise(starts)]
     assert starts[0] == pytest.approx(1000.1)
@@ -150,7 +150,7 @@ def test_server_without_a_leader_asks_at_once_and_then_periodically(room: Room) 
 def test_server_with_a_leader_asks_only_after_missing_it_for_a_while(room: Room) -> None:
     room.hear(1)
     assert room.lines == []
-    timeout = room.world.node.raft.replica.election_timeout
+    timeout = room.harness.node.raft.replica.election_timeout
     room.turn(2 * timeout)
     assert room.lines == []
     room.turn(timeout)
@@ -158,7 +158,7 @@ def test_server_with_a_leader_asks_only_after_missing_it_for_a_while(room: Room)
 
 
 def test_leader_asks_no_server(room: Room) -> None:
-    room.world.lead()
+    room.harness.become_leader()
     assert room.round() == []
 
 
@@ -166,7 +166,7 @@ def test_the_servers_of_the_own_file_are_asked_when_members_were_of_no_help(room
     """The cluster may have removed them, and nobody told this server's file."""
     members = ["10.0.0.2:8311", "10.0.0.3:8311"]
     assert [room.round() for _ in range(3)] == [members, members, [*members, "10.0.0.8:8311"]]
-    room.world.now += 4.0
+    room.harness.now += 4.0
     room.hear(1)
     assert room.round() == members
 
@@ -205,7 +205,7 @@ def test_whom_a_known_server_vouches_for_is_let_in_until_the_own_log_is_current(
 def test_only_the_leader_says_that_the_own_key_is_not_the_servers(room: Room, leads: bool) -> None:
     """Others may not have heard yet that it was changed."""
     room.round()
-    me = structs.replace(server(1), id=room.world.me, public_key=key("s7"))
+    me = structs.replace(server(1), id=room.harness.me, public_key=key("s7"))
     told = Servers("c1", "test", (me, structs.replace(server(2), leader=leads)), 9)
     if leads:
         with pytest.raises(ConfigError, match=f"change-key s1 --public-key '{key('s1')}'"):

@@ -13,7 +13,7 @@ from coordd.server.peers.key_rotation import announced, completed
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member
 from tests.unit.server.builders import expect, hello, key, sid
-from tests.unit.server.support import RequestHarness, code, finished, text, until, upgrade
+from tests.unit.server.support import RequestHarness, code, request_and_wait, run_until, text, upgrade
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
 OLD, NEW = key("s2"), key("new")
@@ -126,45 +126,45 @@ def test_a_key_in_the_own_file_counts_beside_the_one_that_the_cluster_knows() ->
 # --- the leader -------------------------------------------------------------------------------------------------------
 
 
-def listed(desk: RequestHarness, name: str) -> ServerInfo:
-    answer = expect(Servers, desk.answer(ServersRequest()))
+def listed(server: RequestHarness, name: str) -> ServerInfo:
+    answer = expect(Servers, server.request(ServersRequest()))
     return next(one for one in answer.servers if one.id.startswith(name))
 
 
-def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(desk: RequestHarness) -> None:
-    two = desk.world.peers[0]
-    assert "needs feature level 2" in text(desk.answer(ChangeKeyRequest("s2", NEW)))
-    upgrade(desk, 2)
-    assert isinstance(finished(desk, ChangeKeyRequest("s2", NEW)), Ok)
-    desk.pass_time(1)
-    assert (listed(desk, "s2").public_key, listed(desk, "s2").next_key) == (OLD, NEW)
-    desk.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2, boot=7))
-    desk.pass_time(1)
-    assert listed(desk, "s2").next_key == NEW, "that is not its present life"
-    desk.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2))
-    desk.levels._hellos.pop(OLD)
-    until(desk, lambda: listed(desk, "s2").public_key == NEW)
-    assert listed(desk, "s2").next_key == ""
+def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(server: RequestHarness) -> None:
+    two = server.peers[0]
+    assert "needs feature level 2" in text(server.request(ChangeKeyRequest("s2", NEW)))
+    upgrade(server, 2)
+    assert isinstance(request_and_wait(server, ChangeKeyRequest("s2", NEW)), Ok)
+    server.advance(1)
+    assert (listed(server, "s2").public_key, listed(server, "s2").next_key) == (OLD, NEW)
+    server.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2, boot=7))
+    server.advance(1)
+    assert listed(server, "s2").next_key == NEW, "that is not its present life"
+    server.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2))
+    server.levels._hellos.pop(OLD)
+    run_until(server, lambda: listed(server, "s2").public_key == NEW)
+    assert listed(server, "s2").next_key == ""
 
 
-def test_the_answer_waits_until_the_server_itself_knows_its_key(desk: RequestHarness) -> None:
-    upgrade(desk, 2)
-    desk.world.wire.cut = {desk.world.peers[0]}
-    number = desk.ask(ChangeKeyRequest("s2", NEW))
-    desk.pass_time(1)
-    assert listed(desk, "s2").next_key == NEW
-    assert desk.told.to(number) == []
-    desk.world.wire.cut = set()
-    until(desk, lambda: bool(desk.told.to(number)))
+def test_the_answer_waits_until_the_server_itself_knows_its_key(server: RequestHarness) -> None:
+    upgrade(server, 2)
+    server.links.unreachable = {server.peers[0]}
+    number = server.send(ChangeKeyRequest("s2", NEW))
+    server.advance(1)
+    assert listed(server, "s2").next_key == NEW
+    assert server.replies.to(number) == []
+    server.links.unreachable = set()
+    run_until(server, lambda: bool(server.replies.to(number)))
 
 
-def test_rotation_does_not_wait_for_a_server_that_is_down(desk: RequestHarness) -> None:
+def test_rotation_does_not_wait_for_a_server_that_is_down(server: RequestHarness) -> None:
     """Its key pair may be lost: it can't start before the cluster knows another one."""
-    upgrade(desk, 2)
-    desk.world.wire.cut = {desk.world.peers[0]}
-    number = desk.ask(ChangeKeyRequest("s2", NEW))
-    desk.pass_time(4)
-    assert [type(body) for body in desk.told.to(number)] == [Ok]
+    upgrade(server, 2)
+    server.links.unreachable = {server.peers[0]}
+    number = server.send(ChangeKeyRequest("s2", NEW))
+    server.advance(4)
+    assert [type(body) for body in server.replies.to(number)] == [Ok]
 
 
 @pytest.mark.parametrize(
@@ -175,9 +175,9 @@ def test_rotation_does_not_wait_for_a_server_that_is_down(desk: RequestHarness) 
         (ChangeKeyRequest("s2", key("s3")), "conflict"),
     ],
 )
-def test_a_change_that_makes_no_sense_is_refused(desk: RequestHarness, body: ChangeKeyRequest, expected: str) -> None:
-    upgrade(desk, 2)
-    assert code(desk.answer(body)) == expected
+def test_a_change_that_makes_no_sense_is_refused(server: RequestHarness, body: ChangeKeyRequest, expected: str) -> None:
+    upgrade(server, 2)
+    assert code(server.request(body)) == expected
 
 
 # --- configuration files ----------------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from coordd.server.runtime.metrics import ServerMetrics
 from coordd.storage.identity import Identity
 from coordd.types import Configuration, Member, ServerId, SnapshotMeta
 from tests.unit.server.builders import hello, key, literal, settings, sid
-from tests.unit.server.support import ports
+from tests.unit.server.support import partial_deps
 
 ONE, TWO, THREE, FOUR = (sid(f"s{n}") for n in range(1, 5))
 META = SnapshotMeta(5, 1, 0, Configuration("c1", "test", ()), 1, 3, "d")
@@ -90,7 +90,7 @@ class Room:
         self.links.cluster_id = "c1"
         self.links.follow_roster()
 
-    def put_in(self, from_key: str, message: PeerMessage, cluster: str = "c1") -> None:
+    def enqueue(self, from_key: str, message: PeerMessage, cluster: str = "c1") -> None:
         self.sockets.incoming.append((key(from_key), encode_peer(cluster, message)))
 
     def taken(self) -> list[PeerMessage]:
@@ -151,7 +151,7 @@ def test_a_server_is_looked_for_where_it_was_heard_and_missed_aloud(room: Room) 
     assert room.sockets.peers[ServerId(key("s2"))][0] == "s2:1"
     room.sockets.up = frozenset({ServerId(key("s3"))})
     room.sockets.host = "10.0.0.9"
-    room.put_in("s2", hello(TWO), "")
+    room.enqueue("s2", hello(TWO), "")
     room.taken()
     for tenth in range(15):
         room.links.turn(tenth / 10)
@@ -211,7 +211,7 @@ def test_message_with_a_forged_sender_is_dropped_and_counted(
     room: Room, from_key: str, message: PeerMessage, believed: bool
 ) -> None:
     room.found(ONE, TWO, THREE)
-    room.put_in(from_key, message)
+    room.enqueue(from_key, message)
     assert room.taken() == ([message] if believed else [])
     assert room.observed.dropped == (0 if believed else 1)
 
@@ -219,7 +219,7 @@ def test_message_with_a_forged_sender_is_dropped_and_counted(
 def test_unreadable_messages_are_dropped_and_counted_and_do_not_hide_others(room: Room) -> None:
     room.found(ONE, TWO)
     room.sockets.incoming.append((key("s2"), b"garbage"))
-    room.put_in("s2", heartbeat(TWO))
+    room.enqueue("s2", heartbeat(TWO))
     assert room.taken() == [heartbeat(TWO)]
     assert room.observed.dropped == 1
 
@@ -240,7 +240,7 @@ class Heard:
 
 def side(room: Room) -> tuple[PeerHandler, Heard]:
     heard = cast(Any, Heard())
-    around = ports(me=ONE, links=room.links, roster=room.roster, server_metrics=room.observed, log=heard)
+    around = partial_deps(me=ONE, links=room.links, roster=room.roster, server_metrics=room.observed, log=heard)
     parts = cast(Any, SimpleNamespace(node=heard, snapshots=heard, care=heard, heartbeats=heard, operator=heard))
     return PeerHandler(parts, around, heard, heard, heard), heard
 
@@ -255,13 +255,13 @@ def test_each_message_goes_where_it_belongs(room: Room) -> None:
         "credited": SnapshotCredit(1, TWO, ONE, 1, "d", 0, 1),
     }
     for message in messages.values():
-        room.put_in("s2", message)
+        room.enqueue("s2", message)
     peers.take_in(lambda: 1.0)
     assert heard.calls == list(messages.items())
-    room.put_in("s2", hello(TWO))
+    room.enqueue("s2", hello(TWO))
     peers.take_in(lambda: 1.0)
     assert heard.calls[-1] == ("heard", key("s2"))
-    room.put_in("s3", BootstrapEnvelope(THREE, BootstrapRequested(THREE)))
+    room.enqueue("s3", BootstrapEnvelope(THREE, BootstrapRequested(THREE)))
     peers.take_in(lambda: 1.0)
     assert heard.calls[-1] == ("heard", key("s3"))
 
@@ -282,7 +282,7 @@ def test_rule_60_message_is_timed_on_arrival_not_at_the_start_of_the_poll(
 
     monkeypatch.setattr(room.sockets, "receive", late)
     monkeypatch.setattr(peers, "_take", lambda key, cluster, message, now: times.append(now))
-    room.put_in("s2", heartbeat(TWO))
+    room.enqueue("s2", heartbeat(TWO))
     peers.take_in(lambda: clock[0])
     assert times == [9.0]
 
@@ -296,7 +296,7 @@ def test_messages_for_another_incarnation_or_cluster_are_dropped_and_logged_once
     room.found(ONE, TWO, THREE)
     peers, heard = side(room)
     for _ in range(3):
-        room.put_in("s2", message, cluster)
+        room.enqueue("s2", message, cluster)
         peers.take_in(lambda: 1.0)
     assert [name for name, _ in heard.calls] == ["warning"]
     assert room.observed.dropped == 3
@@ -304,10 +304,10 @@ def test_messages_for_another_incarnation_or_cluster_are_dropped_and_logged_once
 
 def test_before_it_has_a_cluster_a_server_follows_a_listed_one_that_means_it(room: Room) -> None:
     peers, heard = side(room)
-    room.put_in("s2", heartbeat(TWO, sid("s1", 9)), "old")  # meant for what this server was before its disk was wiped
+    room.enqueue("s2", heartbeat(TWO, sid("s1", 9)), "old")  # meant for what this server was before its disk was wiped
     peers.take_in(lambda: 1.0)
     assert room.links.cluster_id == ""
-    room.put_in("s2", heartbeat(TWO), "c1")
+    room.enqueue("s2", heartbeat(TWO), "c1")
     peers.take_in(lambda: 1.0)
     assert room.links.cluster_id == "c1"
     assert heard.calls[-1] == ("receive", heartbeat(TWO))
@@ -317,14 +317,14 @@ def test_rule_77_empty_server_does_not_vote_before_it_hears_a_leader(room: Room)
     """Nor afterwards, until it has a configuration: it might have promised itself to the founder of another cluster."""
     peers, heard = side(room)
     for message in (RequestVote(2, TWO, ONE, 1, 1), heartbeat(TWO), RequestVote(2, TWO, ONE, 1, 1)):
-        room.put_in("s2", message)
+        room.enqueue("s2", message)
         peers.take_in(lambda: 1.0)
     assert heard.calls == [("receive", heartbeat(TWO))]
     assert room.observed.dropped == 2
     heard.identity = Identity(
         "s1", "1", cluster_id="c1"
     )  # its log was emptied: what it acknowledged is known by its mark
-    room.put_in("s2", RequestVote(2, TWO, ONE, 1, 1))
+    room.enqueue("s2", RequestVote(2, TWO, ONE, 1, 1))
     peers.take_in(lambda: 1.0)
     assert len(heard.calls) == 2
 

@@ -22,8 +22,8 @@ _connections = count()
 class Subscriber:
     """The client's side of one subscription, on a connection of its own."""
 
-    def __init__(self, desk: RequestHarness, query: Query = WEB, token: str = "") -> None:
-        self.desk, self.token, self.connection = desk, token, b"%d" % next(_connections)
+    def __init__(self, server: RequestHarness, query: Query = WEB, token: str = "") -> None:
+        self.server, self.token, self.connection = server, token, b"%d" % next(_connections)
         self.all = Subscriptions(count(1).__next__)
         self.subscription = Subscription(query, token)
         self.all.add(self.subscription)
@@ -32,7 +32,7 @@ class Subscriber:
 
     def subscribe(self) -> None:
         self.all.place(self.subscription, "s1")
-        self.request = self.desk.ask(self.subscription.subscribe(), token=self.token, connection=self.connection)
+        self.request = self.server.send(self.subscription.subscribe(), token=self.token, connection=self.connection)
         self.seen = 0
 
     def read(self) -> list[Delta]:
@@ -40,19 +40,19 @@ class Subscriber:
         deltas: list[Delta] = []
         while arrived := self.receive():
             deltas += arrived
-            self.desk.run()
+            self.server.run()
         return deltas
 
     def receive(self) -> list[Delta]:
         """Process and return the deltas that have arrived, without running the server."""
-        deltas = [expect(Delta, body) for body in self.desk.told.to(self.request)[self.seen :]]
+        deltas = [expect(Delta, body) for body in self.server.replies.to(self.request)[self.seen :]]
         self.seen += len(deltas)
         for delta in deltas:
             assert self.all.follows(self.subscription, delta)
-            if (view := self.all.to_deliver(self.subscription, delta, self.desk.now)) is not None:
+            if (view := self.all.to_deliver(self.subscription, delta, self.server.now)) is not None:
                 self.views.append(view)
             if credit := self.all.credit_due(self.subscription):
-                self.desk.put_in(Credit(self.subscription.number, credit), connection=self.connection)
+                self.server.enqueue(Credit(self.subscription.number, credit), connection=self.connection)
         return deltas
 
     @property
@@ -60,22 +60,24 @@ class Subscriber:
         return [entry.node.node for entry in expect(Health, self.views[-1].value).entries]
 
     def is_current(self) -> bool:
-        return self.views[-1].value == self.desk.world.node.machine.query(self.subscription.query, ALLOW_ALL).value
+        return self.views[-1].value == self.server.node.machine.query(self.subscription.query, ALLOW_ALL).value
 
 
-def run(desk: RequestHarness, command: c.Command) -> int:
-    token = ROOT if desk.world.node.machine.acl_enabled else ""
-    return expect(c.Done, expect(Written, desk.answer(write(command), token=token)).result).index
+def run(server: RequestHarness, command: c.Command) -> int:
+    token = ROOT if server.node.machine.acl_enabled else ""
+    return expect(c.Done, expect(Written, server.request(write(command), token=token)).result).index
 
 
-def register(desk: RequestHarness, node: int, status: c.CheckStatus = "passing") -> int:
+def register(server: RequestHarness, node: int, status: c.CheckStatus = "passing") -> int:
     check = c.CheckDefinition("up", "up", status, "web")
-    return run(desk, c.Register(f"n{node}", "10.0.0.1", services=(c.ServiceDefinition("web", "web"),), checks=(check,)))
+    return run(
+        server, c.Register(f"n{node}", "10.0.0.1", services=(c.ServiceDefinition("web", "web"),), checks=(check,))
+    )
 
 
-def grant(desk: RequestHarness, token: str, rules: str) -> None:
-    if not desk.world.node.machine.acl_enabled:
-        run(desk, c.AclBootstrap("root", sha256(ROOT.encode()).digest()))
-    run(desk, c.AclPutPolicy(token, rules))
-    if desk.world.node.machine.authorizer(token) is None:
-        run(desk, c.AclPutToken(f"id-{token}", sha256(token.encode()).digest(), (token,)))
+def grant(server: RequestHarness, token: str, rules: str) -> None:
+    if not server.node.machine.acl_enabled:
+        run(server, c.AclBootstrap("root", sha256(ROOT.encode()).digest()))
+    run(server, c.AclPutPolicy(token, rules))
+    if server.node.machine.authorizer(token) is None:
+        run(server, c.AclPutToken(f"id-{token}", sha256(token.encode()).digest(), (token,)))

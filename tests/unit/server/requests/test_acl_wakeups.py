@@ -9,41 +9,43 @@ from coordd.messages.query import KvGet, ResolveToken
 from coordd.server.requests.watches import Watch
 from tests.unit.server.acl_setup import ROOT, hashed, secured
 from tests.unit.server.builders import write
-from tests.unit.server.support import MakeDesk, RequestHarness, code
+from tests.unit.server.support import MakeServer, RequestHarness, code
 
 
 class Watchers:
     """Subscriptions of the tokens "first" and "second", and an agent's subscription to changes."""
 
-    def __init__(self, desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.desk = desk
+    def __init__(self, server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.server = server
         self.requests: dict[str, int] = {}
         for number, name in enumerate(("first", "second"), 1):
             self.write(c.AclPutPolicy(name, '{"key": {"a": "read"}}'))
-            expires = int((desk.wall + 100 * number) * 1e9)
+            expires = int((server.wall + 100 * number) * 1e9)
             self.write(AclSetToken(name, hashed(name), grants=Grants((name,)), expires=expires))
-            self.requests[name] = desk.ask(Subscribe(number, KvGet("a")), token=name)
-        desk.ask(Subscribe(3, ResolveToken(with_changes=True)))
-        desk.pass_time(0.2)
+            self.requests[name] = server.send(Subscribe(number, KvGet("a")), token=name)
+        server.send(Subscribe(3, ResolveToken(with_changes=True)))
+        server.advance(0.2)
         self.woken: set[str] = set()
-        wake = desk.side.watches.wake
+        wake = server.clients.watches.wake
 
         def record(watch: Watch) -> None:
             self.woken.add(watch.token or "agent")
             wake(watch)
 
-        monkeypatch.setattr(desk.side.watches, "wake", record)
+        monkeypatch.setattr(server.clients.watches, "wake", record)
 
     def write(self, command: c.Command) -> None:
-        assert code(self.desk.answer(write(command), token=ROOT)) == "Written"
+        assert code(self.server.request(write(command), token=ROOT)) == "Written"
 
     def denied(self) -> set[str]:
-        return {name for name, request in self.requests.items() if code(self.desk.told.to(request)[-1]) == "denied"}
+        return {
+            name for name, request in self.requests.items() if code(self.server.replies.to(request)[-1]) == "denied"
+        }
 
 
 @pytest.fixture
-def watchers(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> Watchers:
-    return Watchers(secured(make_desk), monkeypatch)
+def watchers(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> Watchers:
+    return Watchers(secured(make_server), monkeypatch)
 
 
 def test_new_token_wakes_nobody(watchers: Watchers) -> None:
@@ -62,7 +64,7 @@ def test_revocation_wakes_only_its_token_and_agents(watchers: Watchers, command:
 
 
 def test_expiry_wakes_only_its_token(watchers: Watchers) -> None:
-    watchers.desk.wall += 150
-    watchers.desk.pass_time(0.2)
+    watchers.server.wall += 150
+    watchers.server.advance(0.2)
     assert watchers.woken == {"first"}
     assert watchers.denied() == {"first"}

@@ -55,7 +55,7 @@ from tests.unit.server import support
 from tests.unit.server.acl_setup import NOBODY, ROOT, SECRETS, USER, hashed, secured
 from tests.unit.server.builders import expect, put, write
 from tests.unit.server.requests.examples import BODIES, COMMANDS, QUERIES
-from tests.unit.server.support import MakeDesk, RequestHarness, code, healthy, raise_level, until
+from tests.unit.server.support import MakeServer, RequestHarness, agreeing_response, code, raise_level, run_until
 
 SUBSCRIBER = b"subscriber"
 """A connection: other tests on the same server ask from one without subscriptions."""
@@ -64,15 +64,15 @@ SUBSCRIBER = b"subscriber"
 @pytest.fixture(scope="module")
 def refusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RequestHarness]:
     """A secured one for all tests that leave the state as it is: they read, or are refused."""
-    desk = RequestHarness(tmp_path_factory.mktemp("refusing"), 3)
-    desk.lead()
-    yield secured(lambda: desk)
-    desk.close()
+    server = RequestHarness(tmp_path_factory.mktemp("refusing"), 3)
+    server.become_leader()
+    yield secured(lambda: server)
+    server.close()
 
 
 @pytest.fixture
-def guarded(make_desk: MakeDesk) -> RequestHarness:
-    return secured(make_desk)
+def guarded(make_server: MakeServer) -> RequestHarness:
+    return secured(make_server)
 
 
 FREE_COMMANDS = {c.AclBootstrap, acl.AclStart, acl.AclEnrol}
@@ -109,9 +109,9 @@ def test_the_tables_name_every_kind() -> None:
     assert set(BODIES) == set(get_args(Body))
 
 
-def state(desk: RequestHarness) -> list[bytes]:
+def state(server: RequestHarness) -> list[bytes]:
     """Everything but the position in the log."""
-    connection = desk.world.node.machine._connection
+    connection = server.node.machine._connection
     tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
     keep = sorted(name for name in tables if name not in ("meta", "digests", "clients"))
     return [repr(connection.execute(f"SELECT * FROM {name}").fetchall()).encode() for name in keep]
@@ -120,32 +120,32 @@ def state(desk: RequestHarness) -> list[bytes]:
 @pytest.mark.parametrize("token", [NOBODY, ""])
 @pytest.mark.parametrize("kind", COMMANDS, ids=lambda kind: kind.__name__)
 def test_no_command_passes_without_its_permission(refusing: RequestHarness, kind: type, token: str) -> None:
-    before, last = state(refusing), refusing.world.node.raft.replica.log.last
-    body = refusing.answer(write(COMMANDS[kind]), token=token)
+    before, last = state(refusing), refusing.node.raft.replica.log.last
+    body = refusing.request(write(COMMANDS[kind]), token=token)
     if kind in FREE_COMMANDS:
         assert code(body) == "Written"
     else:
         assert code(body) == "denied"
-        assert refusing.world.node.raft.replica.log.last == last  # refused before it was proposed
+        assert refusing.node.raft.replica.log.last == last  # refused before it was proposed
     assert state(refusing) == before
     assert not any(secret in repr(body) for secret in SECRETS)
 
 
 @pytest.mark.parametrize("kind", sorted(INTERNAL, key=str), ids=lambda kind: kind.__name__)
 def test_what_only_a_leader_proposes_is_denied_even_to_a_management_token(refusing: RequestHarness, kind: type) -> None:
-    assert code(refusing.answer(write(COMMANDS[kind]), token=ROOT)) == "denied"
+    assert code(refusing.request(write(COMMANDS[kind]), token=ROOT)) == "denied"
 
 
 @pytest.mark.parametrize("kind", sorted(set(COMMANDS) - INTERNAL, key=str))
 def test_a_management_token_may_do_the_rest(guarded: RequestHarness, kind: type) -> None:
-    assert code(guarded.answer(write(COMMANDS[kind]), token=ROOT)) == "Written"
+    assert code(guarded.request(write(COMMANDS[kind]), token=ROOT)) == "Written"
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale", "subscription"])
 @pytest.mark.parametrize("kind", QUERIES, ids=lambda kind: kind.__name__)
 def test_no_query_shows_what_a_token_may_not_see(refusing: RequestHarness, kind: type, consistency: Any) -> None:
     asked = Subscribe(1, QUERIES[kind]) if consistency == "subscription" else Read(QUERIES[kind], consistency)
-    body = refusing.answer(asked, token=NOBODY, connection=SUBSCRIBER)
+    body = refusing.request(asked, token=NOBODY, connection=SUBSCRIBER)
     if kind in ASKING | INTERNAL_QUERIES:
         assert code(body) == "denied"
     elif kind not in OPEN:
@@ -157,7 +157,7 @@ def test_no_query_shows_what_a_token_may_not_see(refusing: RequestHarness, kind:
             assert rows == ()
             assert not any(more)
     asked = Subscribe(2, QUERIES[kind]) if consistency == "subscription" else asked
-    whole = refusing.answer(asked, token=ROOT, connection=SUBSCRIBER)
+    whole = refusing.request(asked, token=ROOT, connection=SUBSCRIBER)
     if kind in INTERNAL_QUERIES:
         assert code(whole) == "denied"
         return
@@ -182,77 +182,77 @@ def test_no_query_shows_what_a_token_may_not_see(refusing: RequestHarness, kind:
 @pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
 def test_each_kind_of_request_is_authorized(refusing: RequestHarness, kind: type) -> None:
     body, expected = BODIES[kind]
-    number = refusing.ask(body, token=NOBODY)
-    answers = refusing.told.to(number)
+    number = refusing.send(body, token=NOBODY)
+    answers = refusing.replies.to(number)
     assert [code(answer) for answer in answers] == ([expected] if expected else [])
 
 
 @pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
 def test_an_unknown_token_is_refused_and_never_repeated(refusing: RequestHarness, kind: type) -> None:
     guess = "guess-secret-9999"
-    number = refusing.ask(BODIES[kind][0], token=guess)
+    number = refusing.send(BODIES[kind][0], token=guess)
     free = (Credit, Unsubscribe, Keepalive, ServersRequest, Elsewhere, DatacentersRequest)
-    answers = [code(answer) for answer in refusing.told.to(number)]
+    answers = [code(answer) for answer in refusing.replies.to(number)]
     assert answers == ([BODIES[kind][1]] if BODIES[kind][1] and kind in free else [] if kind is Credit else ["denied"])
-    assert guess not in repr(refusing.told.bodies)
+    assert guess not in repr(refusing.replies.bodies)
 
 
 def test_denied_write_names_the_missing_permission(guarded: RequestHarness) -> None:
-    body = expect(Error, guarded.answer(write(c.KvPut("other/a", b"2")), token=USER))
+    body = expect(Error, guarded.request(write(c.KvPut("other/a", b"2")), token=USER))
     assert body.text == "permission denied: token with AccessorID 'user' lacks permission 'key:write' on \"other/a\""
 
 
 def test_a_narrow_token_may_do_just_that(guarded: RequestHarness) -> None:
-    assert code(guarded.answer(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
-    assert code(guarded.answer(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
-    assert code(guarded.answer(AgentBeat("n2"), token=USER)) == "denied"
-    assert code(guarded.answer(RenewSession("session1"), token=USER)) == "Renewed"
+    assert code(guarded.request(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
+    assert code(guarded.request(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
+    assert code(guarded.request(AgentBeat("n2"), token=USER)) == "denied"
+    assert code(guarded.request(RenewSession("session1"), token=USER)) == "Renewed"
 
 
 def test_an_operator_does_not_choose_the_secret_of_a_group(guarded: RequestHarness) -> None:
     for command in (c.AclPutPolicy("o", '{"operator": "write"}'), c.AclPutToken("o", hashed("operator"), ("o",))):
-        guarded.answer(write(command), token=ROOT)
-    assert code(guarded.answer(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
-    (row,) = guarded.world.node.machine.groups()
+        guarded.request(write(command), token=ROOT)
+    assert code(guarded.request(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
+    (row,) = guarded.node.machine.groups()
     for secret in ("x" * 32, row.secret):
-        assert code(guarded.answer(Read(q.KvGet("other/a")), token=secret)) == "denied"
-        assert code(guarded.answer(write(c.KvPut("other/a", b"2")), token=secret)) == "denied"
-    assert code(guarded.answer(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
+        assert code(guarded.request(Read(q.KvGet("other/a")), token=secret)) == "denied"
+        assert code(guarded.request(write(c.KvPut("other/a", b"2")), token=secret)) == "denied"
+    assert code(guarded.request(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
 
 
 def test_server_status_for_etcd_needs_no_permission(guarded: RequestHarness) -> None:
-    told = expect(Servers, guarded.answer(ServersRequest(state=True)))
+    told = expect(Servers, guarded.request(ServersRequest(state=True)))
     assert told.state is not None
-    assert (told.state.applied, told.state.disk_full) == (guarded.world.node.machine.applied, False)
+    assert (told.state.applied, told.state.disk_full) == (guarded.node.machine.applied, False)
 
 
 def test_a_transaction_names_the_steps_that_its_token_may_not_take(guarded: RequestHarness) -> None:
     steps = (c.Step(change=c.KvPut("mine/a", b"2")), c.Step(change=c.KvPut("other/a", b"2")))
-    body = expect(Written, guarded.answer(write(c.Transaction(steps)), token=USER))
+    body = expect(Written, guarded.request(write(c.Transaction(steps)), token=USER))
     assert isinstance(body.result, q.Transacted)
     (error,) = body.result.errors
     assert (error.step, error.code) == (1, "denied")
     assert error.text.endswith("""lacks permission 'key:write' on "other/a\"""")
-    assert code(guarded.answer(write(c.Transaction(steps[:1])), token=USER)) == "Written"
+    assert code(guarded.request(write(c.Transaction(steps[:1])), token=USER)) == "Written"
     shown = expect(
-        Written, guarded.answer(write(c.Transaction((steps[0], c.Step(look=c.Look("key", "other/a"))))), token=USER)
+        Written, guarded.request(write(c.Transaction((steps[0], c.Step(look=c.Look("key", "other/a"))))), token=USER)
     )
     assert isinstance(shown.result, q.Transacted)
     assert (shown.result.errors, shown.result.keys) == ((), ())
 
 
-def test_transaction_with_too_many_steps_is_refused_before_authorization(make_desk: MakeDesk) -> None:
-    desk, steps = make_desk(), (c.Step(),) * 257
-    last = desk.world.node.raft.replica.log.last
-    assert code(desk.answer(write(c.Transaction(steps)))) == "invalid"
-    assert code(desk.answer(Read(q.ReadTransaction(steps)))) == "invalid"
-    assert desk.world.node.raft.replica.log.last == last
+def test_transaction_with_too_many_steps_is_refused_before_authorization(make_server: MakeServer) -> None:
+    server, steps = make_server(), (c.Step(),) * 257
+    last = server.node.raft.replica.log.last
+    assert code(server.request(write(c.Transaction(steps)))) == "invalid"
+    assert code(server.request(Read(q.ReadTransaction(steps)))) == "invalid"
+    assert server.node.raft.replica.log.last == last
 
 
-def test_before_bootstrap_everything_is_allowed_but_what_only_leaders_do(desk: RequestHarness) -> None:
-    assert code(desk.answer(write(c.KvPut("a", b"1")))) == "Written"
-    assert code(desk.answer(InfoRequest())) == "Info"
-    assert code(desk.answer(write(c.ExpireClients(1, ())))) == "denied"
+def test_before_bootstrap_everything_is_allowed_but_what_only_leaders_do(server: RequestHarness) -> None:
+    assert code(server.request(write(c.KvPut("a", b"1")))) == "Written"
+    assert code(server.request(InfoRequest())) == "Info"
+    assert code(server.request(write(c.ExpireClients(1, ())))) == "denied"
 
 
 # --- a state that is too old to know a token ---------------------------------------------------------------------------
@@ -263,33 +263,31 @@ NEW = "new-secret-0004"
 @pytest.fixture
 def lagging(guarded: RequestHarness) -> RequestHarness:
     """ACLs are on, and another server leads, which has acknowledged something since that has not come here yet."""
-    guarded.world.depose()
+    guarded.depose()
     guarded.run()
     return guarded
 
 
-def tell_index(desk: RequestHarness) -> None:
+def tell_index(server: RequestHarness) -> None:
     """The leader is asked for an index, and tells one above what is here."""
-    world = desk.world
-    desk.turn()
-    (request,) = [message for message in world.wire.sent if isinstance(message, ReadIndexRequest)]
-    missing = world.node.raft.replica.log.last + 1
-    response = ReadIndexResponse(request.term, world.peers[0], world.me, request.request, missing)
-    world.node.receive(response, desk.now)
-    desk.run()
+    server.run_once()
+    (request,) = [message for message in server.links.sent if isinstance(message, ReadIndexRequest)]
+    missing = server.node.raft.replica.log.last + 1
+    response = ReadIndexResponse(request.term, server.peers[0], server.me, request.request, missing)
+    server.node.receive(response, server.now)
+    server.run()
 
 
-def catch_up(desk: RequestHarness, entry: bytes) -> None:
+def catch_up(server: RequestHarness, entry: bytes) -> None:
     """And then it sends what is missing."""
-    tell_index(desk)
-    world = desk.world
-    log, leader, term = world.node.raft.replica.log, world.peers[0], world.node.raft.replica.term
+    tell_index(server)
+    log, leader, term = server.node.raft.replica.log, server.peers[0], server.node.raft.replica.term
     missing = log.last + 1
     entries = LogSlice(missing, [entry], ((missing, term),))
-    world.node.receive(
-        AppendEntries(term, leader, world.me, 1, log.last, log.term(log.last) or 0, missing, entries), desk.now
+    server.node.receive(
+        AppendEntries(term, leader, server.me, 1, log.last, log.term(log.last) or 0, missing, entries), server.now
     )
-    desk.run()
+    server.run()
 
 
 def new_token() -> bytes:
@@ -304,9 +302,9 @@ def new_token() -> bytes:
 def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(
     lagging: RequestHarness, asked: Body
 ) -> None:
-    number = lagging.put_in(asked, token=NEW)
+    number = lagging.enqueue(asked, token=NEW)
     catch_up(lagging, new_token())
-    (answer,) = lagging.told.to(number)
+    (answer,) = lagging.replies.to(number)
     assert isinstance(answer, ReadResult | View), answer
     assert isinstance(answer.value, q.KvPairs)
     assert answer.value.pairs[0].value == b"1"
@@ -316,180 +314,180 @@ def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(
 @pytest.mark.parametrize("kind", [Read, Subscribe])
 def test_invalid_token_is_denied_once_that_is_certain(lagging: RequestHarness, kind: type, credit: int) -> None:
     query = q.KvGet("mine/a")
-    number = lagging.put_in(Read(query, "consistent") if kind is Read else Subscribe(1, query, credit), token="guess")
+    number = lagging.enqueue(Read(query, "consistent") if kind is Read else Subscribe(1, query, credit), token="guess")
     catch_up(lagging, put("mine/a"))
-    assert [code(answer) for answer in lagging.told.to(number)] == ["denied"]
-    assert (len(lagging.side.watches), len(lagging.side.reads.quota)) == (0, 0)
+    assert [code(answer) for answer in lagging.replies.to(number)] == ["denied"]
+    assert (len(lagging.clients.watches), len(lagging.clients.reads.quota)) == (0, 0)
 
 
 def test_a_default_read_under_a_new_token_is_sent_on_to_the_leader(lagging: RequestHarness) -> None:
-    assert code(lagging.answer(Read(q.KvGet("mine/a")), token=NEW)) == "not-leader"
+    assert code(lagging.request(Read(q.KvGet("mine/a")), token=NEW)) == "not-leader"
 
 
 @pytest.mark.parametrize("asked", [Subscribe(1, q.KvGet("mine/a")), AgentBeat("n1")], ids=["subscription", "beat"])
 def test_uncertain_token_is_redirected_if_the_state_stays_stale(lagging: RequestHarness, asked: Body) -> None:
-    number = lagging.put_in(asked, token=NEW, budget_ms=3_600_000)
+    number = lagging.enqueue(asked, token=NEW, budget_ms=3_600_000)
     tell_index(lagging)
-    assert lagging.told.to(number) == []
-    term = lagging.world.node.raft.replica.term
+    assert lagging.replies.to(number) == []
+    term = lagging.node.raft.replica.term
     for _ in range(52):  # the leader lives, and sends nothing
-        lagging.world.depose(term)
-        lagging.pass_time(0.1)
-    assert [code(answer) for answer in lagging.told.to(number)] == ["timed-out"]
-    assert (len(lagging.side.watches), len(lagging.side.reads.quota)) == (0, 0)
+        lagging.depose(term)
+        lagging.advance(0.1)
+    assert [code(answer) for answer in lagging.replies.to(number)] == ["timed-out"]
+    assert (len(lagging.clients.watches), len(lagging.clients.reads.quota)) == (0, 0)
 
 
-def test_doubtful_subscriptions_share_the_limit_of_reads(make_desk: MakeDesk) -> None:
-    desk = make_desk(pending_reads=64)
-    desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
-    desk.world.answering = False
-    numbers = [desk.put_in(Subscribe(n, q.KvGet("a")), token=NEW) for n in range(17)]
-    desk.run()
-    assert [code(answer) for answer in desk.told.to(numbers[16])] == ["busy"], "the connection has its quarter"
-    assert len(desk.side.watches) == 16
+def test_doubtful_subscriptions_share_the_limit_of_reads(make_server: MakeServer) -> None:
+    server = make_server(pending_reads=64)
+    server.send(write(c.AclBootstrap("root", hashed(ROOT))))
+    server.peers_respond = False
+    numbers = [server.enqueue(Subscribe(n, q.KvGet("a")), token=NEW) for n in range(17)]
+    server.run()
+    assert [code(answer) for answer in server.replies.to(numbers[16])] == ["busy"], "the connection has its quarter"
+    assert len(server.clients.watches) == 16
 
 
-def wait_for_what_never_comes(desk: RequestHarness, connections: int) -> list[str]:
+def wait_for_what_never_comes(server: RequestHarness, connections: int) -> list[str]:
     """Each asks once, without a token. What they were told."""
     asked = Read(q.KvList("x"), "stale", index=1 << 62, wait_ms=600_000)
-    numbers = [desk.put_in(asked, budget_ms=3_600_000, connection=b"%d" % n) for n in range(connections)]
-    desk.run()
-    return [code(answer) for number in numbers for answer in desk.told.to(number)]
+    numbers = [server.enqueue(asked, budget_ms=3_600_000, connection=b"%d" % n) for n in range(connections)]
+    server.run()
+    return [code(answer) for number in numbers for answer in server.replies.to(number)]
 
 
-def test_unauthenticated_clients_leave_quota_for_those_with_a_token(make_desk: MakeDesk) -> None:
-    desk = make_desk(watches=16)
-    desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
-    assert wait_for_what_never_comes(desk, 16) == ["busy"] * 12
-    assert code(desk.answer(Subscribe(1, q.KvGet("a")), token=ROOT)) == "View"
+def test_unauthenticated_clients_leave_quota_for_those_with_a_token(make_server: MakeServer) -> None:
+    server = make_server(watches=16)
+    server.send(write(c.AclBootstrap("root", hashed(ROOT))))
+    assert wait_for_what_never_comes(server, 16) == ["busy"] * 12
+    assert code(server.request(Subscribe(1, q.KvGet("a")), token=ROOT)) == "View"
 
 
-def test_without_acls_any_client_may_use_the_free_quota(make_desk: MakeDesk) -> None:
-    assert wait_for_what_never_comes(make_desk(watches=16), 16) == []
+def test_without_acls_any_client_may_use_the_free_quota(make_server: MakeServer) -> None:
+    assert wait_for_what_never_comes(make_server(watches=16), 16) == []
 
 
 def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: RequestHarness) -> None:
-    number = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=NEW)
-    again = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=USER)
+    number = lagging.enqueue(Subscribe(1, q.KvGet("mine/a")), token=NEW)
+    again = lagging.enqueue(Subscribe(1, q.KvGet("mine/a")), token=USER)
     catch_up(lagging, new_token())
-    assert lagging.told.to(number) == []
-    assert {code(answer) for answer in lagging.told.to(again)} == {"View"}
-    assert len(lagging.side.watches) == 1
+    assert lagging.replies.to(number) == []
+    assert {code(answer) for answer in lagging.replies.to(again)} == {"View"}
+    assert len(lagging.clients.watches) == 1
 
 
 def test_an_agent_with_a_new_token_is_not_denied_by_a_server_that_lags(lagging: RequestHarness) -> None:
-    number = lagging.put_in(AgentBeat("n1"), token=NEW)
+    number = lagging.enqueue(AgentBeat("n1"), token=NEW)
     catch_up(lagging, new_token())
-    assert [code(answer) for answer in lagging.told.to(number)] == ["HeartbeatAck"]
+    assert [code(answer) for answer in lagging.replies.to(number)] == ["HeartbeatAck"]
 
 
 @pytest.mark.parametrize("asked", [write(c.KvPut("mine/a", b"2")), RenewSession("session1"), Read(q.KvGet("mine/a"))])
 def test_a_leader_that_may_have_been_deposed_denies_nothing(guarded: RequestHarness, asked: Body) -> None:
-    guarded.world.answering = False
-    guarded.world.now += 0.25  # longer than the lease
-    number = guarded.ask(asked, token=NEW)
-    assert guarded.told.to(number) == []
-    guarded.world.depose()
+    guarded.peers_respond = False
+    guarded.now += 0.25  # longer than the lease
+    number = guarded.send(asked, token=NEW)
+    assert guarded.replies.to(number) == []
+    guarded.depose()
     guarded.run()
-    assert [code(answer) for answer in guarded.told.to(number)] == ["no-leader"]
+    assert [code(answer) for answer in guarded.replies.to(number)] == ["no-leader"]
 
 
 def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: RequestHarness) -> None:
-    machine = guarded.world.node.machine
+    machine = guarded.node.machine
     authorizer = machine.authorizer
 
     def slow(secret: str) -> object:
-        guarded.world.now += 0.25  # the process stood still
+        guarded.now += 0.25  # the process stood still
         machine.authorizer = authorizer  # type: ignore[method-assign]
         return authorizer(secret)
 
     machine.authorizer = slow  # type: ignore[method-assign,assignment]
-    number = guarded.put_in(Read(q.KvGet("mine/a")), token=NEW)
-    guarded.side.take_in(guarded.clock)
-    assert guarded.told.to(number) == []
+    number = guarded.enqueue(Read(q.KvGet("mine/a")), token=NEW)
+    guarded.clients.take_in(guarded.clock)
+    assert guarded.replies.to(number) == []
     guarded.run()
-    assert [code(answer) for answer in guarded.told.to(number)] == ["denied"]
+    assert [code(answer) for answer in guarded.replies.to(number)] == ["denied"]
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_write_is_answered_when_it_is_applied(desk: RequestHarness) -> None:
-    number = desk.put_in(write(c.KvPut("a", b"1")))
-    desk.turn()
-    assert desk.told.to(number) == []
-    desk.run()
-    expect(Written, *desk.told.to(number))
+def test_a_write_is_answered_when_it_is_applied(server: RequestHarness) -> None:
+    number = server.enqueue(write(c.KvPut("a", b"1")))
+    server.run_once()
+    assert server.replies.to(number) == []
+    server.run()
+    expect(Written, *server.replies.to(number))
 
 
-def test_deduplicated_write_takes_effect_once(desk: RequestHarness) -> None:
-    registered = expect(Written, desk.answer(write(c.RegisterClient("me"))))
+def test_deduplicated_write_takes_effect_once(server: RequestHarness) -> None:
+    registered = expect(Written, server.request(write(c.RegisterClient("me"))))
     client = registered.result.index
-    bodies = [desk.answer(write(c.KvPut("a", b"1"), client=client, number=1, lowest=1)) for _ in range(3)]
+    bodies = [server.request(write(c.KvPut("a", b"1"), client=client, number=1, lowest=1)) for _ in range(3)]
     assert bodies[0] == bodies[1] == bodies[2]
-    assert code(desk.answer(write(c.RegisterClient(), client=client, number=2, lowest=1))) == "invalid"
+    assert code(server.request(write(c.RegisterClient(), client=client, number=2, lowest=1))) == "invalid"
 
 
 @pytest.mark.parametrize("field", ["client", "number", "lowest"])
 @pytest.mark.parametrize("number", [-1, -(1 << 63), 1 << 63, (1 << 64) - 1])
-def test_out_of_range_numbers_are_refused_without_harm(desk: RequestHarness, field: str, number: int) -> None:
-    body = desk.answer(write(c.KvPut("a", b"1"), **{"client": 1, "number": 1, "lowest": 1, field: number}))
+def test_out_of_range_numbers_are_refused_without_harm(server: RequestHarness, field: str, number: int) -> None:
+    body = server.request(write(c.KvPut("a", b"1"), **{"client": 1, "number": 1, "lowest": 1, field: number}))
     assert code(body) == "invalid"
-    assert code(desk.answer(write(c.KvPut("a", b"1")))) == "Written"
+    assert code(server.request(write(c.KvPut("a", b"1")))) == "Written"
 
 
-def test_a_deadline_that_has_passed_proposes_nothing(desk: RequestHarness) -> None:
-    last = desk.world.node.raft.replica.log.last
+def test_a_deadline_that_has_passed_proposes_nothing(server: RequestHarness) -> None:
+    last = server.node.raft.replica.log.last
     for budget in (0, -5):
-        assert code(desk.answer(write(c.KvPut("a", b"1")), budget_ms=budget)) == "timed-out"
-    assert desk.world.node.raft.replica.log.last == last
+        assert code(server.request(write(c.KvPut("a", b"1")), budget_ms=budget)) == "timed-out"
+    assert server.node.raft.replica.log.last == last
 
 
-def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(desk: RequestHarness) -> None:
-    desk.world.answering = False
-    number = desk.ask(write(c.KvPut("a", b"1")), budget_ms=100)
-    assert desk.told.to(number) == []
-    desk.pass_time(0.2)
-    assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
+def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(server: RequestHarness) -> None:
+    server.peers_respond = False
+    number = server.send(write(c.KvPut("a", b"1")), budget_ms=100)
+    assert server.replies.to(number) == []
+    server.advance(0.2)
+    assert [code(body) for body in server.replies.to(number)] == ["outcome-unknown"]
 
 
-def test_a_write_is_unknown_when_leadership_goes(desk: RequestHarness) -> None:
-    desk.world.answering = False
-    number = desk.ask(write(c.KvPut("a", b"1")))
-    desk.world.depose()
-    desk.run()
-    assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
+def test_a_write_is_unknown_when_leadership_goes(server: RequestHarness) -> None:
+    server.peers_respond = False
+    number = server.send(write(c.KvPut("a", b"1")))
+    server.depose()
+    server.run()
+    assert [code(body) for body in server.replies.to(number)] == ["outcome-unknown"]
 
 
-def test_a_follower_names_the_leader(desk: RequestHarness) -> None:
-    desk.world.depose()
+def test_a_follower_names_the_leader(server: RequestHarness) -> None:
+    server.depose()
     for body in (write(c.KvPut("a", b"1")), Read(q.KvGet("a")), RenewSession("s"), Keepalive(5)):
-        answer = expect(Error, desk.answer(body))
+        answer = expect(Error, server.request(body))
         assert (answer.code, answer.hint) == ("not-leader", "10.0.0.2:8311")
 
 
 @pytest.mark.parametrize("command", [b"\xc0", msgspec.msgpack.encode(["zz", 1]), b"\x91\xa2kp", b"\x05"])
-def test_an_unreadable_command_is_refused(make_desk: MakeDesk, command: bytes) -> None:
-    assert code(make_desk().answer(Write(msgspec.Raw(command)))) == "invalid"
+def test_an_unreadable_command_is_refused(make_server: MakeServer, command: bytes) -> None:
+    assert code(make_server().request(Write(msgspec.Raw(command)))) == "invalid"
 
 
 def test_unreadable_archive_rows_take_no_space_in_the_log(guarded: RequestHarness) -> None:
     assert (
-        code(guarded.answer(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT))
+        code(guarded.request(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT))
         == "Written"
     )
-    before = guarded.world.node.machine.applied
+    before = guarded.node.machine.applied
     node = ("n1", "", "10.0.0.1", "no map", "{}", 1, 1)
     body = expect(
         Error,
-        guarded.answer(write(archive.RestoreRows("r", 0, msgspec.msgpack.encode([["nodes", [node]]]))), token=ROOT),
+        guarded.request(write(archive.RestoreRows("r", 0, msgspec.msgpack.encode([["nodes", [node]]]))), token=ROOT),
     )
     assert body.text.startswith("table nodes, row ('n1',): column meta")
-    assert guarded.world.node.machine.applied == before
+    assert guarded.node.machine.applied == before
 
 
-def test_a_command_that_is_too_large_is_refused_with_both_numbers(make_desk: MakeDesk) -> None:
-    body = expect(Error, make_desk().answer(write(c.KvPut("a", bytes(MAX_COMMAND_BYTES)))))
+def test_a_command_that_is_too_large_is_refused_with_both_numbers(make_server: MakeServer) -> None:
+    body = expect(Error, make_server().request(write(c.KvPut("a", bytes(MAX_COMMAND_BYTES)))))
     assert body.code == "invalid"
     assert str(MAX_COMMAND_BYTES) in body.text
 
@@ -497,19 +495,19 @@ def test_a_command_that_is_too_large_is_refused_with_both_numbers(make_desk: Mak
 @pytest.mark.parametrize("kind", [q.KvGet, q.KvList, q.NodeCatalog, q.ServiceHealth, q.ListLocks])
 @pytest.mark.parametrize("ask", [Read, lambda query: Subscribe(1, query)], ids=["read", "subscription"])
 def test_a_name_that_nothing_can_have_is_refused(
-    desk: RequestHarness, kind: type, ask: Callable[[q.Query], Body]
+    server: RequestHarness, kind: type, ask: Callable[[q.Query], Body]
 ) -> None:
     """Who waits for it would hold as much memory as a request may have bytes."""
-    refused = expect(Error, desk.answer(ask(kind("é" * 1025))))
+    refused = expect(Error, server.request(ask(kind("é" * 1025))))
     assert (refused.code, refused.text) == ("invalid", "no name, key or token may have 2050 bytes: 2048 are allowed")
-    assert len(desk.side.watches) == 0
-    assert code(desk.answer(ask(kind("é" * 1024)))) in ("ReadResult", "View")
+    assert len(server.clients.watches) == 0
+    assert code(server.request(ask(kind("é" * 1024)))) in ("ReadResult", "View")
 
 
-def test_no_refusal_is_as_long_as_what_it_refuses(desk: RequestHarness) -> None:
-    assert code(desk.answer(Read(q.KvGet("a")), token="x" * 2_049)) == "invalid"
-    desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
-    denied = expect(Error, desk.answer(write(c.KvPut("k" * 1_000_000, b""))))
+def test_no_refusal_is_as_long_as_what_it_refuses(server: RequestHarness) -> None:
+    assert code(server.request(Read(q.KvGet("a")), token="x" * 2_049)) == "invalid"
+    server.send(write(c.AclBootstrap("root", hashed(ROOT))))
+    denied = expect(Error, server.request(write(c.KvPut("k" * 1_000_000, b""))))
     assert denied.code == "denied"
     assert len(denied.text) < 5000
 
@@ -518,7 +516,7 @@ def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: RequestHa
     numbers = [0] * 30_000
     raw = msgspec.msgpack.encode(["co", [["n" * (MAX_COMMAND_BYTES - 31_000), [numbers, 0, 0, 0]]]])
     assert len(raw) < MAX_COMMAND_BYTES
-    body = expect(Error, guarded.answer(Write(msgspec.Raw(raw)), token=ROOT))
+    body = expect(Error, guarded.request(Write(msgspec.Raw(raw)), token=ROOT))
     assert (body.code, str(MAX_COMMAND_BYTES) in body.text) == ("invalid", True)
 
 
@@ -532,7 +530,7 @@ def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded:
 
     longest = sized(500_000 + MAX_COMMAND_BYTES - len(sized(500_000).command))
     assert len(longest.command) == MAX_COMMAND_BYTES
-    answer = expect(Written, guarded.answer(longest, token=ROOT))
+    answer = expect(Written, guarded.request(longest, token=ROOT))
     assert isinstance(answer.result, q.Transacted)
     assert answer.result.errors == ()
 
@@ -542,9 +540,9 @@ def test_what_a_login_makes_has_the_limit_of_every_command(
 ) -> None:
     made = acl.AclSetToken("a", bytes(MAX_COMMAND_BYTES))
     monkeypatch.setattr("coordd.server.requests.writes.login_command", lambda *_: made)
-    applied = guarded.world.node.machine.applied
-    assert code(guarded.answer(acl_query.Login("none", b"x", "a", b""))) == "invalid"
-    assert guarded.world.node.machine.applied == applied
+    applied = guarded.node.machine.applied
+    assert code(guarded.request(acl_query.Login("none", b"x", "a", b""))) == "invalid"
+    assert guarded.node.machine.applied == applied
 
 
 SMALL = 400_000
@@ -560,13 +558,13 @@ MANY: dict[str, Any] = {
 
 @pytest.mark.parametrize("body", MANY.values(), ids=MANY)
 def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
-    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, body: Any
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch, body: Any
 ) -> None:
     """It would take the loop seconds, and the leader would be deposed."""
     monkeypatch.setattr("coordd.server.requests.api.decode_request", None)
-    desk.mailbox.frames.append((b"c", msgspec.msgpack.encode([1, 77, "", 1000, body])))
-    desk.run()
-    answer = expect(Error, *desk.told.to(77))
+    server.inbox.frames.append((b"c", msgspec.msgpack.encode([1, 77, "", 1000, body])))
+    server.run()
+    answer = expect(Error, *server.replies.to(77))
     assert (answer.code, f"more than {MAX_VALUES} values" in answer.text) == ("invalid", True)
 
 
@@ -580,10 +578,10 @@ def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
     ids=lambda command: type(command).__name__,
 )
 def test_a_command_with_many_parts_is_refused_before_they_are_looked_up(
-    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, command: c.Command
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch, command: c.Command
 ) -> None:
-    monkeypatch.setattr(desk.world.node.machine, "required", None)
-    answer = expect(Error, desk.answer(write(command)))
+    monkeypatch.setattr(server.node.machine, "required", None)
+    answer = expect(Error, server.request(write(command)))
     assert (answer.code, "more than 1024 services" in answer.text) == ("invalid", True)
 
 
@@ -594,61 +592,63 @@ def test_the_largest_registration_of_an_agent_is_taken(guarded: RequestHarness) 
         c.ServiceDefinition(f"web{number}", "web", tuple(f"tag{tag}" for tag in range(256)), meta=meta)
         for number in range(64)
     )
-    answer = expect(Written, guarded.answer(write(c.Register("n1", "10.0.0.1", services=services)), token=ROOT))
+    answer = expect(Written, guarded.request(write(c.Register("n1", "10.0.0.1", services=services)), token=ROOT))
     assert isinstance(answer.result, c.Done), answer
 
 
 @pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100, encode_request(Request(99, 1, "", 1, Credit(1)))])
-def test_malformed_request_is_dropped(desk: RequestHarness, frame: bytes) -> None:
-    desk.mailbox.frames.append((b"c", frame))
-    desk.run()
-    assert desk.told.bodies == []
+def test_malformed_request_is_dropped(server: RequestHarness, frame: bytes) -> None:
+    server.inbox.frames.append((b"c", frame))
+    server.run()
+    assert server.replies.bodies == []
 
 
-def test_clients_are_held_up_while_too_many_writes_wait(make_desk: MakeDesk) -> None:
-    desk = make_desk(pending_writes=16)
-    desk.world.answering = False
+def test_clients_are_held_up_while_too_many_writes_wait(make_server: MakeServer) -> None:
+    server = make_server(pending_writes=16)
+    server.peers_respond = False
     for _ in range(16):
-        desk.put_in(write(c.KvPut("a", b"1")))
-    desk.turn()
-    assert desk.side.full
-    number = desk.put_in(write(c.KvPut("a", b"2")))
-    desk.turn()
-    assert (len(desk.side.proposals), desk.told.to(number)) == (16, [])
-    desk.world.answering = True
+        server.enqueue(write(c.KvPut("a", b"1")))
+    server.run_once()
+    assert server.clients.full
+    number = server.enqueue(write(c.KvPut("a", b"2")))
+    server.run_once()
+    assert (len(server.clients.proposals), server.replies.to(number)) == (16, [])
+    server.peers_respond = True
     for _ in range(10):
-        desk.world.persist()
-        desk.world.let_peers_answer()
-        desk.turn()
-    assert [code(body) for body in desk.told.to(number)] == ["Written"]
+        server.persist()
+        server.deliver_peer_responses()
+        server.run_once()
+    assert [code(body) for body in server.replies.to(number)] == ["Written"]
 
 
-def test_stuck_writes_do_not_delay_keepalives(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stuck_writes_do_not_delay_keepalives(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """The disks of both followers hang: they store nothing, and keep their leader, which alone can renew a session."""
-    desk = make_desk(pending_writes=16)
-    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
-    monkeypatch.setattr(support, "healthy", lambda sent: None if isinstance(sent, AppendEntries) else healthy(sent))
+    server = make_server(pending_writes=16)
+    server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    monkeypatch.setattr(
+        support, "agreeing_response", lambda sent: None if isinstance(sent, AppendEntries) else agreeing_response(sent)
+    )
     for _ in range(16):
-        desk.put_in(write(c.KvPut("a", b"1")))
-    desk.pass_time(1.5)
-    assert code(desk.answer(RenewSession("s"))) == "Renewed"
-    assert code(desk.answer(write(c.KvPut("a", b"2")))) == "busy"
+        server.enqueue(write(c.KvPut("a", b"1")))
+    server.advance(1.5)
+    assert code(server.request(RenewSession("s"))) == "Renewed"
+    assert code(server.request(write(c.KvPut("a", b"2")))) == "busy"
 
 
 # --- signs of life ----------------------------------------------------------------------------------------------------
 
 
-def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(desk: RequestHarness) -> None:
+def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(server: RequestHarness) -> None:
     """Under its lease at once; else after a round of its own, since a lease may be gone for the rest of a term."""
-    desk.write(c.CreateSession("s", "", ttl_ms=20_000, node_checks=()))
-    assert desk.answer(RenewSession("s")) == Renewed(20_000)
-    leading = desk.world.node.raft.replica.leading
+    server.write(c.CreateSession("s", "", ttl_ms=20_000, node_checks=()))
+    assert server.request(RenewSession("s")) == Renewed(20_000)
+    leading = server.node.raft.replica.leading
     assert leading is not None
     leading.lease_until, leading.lease_forfeited = 0.0, True
-    assert desk.answer(RenewSession("s")) == Renewed(20_000)
-    desk.world.answering = False
-    number = desk.ask(RenewSession("s"))
-    assert desk.told.to(number) == [], "nobody confirms that it leads"
+    assert server.request(RenewSession("s")) == Renewed(20_000)
+    server.peers_respond = False
+    number = server.send(RenewSession("s"))
+    assert server.replies.to(number) == [], "nobody confirms that it leads"
 
 
 def test_renewal_reports_a_forced_release(guarded: RequestHarness) -> None:
@@ -658,76 +658,76 @@ def test_renewal_reports_a_forced_release(guarded: RequestHarness) -> None:
             c.AcquireLocks(session, (WantedLock(session),)),
             c.ForceLockRelease(session, "it hangs"),
         ):
-            assert code(guarded.answer(write(command), token=ROOT)) == "Written"
-    token = guarded.world.node.machine.applied
+            assert code(guarded.request(write(command), token=ROOT)) == "Written"
+    token = guarded.node.machine.applied
     lost = tuple(LostLock(session, session, token - at, "it hangs") for session, at in (("one", 4), ("two", 1)))
-    assert guarded.answer(RenewSession("one"), token=ROOT) == Renewed(20_000, lost=lost[:1])
-    assert guarded.answer(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
+    assert guarded.request(RenewSession("one"), token=ROOT) == Renewed(20_000, lost=lost[:1])
+    assert guarded.request(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
 
 
 def test_no_session_is_renewed_while_a_lock_is_released_by_force(guarded: RequestHarness) -> None:
     """Others get it one TTL after that was proposed, however long it takes to be applied."""
     for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
-        guarded.answer(write(command), token=ROOT)
-    forcing = guarded.put_in(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
-    renewing = guarded.put_in(RenewSession("s"), token=ROOT)
+        guarded.request(write(command), token=ROOT)
+    forcing = guarded.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    renewing = guarded.enqueue(RenewSession("s"), token=ROOT)
     guarded.run()
-    assert guarded.told.codes()[-2:] == [(renewing, "busy"), (forcing, "Written")]
-    renewed = expect(Renewed, guarded.answer(RenewSession("s"), token=ROOT))
+    assert guarded.replies.codes()[-2:] == [(renewing, "busy"), (forcing, "Written")]
+    renewed = expect(Renewed, guarded.request(RenewSession("s"), token=ROOT))
     assert [one.name for one in renewed.lost] == ["l"]
 
 
 def test_no_session_is_renewed_while_another_forced_release_is_under_way(guarded: RequestHarness) -> None:
     """The first one comes too late to be proposed, and is answered before the second one stands in the log."""
     for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
-        guarded.answer(write(command), token=ROOT)
-    late = guarded.put_in(write(c.ForceLockRelease("other", "it hangs")), token=ROOT, budget_ms=0)
-    forcing = guarded.put_in(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
-    guarded.turn()
-    renewing = guarded.put_in(RenewSession("s"), token=ROOT)
+        guarded.request(write(command), token=ROOT)
+    late = guarded.enqueue(write(c.ForceLockRelease("other", "it hangs")), token=ROOT, budget_ms=0)
+    forcing = guarded.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    guarded.run_once()
+    renewing = guarded.enqueue(RenewSession("s"), token=ROOT)
     guarded.run()
-    assert guarded.told.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
+    assert guarded.replies.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
 
 
-def test_an_expired_session_ends_in_the_state_and_is_not_renewed(desk: RequestHarness) -> None:
-    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
-    desk.pass_time(9.0)
-    assert code(desk.answer(RenewSession("s"))) == "Renewed"
-    desk.pass_time(9.5)
-    assert code(desk.answer(RenewSession("s"))) == "Renewed"
-    until(desk, lambda: not desk.world.node.machine.sessions_alive(), 12.0)
-    assert code(desk.answer(RenewSession("s"))) == "not-found"
+def test_an_expired_session_ends_in_the_state_and_is_not_renewed(server: RequestHarness) -> None:
+    server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    server.advance(9.0)
+    assert code(server.request(RenewSession("s"))) == "Renewed"
+    server.advance(9.5)
+    assert code(server.request(RenewSession("s"))) == "Renewed"
+    run_until(server, lambda: not server.node.machine.sessions_alive(), 12.0)
+    assert code(server.request(RenewSession("s"))) == "not-found"
 
 
-def test_an_expiry_that_was_refused_happens_later(desk: RequestHarness) -> None:
-    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
-    desk.pass_time(9.0)
-    desk.world.node._log_full = True
-    desk.pass_time(3.0)
-    assert desk.world.node.machine.sessions_alive()
-    assert code(desk.answer(RenewSession("s"))) == "not-found"
-    desk.world.node._log_full = False
-    until(desk, lambda: not desk.world.node.machine.sessions_alive(), 2.0)
+def test_an_expiry_that_was_refused_happens_later(server: RequestHarness) -> None:
+    server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    server.advance(9.0)
+    server.node._log_full = True
+    server.advance(3.0)
+    assert server.node.machine.sessions_alive()
+    assert code(server.request(RenewSession("s"))) == "not-found"
+    server.node._log_full = False
+    run_until(server, lambda: not server.node.machine.sessions_alive(), 2.0)
 
 
-def test_a_new_leader_gives_a_full_ttl(desk: RequestHarness) -> None:
-    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
-    desk.pass_time(9.0)
-    desk.world.depose()
-    desk.world.answering = True
-    desk.pass_time(3.0)
-    desk.lead()
-    desk.pass_time(6.0)
-    assert desk.world.node.machine.sessions_alive()
-    until(desk, lambda: not desk.world.node.machine.sessions_alive(), 8.0)
+def test_a_new_leader_gives_a_full_ttl(server: RequestHarness) -> None:
+    server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    server.advance(9.0)
+    server.depose()
+    server.peers_respond = True
+    server.advance(3.0)
+    server.become_leader()
+    server.advance(6.0)
+    assert server.node.machine.sessions_alive()
+    run_until(server, lambda: not server.node.machine.sessions_alive(), 8.0)
 
 
 def test_when_sessions_begin_and_end_only_those_are_looked_at(
-    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There may be very many others."""
     looked_at: list[tuple[set[str], ...]] = []
-    machine = desk.world.node.machine
+    machine = server.node.machine
     genuine = machine.sessions_alive
 
     def alive(*among: set[str]) -> list[SessionAlive]:
@@ -736,217 +736,221 @@ def test_when_sessions_begin_and_end_only_those_are_looked_at(
 
     monkeypatch.setattr(machine, "sessions_alive", alive)
     for number in range(3):
-        desk.write(c.CreateSession(f"s{number}", "", ttl_ms=10_000, node_checks=()))
-    desk.write(c.DestroySession("s1"))
+        server.write(c.CreateSession(f"s{number}", "", ttl_ms=10_000, node_checks=()))
+    server.write(c.DestroySession("s1"))
     assert looked_at == [({"s0"},), ({"s1"},), ({"s2"},), ({"s1"},)]
-    assert [code(desk.answer(RenewSession(f"s{number}"))) for number in range(3)] == ["Renewed", "not-found", "Renewed"]
-
-
-def test_keepalive_reports_lost_subscriptions(make_desk: MakeDesk) -> None:
-    desk = make_desk(watch_idle_ms=5_000)
-    desk.ask(Subscribe(1, q.KvGet("a")))
-    desk.pass_time(4.0)
-    assert desk.answer(Keepalive()) == Ok()
-    desk.pass_time(4.0)
-    assert desk.answer(Keepalive()) == Ok()
-    desk.pass_time(6.0)
-    assert code(desk.answer(Keepalive())) == "not-found"
-
-
-def test_partitioned_server_redirects_its_subscribers(desk: RequestHarness) -> None:
-    desk.ask(Subscribe(1, q.KvGet("a")))
-    desk.world.depose()
-    desk.run()
-    desk.world.answering = False
-    assert desk.answer(Keepalive()) == Ok()
-    desk.pass_time(4.0)
-    assert desk.answer(Keepalive()) == Ok()
-    desk.pass_time(2.0)
-    assert code(desk.answer(Keepalive())) == "no-leader"
-
-
-def test_only_a_server_that_never_had_a_state_refuses_subscriptions(make_desk: MakeDesk) -> None:
-    joining = make_desk(bootstrapped=False)
-    assert code(joining.answer(Subscribe(1, q.KvGet("a")))) == "no-leader"
-    cut_off = make_desk()
-    cut_off.world.depose()
-    cut_off.run()
-    cut_off.world.answering = False
-    cut_off.pass_time(60.0)
-    assert code(cut_off.answer(Subscribe(1, q.KvGet("a")))) == "View"
-
-
-def test_the_log_has_ids_as_the_catalog_spells_them(guarded: RequestHarness) -> None:
-    assert code(guarded.answer(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
-    found = expect(ReadResult, guarded.answer(Read(q.ServiceHealth("web")), token=ROOT))
-    assert found.value == q.Health(())
-
-
-def test_a_registration_is_kept_alive_and_expires_in_silence(desk: RequestHarness) -> None:
-    bodies = [desk.answer(write(c.RegisterClient())) for _ in range(2)]
-    kept, _ = (body.result.index for body in bodies if isinstance(body, Written))
-    for _ in range(9):
-        desk.pass_time(10.0)
-        assert desk.answer(Keepalive(kept)) == Ok()
-    assert desk.world.node.machine.clients_alive() == [kept]
-
-
-def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(desk: RequestHarness) -> None:
-    desk.write(c.Register("n1", "10.1.1.1"))
-    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
-    until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
-    until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": False}, 7.0)
-    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
-    until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
-
-
-def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(desk: RequestHarness) -> None:
-    desk.write(c.Register("n1", "10.0.0.5"))
-    first = expect(HeartbeatAck, desk.answer(AgentBeat("n1")))
-    measured = AgentBeat("n1", coordinate=Coordinate(), measured_server=first.server, round_trip_us=80_000)
-    assert expect(HeartbeatAck, desk.answer(measured)).coordinate != first.coordinate
-
-
-@pytest.mark.parametrize("servers", [1, 3])
-def test_stalled_leader_marks_no_agent_failed(make_desk: MakeDesk, servers: int) -> None:
-    """Its host was suspended, perhaps with all the others on it: it leads on, and heard nobody."""
-    desk = make_desk(servers)
-    nodes, world = desk.world.node.machine.nodes_alive, desk.world
-    desk.write(c.Register("n1", "10.1.1.1"))
-    desk.answer(AgentBeat("n1"))
-    until(desk, lambda: nodes() == {"n1": True}, 2.0)
-    world.now = max(world.now, world.node.next_deadline)
-    world.node.tick(world.now)
-    world.now += 6.0
-    world.let_peers_answer()
-    desk.side.tick(desk.now)
-    desk.pass_time(1.0)
-    assert nodes() == {"n1": True}
-    until(desk, lambda: nodes() == {"n1": False}, 7.0)
-
-
-def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(desk: RequestHarness) -> None:
-    desk.write(c.Register("n1", "10.1.1.1"))
-    desk.answer(AgentBeat("n1"))
-    nodes = desk.world.node.machine.nodes_alive
-    until(desk, lambda: nodes() == {"n1": True}, 2.0)
-    until(desk, lambda: nodes() == {"n1": False}, 7.0)
-    desk.pass_time(99.0)
-    desk.write(c.Register("n1", "10.1.1.2"))
-    desk.pass_time(2.0)
-    assert nodes() == {"n1": False}
-    desk.pass_time(99.0)
-    assert nodes() == {}
-
-
-def test_node_that_registers_again_during_a_status_update_gets_its_check(desk: RequestHarness) -> None:
-    nodes = desk.world.node.machine.nodes_alive
-    desk.write(c.Register("n1", "10.1.1.1"))
-    desk.answer(AgentBeat("n1"))
-    desk.side.tick(desk.now)  # the leader proposes that it passes
-    desk.put_in(write(c.Deregister("n1")))
-    desk.put_in(write(c.Register("n1", "10.1.1.1")))
-    desk.run()
-    assert nodes() == {"n1": None}
-    for _ in range(6):
-        desk.answer(AgentBeat("n1"))
-        desk.pass_time(1.0)
-    assert nodes() == {"n1": True}
-
-
-def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(desk: RequestHarness) -> None:
-    for node in ("n1", "n2"):
-        desk.write(c.Register(node, "10.1.1.1"))
-    desk.world.depose(5)
-    desk.run()
-    desk.relay.turn()
-    assert desk.heartbeats == []
-    for node in ("n2", "n1", "n2"):
-        assert isinstance(desk.answer(AgentBeat(node)), HeartbeatAck)
-    desk.relay.turn()
-    desk.relay.turn()
-    assert [(heartbeats.receiver, heartbeats.nodes) for heartbeats in desk.heartbeats] == [
-        (desk.world.peers[0], ("n1", "n2"))
+    assert [code(server.request(RenewSession(f"s{number}"))) for number in range(3)] == [
+        "Renewed",
+        "not-found",
+        "Renewed",
     ]
 
 
-def test_heartbeats_that_reach_no_leader_are_refused(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keepalive_reports_lost_subscriptions(make_server: MakeServer) -> None:
+    server = make_server(watch_idle_ms=5_000)
+    server.send(Subscribe(1, q.KvGet("a")))
+    server.advance(4.0)
+    assert server.request(Keepalive()) == Ok()
+    server.advance(4.0)
+    assert server.request(Keepalive()) == Ok()
+    server.advance(6.0)
+    assert code(server.request(Keepalive())) == "not-found"
+
+
+def test_partitioned_server_redirects_its_subscribers(server: RequestHarness) -> None:
+    server.send(Subscribe(1, q.KvGet("a")))
+    server.depose()
+    server.run()
+    server.peers_respond = False
+    assert server.request(Keepalive()) == Ok()
+    server.advance(4.0)
+    assert server.request(Keepalive()) == Ok()
+    server.advance(2.0)
+    assert code(server.request(Keepalive())) == "no-leader"
+
+
+def test_only_a_server_that_never_had_a_state_refuses_subscriptions(make_server: MakeServer) -> None:
+    joining = make_server(bootstrapped=False)
+    assert code(joining.request(Subscribe(1, q.KvGet("a")))) == "no-leader"
+    cut_off = make_server()
+    cut_off.depose()
+    cut_off.run()
+    cut_off.peers_respond = False
+    cut_off.advance(60.0)
+    assert code(cut_off.request(Subscribe(1, q.KvGet("a")))) == "View"
+
+
+def test_the_log_has_ids_as_the_catalog_spells_them(guarded: RequestHarness) -> None:
+    assert code(guarded.request(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
+    found = expect(ReadResult, guarded.request(Read(q.ServiceHealth("web")), token=ROOT))
+    assert found.value == q.Health(())
+
+
+def test_a_registration_is_kept_alive_and_expires_in_silence(server: RequestHarness) -> None:
+    bodies = [server.request(write(c.RegisterClient())) for _ in range(2)]
+    kept, _ = (body.result.index for body in bodies if isinstance(body, Written))
+    for _ in range(9):
+        server.advance(10.0)
+        assert server.request(Keepalive(kept)) == Ok()
+    assert server.node.machine.clients_alive() == [kept]
+
+
+def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(server: RequestHarness) -> None:
+    server.write(c.Register("n1", "10.1.1.1"))
+    assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
+    run_until(server, lambda: server.node.machine.nodes_alive() == {"n1": True}, 2.0)
+    run_until(server, lambda: server.node.machine.nodes_alive() == {"n1": False}, 7.0)
+    assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
+    run_until(server, lambda: server.node.machine.nodes_alive() == {"n1": True}, 2.0)
+
+
+def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(server: RequestHarness) -> None:
+    server.write(c.Register("n1", "10.0.0.5"))
+    first = expect(HeartbeatAck, server.request(AgentBeat("n1")))
+    measured = AgentBeat("n1", coordinate=Coordinate(), measured_server=first.server, round_trip_us=80_000)
+    assert expect(HeartbeatAck, server.request(measured)).coordinate != first.coordinate
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+def test_stalled_leader_marks_no_agent_failed(make_server: MakeServer, servers: int) -> None:
+    """Its host was suspended, perhaps with all the others on it: it leads on, and heard nobody."""
+    server = make_server(servers)
+    nodes = server.node.machine.nodes_alive
+    server.write(c.Register("n1", "10.1.1.1"))
+    server.request(AgentBeat("n1"))
+    run_until(server, lambda: nodes() == {"n1": True}, 2.0)
+    server.now = max(server.now, server.node.next_deadline)
+    server.node.tick(server.now)
+    server.now += 6.0
+    server.deliver_peer_responses()
+    server.clients.tick(server.now)
+    server.advance(1.0)
+    assert nodes() == {"n1": True}
+    run_until(server, lambda: nodes() == {"n1": False}, 7.0)
+
+
+def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(server: RequestHarness) -> None:
+    server.write(c.Register("n1", "10.1.1.1"))
+    server.request(AgentBeat("n1"))
+    nodes = server.node.machine.nodes_alive
+    run_until(server, lambda: nodes() == {"n1": True}, 2.0)
+    run_until(server, lambda: nodes() == {"n1": False}, 7.0)
+    server.advance(99.0)
+    server.write(c.Register("n1", "10.1.1.2"))
+    server.advance(2.0)
+    assert nodes() == {"n1": False}
+    server.advance(99.0)
+    assert nodes() == {}
+
+
+def test_node_that_registers_again_during_a_status_update_gets_its_check(server: RequestHarness) -> None:
+    nodes = server.node.machine.nodes_alive
+    server.write(c.Register("n1", "10.1.1.1"))
+    server.request(AgentBeat("n1"))
+    server.clients.tick(server.now)  # the leader proposes that it passes
+    server.enqueue(write(c.Deregister("n1")))
+    server.enqueue(write(c.Register("n1", "10.1.1.1")))
+    server.run()
+    assert nodes() == {"n1": None}
+    for _ in range(6):
+        server.request(AgentBeat("n1"))
+        server.advance(1.0)
+    assert nodes() == {"n1": True}
+
+
+def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(server: RequestHarness) -> None:
+    for node in ("n1", "n2"):
+        server.write(c.Register(node, "10.1.1.1"))
+    server.depose(5)
+    server.run()
+    server.relay.turn()
+    assert server.links.heartbeats == []
+    for node in ("n2", "n1", "n2"):
+        assert isinstance(server.request(AgentBeat(node)), HeartbeatAck)
+    server.relay.turn()
+    server.relay.turn()
+    assert [(heartbeats.receiver, heartbeats.nodes) for heartbeats in server.links.heartbeats] == [
+        (server.peers[0], ("n1", "n2"))
+    ]
+
+
+def test_heartbeats_that_reach_no_leader_are_refused(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent turns to another server then."""
-    desk.write(c.Register("n1", "10.1.1.1"))
-    desk.world.depose(5)
-    desk.run()
-    monkeypatch.setattr(desk.relay, "_send", lambda beats: False)
-    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
-    desk.relay.turn()
-    assert code(desk.answer(AgentBeat("n1"))) == "no-leader", "taken, though nobody will hear of it"
-    monkeypatch.setattr(desk.relay, "_send", lambda beats: True)
-    desk.relay.turn()
-    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
-    monkeypatch.setattr(desk.world.node.raft.replica, "leader", None)
-    assert code(desk.answer(AgentBeat("n1"))) == "no-leader"
+    server.write(c.Register("n1", "10.1.1.1"))
+    server.depose(5)
+    server.run()
+    monkeypatch.setattr(server.relay, "_send", lambda beats: False)
+    assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
+    server.relay.turn()
+    assert code(server.request(AgentBeat("n1"))) == "no-leader", "taken, though nobody will hear of it"
+    monkeypatch.setattr(server.relay, "_send", lambda beats: True)
+    server.relay.turn()
+    assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
+    monkeypatch.setattr(server.node.raft.replica, "leader", None)
+    assert code(server.request(AgentBeat("n1"))) == "no-leader"
 
 
 @pytest.mark.parametrize("age", [None, 60.0])
 def test_a_server_with_an_old_state_disowns_no_agent(
-    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, age: float | None
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch, age: float | None
 ) -> None:
     """Such as one whose disk was replaced: agents registered at the others, and again at once, for as long as it was there."""
-    assert code(desk.answer(AgentBeat("n1"))) == "not-found"
-    monkeypatch.setattr(desk.world.node, "age", lambda now: age)
-    assert code(desk.answer(AgentBeat("n1"))) == "no-leader"
+    assert code(server.request(AgentBeat("n1"))) == "not-found"
+    monkeypatch.setattr(server.node, "age", lambda now: age)
+    assert code(server.request(AgentBeat("n1"))) == "no-leader"
 
 
-def test_an_agent_claims_its_node_once_the_cluster_knows_runs(desk: RequestHarness) -> None:
+def test_an_agent_claims_its_node_once_the_cluster_knows_runs(server: RequestHarness) -> None:
     """Else a copy of its disk could still take the node for good."""
     claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
-    desk.write(claim)  # the first level leaves the run out
-    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
-    raise_level(desk)
-    assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found"
-    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck)
-    desk.write(claim)
-    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
+    server.write(claim)  # the first level leaves the run out
+    assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
+    raise_level(server)
+    assert code(server.request(AgentBeat("n1", "id-1", "r1"))) == "not-found"
+    assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
+    server.write(claim)
+    assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
 
 
-def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(desk: RequestHarness) -> None:
-    raise_level(desk)
-    assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found", "the agent would not register it again"
-    desk.write(c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1")))
-    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
-    assert isinstance(desk.answer(AgentBeat("n1")), HeartbeatAck), "an agent of version 0.1"
-    assert code(desk.answer(AgentBeat("n1", "id-2", "r2"))) == "conflict"
-    assert code(desk.answer(AgentBeat("n1", "id-1", "copy"))) == "conflict"
+def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(server: RequestHarness) -> None:
+    raise_level(server)
+    assert code(server.request(AgentBeat("n1", "id-1", "r1"))) == "not-found", "the agent would not register it again"
+    server.write(c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1")))
+    assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
+    assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck), "an agent of version 0.1"
+    assert code(server.request(AgentBeat("n1", "id-2", "r2"))) == "conflict"
+    assert code(server.request(AgentBeat("n1", "id-1", "copy"))) == "conflict"
 
 
-def test_lock_timeouts_advance_without_other_commands(desk: RequestHarness) -> None:
+def test_lock_timeouts_advance_without_other_commands(server: RequestHarness) -> None:
     for session in ("one", "two"):
-        desk.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
-    desk.write(c.LockAcquire("l", "one"))
-    desk.write(c.LockAcquire("l", "two", wait_ms=60_000))
-    desk.write(c.DestroySession("one"))
+        server.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
+    server.write(c.LockAcquire("l", "one"))
+    server.write(c.LockAcquire("l", "two", wait_ms=60_000))
+    server.write(c.DestroySession("one"))
 
     def holder() -> str:
-        body = expect(ReadResult, desk.answer(Read(q.ListLocks())))
+        body = expect(ReadResult, server.request(Read(q.ListLocks())))
         assert isinstance(body.value, q.Locks)
         return body.value.locks[0].holder
 
     assert holder() == ""
-    until(desk, lambda: holder() == "two", 4.0)
+    run_until(server, lambda: holder() == "two", 4.0)
 
 
 def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees_only_some(
-    desk: RequestHarness,
+    server: RequestHarness,
 ) -> None:
-    rows = desk.world.node.machine._rows
+    rows = server.node.machine._rows
     rows.limits = msgspec.structs.replace(rows.limits, rows_for_one_command=1)
     for session in ("one", "two"):
-        desk.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
+        server.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
     for lock in ("l1", "l2", "l3"):
-        desk.write(c.LockAcquire(lock, "one"))
-        desk.write(c.LockAcquire(lock, "two", wait_ms=60_000))
-    desk.write(c.DestroySession("one"))
-    desk.pass_time(4.0)
-    body = expect(ReadResult, desk.answer(Read(q.ListLocks())))
+        server.write(c.LockAcquire(lock, "one"))
+        server.write(c.LockAcquire(lock, "two", wait_ms=60_000))
+    server.write(c.DestroySession("one"))
+    server.advance(4.0)
+    body = expect(ReadResult, server.request(Read(q.ListLocks())))
     assert isinstance(body.value, q.Locks)
     assert [lock.holder for lock in body.value.locks] == ["two"] * 3
 
@@ -954,8 +958,8 @@ def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees
 # --- about the cluster ------------------------------------------------------------------------------------------------
 
 
-def test_servers_and_info_requests_are_answered(desk: RequestHarness) -> None:
-    servers, info = desk.answer(ServersRequest()), desk.answer(InfoRequest())
+def test_servers_and_info_requests_are_answered(server: RequestHarness) -> None:
+    servers, info = server.request(ServersRequest()), server.request(InfoRequest())
     assert isinstance(servers, Servers)
     assert (servers.cluster_id, servers.cluster_name) == ("c1", "test")
     assert [(s.id.partition("#")[0], s.leader, s.voter) for s in servers.servers] == [
@@ -967,31 +971,31 @@ def test_servers_and_info_requests_are_answered(desk: RequestHarness) -> None:
     assert info.figures["role"] == "leader"
     assert info.figures["extra"] == 1
     assert [peer.role for peer in info.peers] == ["leader", "voter", "voter"]
-    assert isinstance(desk.answer(LogRequest()), LogTail)
+    assert isinstance(server.request(LogRequest()), LogTail)
 
 
 # --- tokens that end, and a second beginning ----------------------------------------------------------------------------
 
 
 def test_a_token_is_gone_when_its_time_is_over(guarded: RequestHarness) -> None:
-    machine = guarded.world.node.machine
+    machine = guarded.node.machine
     for name, seconds in (("short", 5), ("long", 500)):
         expires = machine.state_time + seconds * 1_000_000_000
         made = acl.AclSetToken(name, hashed(name), expires=expires)
-        assert code(guarded.answer(write(made), token=ROOT)) == "Written"
-    until(guarded, lambda: guarded.world.node.machine.authorizer("short") is None)
+        assert code(guarded.request(write(made), token=ROOT)) == "Written"
+    run_until(guarded, lambda: guarded.node.machine.authorizer("short") is None)
     assert machine.state_time >= expires - 496 * 1_000_000_000
-    assert code(guarded.answer(InfoRequest(), token="short")) == "denied"
+    assert code(guarded.request(InfoRequest(), token="short")) == "denied"
     assert machine.authorizer("long") is not None
 
 
 def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarded: RequestHarness) -> None:
-    file = guarded.world.directory / RESET_FILE
-    index = guarded.world.node.machine._rows.acl_enabled
+    file = guarded.directory / RESET_FILE
+    index = guarded.node.machine._rows.acl_enabled
     again = write(acl.AclStart("again", hashed("again"), reset=index))
 
     def start() -> object:
-        return expect(Written, guarded.answer(again)).result
+        return expect(Written, guarded.request(again)).result
 
     assert f"reset index: {index}" in expect(c.Failure, start()).text
     for content in ("x", str(index - 1), "9" * 40):
@@ -999,7 +1003,7 @@ def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarde
         assert isinstance(start(), c.Failure)
     file.write_text(f"{index}\n")
     assert isinstance(start(), c.Done)
-    assert code(guarded.answer(InfoRequest(), token="again")) == "Info"
+    assert code(guarded.request(InfoRequest(), token="again")) == "Info"
 
 
 # --- whose session ------------------------------------------------------------------------------------------------------
@@ -1013,10 +1017,10 @@ def test_a_session_without_a_node_is_its_tokens_alone(guarded: RequestHarness) -
         c.AclPutToken("one", hashed("one"), ("locker",)),
         c.AclPutToken("two", hashed("two"), ("locker",)),
     ):
-        assert code(guarded.answer(write(command), token=ROOT)) == "Written"
+        assert code(guarded.request(write(command), token=ROOT)) == "Written"
     made = c.CreateSession("mine", "", ttl_ms=20_000, node_checks=(), owner="two")  # the leader knows better
-    assert code(guarded.answer(write(made), token="one")) == "Written"
-    assert code(guarded.answer(write(c.LockAcquire("l", "mine")), token="one")) == "Written"
+    assert code(guarded.request(write(made), token="one")) == "Written"
+    assert code(guarded.request(write(c.LockAcquire("l", "mine")), token="one")) == "Written"
     for asked in (
         write(c.DestroySession("mine")),
         write(c.Transaction((c.Step(change=c.DestroySession("mine")),))),
@@ -1024,17 +1028,17 @@ def test_a_session_without_a_node_is_its_tokens_alone(guarded: RequestHarness) -
         write(c.LockCancel("l", "mine")),
         RenewSession("mine"),
     ):
-        body = guarded.answer(asked, token="two")
+        body = guarded.request(asked, token="two")
         refused = isinstance(body, Written) and isinstance(body.result, q.Transacted) and bool(body.result.errors)
         assert refused or code(body) == "denied", asked
-    assert code(guarded.answer(RenewSession("mine"), token="one")) == "Renewed"
+    assert code(guarded.request(RenewSession("mine"), token="one")) == "Renewed"
     look = RenewSession("mine", only_look=True)
-    assert [code(guarded.answer(look, token=token)) for token in ("two", NOBODY)] == ["Renewed", "not-found"]
+    assert [code(guarded.request(look, token=token)) for token in ("two", NOBODY)] == ["Renewed", "not-found"]
     made = c.CreateSession("other", "", ttl_ms=20_000, node_checks=())
-    assert code(guarded.answer(write(made), token="two")) == "Written"
-    assert guarded.answer(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
-    assert guarded.answer(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
-    assert code(guarded.answer(write(c.DestroySession("mine")), token=ROOT)) == "Written"
+    assert code(guarded.request(write(made), token="two")) == "Written"
+    assert guarded.request(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
+    assert guarded.request(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
+    assert code(guarded.request(write(c.DestroySession("mine")), token=ROOT)) == "Written"
 
 
 @pytest.mark.parametrize(
@@ -1042,32 +1046,32 @@ def test_a_session_without_a_node_is_its_tokens_alone(guarded: RequestHarness) -
     [c.AclBootstrap("again", bytes(32)), acl.AclStart("again", bytes(32)), acl.AclEnrol("a", bytes(32), "n9")],
 )
 def test_unauthenticated_clients_cannot_write_to_the_log(guarded: RequestHarness, command: c.Command) -> None:
-    last = guarded.world.node.raft.replica.log.last
+    last = guarded.node.raft.replica.log.last
     for client in (0, 77):
         body = expect(
-            Written, guarded.answer(write(command, client=client, number=1, lowest=1) if client else write(command))
+            Written, guarded.request(write(command, client=client, number=1, lowest=1) if client else write(command))
         )
         assert isinstance(body.result, c.Failure)
         assert body.result.code == "denied"
-    assert guarded.world.node.raft.replica.log.last == last
+    assert guarded.node.raft.replica.log.last == last
 
 
 def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: RequestHarness) -> None:
     """That needs no permission, as with Consul. Whoever may write something may have asked for that session just before."""
-    last = guarded.world.node.raft.replica.log.last
+    last = guarded.node.raft.replica.log.last
     for token, written in (("", 0), (ROOT, 1)):
-        body = expect(Written, guarded.answer(write(c.DestroySession("unknown")), token=token))
+        body = expect(Written, guarded.request(write(c.DestroySession("unknown")), token=token))
         assert isinstance(body.result, c.Done)
-        assert guarded.world.node.raft.replica.log.last == last + written
-    guarded.answer(write(c.Transaction((c.Step(change=c.DestroySession("unknown")),))))
-    assert guarded.world.node.raft.replica.log.last == last + 1
+        assert guarded.node.raft.replica.log.last == last + written
+    guarded.request(write(c.Transaction((c.Step(change=c.DestroySession("unknown")),))))
+    assert guarded.node.raft.replica.log.last == last + 1
 
 
 def test_the_log_shows_no_clients_id(guarded: RequestHarness) -> None:
     client = 1_234_567_890_123
-    assert code(guarded.answer(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
+    assert code(guarded.request(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
     numbered = write(c.KvPut("mine/c", b"1"), client=client, number=1, lowest=1)
-    assert code(guarded.answer(numbered, token=ROOT)) == "Written"
-    shown = expect(LogTail, guarded.answer(LogRequest(), token=ROOT))
+    assert code(guarded.request(numbered, token=ROOT)) == "Written"
+    shown = expect(LogTail, guarded.request(LogRequest(), token=ROOT))
     assert "write=1" in repr(shown)
     assert str(client) not in repr(shown)

@@ -20,13 +20,13 @@ from coordd.processes.audit_file import AuditFile, AuditSettings, open_audit, re
 from coordd.server.requests.audit import Audit
 from tests.unit.server.acl_setup import ROOT, SECRETS, USER, secured
 from tests.unit.server.builders import write
-from tests.unit.server.support import MakeDesk
+from tests.unit.server.support import MakeServer
 
 
-def audited(make_desk: MakeDesk, lines: list[bytes], *, reads: bool = False) -> Any:
-    desk = secured(make_desk)
-    desk.side.api._audit = Audit(lines.append, reads=reads)
-    return desk
+def audited(make_server: MakeServer, lines: list[bytes], *, reads: bool = False) -> Any:
+    server = secured(make_server)
+    server.clients.api._audit = Audit(lines.append, reads=reads)
+    return server
 
 
 def told(lines: list[bytes]) -> list[dict[str, Any]]:
@@ -35,15 +35,15 @@ def told(lines: list[bytes]) -> list[dict[str, Any]]:
     return [{name: value for name, value in one.items() if name not in ("time", "index")} for one in found]
 
 
-def test_changes_and_denials_are_logged_with_caller_and_request(make_desk: MakeDesk) -> None:
+def test_changes_and_denials_are_logged_with_caller_and_request(make_server: MakeServer) -> None:
     lines: list[bytes] = []
-    desk = audited(make_desk, lines)
-    desk.answer(write(c.KvPut("mine/a", b"a value")), token=USER)
-    desk.answer(write(c.KvPut("mine/a", b"a value", cas=1)), token=USER)
-    desk.answer(write(c.KvPut("other/a", b"a value")), token=USER)
-    desk.answer(Read(q.KvGet("other/a")), token=USER)
-    desk.answer(Read(q.KvGet("mine/a")), token=USER)
-    desk.answer(RemoveServersRequest(("s2",)), token="guess")
+    server = audited(make_server, lines)
+    server.request(write(c.KvPut("mine/a", b"a value")), token=USER)
+    server.request(write(c.KvPut("mine/a", b"a value", cas=1)), token=USER)
+    server.request(write(c.KvPut("other/a", b"a value")), token=USER)
+    server.request(Read(q.KvGet("other/a")), token=USER)
+    server.request(Read(q.KvGet("mine/a")), token=USER)
+    server.request(RemoveServersRequest(("s2",)), token="guess")
     shown = "".join(map(bytes.decode, lines))
     assert not any(secret in shown for secret in (*SECRETS, "guess", "a value"))
     user = {"accessor": "user", "source": "10.9.9.9"}
@@ -77,11 +77,11 @@ def test_changes_and_denials_are_logged_with_caller_and_request(make_desk: MakeD
     ]
 
 
-def test_reads_are_written_if_wanted(make_desk: MakeDesk) -> None:
+def test_reads_are_written_if_wanted(make_server: MakeServer) -> None:
     lines: list[bytes] = []
-    desk = audited(make_desk, lines, reads=True)
-    desk.answer(Read(q.KvGet("mine/a")), token=ROOT)
-    desk.answer(FollowLog(1, 1), token=ROOT)
+    server = audited(make_server, lines, reads=True)
+    server.request(Read(q.KvGet("mine/a")), token=ROOT)
+    server.request(FollowLog(1, 1), token=ROOT)
     assert [(one["request"], one["outcome"]) for one in told(lines)] == [("KvGet", "done"), ("FollowLog", "done")]
 
 
@@ -197,11 +197,11 @@ def test_a_check_refuses_the_files_that_a_start_would(tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
-def test_forwarded_request_is_logged_like_a_local_one(make_desk: MakeDesk) -> None:
+def test_forwarded_request_is_logged_like_a_local_one(make_server: MakeServer) -> None:
     lines: list[bytes] = []
-    desk = audited(make_desk, lines)
-    desk.answer(wrap_for_forwarding("dc2", write(c.KvPut("a", b"a value"))), token="of dc2")
-    desk.answer(wrap_for_forwarding("dc2", Read(q.KvGet("a"))), token="of dc2")
+    server = audited(make_server, lines)
+    server.request(wrap_for_forwarding("dc2", write(c.KvPut("a", b"a value"))), token="of dc2")
+    server.request(wrap_for_forwarding("dc2", Read(q.KvGet("a"))), token="of dc2")
     shown = "".join(map(bytes.decode, lines))
     assert "a value" not in shown
     assert "of dc2" not in shown

@@ -54,30 +54,32 @@ class World:
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def harness() -> Iterator[World]:
     with calls.cluster_in_memory(1) as (cluster, _):
-        world = World(cluster)
-        world.write(*[(calls.SECRET, KvPut("bench/offer", b""))] * 2)
-        yield world
-        world.close()
+        harness = World(cluster)
+        harness.write(*[(calls.SECRET, KvPut("bench/offer", b""))] * 2)
+        yield harness
+        harness.close()
 
 
-def test_batch_takes_one_frame_each_way_and_resolves_its_token_once(world: World) -> None:
-    machine = world.leader._node.machine
+def test_batch_takes_one_frame_each_way_and_resolves_its_token_once(harness: World) -> None:
+    machine = harness.leader._node.machine
     with (
         patch.object(Connection, "send", autospec=True, side_effect=Connection.send) as requests,
         patch.object(ClientSocket, "send", autospec=True, side_effect=ClientSocket.send) as replies,
         patch.object(machine, "authorizer", side_effect=machine.authorizer) as resolutions,
     ):
         first = machine.applied + 1
-        results = world.write(*[(calls.SECRET, KvPut("bench/key", b"%d" % number)) for number in range(40)])
+        results = harness.write(*[(calls.SECRET, KvPut("bench/key", b"%d" % number)) for number in range(40)])
     assert results == [Written(Done(first + number, version=number + 1)) for number in range(40)]
     assert (requests.call_count, replies.call_count, resolutions.call_count) == (1, 1, 1)
 
 
-def test_each_request_of_a_batch_is_authorized(world: World) -> None:
+def test_each_request_of_a_batch_is_authorized(harness: World) -> None:
     allowed, outside = KvPut("bench/key", b""), KvPut("other", b"")
-    results = world.write(("management", outside), (calls.SECRET, allowed), (calls.SECRET, outside), ("wrong", allowed))
+    results = harness.write(
+        ("management", outside), (calls.SECRET, allowed), (calls.SECRET, outside), ("wrong", allowed)
+    )
     assert [type(result) for result in results] == [Written, Written, DeniedError, DeniedError]
-    world.write((calls.SECRET, allowed), ("management", AclDeleteToken("bench")))
-    assert isinstance(world.write((calls.SECRET, allowed))[0], DeniedError)
+    harness.write((calls.SECRET, allowed), ("management", AclDeleteToken("bench")))
+    assert isinstance(harness.write((calls.SECRET, allowed))[0], DeniedError)

@@ -13,7 +13,7 @@ from tests.unit.server.acl_setup import ROOT, USER, secured
 from tests.unit.server.builders import write
 from tests.unit.server.gateway_harness import Stage, staged
 from tests.unit.server.rpc.group_harness import Host
-from tests.unit.server.support import MakeDesk, RequestHarness, code
+from tests.unit.server.support import MakeServer, RequestHarness, code
 
 MIB = 1 << 20
 REQUESTS = 20
@@ -43,26 +43,26 @@ def connection(number: int) -> bytes:
     return b"connection %d" % number
 
 
-def codes(desk: RequestHarness, request: int) -> list[str]:
-    return [code(body) for body in desk.told.to(request)]
+def codes(server: RequestHarness, request: int) -> list[str]:
+    return [code(body) for body in server.replies.to(request)]
 
 
 @pytest.fixture
-def desk(make_desk: MakeDesk) -> RequestHarness:
-    return secured(make_desk)
+def server(make_server: MakeServer) -> RequestHarness:
+    return secured(make_server)
 
 
 @pytest.fixture
-def stage(desk: RequestHarness) -> Iterator[Stage]:
-    yield from staged(desk)
+def stage(server: RequestHarness) -> Iterator[Stage]:
+    yield from staged(server)
 
 
 @pytest.mark.parametrize(("query", "token"), [(large, ""), (nested, ""), (nested, USER)])
 def test_answered_queries_are_not_retained(
-    desk: RequestHarness, query: Callable[[int], ListServices], token: str
+    server: RequestHarness, query: Callable[[int], ListServices], token: str
 ) -> None:
-    assert retained_mib(lambda number: desk.ask(Read(query(number)), token=token)) < 8
-    assert {code(body) for body in desk.told.to(desk.ask(Read(query(0)), token=token))} == {"ReadResult"}
+    assert retained_mib(lambda number: server.send(Read(query(number)), token=token)) < 8
+    assert {code(body) for body in server.replies.to(server.send(Read(query(0)), token=token))} == {"ReadResult"}
 
 
 @pytest.mark.parametrize(
@@ -74,36 +74,36 @@ def test_answered_queries_are_not_retained(
     ],
     ids=["subscription", "subscription with a nested key", "blocking read"],
 )
-def test_unauthenticated_watches_share_a_byte_quota(desk: RequestHarness, body: Callable[[int], Body]) -> None:
-    assert retained_mib(lambda number: desk.ask(body(number), connection=connection(number))) < 20
-    assert codes(desk, desk.ask(body(0), connection=b"last")) == ["busy"]
-    assert "busy" not in codes(desk, desk.ask(body(0), token=USER))
-    assert codes(desk, desk.ask(Subscribe(2, KvList("")), connection=b"small")) == ["View"]
+def test_unauthenticated_watches_share_a_byte_quota(server: RequestHarness, body: Callable[[int], Body]) -> None:
+    assert retained_mib(lambda number: server.send(body(number), connection=connection(number))) < 20
+    assert codes(server, server.send(body(0), connection=b"last")) == ["busy"]
+    assert "busy" not in codes(server, server.send(body(0), token=USER))
+    assert codes(server, server.send(Subscribe(2, KvList("")), connection=b"small")) == ["View"]
     for number in range(REQUESTS):
-        desk.side.watches.gone(connection(number))
-    assert "busy" not in codes(desk, desk.ask(body(0), connection=b"last"))
+        server.clients.watches.gone(connection(number))
+    assert "busy" not in codes(server, server.send(body(0), connection=b"last"))
 
 
-def test_quota_counts_the_decoded_size(desk: RequestHarness) -> None:
+def test_quota_counts_the_decoded_size(server: RequestHarness) -> None:
     small_values = Subscribe(1, ListServices(node_meta=(("ab", "cd"),) * 10_000))  # 70 kB, and 1.6 MB decoded
-    requests = [desk.ask(small_values, connection=connection(number)) for number in range(15)]
-    assert codes(desk, requests[-1]) == ["busy"]
+    requests = [server.send(small_values, connection=connection(number)) for number in range(15)]
+    assert codes(server, requests[-1]) == ["busy"]
 
 
-def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(desk: RequestHarness) -> None:
+def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(server: RequestHarness) -> None:
     def begin(body: Body, token: str, sender: bytes) -> int:
-        request = desk.put_in(body, token=token, connection=sender)
-        desk.turn()  # without the peers' responses
+        request = server.enqueue(body, token=token, connection=sender)
+        server.run_once()  # without the peers' responses
         return request
 
     requests = [
         begin(Read(large(number), "consistent"), f"invented {number}", connection(number)) for number in range(15)
     ]
     valid = begin(Read(large(0), "consistent"), USER, b"valid")
-    assert codes(desk, requests[-1]) == ["busy"]
-    desk.run()
-    assert codes(desk, valid) == ["ReadResult"]
-    assert code(desk.answer(Read(large(0), "consistent"))) == "ReadResult"
+    assert codes(server, requests[-1]) == ["busy"]
+    server.run()
+    assert codes(server, valid) == ["ReadResult"]
+    assert code(server.request(Read(large(0), "consistent"))) == "ReadResult"
 
 
 def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(stage: Stage) -> None:
@@ -111,7 +111,7 @@ def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(stage
     body = wrap_for_forwarding("dc2", Read(ListChecks(ids=("x" * 2_000,) * 750)))
     requests = []
     for number in range(15):
-        requests.append(stage.desk.ask(body, token=f"invented {number}", connection=connection(number)))
+        requests.append(stage.server.send(body, token=f"invented {number}", connection=connection(number)))
         while stage.gateway.unsent:
             child.heard()
             stage.gateway.flush()
@@ -122,12 +122,12 @@ def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(stage
 def test_overlong_key_is_not_forwarded_to_another_datacenter(stage: Stage) -> None:
     child = stage.joined(token=ROOT)
     child.heard()
-    assert stage.code(stage.desk.ask(wrap_for_forwarding("dc2", Read(KvGet("x" * 3_000))))) == ["invalid"]
+    assert stage.code(stage.server.send(wrap_for_forwarding("dc2", Read(KvGet("x" * 3_000))))) == ["invalid"]
     assert child.heard() == []
 
 
-def test_group_does_not_forward_an_overlong_token(make_desk: MakeDesk, desk: RequestHarness) -> None:
-    host = Host(desk, make_desk(1))
+def test_group_does_not_forward_an_overlong_token(make_server: MakeServer, server: RequestHarness) -> None:
+    host = Host(server, make_server(1))
     try:
         assert host.codes(host.begin(Read(KvGet("a")), "x" * 100_000)) == ["invalid"]
         host.run()
@@ -137,11 +137,11 @@ def test_group_does_not_forward_an_overlong_token(make_desk: MakeDesk, desk: Req
         host.told.pipe.close()
 
 
-def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_desk: MakeDesk, desk: RequestHarness) -> None:
-    host = Host(desk, make_desk(1))
+def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_server: MakeServer, server: RequestHarness) -> None:
+    host = Host(server, make_server(1))
     try:
         assert host.code(Read(KvGet("mine/a")), USER) == "ReadResult"
-        host.group.pass_time(6)  # the token must be looked up again
+        host.group.advance(6)  # the token must be looked up again
         for number in range(25):
             host.begin(Read(large(number)), f"invented {number}", connection(number))
         assert host.codes(host.begin(Read(large(0)), USER, b"valid")) == []
@@ -150,6 +150,6 @@ def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_desk: MakeDesk
         host.told.pipe.close()
 
 
-def test_refused_session_ids_are_not_retained(desk: RequestHarness) -> None:
-    desk.ask(write(c.CreateSession("x" * 100_000, "n1")), token=USER)
-    assert list(desk.duties._session_shares._owners) == []
+def test_refused_session_ids_are_not_retained(server: RequestHarness) -> None:
+    server.send(write(c.CreateSession("x" * 100_000, "n1")), token=USER)
+    assert list(server.duties._session_shares._owners) == []

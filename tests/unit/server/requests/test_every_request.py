@@ -16,7 +16,7 @@ from coordd.messages.query import KvGet
 from coordd.raft.output import LogEvent
 from tests.support.odd import of_type
 from tests.unit.server.builders import write
-from tests.unit.server.support import RequestHarness, until
+from tests.unit.server.support import RequestHarness, run_until
 
 ROOT = "root secret"
 COMMANDS = st.one_of(*(of_type(kind) for kind in get_args(Command) if kind is not RaiseFeatureLevel))
@@ -32,18 +32,18 @@ REQUESTS = st.tuples(WRITES | st.one_of(OTHERS), st.sampled_from([ROOT, ROOT, ""
 @given(requests=st.lists(REQUESTS, min_size=5, max_size=30), secured=st.booleans())
 def test_no_request_fails_a_server(requests: list[tuple[Any, str]], secured: bool) -> None:
     with TemporaryDirectory() as directory:
-        desk = RequestHarness(Path(directory), 1)
-        desk.lead()
-        until(desk, lambda: desk.world.node.machine.feature_level == SUPPORTED)
+        server = RequestHarness(Path(directory), 1)
+        server.become_leader()
+        run_until(server, lambda: server.node.machine.feature_level == SUPPORTED)
         facts: list[LogEvent] = []
-        desk.world.node.on_fact = facts.append
+        server.node.on_fact = facts.append
         if secured:
-            desk.write(AclBootstrap("root", sha256(ROOT.encode()).digest()))
+            server.write(AclBootstrap("root", sha256(ROOT.encode()).digest()))
         for body, token in requests:
-            desk.ask(body, token=token)
-        desk.pass_time(0.5)
+            server.send(body, token=token)
+        server.advance(0.5)
         assert [str(fact.values["trace"]) for fact in facts if fact.name == "request failed"] == []
-        desk.lead()
-        assert isinstance(desk.answer(write(KvPut("k", b"")), token=ROOT), wire.Written)
-        assert isinstance(desk.answer(wire.Read(KvGet("k")), token=ROOT), wire.ReadResult)
-        desk.close()
+        server.become_leader()
+        assert isinstance(server.request(write(KvPut("k", b"")), token=ROOT), wire.Written)
+        assert isinstance(server.request(wire.Read(KvGet("k")), token=ROOT), wire.ReadResult)
+        server.close()

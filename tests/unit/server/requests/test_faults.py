@@ -31,7 +31,7 @@ from coordd.settings.config import Setting
 from coordd.state.machine import Machine
 from tests.unit.server import builders
 from tests.unit.server.builders import expect
-from tests.unit.server.support import RequestHarness, until
+from tests.unit.server.support import RequestHarness, run_until
 
 DEEP = "(" * 400 + "a" + ")" * 400
 NESTED = '{"a":' + "[" * 60_000
@@ -42,11 +42,11 @@ def broken(*given: object) -> None:
 
 
 def test_request_that_raises_is_answered_counted_and_logged_once(
-    desk: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     facts: list[LogEvent] = []
-    desk.world.node.on_fact = facts.append
-    waits = desk.ask(Read(KvGet("k"), index=desk.world.node.machine.applied, wait_ms=5000))
+    server.node.on_fact = facts.append
+    waits = server.send(Read(KvGet("k"), index=server.node.machine.applied, wait_ms=5000))
     with monkeypatch.context() as patch:
         patch.setattr(Machine, "query", broken)
         for body in (
@@ -55,42 +55,46 @@ def test_request_that_raises_is_answered_counted_and_logged_once(
             Read(KvGet("a"), "consistent"),
             Subscribe(1, KvGet("a")),
         ):
-            assert expect(Error, desk.answer(body)).code == "internal"
-        desk.write(KvPut("k", b""))
-        assert expect(Error, *desk.told.to(waits)).code == "internal"
-    assert desk.world.observed.requests_failed == 5
+            assert expect(Error, server.request(body)).code == "internal"
+        server.write(KvPut("k", b""))
+        assert expect(Error, *server.replies.to(waits)).code == "internal"
+    assert server.metrics.requests_failed == 5
     told = [fact.values for fact in facts if fact.name == "request failed"]
     assert len(told) == 1
     assert "planted" in str(told[0]["trace"])
-    assert isinstance(desk.answer(Read(KvGet("a"))), ReadResult), "it goes on answering"
+    assert isinstance(server.request(Read(KvGet("a"))), ReadResult), "it goes on answering"
 
 
-def test_a_program_that_contradicts_itself_ends(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(desk.world.node.raft, "step", broken)
+def test_a_program_that_contradicts_itself_ends(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server.node.raft, "step", broken)
     with pytest.raises(InvariantError, match="planted"):
-        desk.ask(Read(KvGet("a"), "consistent"))
+        server.send(Read(KvGet("a"), "consistent"))
 
 
-def test_leader_survives_an_internal_error_in_its_duties(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(desk.duties, "tick", broken)
-    desk.pass_time(0.1)
-    assert desk.world.observed.requests_failed
-    assert isinstance(desk.answer(builders.write(KvPut("k", b""))), Written)
+def test_leader_survives_an_internal_error_in_its_duties(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server.duties, "tick", broken)
+    server.advance(0.1)
+    assert server.metrics.requests_failed
+    assert isinstance(server.request(builders.write(KvPut("k", b""))), Written)
 
 
-def test_duties_that_failed_while_they_began_begin_again(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duties_that_failed_while_they_began_begin_again(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Else no session of this leader's time in office would ever end."""
-    desk.write(Register("n", "10.0.0.1"))
-    desk.write(CreateSession("s", "n", ttl_ms=10_000, node_checks=()))
-    machine = desk.world.node.machine
+    server.write(Register("n", "10.0.0.1"))
+    server.write(CreateSession("s", "n", ttl_ms=10_000, node_checks=()))
+    machine = server.node.machine
     assert machine.row_counts["sessions"] == 1
     with monkeypatch.context() as patch:
         patch.setattr(type(machine), "sessions_alive", broken)
-        desk.world.depose()
-        desk.lead()
-        desk.pass_time(0.1)
+        server.depose()
+        server.become_leader()
+        server.advance(0.1)
     assert machine.row_counts["sessions"] == 1
-    until(desk, lambda: machine.row_counts["sessions"] == 0, 30.0)
+    run_until(server, lambda: machine.row_counts["sessions"] == 0, 30.0)
 
 
 @pytest.mark.parametrize(
@@ -115,9 +119,9 @@ def test_duties_that_failed_while_they_began_begin_again(desk: RequestHarness, m
     ids=lambda command: type(command).__name__,
 )
 def test_what_others_could_not_read_is_not_written(upgraded: RequestHarness, command: Command) -> None:
-    last = upgraded.world.node.raft.replica.log.last
-    assert expect(Error, upgraded.answer(builders.write(command))).code == "invalid"
-    assert upgraded.world.node.raft.replica.log.last == last
+    last = upgraded.node.raft.replica.log.last
+    assert expect(Error, upgraded.request(builders.write(command))).code == "invalid"
+    assert upgraded.node.raft.replica.log.last == last
 
 
 def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
@@ -132,7 +136,7 @@ def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
     def register(zone: str, run: AgentRun | None = None) -> str:
         services, fields = (ServiceDefinition("w", "w"),), (LaterFields("service", "w", {"zone": zone}),)
         return type(
-            upgraded.answer(builders.write(Register("n", "10.0.0.1", services=services, later_fields=fields, run=run)))
+            upgraded.request(builders.write(Register("n", "10.0.0.1", services=services, later_fields=fields, run=run)))
         ).__name__
 
     assert [register("a"), register("b"), register("b", AgentRun("r"))] == ["Written", "Error", "Written"]
@@ -144,8 +148,8 @@ def test_a_bad_pattern_in_the_log_ends_no_server_that_meets_it(
     """An earlier version has let it in."""
     monkeypatch.setattr("coordd.server.rpc.validation.require_readable", lambda command: None)
     query = PreparedQuery("web", name="team-", template=True, regexp=DEEP)
-    written = expect(Written, upgraded.answer(builders.write(PutPreparedQuery("t", query))))
+    written = expect(Written, upgraded.request(builders.write(PutPreparedQuery("t", query))))
     assert isinstance(written.result, Done)
-    assert "nests too deeply" in expect(Error, upgraded.answer(Read(FindPreparedQuery("team-x")))).text
-    method = upgraded.answer(builders.write(AclSetMethod("m", "jwt", config=NESTED)))
+    assert "nests too deeply" in expect(Error, upgraded.request(Read(FindPreparedQuery("team-x")))).text
+    method = upgraded.request(builders.write(AclSetMethod("m", "jwt", config=NESTED)))
     assert "JSON object" in msgspec.json.encode(method).decode()

@@ -29,8 +29,8 @@ QUERIES = (WEB, ListNodes(), ListServices(), ListChecks(status="critical"), KEYS
 PREPARED = (ServiceHealth("web", prepared="q"), FindPreparedQuery("q"))
 
 
-def read(desk: RequestHarness, query: Query = WEB) -> ReadResult:
-    return expect(ReadResult, desk.answer(Read(query), token="reader"))
+def read(server: RequestHarness, query: Query = WEB) -> ReadResult:
+    return expect(ReadResult, server.request(Read(query), token="reader"))
 
 
 def canary(node: int) -> c.Register:
@@ -40,11 +40,11 @@ def canary(node: int) -> c.Register:
     )
 
 
-def prepare(desk: RequestHarness) -> RequestHarness:
-    register(desk, 1)
-    run(desk, PutPreparedQuery("id-q", PreparedQuery("web", "q")))
-    grant(desk, "reader", SOME)
-    return desk
+def prepare(server: RequestHarness) -> RequestHarness:
+    register(server, 1)
+    run(server, PutPreparedQuery("id-q", PreparedQuery("web", "q")))
+    grant(server, "reader", SOME)
+    return server
 
 
 @pytest.fixture
@@ -55,16 +55,16 @@ def web(upgraded: RequestHarness) -> RequestHarness:
 @pytest.fixture
 def servers(tmp_path: Path) -> Iterator[list[RequestHarness]]:
     """Three servers that have the same log, if each gets the same commands."""
-    desks = []
+    servers = []
     for number in range(3):
         (tmp_path / str(number)).mkdir()
-        desks.append(desk := RequestHarness(tmp_path / str(number)))
-        desk.lead()
-        upgrade(desk)
-        prepare(desk)
-    yield desks
-    for desk in desks:
-        desk.close()
+        servers.append(server := RequestHarness(tmp_path / str(number)))
+        server.become_leader()
+        upgrade(server)
+        prepare(server)
+    yield servers
+    for server in servers:
+        server.close()
 
 
 def random_command(rng: random.Random) -> c.Command:
@@ -83,25 +83,25 @@ def test_index_rises_with_every_change_for_a_reader_that_alternates_between_serv
     at_server: dict[tuple[int, Query], int] = {}
     for _ in range(60):
         commands = [random_command(rng) for _ in range(rng.choice([1, 1, 3]))]
-        for desk in servers:
+        for server in servers:
             for command in commands:
-                desk.put_in(write(command), token=ROOT)
-            desk.run()
+                server.enqueue(write(command), token=ROOT)
+            server.run()
         for query, before in last.items():
-            server = rng.randrange(3)
-            after = last[query] = read(servers[server], query)
+            peer = rng.randrange(3)
+            after = last[query] = read(servers[peer], query)
             assert after.value == before.value or after.index > before.index, query
-            assert after.index >= at_server.get((server, query), 0), query
-            at_server[server, query] = after.index
+            assert after.index >= at_server.get((peer, query), 0), query
+            at_server[peer, query] = after.index
 
 
 @pytest.mark.parametrize("query", [WEB, KEYS])
 def test_index_hides_changes_while_the_server_sees_each_of_them(web: RequestHarness, query: Query) -> None:
     index = read(web, query).index
-    blocked = web.ask(Read(query, index=index, wait_ms=5_000), token="reader")
+    blocked = web.send(Read(query, index=index, wait_ms=5_000), token="reader")
     for command in (canary(3), c.KvPut("app/hidden", b""), c.Deregister("n3"), c.KvDelete("app/hidden")) * 2:
         run(web, command)
-    assert (web.told.to(blocked), read(web, query).index) == ([], index)
+    assert (web.replies.to(blocked), read(web, query).index) == ([], index)
 
 
 def test_index_ignores_any_number_of_changes_of_other_topics_and_tokens(web: RequestHarness) -> None:
@@ -118,7 +118,7 @@ def test_new_snapshot_does_not_get_the_index_of_an_earlier_one_with_the_same_con
     subscriber.read()
     assert subscriber.views[-1].changed == added
     run(web, c.Deregister("n2"))
-    web.pass_time(1.2)  # the first page is no longer reused
+    web.advance(1.2)  # the first page is no longer reused
     later = Subscriber(web, token="reader")
     later.read()
     assert later.views[-1].changed > added
@@ -134,18 +134,18 @@ def test_stream_index_rises_when_narrower_permissions_restore_earlier_content(we
 
 @pytest.mark.parametrize("budget", [12_000, 1])
 def test_gain_of_all_permissions_wakes_reads_and_subscriptions(web: RequestHarness, budget: int) -> None:
-    web.world.budget.query = budget
+    web.budget.query = budget
     register(web, 3)
     index = read(web).index
-    blocked = web.ask(Read(WEB, index=index, wait_ms=5_000), token="reader")
-    views = web.ask(Subscribe(1, WEB), token="reader")
+    blocked = web.send(Read(WEB, index=index, wait_ms=5_000), token="reader")
+    views = web.send(Subscribe(1, WEB), token="reader")
     subscriber = Subscriber(web, token="reader")
     gained = run(web, c.AclPutPolicy("reader", ALL_NODES))
     subscriber.read()
-    assert [expect(ReadResult, body).index for body in web.told.to(blocked)] == [gained]
-    assert (expect(View, web.told.to(views)[-1]).changed, subscriber.views[-1].changed) == (gained, gained)
+    assert [expect(ReadResult, body).index for body in web.replies.to(blocked)] == [gained]
+    assert (expect(View, web.replies.to(views)[-1]).changed, subscriber.views[-1].changed) == (gained, gained)
     assert (read(web).index, read(web).filtered) == (gained, False)
-    assert expect(ReadResult, web.answer(Read(WEB), token=ROOT)).index < gained
+    assert expect(ReadResult, web.request(Read(WEB), token=ROOT)).index < gained
 
 
 def test_default_policy_that_allows_everything_raises_the_index(web: RequestHarness) -> None:
@@ -159,14 +159,14 @@ def test_entries_are_bounded_and_anonymous_clients_evict_only_their_own(
     monkeypatch.setattr(filtered_index, "MAX_BYTES", 10_000)
     index = read(web).index
     for number in range(50):
-        web.answer(Read(KvList(f"invented/{number}")))
-    assert len(web.world.node.machine.topic_history) < 15
+        web.request(Read(KvList(f"invented/{number}")))
+    assert len(web.node.machine.topic_history) < 15
     register(web, 3)
     assert read(web).index == index
 
 
 def test_timeline_search_position_is_not_a_change(web: RequestHarness) -> None:
-    indexes, machine = RestrictedIndexes(), web.world.node.machine
+    indexes, machine = RestrictedIndexes(), web.node.machine
     first = machine.applied
     for applied in (first, first + 1):
         assert indexes.index(machine, "", ListTimeline(), Timeline((), f"{applied} 1", applied), applied) == first
@@ -175,31 +175,31 @@ def test_timeline_search_position_is_not_a_change(web: RequestHarness) -> None:
 def test_stream_reports_a_change_that_was_undone_before_it_was_sent(web: RequestHarness) -> None:
     subscriber = Subscriber(web, token="reader")
     subscriber.read()
-    web.told.deaf.add(subscriber.connection)
+    web.replies.blocked.add(subscriber.connection)
     added = register(web, 2)
     run(web, c.Deregister("n2"))
-    web.told.deaf.clear()
-    web.ask(Keepalive(), connection=subscriber.connection)
+    web.replies.blocked.clear()
+    web.send(Keepalive(), connection=subscriber.connection)
     subscriber.read()
     assert subscriber.views[-1].changed > added
 
 
 @pytest.mark.parametrize("budget", [12_000, 1])
 def test_blocking_read_keeps_the_higher_index_of_another_server(web: RequestHarness, budget: int) -> None:
-    web.world.budget.query = budget
+    web.budget.query = budget
     read(web)
     index = run(web, c.KvPut("unrelated", b""))
-    blocked = web.ask(Read(WEB, index=index, wait_ms=1_000), token="reader")
-    web.pass_time(1.2)
-    assert [expect(ReadResult, body).index for body in web.told.to(blocked)] == [index]
+    blocked = web.send(Read(WEB, index=index, wait_ms=1_000), token="reader")
+    web.advance(1.2)
+    assert [expect(ReadResult, body).index for body in web.replies.to(blocked)] == [index]
 
 
-def test_unfiltered_index_agrees_with_older_servers_until_the_level_rises(desk: RequestHarness) -> None:
+def test_unfiltered_index_agrees_with_older_servers_until_the_level_rises(server: RequestHarness) -> None:
     """An agent polls for as long as its subscription has a higher index than the leader's reply."""
-    upgrade(desk, 12)
-    registered = register(desk, 1)
-    grant(desk, "reader", SOME)
-    gained = run(desk, c.AclPutPolicy("reader", ALL))
-    assert read(desk).index == registered
-    upgrade(desk, 13)
-    assert read(desk).index == gained
+    upgrade(server, 12)
+    registered = register(server, 1)
+    grant(server, "reader", SOME)
+    gained = run(server, c.AclPutPolicy("reader", ALL))
+    assert read(server).index == registered
+    upgrade(server, 13)
+    assert read(server).index == gained

@@ -39,7 +39,7 @@ from coordd.server.requests.client_handler import ClientAnswers
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
 from tests.unit.server.builders import expect, sid
-from tests.unit.server.support import RequestHarness, Socket
+from tests.unit.server.support import RecordingSocket, RequestHarness
 
 NO_UTF8 = b"\xff\xfe\xfd"
 NESTED = b"\x91" * 400_000 + b"\x01"
@@ -52,19 +52,19 @@ def with_a_field_too_many(frame: bytes) -> bytes:
     return bytes([frame[0] + 1]) + frame[1:] + NESTED
 
 
-def test_token_that_is_not_a_string_is_dropped(desk: RequestHarness) -> None:
+def test_token_that_is_not_a_string_is_dropped(server: RequestHarness) -> None:
     frame = encode_request(Request(PROTOCOL_VERSION, 1, "abc", 1000, ServersRequest()))
-    desk.mailbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
-    desk.run()
-    assert isinstance(desk.answer(ServersRequest()), Servers), "it goes on answering"
+    server.inbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
+    server.run()
+    assert isinstance(server.request(ServersRequest()), Servers), "it goes on answering"
 
 
-def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(desk: RequestHarness) -> None:
+def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(server: RequestHarness) -> None:
     """The latter would be logged as it is, and could mean something to a later version."""
     command = encode(KvPut("abc", b"v"))
     longer = msgspec.msgpack.encode([*msgspec.msgpack.decode(command), "from the future"])
     for odd in (command.replace(b"abc", NO_UTF8), longer):
-        assert expect(Error, desk.answer(Write(msgspec.Raw(odd)))).code == "invalid"
+        assert expect(Error, server.request(Write(msgspec.Raw(odd)))).code == "invalid"
 
 
 @pytest.mark.parametrize(
@@ -75,10 +75,10 @@ def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(desk: Reques
     ],
     ids=["field too many", "command"],
 )
-def test_a_request_that_is_nested_deeply_does_not_end_a_server(desk: RequestHarness, frame: bytes) -> None:
-    desk.mailbox.frames.append((b"stranger", frame))
-    desk.run()
-    assert isinstance(desk.answer(ServersRequest()), Servers), "it goes on answering"
+def test_a_request_that_is_nested_deeply_does_not_end_a_server(server: RequestHarness, frame: bytes) -> None:
+    server.inbox.frames.append((b"stranger", frame))
+    server.run()
+    assert isinstance(server.request(ServersRequest()), Servers), "it goes on answering"
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_no_bytes_raise_anything_but_a_transport_error(junk: bytes, at: int, fli
 
 
 def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
-    socket = Socket()
+    socket = RecordingSocket()
     answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
     assert answers.answer(Waiter(b"c", 7, 1.0), Info({"text": "x" * (MAX_FRAME_BYTES + 1)}))
     reply = read_reply(socket.frames[0])
@@ -122,7 +122,7 @@ def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
 
 def test_read_whose_answer_does_not_fit_the_send_buffer_may_be_retried() -> None:
     """Its client would wait in vain. To a subscriber an error is the end: a view waits for room."""
-    socket = Socket(room=1000)
+    socket = RecordingSocket(room=1000)
     answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
     keys = Keys(("k" * 1001,))
     assert not answers.answer(Waiter(b"c", 7, 1.0), View(1, 1, 0, keys))

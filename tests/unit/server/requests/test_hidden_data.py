@@ -183,12 +183,12 @@ class Outcome(NamedTuple):
     steps: int
 
 
-def measured(desk: RequestHarness, body: Body, token: str) -> Outcome:
+def measured(server: RequestHarness, body: Body, token: str) -> Outcome:
     """Send a request to a server with empty caches, and count SQLite's rows and instructions."""
-    machine, counts = desk.world.node.machine, {"rows": 0, "steps": 0}
+    machine, counts = server.node.machine, {"rows": 0, "steps": 0}
     machine.commit()
     machine._load()
-    desk.side.reads.forget()
+    server.clients.reads.forget()
 
     def count_row(cursor: object, row: tuple[Any, ...]) -> tuple[Any, ...]:
         counts["rows"] += 1
@@ -201,44 +201,44 @@ def measured(desk: RequestHarness, body: Body, token: str) -> Outcome:
     machine._connection.row_factory = count_row
     machine._connection.set_progress_handler(count_step, 1)
     try:
-        number = desk.ask(body, token=token)
+        number = server.send(body, token=token)
     finally:
         machine._connection.row_factory = None
         machine._connection.set_progress_handler(None, 1)
-    desk.ask(Unsubscribe(0, number), token=token)
-    return Outcome(desk.told.to(number), **counts)
+    server.send(Unsubscribe(0, number), token=token)
+    return Outcome(server.replies.to(number), **counts)
 
 
-def run_all(desk: RequestHarness, commands: list[c.Command]) -> None:
-    numbers = [desk.put_in(write(command), token=ROOT) for command in commands]
-    desk.run()
+def run_all(server: RequestHarness, commands: list[c.Command]) -> None:
+    numbers = [server.enqueue(write(command), token=ROOT) for command in commands]
+    server.run()
     for number in numbers:
-        assert not isinstance(expect(Written, desk.told.to(number)[0]).result, c.Failure)
+        assert not isinstance(expect(Written, server.replies.to(number)[0]).result, c.Failure)
 
 
 @pytest.fixture(scope="module")
 def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RequestHarness, RequestHarness]]:
     """Yield a server without hidden data, and one with it."""
-    desks = RequestHarness(tmp_path_factory.mktemp("without"), 1), RequestHarness(tmp_path_factory.mktemp("with"), 1)
+    servers = RequestHarness(tmp_path_factory.mktemp("without"), 1), RequestHarness(tmp_path_factory.mktemp("with"), 1)
     hidden = list(hidden_data())
-    for desk, extra in zip(desks, ([c.KvDelete("unused")] * len(hidden), hidden), strict=True):
-        desk.lead()
-        upgrade(desk)
-        run_all(desk, [c.AclBootstrap("root", hashed(ROOT)), keyspace.SetHistory()])
+    for server, extra in zip(servers, ([c.KvDelete("unused")] * len(hidden), hidden), strict=True):
+        server.become_leader()
+        upgrade(server)
+        run_all(server, [c.AclBootstrap("root", hashed(ROOT)), keyspace.SetHistory()])
         for name, rules in RULES.items():
             granted = rules if name == "deny-list" else rules.replace('"write"}', '"write", "open/hid": "deny"}', 1)
-            run_all(desk, [c.AclPutPolicy(name, f"{{{granted}}}"), c.AclPutToken(name, hashed(name), (name,))])
-        run_all(desk, [*data("open", "open1"), c.KvPut("open/a", b"1")])
-        run_all(desk, [c.Register("open1", "", skip_node_update=True, **instance("open"))])
-        run_all(desk, extra)
-        run_all(desk, [c.KvPut("open/b", b"1")])
-    yield desks
-    for desk in desks:
-        desk.close()
+            run_all(server, [c.AclPutPolicy(name, f"{{{granted}}}"), c.AclPutToken(name, hashed(name), (name,))])
+        run_all(server, [*data("open", "open1"), c.KvPut("open/a", b"1")])
+        run_all(server, [c.Register("open1", "", skip_node_update=True, **instance("open"))])
+        run_all(server, extra)
+        run_all(server, [c.KvPut("open/b", b"1")])
+    yield servers
+    for server in servers:
+        server.close()
 
 
 def assert_alike(twins: tuple[RequestHarness, RequestHarness], body: Body, token: str, *, same_work: bool) -> None:
-    without, with_hidden = (measured(desk, body, token) for desk in twins)
+    without, with_hidden = (measured(server, body, token) for server in twins)
     assert with_hidden.replies == without.replies
     if same_work:
         assert with_hidden.rows == without.rows

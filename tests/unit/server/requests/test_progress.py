@@ -15,20 +15,20 @@ from tests.unit.server.support import RequestHarness
 RULES = '{"key_prefix": {"app/": "read", "app/hidden": "deny"}}'
 
 
-def progress(desk: RequestHarness) -> Progress:
-    return expect(Progress, expect(Ok, desk.answer(Keepalive(progress=True))).progress)
+def progress(server: RequestHarness) -> Progress:
+    return expect(Progress, expect(Ok, server.request(Keepalive(progress=True))).progress)
 
 
-def apply_without_sending(desk: RequestHarness, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+def apply_without_sending(server: RequestHarness, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     """Write a key, while the server has no time for its subscriptions."""
-    monkeypatch.setattr(desk.side.reads, "_view", lambda watch, now: None)
-    desk.ask(write(KvPut(key, b"")), token=ROOT)
+    monkeypatch.setattr(server.clients.reads, "_view", lambda watch, now: None)
+    server.send(write(KvPut(key, b"")), token=ROOT)
 
 
 def test_report_is_the_same_after_a_hidden_change_without_credit(upgraded: RequestHarness) -> None:
     grant(upgraded, "reader", RULES)
-    upgraded.ask(Subscribe(1, KvList("app/"), 1), token="reader")
-    upgraded.pass_time(1)
+    upgraded.send(Subscribe(1, KvList("app/"), 1), token="reader")
+    upgraded.advance(1)
     before = progress(upgraded).behind
     run(upgraded, KvPut("app/hidden", b""))
     assert progress(upgraded).behind == before
@@ -38,10 +38,10 @@ def test_quiet_subscription_ages_from_its_next_change(
     upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grant(upgraded, "reader", RULES)
-    upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
-    upgraded.pass_time(10)
+    upgraded.send(Subscribe(1, KvList("app/"), 8), token="reader")
+    upgraded.advance(10)
     apply_without_sending(upgraded, monkeypatch, "app/a")
-    upgraded.pass_time(2)
+    upgraded.advance(2)
     apply_without_sending(upgraded, monkeypatch, "app/b")
     assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300
 
@@ -50,12 +50,12 @@ def test_busy_timeline_does_not_age_other_subscriptions(
     upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grant(upgraded, "reader", RULES)
-    upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
+    upgraded.send(Subscribe(1, KvList("app/"), 8), token="reader")
     run(upgraded, SetHistory(first_use=True))
-    upgraded.ask(Subscribe(2, ListTimeline(key="busy"), 8), token=ROOT)
+    upgraded.send(Subscribe(2, ListTimeline(key="busy"), 8), token=ROOT)
     for number in range(100):
         run(upgraded, KvPut("busy", b"%d" % number))
-        upgraded.pass_time(0.04)
+        upgraded.advance(0.04)
     apply_without_sending(upgraded, monkeypatch, "app/a")
     assert dict(progress(upgraded).behind)[1] <= 300
 
@@ -64,9 +64,9 @@ def test_subscription_in_the_backlog_ages_from_its_change(
     upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grant(upgraded, "reader", RULES)
-    upgraded.ask(Subscribe(1, KvList("app/"), 8), token="reader")
-    upgraded.pass_time(10)
+    upgraded.send(Subscribe(1, KvList("app/"), 8), token="reader")
+    upgraded.advance(10)
     monkeypatch.setattr(watches, "MAX_WOKEN", 0)
     apply_without_sending(upgraded, monkeypatch, "app/a")
-    upgraded.pass_time(2)
+    upgraded.advance(2)
     assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300

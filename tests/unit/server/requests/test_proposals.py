@@ -13,16 +13,16 @@ from coordd.server.requests.proposals import Proposals
 from coordd.server.rpc.replies import Waiter
 from coordd.state.machine import Applied
 from tests.unit.server.builders import expect
-from tests.unit.server.support import Told
+from tests.unit.server.support import RecordedReplies
 
 
 @pytest.fixture
-def told() -> Told:
-    return Told()
+def told() -> RecordedReplies:
+    return RecordedReplies()
 
 
 @pytest.fixture
-def proposals(told: Told) -> Proposals:
+def proposals(told: RecordedReplies) -> Proposals:
     return Proposals(told, 10)
 
 
@@ -40,12 +40,12 @@ def batch(first: int, *terms: int) -> AppliedBatch:
     return AppliedBatch(applied, [(term, b"") for term in terms])
 
 
-def only(told: Told, request: int) -> ReplyBody:
+def only(told: RecordedReplies, request: int) -> ReplyBody:
     (body,) = told.to(request)
     return body
 
 
-def code(told: Told, request: int) -> str:
+def code(told: RecordedReplies, request: int) -> str:
     return expect(Error, only(told, request)).code
 
 
@@ -54,7 +54,7 @@ def test_what_comes_in_one_slice_is_proposed_together_and_in_order(proposals: Pr
     assert proposals.take_batch(0.0) == [b"e1", b"e2", b"e3"]
 
 
-def test_the_term_at_the_index_decides(told: Told, proposals: Proposals) -> None:
+def test_the_term_at_the_index_decides(told: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1, 2, 3)
     proposals.take_batch(0.0)
     proposals.proposed(Accepted(5, 3, 7), "")
@@ -67,7 +67,7 @@ def test_the_term_at_the_index_decides(told: Told, proposals: Proposals) -> None
     assert len(proposals) == 0
 
 
-def test_no_client_is_answered_twice(told: Told, proposals: Proposals) -> None:
+def test_no_client_is_answered_twice(told: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1)
     proposals.proposed(Accepted(5, 1, 7), "")
     proposals.applied(batch(5, 7), 0.0)
@@ -76,7 +76,7 @@ def test_no_client_is_answered_twice(told: Told, proposals: Proposals) -> None:
     assert told.codes() == [(1, "Written")]
 
 
-def test_own_proposals_get_no_reply_and_count_in_the_order(told: Told, proposals: Proposals) -> None:
+def test_own_proposals_get_no_reply_and_count_in_the_order(told: RecordedReplies, proposals: Proposals) -> None:
     refusals: list[str] = []
     add(proposals, 1)
     proposals.add_own(b"own", lambda: refusals.append("own"))
@@ -88,7 +88,7 @@ def test_own_proposals_get_no_reply_and_count_in_the_order(told: Told, proposals
     assert refusals == []
 
 
-def test_what_goes_before_a_write_is_proposed_one_by_one(told: Told, proposals: Proposals) -> None:
+def test_what_goes_before_a_write_is_proposed_one_by_one(told: RecordedReplies, proposals: Proposals) -> None:
     """So that no read that comes meanwhile waits for all of it."""
     proposals.add(b"write", waiter(1), [b"first", b"second"])
     for index, entry in enumerate((b"first", b"second", b"write"), 5):
@@ -109,7 +109,7 @@ def test_what_goes_before_a_write_is_proposed_one_by_one(told: Told, proposals: 
     ],
 )
 def test_nothing_follows_what_has_failed(fail: Callable[[Proposals], object], told_code: str) -> None:
-    told = Told()
+    told = RecordedReplies()
     proposals = Proposals(told, 2)
     proposals.add(b"write", waiter(1), [b"before"])
     fail(proposals)
@@ -125,7 +125,9 @@ def fill_up(proposals: Proposals) -> None:
 
 
 @pytest.mark.parametrize("refusal", [Refusal.BUSY, Refusal.TRANSFERRING, Refusal.NOT_LEADER])
-def test_a_refused_batch_had_no_effect_and_all_hear_of_it(told: Told, proposals: Proposals, refusal: Refusal) -> None:
+def test_a_refused_batch_had_no_effect_and_all_hear_of_it(
+    told: RecordedReplies, proposals: Proposals, refusal: Refusal
+) -> None:
     refused: list[str] = []
     add(proposals, 1, 2)
     proposals.add_own(b"own", lambda: refused.append("own"))
@@ -139,7 +141,7 @@ def test_a_refused_batch_had_no_effect_and_all_hear_of_it(told: Told, proposals:
 
 
 def test_above_the_limit_it_is_busy_but_not_for_the_server_itself() -> None:
-    proposals = Proposals(Told(), 3)
+    proposals = Proposals(RecordedReplies(), 3)
     add(proposals, 1)
     proposals.proposed(Accepted(5, 1, 7), "")
     add(proposals, 2, 3)
@@ -151,7 +153,9 @@ def test_above_the_limit_it_is_busy_but_not_for_the_server_itself() -> None:
     add(proposals, 5)
 
 
-def test_a_deadline_before_proposing_is_timed_out_and_never_proposed(told: Told, proposals: Proposals) -> None:
+def test_a_deadline_before_proposing_is_timed_out_and_never_proposed(
+    told: RecordedReplies, proposals: Proposals
+) -> None:
     add(proposals, 1, deadline=5.0)
     add(proposals, 2, deadline=50.0)
     add(proposals, 3, deadline=5.0)
@@ -162,7 +166,7 @@ def test_a_deadline_before_proposing_is_timed_out_and_never_proposed(told: Told,
     assert only(told, 2) == Written(Done(9))
 
 
-def test_a_deadline_after_proposing_is_unknown(told: Told, proposals: Proposals) -> None:
+def test_a_deadline_after_proposing_is_unknown(told: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1, deadline=5.0)
     add(proposals, 2, deadline=50.0)
     proposals.take_batch(0.0)
@@ -176,7 +180,7 @@ def test_a_deadline_after_proposing_is_unknown(told: Told, proposals: Proposals)
 
 
 def test_lost_leadership_is_unknown_for_what_was_proposed_and_no_effect_for_the_rest(
-    told: Told, proposals: Proposals
+    told: RecordedReplies, proposals: Proposals
 ) -> None:
     add(proposals, 1, 2)
     proposals.take_batch(0.0)
@@ -190,7 +194,7 @@ def test_lost_leadership_is_unknown_for_what_was_proposed_and_no_effect_for_the_
     assert len(proposals) == 0
 
 
-def test_an_entry_without_a_result_is_unknown(told: Told, proposals: Proposals) -> None:
+def test_an_entry_without_a_result_is_unknown(told: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1)
     proposals.proposed(Accepted(9, 1, 7), "")
     proposals.applied(AppliedBatch([Applied(9, 0, 0, None)], [(7, b"")]), 0.0)

@@ -10,7 +10,7 @@ from coordd.server.leader.token_quotas import Shares
 from tests.unit.server.acl_setup import ROOT, USER, hashed, secured
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.examples import REMOTE
-from tests.unit.server.support import MakeDesk, RequestHarness, code
+from tests.unit.server.support import MakeServer, RequestHarness, code
 
 CLIENT = 77
 REFUSED = (
@@ -25,23 +25,23 @@ def name(command: c.Command) -> str:
     return type(command).__name__
 
 
-def last(desk: RequestHarness) -> int:
-    return desk.world.node.raft.replica.log.last
+def last(server: RequestHarness) -> int:
+    return server.node.raft.replica.log.last
 
 
 @pytest.fixture
-def guarded(make_desk: MakeDesk) -> RequestHarness:
-    desk = secured(make_desk)
-    desk.answer(write(c.RegisterClient("agent", CLIENT)), token=ROOT)
-    return desk
+def guarded(make_server: MakeServer) -> RequestHarness:
+    server = secured(make_server)
+    server.request(write(c.RegisterClient("agent", CLIENT)), token=ROOT)
+    return server
 
 
 @pytest.mark.parametrize("command", REFUSED, ids=name)
 def test_refused_write_with_a_sequence_number_is_not_logged(guarded: RequestHarness, command: c.Command) -> None:
-    guarded.answer(write(c.KvPut("a", b""), client=CLIENT, number=5, lowest=5), token=ROOT)
+    guarded.request(write(c.KvPut("a", b""), client=CLIENT, number=5, lowest=5), token=ROOT)
     before = last(guarded)
     for number in (6, 1):
-        reply = expect(Written, guarded.answer(write(command, client=CLIENT, number=number, lowest=number)))
+        reply = expect(Written, guarded.request(write(command, client=CLIENT, number=number, lowest=number)))
         assert expect(c.Failure, reply.result).code == "denied"
     assert last(guarded) == before
 
@@ -49,25 +49,25 @@ def test_refused_write_with_a_sequence_number_is_not_logged(guarded: RequestHarn
 @pytest.mark.parametrize("command", [*REFUSED, c.DestroySession("missing")], ids=name)
 def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: RequestHarness, command: c.Command) -> None:
     before = last(guarded)
-    guarded.world.now += 0.2
-    assert not guarded.side.reads.is_current()
-    assert code(guarded.answer(write(command))) == "Written"
+    guarded.now += 0.2
+    assert not guarded.clients.reads.is_current()
+    assert code(guarded.request(write(command))) == "Written"
     assert last(guarded) == before
 
 
 def test_repeated_bootstrap_gets_its_first_result(upgraded: RequestHarness) -> None:
-    upgraded.answer(write(c.RegisterClient("agent", CLIENT)))
+    upgraded.request(write(c.RegisterClient("agent", CLIENT)))
     body = write(acl.AclStart("root", hashed(ROOT)), client=CLIENT, number=1, lowest=1)
-    first = upgraded.answer(body)
+    first = upgraded.request(body)
     assert expect(Written, first).result == c.Done(last(upgraded))
-    assert upgraded.answer(body) == first
+    assert upgraded.request(body) == first
     assert expect(Written, first).result == c.Done(last(upgraded))
 
 
 def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: RequestHarness) -> None:
-    upgraded.answer(write(acl.AclConfigure("deny")))
+    upgraded.request(write(acl.AclConfigure("deny")))
     before = last(upgraded)
-    reply = expect(Written, upgraded.answer(write(acl.AclStart("root", b"short"))))
+    reply = expect(Written, upgraded.request(write(acl.AclStart("root", b"short"))))
     assert expect(c.Failure, reply.result).code == "invalid"
     assert last(upgraded) == before
 
@@ -82,13 +82,13 @@ def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: Re
     ids=name,
 )
 def test_large_command_that_needs_no_permission_is_invalid(guarded: RequestHarness, command: c.Command) -> None:
-    assert code(guarded.answer(write(command))) == "invalid"
+    assert code(guarded.request(write(command))) == "invalid"
 
 
 def test_clients_without_an_id_count_for_their_token(guarded: RequestHarness) -> None:
     guarded.duties._client_shares = Shares(16, "clients")
-    replies = [guarded.answer(write(c.RegisterClient()), token=USER) for _ in range(5)]
+    replies = [guarded.request(write(c.RegisterClient()), token=USER) for _ in range(5)]
     assert [code(reply) for reply in replies] == ["Written"] * 4 + ["busy"]
     client = expect(Written, replies[0]).result.index
-    reply = guarded.answer(write(c.KvPut("mine/new", b""), client=client, number=1, lowest=1), token=USER)
+    reply = guarded.request(write(c.KvPut("mine/new", b""), client=client, number=1, lowest=1), token=USER)
     assert expect(c.Done, expect(Written, reply).result).ok

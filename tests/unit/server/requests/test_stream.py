@@ -23,7 +23,7 @@ from coordd.state.stream import catalog, changelog
 from coordd.state.stream.feeds import Feeds
 from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.subscriber import ALL_NODES, ONE_NODE, WEB, Subscriber, grant, register, run
-from tests.unit.server.support import RequestHarness, Socket
+from tests.unit.server.support import RecordingSocket, RequestHarness
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_snapshot_comes_in_pages_and_yields_one_view(web: RequestHarness) -> Non
     ]
     assert len(subscriber.views) == 1
     assert subscriber.is_current()
-    assert subscriber.views[0].changed == expect(ReadResult, web.answer(Read(WEB))).index
+    assert subscriber.views[0].changed == expect(ReadResult, web.request(Read(WEB))).index
 
 
 def test_delta_has_only_the_changed_entry_and_the_others_stay_the_same_objects(web: RequestHarness) -> None:
@@ -129,50 +129,50 @@ def test_pages_and_deltas_are_built_once_for_tokens_that_see_everything(
 
 def test_whole_view_is_built_once_beside_other_requests(web: RequestHarness, calls: Counter[str]) -> None:
     for number in range(4):
-        view = expect(View, web.answer(Subscribe(1, WEB), connection=b"old%d" % number))
-        assert expect(ReadResult, web.answer(Read(WEB, index=1, wait_ms=1000))).value is view.value
+        view = expect(View, web.request(Subscribe(1, WEB), connection=b"old%d" % number))
+        assert expect(ReadResult, web.request(Read(WEB, index=1, wait_ms=1000))).value is view.value
         run(web, c.KvPut("other", b"%d" % number))
-        web.answer(Read(KvList("other")))
+        web.request(Read(KvList("other")))
     assert calls["query"] == 1 + 4
     register(web, 0, "critical")
-    assert expect(Health, expect(ReadResult, web.answer(Read(WEB))).value).entries[0].status == "critical"
+    assert expect(Health, expect(ReadResult, web.request(Read(WEB))).value).entries[0].status == "critical"
     assert calls["query"] == 1 + 4 + 1
 
 
 def test_reply_is_sent_with_the_cached_encoding(web: RequestHarness) -> None:
-    delta, socket = Subscriber(web).read()[0], Socket()
-    answers = ClientAnswers(socket, ServerMetrics(), web.side.reads._cache)  # type: ignore[arg-type]
-    assert web.side.reads._cache.encoded(delta.value) is not None
-    web.side.reads._cache._by_value[id(delta.value)] = msgspec.Raw(encode_value(Health(())))
+    delta, socket = Subscriber(web).read()[0], RecordingSocket()
+    answers = ClientAnswers(socket, ServerMetrics(), web.clients.reads._cache)  # type: ignore[arg-type]
+    assert web.clients.reads._cache.encoded(delta.value) is not None
+    web.clients.reads._cache._by_value[id(delta.value)] = msgspec.Raw(encode_value(Health(())))
     answers.answer(Waiter(b"c", 1, 1.0), delta)
     assert decode_reply(socket.frames[0]).body == msgspec.structs.replace(delta, value=Health(()))
 
 
 def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(answer_cache, "MAX_BYTES", 50_000)
-    cache = web.side.reads._cache
+    cache = web.clients.reads._cache
     for number in range(10):
         run(web, c.KvPut(f"k{number}", bytes(10_000)))
-        web.answer(Read(KvList(f"k{number}")))
+        web.request(Read(KvList(f"k{number}")))
     assert 40_000 < cache.bytes <= 50_000
-    web.pass_time(answer_cache.IDLE_SECONDS + 0.2)
+    web.advance(answer_cache.IDLE_SECONDS + 0.2)
     assert cache.bytes == 0
 
 
 def test_query_without_a_feed_gets_views(web: RequestHarness) -> None:
     for query in (KvGet("a"), ServiceHealth("web", times=True), ListNodes(address="10.0.0.1")):
-        assert isinstance(web.answer(Subscribe(1, query, deltas=True)), View)
+        assert isinstance(web.request(Subscribe(1, query, deltas=True)), View)
 
 
 def test_slow_subscriber_gets_each_entry_once(web: RequestHarness) -> None:
     subscriber = Subscriber(web)
     subscriber.read()
-    web.told.deaf.add(subscriber.connection)
+    web.replies.blocked.add(subscriber.connection)
     for _ in range(10):
         register(web, 1, "critical")
         register(web, 1, "warning")
-    web.told.deaf.clear()
-    web.ask(Keepalive(), connection=subscriber.connection)
+    web.replies.blocked.clear()
+    web.send(Keepalive(), connection=subscriber.connection)
     assert [len(expect(Health, delta.value).entries) for delta in subscriber.read()] == [1]
     assert subscriber.is_current()
 
@@ -183,12 +183,12 @@ def test_subscriber_that_falls_off_the_ring_gets_a_snapshot(
     monkeypatch.setattr(changelog, "MAX_ENTRIES", 2)
     subscriber = Subscriber(web)
     subscriber.read()
-    web.told.deaf.add(subscriber.connection)
+    web.replies.blocked.add(subscriber.connection)
     run(web, c.Deregister("n0"))
     for node in range(1, 4):
         register(web, node, "critical")
-    web.told.deaf.clear()
-    web.ask(Keepalive(), connection=subscriber.connection)
+    web.replies.blocked.clear()
+    web.send(Keepalive(), connection=subscriber.connection)
     assert subscriber.read()[0].snapshot
     assert subscriber.is_current()
 
@@ -210,12 +210,12 @@ def test_checkpoint_of_another_history_or_the_future_gets_a_snapshot(
 ) -> None:
     last = Subscriber(web).read()[-1]
     resume = Checkpoint(last.index + ahead, last.history + other_history)
-    assert expect(Delta, web.answer(Subscribe(1, WEB, 1, True, resume))).snapshot
+    assert expect(Delta, web.request(Subscribe(1, WEB, 1, True, resume))).snapshot
 
 
 def test_filtered_stream_reveals_no_hidden_change(web: RequestHarness) -> None:
     grant(web, "narrow", ONE_NODE)
-    index = expect(ReadResult, web.answer(Read(WEB), token="narrow")).index
+    index = expect(ReadResult, web.request(Read(WEB), token="narrow")).index
     register(web, 2, "critical")
     subscriber = Subscriber(web, token="narrow")
     subscriber.read()
@@ -238,7 +238,7 @@ def test_change_of_permissions_restarts_only_the_affected_stream(web: RequestHar
     grant(web, "changed", ALL_NODES)
     assert (changed.read()[0].snapshot, changed.is_current()) == (True, True)
     run(web, c.AclDeleteToken("id-changed"))
-    assert expect(Error, web.told.to(changed.request)[-1]).code == "denied"
+    assert expect(Error, web.replies.to(changed.request)[-1]).code == "denied"
     assert [subscriber.read() for subscriber in others] == [[], []]
 
 
@@ -256,15 +256,15 @@ def test_snapshots_wait_for_the_rate_limit_and_deltas_do_not(
     web: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "SNAPSHOT_BURST_BYTES", 3 * stream.MIN_PAGE_BYTES)
-    web.pass_time(0.1)
+    web.advance(0.1)
     first, *waiting = (Subscriber(web) for _ in range(3))
     register(web, 0, "critical")
     assert [len(subscriber.read()) for subscriber in (first, *waiting)] == [4, 0, 0]
-    web.pass_time(1)
+    web.advance(1)
     for subscriber in waiting:
         subscriber.read()
         assert subscriber.is_current()
-    assert not web.side.watches.throttled
+    assert not web.clients.watches.throttled
 
 
 # --- progress ---------------------------------------------------------------------------------------------------------
@@ -277,23 +277,23 @@ def instance(node: int, port: int = 0, checks: int = 1) -> c.Register:
     )
 
 
-def run_together(desk: RequestHarness, commands: list[c.Register]) -> None:
+def run_together(server: RequestHarness, commands: list[c.Register]) -> None:
     for command in commands:
-        desk.put_in(write(command))
-    desk.run()
+        server.enqueue(write(command))
+    server.run()
 
 
-def deploy(desk: RequestHarness, subscriber: Subscriber, nodes: int, turns: int) -> list[Delta]:
+def deploy(server: RequestHarness, subscriber: Subscriber, nodes: int, turns: int) -> list[Delta]:
     """Change ten instances at a time, more than the chunks in between hold. Return the deltas, and
     check each view against the state at its index."""
-    machine, deltas, states = desk.world.node.machine, list[Delta](), {}
+    machine, deltas, states = server.node.machine, list[Delta](), {}
     for turn in range(turns):
         for number in range(10 * turn, 10 * turn + 10):
-            desk.put_in(write(instance(number % nodes, port=1 + number)))
+            server.enqueue(write(instance(number % nodes, port=1 + number)))
         states[machine.applied] = machine.query(WEB, ALLOW_ALL).value
-        desk.turn()
-        desk.world.persist()
-        desk.world.let_peers_answer()
+        server.run_once()
+        server.persist()
+        server.deliver_peer_responses()
         deltas += subscriber.receive()
     states[machine.applied] = machine.query(WEB, ALLOW_ALL).value
     assert all(view.value == states[view.index] for view in subscriber.views if view.index >= min(states))
@@ -303,13 +303,13 @@ def deploy(desk: RequestHarness, subscriber: Subscriber, nodes: int, turns: int)
 @pytest.mark.parametrize("checks", [5, 40])
 def test_burst_of_changes_costs_no_snapshot_and_no_task(upgraded: RequestHarness, checks: int) -> None:
     run_together(upgraded, [instance(node, checks=checks) for node in range(150)])
-    subscriber, tasks = Subscriber(upgraded), upgraded.world.observed.long_queries
+    subscriber, tasks = Subscriber(upgraded), upgraded.metrics.long_queries
     subscriber.read()
     assert subscriber.is_current()
     run_together(upgraded, [instance(node, port=1, checks=checks) for node in range(150)])
     assert not any(delta.snapshot for delta in subscriber.read())
     assert subscriber.is_current()
-    assert upgraded.world.observed.long_queries == tasks
+    assert upgraded.metrics.long_queries == tasks
 
 
 @pytest.mark.parametrize("has_snapshots", [True, False])
@@ -317,8 +317,8 @@ def test_chunks_above_the_budget_continue_without_a_tick(
     web: RequestHarness, has_snapshots: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_snapshots:
-        monkeypatch.setattr(web.world.node, "open_snapshot", lambda now: None)
-    web.world.budget.query = 5
+        monkeypatch.setattr(web.node, "open_snapshot", lambda now: None)
+    web.budget.query = 5
     subscriber = Subscriber(web)
     assert len(subscriber.read()) == 3
     for port in (1, 2):
@@ -328,12 +328,12 @@ def test_chunks_above_the_budget_continue_without_a_tick(
 
 
 def test_subscriptions_of_one_connection_have_one_task_at_a_time(web: RequestHarness) -> None:
-    web.world.budget.query = web.world.budget.slice = 1
-    requests = [web.put_in(Subscribe(number, query, 64, True)) for number, query in enumerate((WEB, ListNodes(), WEB))]
-    web.turn()
-    assert (len(web.world.node.queries._runs), web.world.node.queries._waiting) == (1, {})
+    web.budget.query = web.budget.slice = 1
+    requests = [web.enqueue(Subscribe(number, query, 64, True)) for number, query in enumerate((WEB, ListNodes(), WEB))]
+    web.run_once()
+    assert (len(web.node.queries._runs), web.node.queries._waiting) == (1, {})
     web.run()
-    assert [expect(Delta, web.told.to(request)[-1]).more for request in requests] == [False] * 3
+    assert [expect(Delta, web.replies.to(request)[-1]).more for request in requests] == [False] * 3
 
 
 def test_failed_task_is_retried_if_transient_and_else_ends_the_subscription(
@@ -344,12 +344,12 @@ def test_failed_task_is_retried_if_transient_and_else_ends_the_subscription(
     def fail(*_: object) -> None:
         raise errors.pop()
 
-    web.world.budget.query = 1
+    web.budget.query = 1
     monkeypatch.setattr(Feeds, "use_changelog", fail)
     subscriber = Subscriber(web)
-    assert web.told.to(subscriber.request) == []
-    web.pass_time(0.2)
-    assert [expect(Error, body).code for body in web.told.to(subscriber.request)] == ["invalid"]
+    assert web.replies.to(subscriber.request) == []
+    web.advance(0.2)
+    assert [expect(Error, body).code for body in web.replies.to(subscriber.request)] == ["invalid"]
 
 
 @pytest.mark.parametrize("ring", [1000, 8])
@@ -371,13 +371,13 @@ def test_evicted_batch_continues_at_the_position(web: RequestHarness) -> None:
     run_together(web, [instance(node) for node in range(20)])
     subscriber = Subscriber(web)
     subscriber.read()
-    (watch,) = web.side.watches.subscriptions_of(subscriber.connection)
+    (watch,) = web.clients.watches.subscriptions_of(subscriber.connection)
     assert watch.stream is not None
     watch.stream.is_outpaced, watch.credit = True, 2
     run_together(web, [instance(node, port=1) for node in range(20)])
     assert watch.stream.batch is not None
-    web.side.reads.forget()
-    web.ask(Credit(subscriber.subscription.number, 8), connection=subscriber.connection)
+    web.clients.reads.forget()
+    web.send(Credit(subscriber.subscription.number, 8), connection=subscriber.connection)
     assert [(delta.snapshot, len(expect(Health, delta.value).entries)) for delta in subscriber.read()] == [
         (False, 2)
     ] * 10
@@ -391,4 +391,4 @@ def test_long_run_of_hidden_changes_sends_nothing(web: RequestHarness, monkeypat
     subscriber.read()
     run(web, c.Register("n9", "10.0.0.1", services=tuple(c.ServiceDefinition(name, "web") for name in "abcdefg")))
     assert subscriber.read() == []
-    assert [watch.dirty for watch in web.side.watches.subscriptions_of(subscriber.connection)] == [False]
+    assert [watch.dirty for watch in web.clients.watches.subscriptions_of(subscriber.connection)] == [False]

@@ -12,13 +12,13 @@ from tests.unit.server.support import RequestHarness
 
 def test_writes_to_a_long_key_are_pushed(upgraded: RequestHarness) -> None:
     key = "k" * 2000
-    request = upgraded.ask(Subscribe(1, ListKvEvents(key, None, after_index=AFTER_ALL_REVISIONS), 8, True))
+    request = upgraded.send(Subscribe(1, ListKvEvents(key, None, after_index=AFTER_ALL_REVISIONS), 8, True))
     run(upgraded, KvPut(key, b"1"))
-    deltas = [expect(KeyDelta, expect(Delta, body).value) for body in upgraded.told.to(request)]
+    deltas = [expect(KeyDelta, expect(Delta, body).value) for body in upgraded.replies.to(request)]
     assert [change.pair.value for delta in deltas for change in delta.changes] == [b"1"]
 
 
 def test_long_service_name_gets_an_empty_snapshot(upgraded: RequestHarness) -> None:
-    request = upgraded.ask(Subscribe(1, ServiceHealth("s" * 2000), 8, True))
-    assert [expect(Delta, body).value for body in upgraded.told.to(request)] == [Health(())]
-    assert not upgraded.side.watches.throttled
+    request = upgraded.send(Subscribe(1, ServiceHealth("s" * 2000), 8, True))
+    assert [expect(Delta, body).value for body in upgraded.replies.to(request)] == [Health(())]
+    assert not upgraded.clients.watches.throttled

@@ -25,7 +25,7 @@ from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.file.meter import OverBudgetError
 from tests.unit.server.builders import write
 from tests.unit.server.rpc.group_harness import Host
-from tests.unit.server.support import MakeDesk, RequestHarness, upgrade
+from tests.unit.server.support import MakeServer, RequestHarness, upgrade
 
 SECRET = "s" * 64
 ROOT, USER = "the secret of the operator", "the secret of the user"
@@ -44,12 +44,12 @@ class Sent(NamedTuple):
         return type(self.body.query if isinstance(self.body, Read) else c.command_decoder.decode(self.body.command))
 
 
-def apply(desk: RequestHarness, command: c.Command) -> None:
+def apply(server: RequestHarness, command: c.Command) -> None:
     replies: list[ReplyBody] = []
-    desk.side.writes.propose_for(command, Waiter(b"", 0, desk.now + 10, then=replies.append), desk.now)
-    desk.run()
-    desk.run()
-    assert replies == [Written(c.Done(desk.world.node.machine.applied))]
+    server.clients.writes.propose_for(command, Waiter(b"", 0, server.now + 10, then=replies.append), server.now)
+    server.run()
+    server.run()
+    assert replies == [Written(c.Done(server.node.machine.applied))]
 
 
 class Clusters:
@@ -58,13 +58,13 @@ class Clusters:
     def __init__(self, root: RequestHarness, group: RequestHarness) -> None:
         self.root, self.group, self.host = root, group, Host(root, group)
         self.sent: list[Sent] = []
-        root.side.gateway.ask_itself = lambda name, body, then, *times: self.sent.append(Sent(body, then))  # type: ignore[method-assign,assignment,misc]
+        root.clients.gateway.ask_itself = lambda name, body, then, *times: self.sent.append(Sent(body, then))  # type: ignore[method-assign,assignment,misc]
         for command in (SetHistory(), AddGroup("metrics", "main", SECRET), RenewDatacenter("metrics", "c3", SERVERS)):
             apply(root, command)
         apply(root, MoveKeys("m/", "metrics"))
         apply(group, BelongTo("main", "root-id", SERVERS, "metrics", SECRET))
         apply(group, FollowKeys("m/", "main", deletions=True))
-        machine = group.world.node.machine
+        machine = group.node.machine
         start, end = CopiedTo(stamp=machine.applied, upto="m/"), CopiedTo("x:0", 71, 0, 8, "", True)
         apply(
             group, CopyKeys("m/", "main", CopyPart(start, end, 1, machine._rows.cluster_id(), (), page=True, anew=True))
@@ -72,7 +72,7 @@ class Clusters:
         self.in_group(write(c.KvPut("m/a", b"old")))
 
     def in_group(self, body: Read | Write, token: str = "") -> ReplyBody:
-        (reply,) = self.group.told.to(self.host.ask(body, token))
+        (reply,) = self.group.replies.to(self.host.ask(body, token))
         return reply
 
     def take(self, kind: type) -> Sent:
@@ -95,7 +95,7 @@ class Clusters:
         self.root.run()
 
     def sweep(self) -> None:
-        self.host.pass_time(1.1)
+        self.host.advance(1.1)
         self.deliver(ListIntents)
 
     def pending(self) -> list[type]:
@@ -103,16 +103,16 @@ class Clusters:
 
     def values(self) -> list[bytes | None]:
         """Return `m/a` and `root`, without waiting for intents."""
-        rows = (self.group.world.node.machine._rows.kv.get("m/a"), self.root.world.node.machine._rows.kv.get("root"))
+        rows = (self.group.node.machine._rows.kv.get("m/a"), self.root.node.machine._rows.kv.get("root"))
         return [row and row.value for row in rows]
 
     def codes(self, request: int) -> list[str]:
         return [
-            reply.code if isinstance(reply, Error) else type(reply).__name__ for reply in self.root.told.to(request)
+            reply.code if isinstance(reply, Error) else type(reply).__name__ for reply in self.root.replies.to(request)
         ]
 
     def result(self, request: int) -> object:
-        (reply,) = self.root.told.to(request)
+        (reply,) = self.root.replies.to(request)
         assert isinstance(reply, Written | ReadResult), reply
         return reply.result if isinstance(reply, Written) else reply.value
 
@@ -121,11 +121,11 @@ AddsGroup = Callable[[RequestHarness], Clusters]
 
 
 @pytest.fixture
-def add_group(make_desk: MakeDesk) -> Iterator[AddsGroup]:
+def add_group(make_server: MakeServer) -> Iterator[AddsGroup]:
     with ExitStack() as stack:
 
         def add(root: RequestHarness) -> Clusters:
-            clusters = Clusters(root, make_desk(3))
+            clusters = Clusters(root, make_server(3))
             for pipe in (clusters.host.pipe, clusters.host.told.pipe):
                 stack.callback(pipe.close)
             return clusters
@@ -134,8 +134,8 @@ def add_group(make_desk: MakeDesk) -> Iterator[AddsGroup]:
 
 
 @pytest.fixture
-def clusters(make_desk: MakeDesk, add_group: AddsGroup) -> Clusters:
-    root = make_desk(3)
+def clusters(make_server: MakeServer, add_group: AddsGroup) -> Clusters:
+    root = make_server(3)
     upgrade(root)
     return add_group(root)
 
@@ -149,7 +149,7 @@ def test_client_is_acknowledged_at_the_commit(clusters: Clusters) -> None:
 
 
 def test_transaction_in_one_cluster_is_one_entry_there(clusters: Clusters) -> None:
-    machines = clusters.root.world.node.machine, clusters.group.world.node.machine
+    machines = clusters.root.node.machine, clusters.group.node.machine
     before = [machine.applied for machine in machines]
     clusters.root.write(c.Transaction((put("root", "1"), put("other", "1"))))
     clusters.in_group(write(c.Transaction((put("m/a", "1"), put("m/b", "1")))))
@@ -158,7 +158,7 @@ def test_transaction_in_one_cluster_is_one_entry_there(clusters: Clusters) -> No
 
 
 def test_sweep_delivers_a_lost_commit_and_then_forgets_it(clusters: Clusters) -> None:
-    state = clusters.root.world.node.machine.two_phase
+    state = clusters.root.node.machine.two_phase
     clusters.root.write(BOTH)
     clusters.deliver(c.PrepareTransaction)
     clusters.reply(clusters.take(ResolveIntent), LOST)
@@ -171,13 +171,13 @@ def test_sweep_delivers_a_lost_commit_and_then_forgets_it(clusters: Clusters) ->
 
 
 def test_sweep_keeps_a_commit_that_is_newer_than_its_list(clusters: Clusters) -> None:
-    clusters.host.pass_time(1.1)
+    clusters.host.advance(1.1)
     listing = clusters.take(ListIntents)
     empty = clusters.in_group(listing.body, SECRET)
     clusters.root.write(BOTH)
     clusters.deliver(c.PrepareTransaction)
     clusters.reply(listing, empty)
-    assert clusters.root.world.node.machine.two_phase.has_commits
+    assert clusters.root.node.machine.two_phase.has_commits
 
 
 def test_sweep_leaves_a_running_transaction_alone(clusters: Clusters) -> None:
@@ -200,13 +200,13 @@ def test_intent_that_arrives_after_its_abort_is_swept(clusters: Clusters) -> Non
     clusters.sweep()
     clusters.deliver(ResolveIntent)
     assert (clusters.codes(request), clusters.values()) == (["busy"], [b"old", None])
-    assert not clusters.group.world.node.machine.two_phase.has_intents
+    assert not clusters.group.node.machine.two_phase.has_intents
 
 
 def test_deposed_leader_neither_commits_nor_sweeps(clusters: Clusters) -> None:
     running, queued = clusters.root.write(BOTH), clusters.root.write(BOTH)
-    clusters.host.pass_time(1.1)
-    clusters.root.world.depose()
+    clusters.host.advance(1.1)
+    clusters.root.depose()
     clusters.deliver(c.PrepareTransaction)
     clusters.deliver(ResolveIntent)
     clusters.in_group(write(c.PrepareTransaction("of-the-next-leader", (put("m/a", ""),))), SECRET)
@@ -219,8 +219,8 @@ def test_proposed_commit_is_not_aborted_when_leadership_is_lost(clusters: Cluste
     request = clusters.root.write(BOTH)
     prepare = clusters.take(c.PrepareTransaction)
     prepare.then(clusters.in_group(prepare.body, SECRET))
-    clusters.root.turn()
-    clusters.root.world.depose()
+    clusters.root.run_once()
+    clusters.root.depose()
     clusters.root.run()
     assert (clusters.codes(request), clusters.pending()) == (["outcome-unknown"], [])
 
@@ -244,7 +244,7 @@ def test_results_without_a_final_index_are_withheld(clusters: Clusters) -> None:
     clusters.deliver(c.PrepareTransaction)
     assert clusters.codes(request) == []
     clusters.deliver(ResolveIntent, reply_is_lost=True)
-    assert clusters.result(request) == c.Done(clusters.root.world.node.machine.applied)
+    assert clusters.result(request) == c.Done(clusters.root.node.machine.applied)
 
 
 def test_fence_is_checked_at_the_commit(clusters: Clusters) -> None:
@@ -255,7 +255,7 @@ def test_fence_is_checked_at_the_commit(clusters: Clusters) -> None:
     request = clusters.root.write(fenced)
     clusters.deliver(c.PrepareTransaction)
     clusters.deliver(ResolveIntent)
-    assert clusters.result(request) == c.Done(clusters.group.world.node.machine.applied, version=2)
+    assert clusters.result(request) == c.Done(clusters.group.node.machine.applied, version=2)
     request = clusters.root.write(c.KvDelete("m/a", fence=fenced.fence))
     apply(clusters.root, c.LockRelease("lock", grant.token))
     clusters.deliver(c.PrepareTransaction)
@@ -272,15 +272,15 @@ def test_only_conflicting_transactions_wait_for_each_other(clusters: Clusters) -
 
 
 def test_waiting_transactions_are_bounded_and_time_out(
-    make_desk: MakeDesk, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch
+    make_server: MakeServer, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(coordinator, "MAX_ADMITTED", 8)
-    root = make_desk(1)
+    root = make_server(1)
     upgrade(root)
     clusters = add_group(root)
     apply(root, PauseCommits("backup", 60_000))
-    requests = [root.ask(write(BOTH), budget_ms=200) for _ in range(9)]
-    root.pass_time(0.3)
+    requests = [root.send(write(BOTH), budget_ms=200) for _ in range(9)]
+    root.advance(0.3)
     assert (clusters.codes(requests[0]), clusters.codes(requests[-1])) == (["timed-out"], ["busy"])
     root.write(BOTH)
     assert clusters.pending() == []
@@ -298,9 +298,9 @@ def test_oversized_results_abort_the_transaction(clusters: Clusters, monkeypatch
 
 @pytest.mark.parametrize("is_root_upgraded", [False, True])
 def test_refusals_stay_below_level_12(
-    make_desk: MakeDesk, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch, is_root_upgraded: bool
+    make_server: MakeServer, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch, is_root_upgraded: bool
 ) -> None:
-    root = make_desk(3)
+    root = make_server(3)
     upgrade(root, 12 if is_root_upgraded else 11)
     monkeypatch.setattr("tests.unit.server.rpc.group_harness.raise_level", partial(upgrade, level=11))
     clusters = add_group(root)
@@ -309,9 +309,9 @@ def test_refusals_stay_below_level_12(
         (write(c.KvDelete("m/a", fence=c.Fence("lock", 1))), "invalid"),
         (READ_BOTH, "conflict"),
     ):
-        request = root.ask(body)
+        request = root.send(body)
         clusters.deliver_all()
-        (reply,) = root.told.to(request)
+        (reply,) = root.replies.to(request)
         refusal = reply.result if isinstance(reply, Written) else reply
         assert isinstance(refusal, Error | c.Failure)
         assert (refusal.code, "live in metrics" in refusal.text) == (code, True)
@@ -319,7 +319,7 @@ def test_refusals_stay_below_level_12(
 
 
 def test_recursive_delete_across_groups_is_refused_with_advice(clusters: Clusters) -> None:
-    reply = clusters.root.answer(write(c.KvDeleteTree("")))
+    reply = clusters.root.request(write(c.KvDeleteTree("")))
     assert isinstance(reply, Error)
     assert (reply.code, "delete each prefix separately" in reply.text) == ("conflict", True)
 
@@ -331,14 +331,14 @@ def test_proclamation_in_a_group_is_not_reported_as_a_lost_lock(clusters: Cluste
 
 @pytest.mark.parametrize(("body", "code"), [(READ_BOTH, "timed-out"), (write(BOTH), "outcome-unknown")])
 def test_started_request_frees_its_slot_if_a_callback_is_lost(
-    make_desk: MakeDesk, add_group: AddsGroup, body: Read | Write, code: str
+    make_server: MakeServer, add_group: AddsGroup, body: Read | Write, code: str
 ) -> None:
-    root = make_desk(1)
+    root = make_server(1)
     upgrade(root)
     clusters = add_group(root)
-    request = root.ask(body, budget_ms=200)
-    root.pass_time(0.4 + participants.TIMEOUT_SECONDS)
-    assert (clusters.codes(request), root.side.writes.coordinator.admitted) == ([code], {})
+    request = root.send(body, budget_ms=200)
+    root.advance(0.4 + participants.TIMEOUT_SECONDS)
+    assert (clusters.codes(request), root.clients.writes.coordinator.admitted) == ([code], {})
     clusters.deliver_all()
     assert (clusters.codes(request), clusters.values()) == ([code], [b"old", None])
 
@@ -347,9 +347,9 @@ def test_started_request_frees_its_slot_if_a_callback_is_lost(
 
 
 @pytest.fixture
-def restricted(make_desk: MakeDesk, add_group: AddsGroup) -> Clusters:
+def restricted(make_server: MakeServer, add_group: AddsGroup) -> Clusters:
     """Clusters in which USER may write `m/a` and `root`, and sees nothing else."""
-    root = make_desk(3)
+    root = make_server(3)
     upgrade(root)
     clusters = add_group(root)
     root.write(c.KvPut("root", b"old"))
@@ -361,16 +361,16 @@ def restricted(make_desk: MakeDesk, add_group: AddsGroup) -> Clusters:
 
 @pytest.mark.parametrize("token", [USER, ""])
 def test_read_of_a_hidden_key_in_a_group_returns_the_visible_keys(restricted: Clusters, token: str) -> None:
-    request = restricted.root.ask(Read(ReadTransaction((get("root"), get("m/hidden")))), token=token)
+    request = restricted.root.send(Read(ReadTransaction((get("root"), get("m/hidden")))), token=token)
     result = restricted.result(request)
     assert isinstance(result, Transacted)
     assert [pair.key for _, pair in result.keys] == (["root"] if token else [])
-    assert not restricted.root.side.writes.coordinator.admitted
+    assert not restricted.root.clients.writes.coordinator.admitted
 
 
 def test_list_does_not_depend_on_a_group_that_the_token_cannot_see(restricted: Clusters) -> None:
     apply(restricted.root, c.AclPutPolicy("some", '{"key": {"root": "read"}}'))
-    assert listed_values(restricted, restricted.root.ask(Read(KvList("")), token=USER)) == [b"old"]
+    assert listed_values(restricted, restricted.root.send(Read(KvList("")), token=USER)) == [b"old"]
 
 
 @pytest.mark.parametrize(
@@ -379,7 +379,7 @@ def test_list_does_not_depend_on_a_group_that_the_token_cannot_see(restricted: C
 def test_write_with_a_hidden_read_in_another_cluster_commits(
     restricted: Clusters, key: str, hidden: str, values: list[bytes]
 ) -> None:
-    request = restricted.root.ask(write(c.Transaction((put(key, "new"), get(hidden)))), token=USER)
+    request = restricted.root.send(write(c.Transaction((put(key, "new"), get(hidden)))), token=USER)
     restricted.deliver_all()
     result = restricted.result(request)
     assert isinstance(result, Transacted)
@@ -390,8 +390,8 @@ def test_write_with_a_hidden_read_in_another_cluster_commits(
 
 
 def test_read_across_groups_starts_over_if_a_key_changes(clusters: Clusters) -> None:
-    before = clusters.group.world.node.machine.applied
-    request = clusters.root.ask(READ_BOTH)
+    before = clusters.group.node.machine.applied
+    request = clusters.root.send(READ_BOTH)
     clusters.deliver(ReadPart)
     clusters.root.write(c.KvPut("root", b"first"))
     clusters.in_group(write(c.KvPut("m/a", b"second")))
@@ -400,7 +400,7 @@ def test_read_across_groups_starts_over_if_a_key_changes(clusters: Clusters) -> 
     result = clusters.result(request)
     assert isinstance(result, Transacted)
     assert [pair.value for _, pair in result.keys] == [b"second", b"first"]
-    assert clusters.group.world.node.machine.applied == before + 1, "reads are not logged"
+    assert clusters.group.node.machine.applied == before + 1, "reads are not logged"
 
 
 def listed_values(clusters: Clusters, request: int) -> list[bytes]:
@@ -410,10 +410,10 @@ def listed_values(clusters: Clusters, request: int) -> list[bytes]:
 
 
 def test_list_across_groups_shows_all_of_a_transaction(clusters: Clusters) -> None:
-    request = clusters.root.ask(Read(KvList("")))
+    request = clusters.root.send(Read(KvList("")))
     outdated = clusters.take(ReadPart)
     reply = clusters.in_group(outdated.body, SECRET)
-    clusters.host.pass_time(0.4)
+    clusters.host.advance(0.4)
     clusters.root.write(BOTH)
     clusters.deliver_all()
     clusters.reply(outdated, reply)
@@ -424,14 +424,14 @@ def test_list_across_groups_shows_all_of_a_transaction(clusters: Clusters) -> No
 def test_list_across_groups_applies_its_options(clusters: Clusters) -> None:
     apply(clusters.root, c.CreateSession("s", "", ttl_ms=60_000, behavior="delete", node_checks=()))
     clusters.root.write(c.KvPut("ephemeral", b"held", acquire="s"))
-    lasting, folded = (clusters.root.ask(Read(query)) for query in (KvList("", lasting=True), KvList("", True, "/")))
+    lasting, folded = (clusters.root.send(Read(query)) for query in (KvList("", lasting=True), KvList("", True, "/")))
     clusters.deliver_all()
     assert (listed_values(clusters, lasting), clusters.result(folded)) == ([b"old"], Keys(("ephemeral", "m/")))
 
 
 @pytest.mark.parametrize("root_changes", [False, True])
 def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root_changes: bool) -> None:
-    request = clusters.root.ask(Read(KvList(""), consistency="consistent"))
+    request = clusters.root.send(Read(KvList(""), consistency="consistent"))
     rounds = 0
     while clusters.pending():
         rounds += 1
@@ -449,8 +449,8 @@ def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root
 def test_default_list_of_busy_clusters_shows_whole_transactions(clusters: Clusters, quiet_round: int | None) -> None:
     clusters.root.write(BOTH)
     clusters.deliver_all()
-    request = clusters.root.ask(Read(KvList("")))
-    clusters.host.pass_time(0.4)  # transactions no longer wait for the list
+    request = clusters.root.send(Read(KvList("")))
+    clusters.host.advance(0.4)  # transactions no longer wait for the list
     for number in "1234":
         clusters.in_group(write(c.KvPut("m/busy", number.encode())))
         clusters.root.write(c.KvPut("busy", number.encode()))
@@ -468,15 +468,15 @@ def test_default_list_of_busy_clusters_shows_whole_transactions(clusters: Cluste
 
 
 def test_slow_read_does_not_block_transactions(clusters: Clusters) -> None:
-    clusters.root.ask(READ_BOTH)
+    clusters.root.send(READ_BOTH)
     clusters.root.write(BOTH)
     assert clusters.pending() == [ReadPart]
-    clusters.host.pass_time(0.4)
+    clusters.host.advance(0.4)
     assert clusters.pending() == [ReadPart, c.PrepareTransaction]
 
 
 def test_read_does_not_finish_during_a_restore(clusters: Clusters) -> None:
-    request = clusters.root.ask(READ_BOTH)
+    request = clusters.root.send(READ_BOTH)
     apply(clusters.root, PauseCommits("restore", 60_000))
     clusters.deliver(ReadPart)
     assert clusters.codes(request) == ["busy"]
@@ -491,7 +491,7 @@ def test_requests_in_the_group_wait_for_an_intent(clusters: Clusters) -> None:
     for passing in (Read(KvGet("m/a"), "stale"), Read(KvGet("m/b")), write(c.KvPut("m/b", b""))):
         assert not isinstance(clusters.in_group(passing), Error)
     clusters.deliver(ResolveIntent)
-    (single,), (listing,), (chunk,), _ = map(clusters.group.told.to, requests)
+    (single,), (listing,), (chunk,), _ = map(clusters.group.replies.to, requests)
     for reply in (single, listing):
         assert isinstance(reply, ReadResult)
         assert isinstance(reply.value, KvPairs)
@@ -501,7 +501,7 @@ def test_requests_in_the_group_wait_for_an_intent(clusters: Clusters) -> None:
 
 
 def test_deferred_read_waits_for_an_intent_in_its_snapshot(clusters: Clusters, monkeypatch: pytest.MonkeyPatch) -> None:
-    queries, jobs = clusters.group.world.node.queries, []
+    queries, jobs = clusters.group.node.queries, []
     with monkeypatch.context() as patch:
         patch.setattr(queries, "attempt", Mock(side_effect=OverBudgetError))
         patch.setattr(queries, "defer", jobs.append)
@@ -519,10 +519,10 @@ def test_deferred_read_waits_for_an_intent_in_its_snapshot(clusters: Clusters, m
 def test_waiting_request_keeps_new_intents_off_its_keys(clusters: Clusters) -> None:
     clusters.root.write(BOTH)
     clusters.deliver(c.PrepareTransaction)
-    listing = clusters.group.ask(Read(KvList("m/")), budget_ms=500)
-    clusters.host.pass_time(0.2)
+    listing = clusters.group.send(Read(KvList("m/")), budget_ms=500)
+    clusters.host.advance(0.2)
     request = clusters.root.write(c.Transaction((put("m/b", ""), put("root", ""))))
     clusters.deliver(c.PrepareTransaction)
     assert clusters.codes(request) == ["busy"]
-    clusters.host.pass_time(0.5)
+    clusters.host.advance(0.5)
     assert clusters.host.codes(listing) == ["timed-out"]

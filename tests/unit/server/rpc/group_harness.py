@@ -19,9 +19,9 @@ class Host:
         self.parent, self.group = parent, group
         raise_level(group)
         first = JoinDatacenter("main", "c2", (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "metrics", "s" * 64)
-        assert isinstance(group.answer(write(first)), Written)
+        assert isinstance(group.request(write(first)), Written)
         self.pipe, theirs = map(Pipe, socket.socketpair())
-        self.told = group.side.reads.authority.delegated_acl = DelegatedAcl(theirs, group.clock)
+        self.told = group.clients.reads.authority.delegated_acl = DelegatedAcl(theirs, group.clock)
         self.answers = True
         """Whether the first cluster's server does."""
         self.asked: list[str] = []
@@ -32,7 +32,7 @@ class Host:
             for frame in self.pipe.receive() if self.answers else ():
                 request = decode_request(frame)
                 self.asked.append(request.token)
-                self.parent.side.send_permissions(request, partial(self._say, request.id), self.parent.now)
+                self.parent.clients.send_permissions(request, partial(self._say, request.id), self.parent.now)
             self.parent.run()
             self.told.take_in()
             self.group.run()
@@ -40,18 +40,18 @@ class Host:
     def _say(self, number: int, body: ReplyBody) -> None:
         self.pipe.send(encode_reply(Reply(number, body)))
 
-    def pass_time(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         for _ in range(round(10 * seconds)):
-            for desk in (self.parent, self.group):
-                desk.pass_time(0.1)
+            for server in (self.parent, self.group):
+                server.advance(0.1)
             self.told.tick()
             self.run()
 
     def begin(self, body: Body, token: str = "", connection: bytes = b"c") -> int:
-        return self.group.ask(body, token=token, connection=connection)
+        return self.group.send(body, token=token, connection=connection)
 
     def codes(self, number: int) -> list[str]:
-        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.group.told.to(number)]
+        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.group.replies.to(number)]
 
     def ask(self, body: Body, token: str = "", connection: bytes = b"c") -> int:
         """As `begin`, until nothing moves."""

@@ -38,20 +38,20 @@ def test_cached_answer_equals_the_query_after_every_write() -> None:
 
 
 def test_filtered_answer_outlasts_unrelated_writes() -> None:
-    world, cache, query = StateHarness(), AnswerCache(), q.ListNodes()
-    world.node()
-    cache.keep(query, NARROW, answer := world.ask(query, NARROW), world.index)
-    world.done(c.KvPut("a", b""))
-    assert cache.answer(world.machine, query, NARROW) is answer
-    assert cache.answer(world.machine, query, None) is None
+    harness, cache, query = StateHarness(), AnswerCache(), q.ListNodes()
+    harness.node()
+    cache.keep(query, NARROW, answer := harness.ask(query, NARROW), harness.index)
+    harness.done(c.KvPut("a", b""))
+    assert cache.answer(harness.machine, query, NARROW) is answer
+    assert cache.answer(harness.machine, query, None) is None
 
 
 def test_list_of_keys_outlasts_unrelated_writes_but_no_identical_put() -> None:
-    world, cache, query = StateHarness(), AnswerCache(), q.KvList("a")
-    world.done(c.KvPut("a", b"1"))
-    cache.keep(query, None, answer := world.ask(query), world.index)
-    world.done(c.KvPut("b", b""))
-    assert cache.answer(world.machine, query, None) is answer
-    world.done(c.KvPut("a", b"1"))
-    assert world.ask(query).value != answer.value
-    assert cache.answer(world.machine, query, None) is None
+    harness, cache, query = StateHarness(), AnswerCache(), q.KvList("a")
+    harness.done(c.KvPut("a", b"1"))
+    cache.keep(query, None, answer := harness.ask(query), harness.index)
+    harness.done(c.KvPut("b", b""))
+    assert cache.answer(harness.machine, query, None) is answer
+    harness.done(c.KvPut("a", b"1"))
+    assert harness.ask(query).value != answer.value
+    assert cache.answer(harness.machine, query, None) is None

@@ -17,28 +17,28 @@ from coordd.storage.writer import CompactLog, DiskFull, InstallBase
 from coordd.types import SnapshotMeta
 from tests.unit.server.builders import expect, put
 from tests.unit.server.follower import TERM, append, following, snapshot_of, value_of
-from tests.unit.server.support import MakeWorld, RequestHarness, World
+from tests.unit.server.support import MakeNode, NodeHarness, RequestHarness
 
 
 @pytest.fixture
-def follower(make_world: MakeWorld) -> World:
-    return following(make_world(3))
+def follower(make_node: MakeNode) -> NodeHarness:
+    return following(make_node(3))
 
 
-def deliver(world: World, meta: SnapshotMeta, content: bytes) -> None:
+def deliver(harness: NodeHarness, meta: SnapshotMeta, content: bytes) -> None:
     """The leader's snapshot arrives, from its announcement to its last byte."""
-    leader = world.peers[0]
-    world.shelf.orders.clear()
-    world.node.receive(InstallSnapshot(TERM, leader, world.me, 3, meta), world.now)
-    world.persist()
-    if world.shelf.orders != [("expect", leader, 3, TERM, meta)]:
+    leader = harness.peers[0]
+    harness.snapshots.orders.clear()
+    harness.node.receive(InstallSnapshot(TERM, leader, harness.me, 3, meta), harness.now)
+    harness.persist()
+    if harness.snapshots.orders != [("expect", leader, 3, TERM, meta)]:
         return
-    world.shelf.arrived = world.files.new_name(meta.index)
-    world.files.path(world.shelf.arrived).write_bytes(content)
-    world.node.snapshot_received(SnapshotReceived(TERM, leader, 3, meta), world.now)
+    harness.snapshots.arrived = harness.files.new_name(meta.index)
+    harness.files.path(harness.snapshots.arrived).write_bytes(content)
+    harness.node.snapshot_received(SnapshotReceived(TERM, leader, 3, meta), harness.now)
 
 
-def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: World) -> None:
+def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: NodeHarness) -> None:
     meta, content = snapshot_of(follower)
     follower.files.remove_all_but({follower.node.state_file})
     last = follower.node.raft.replica.log.last
@@ -50,135 +50,135 @@ def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: World) 
     assert told == ["machine"]
     assert not follower.files.path(old).exists()
     assert follower.files.path(EVIDENCE).exists()
-    assert follower.observed.states_lost == 1
+    assert follower.metrics.states_lost == 1
     follower.node.resync.turn(follower.now)
     follower.node.resync.turn(follower.now + 0.5)
-    assert follower.wire.wanted == [StateWanted(follower.me, follower.peers[0], 0)]
+    assert follower.links.wanted == [StateWanted(follower.me, follower.peers[0], 0)]
     follower.node.resync.turn(follower.now + 1.0)
-    assert len(follower.wire.wanted) == 2
+    assert len(follower.links.wanted) == 2
     # the log goes on meanwhile, acknowledged and not applied
-    follower.wire.sent.clear()
+    follower.links.sent.clear()
     follower.node.receive(append(follower, TERM, (last, TERM), [put("new")], last + 1), follower.now)
     follower.settle()
-    assert [m.index for m in follower.wire.sent if isinstance(m, AppendResponse)] in ([], [last + 1])
+    assert [m.index for m in follower.links.sent if isinstance(m, AppendResponse)] in ([], [last + 1])
     assert (follower.node.raft.replica.log.commit, follower.node.machine.applied) == (last + 1, 0)
     deliver(follower, meta, content)
     (job,) = [job for job in follower.disk.jobs if isinstance(job, CompactLog)]
-    assert (job.base.index, job.base.state_file) == (0, follower.shelf.arrived)
+    assert (job.base.index, job.base.state_file) == (0, follower.snapshots.arrived)
     follower.node.resync.turn(follower.now + 9.0)
-    assert len(follower.wire.wanted) == 2  # it is about to have one
+    assert len(follower.links.wanted) == 2  # it is about to have one
     follower.settle()
     assert follower.node.has_state
-    assert follower.node.state_file == follower.shelf.arrived
+    assert follower.node.state_file == follower.snapshots.arrived
     assert value_of(follower.node.machine, "k19") == b"v"
     assert value_of(follower.node.machine, "new") == b"v"
     follower.restart()
     assert (follower.node.has_state, value_of(follower.node.machine, "k19")) == (True, b"v")
 
 
-def test_a_state_beyond_the_own_log_is_installed_with_it(make_world: MakeWorld) -> None:
-    source = make_world(lead=True)
+def test_a_state_beyond_the_own_log_is_installed_with_it(make_node: MakeNode) -> None:
+    source = make_node(lead=True)
     for n in range(30):
         source.node.propose([put(f"k{n}")], source.now)
     source.settle()
     meta, content = snapshot_of(source)
-    world = following(make_world(3), 2)
-    world.node.lose_state("a flipped bit", world.now)
-    deliver(world, meta, content)
-    world.settle()
-    assert world.node.has_state
-    assert world.node.machine.applied == world.node.raft.replica.log.base_index == meta.index
-    assert value_of(world.node.machine, "k29") == b"v"
+    harness = following(make_node(3), 2)
+    harness.node.lose_state("a flipped bit", harness.now)
+    deliver(harness, meta, content)
+    harness.settle()
+    assert harness.node.has_state
+    assert harness.node.machine.applied == harness.node.raft.replica.log.base_index == meta.index
+    assert value_of(harness.node.machine, "k29") == b"v"
 
 
 @pytest.mark.parametrize("log_stays", [True, False])
-def test_a_full_disk_that_a_new_state_met_is_over_with_it(make_world: MakeWorld, log_stays: bool) -> None:
+def test_a_full_disk_that_a_new_state_met_is_over_with_it(make_node: MakeNode, log_stays: bool) -> None:
     """A server that went on to call itself full kept its cluster of two from writing."""
-    world = following(make_world(3))
-    source = world if log_stays else following(make_world(3), 30)
+    harness = following(make_node(3))
+    source = harness if log_stays else following(make_node(3), 30)
     meta, content = snapshot_of(source)
-    world.node.lose_state("a flipped bit", world.now)
-    deliver(world, meta, content)
-    assert [type(job) for job in world.disk.jobs] == [CompactLog if log_stays else InstallBase]
-    world.node.completed(DiskFull(DiskFullError("no space")), world.now)
-    assert world.node.disk_full
-    world.persist()
-    assert world.node.has_state
-    assert not world.node.disk_full
+    harness.node.lose_state("a flipped bit", harness.now)
+    deliver(harness, meta, content)
+    assert [type(job) for job in harness.disk.jobs] == [CompactLog if log_stays else InstallBase]
+    harness.node.completed(DiskFull(DiskFullError("no space")), harness.now)
+    assert harness.node.disk_full
+    harness.persist()
+    assert harness.node.has_state
+    assert not harness.node.disk_full
 
 
-def test_the_reserve_is_given_up_for_a_new_state_that_can_not_be_opened(follower: World) -> None:
+def test_the_reserve_is_given_up_for_a_new_state_that_can_not_be_opened(follower: NodeHarness) -> None:
     meta, content = snapshot_of(follower)
     follower.node.reserve = Reserve(follower.directory, 4096)
     follower.node.renew_reserve(follower.now)
     follower.node.lose_state("a flipped bit", follower.now)
-    follower.shelf.slow = True
+    follower.snapshots.slow = True
     deliver(follower, meta, content)
     follower.persist()
     before = follower.node.disk_full
-    follower.shelf.full(DiskFullError("no space"))
+    follower.snapshots.full(DiskFullError("no space"))
     assert (before, follower.node.disk_full) == (False, True)
-    follower.shelf.opening.pop()()
+    follower.snapshots.opening.pop()()
     assert follower.node.has_state
 
 
-def forget(world: World, log: dict[Path, bytes]) -> None:
+def forget(harness: NodeHarness, log: dict[Path, bytes]) -> None:
     """raft.db is again what it was; mark and state know more."""
-    world.close()
+    harness.close()
     for path, content in log.items():
         path.write_bytes(content)
-    world.open()
-    assert world.node.raft.replica.log.last < world.node.machine.applied
+    harness.open()
+    assert harness.node.raft.replica.log.last < harness.node.machine.applied
 
 
-def log_of(world: World) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in world.directory.glob("raft.db*")}
+def log_of(harness: NodeHarness) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in harness.directory.glob("raft.db*")}
 
 
 def test_rule_50_after_a_snapshot_older_than_the_own_state_nothing_is_applied_that_is_not_durable(
-    make_world: MakeWorld,
+    make_node: MakeNode,
 ) -> None:
     """Found by seed 2203: the log has forgotten its end, the state has not; the leader's snapshot lies between them."""
-    world = following(make_world(3), 2)
-    early = log_of(world)
-    following(world, 10)
-    meta, content = snapshot_of(world)
-    following(world, 10)
-    last = world.node.machine.applied
-    forget(world, early)
-    assert world.node.raft.replica.log.last < meta.index < last
-    world.hear(last)
-    assert world.node.age(world.now) == 0.0
-    deliver(world, meta, content)
-    world.persist()
-    assert (world.node.machine.applied, world.node.behind) == (meta.index, False)
-    assert world.node.age(world.now) is None, "it has gone back"
-    world.node.receive(append(world, TERM, (meta.index, meta.term), [put("next")], last), world.now)
-    assert not world.node.behind
-    world.settle()
-    assert world.node.machine.applied == meta.index + 1
+    harness = following(make_node(3), 2)
+    early = log_of(harness)
+    following(harness, 10)
+    meta, content = snapshot_of(harness)
+    following(harness, 10)
+    last = harness.node.machine.applied
+    forget(harness, early)
+    assert harness.node.raft.replica.log.last < meta.index < last
+    harness.receive_heartbeats(last)
+    assert harness.node.age(harness.now) == 0.0
+    deliver(harness, meta, content)
+    harness.persist()
+    assert (harness.node.machine.applied, harness.node.behind) == (meta.index, False)
+    assert harness.node.age(harness.now) is None, "it has gone back"
+    harness.node.receive(append(harness, TERM, (meta.index, meta.term), [put("next")], last), harness.now)
+    assert not harness.node.behind
+    harness.settle()
+    assert harness.node.machine.applied == meta.index + 1
 
 
-def test_rule_50_an_adopted_state_is_followed_by_what_its_log_has_and_no_more(make_world: MakeWorld) -> None:
+def test_rule_50_an_adopted_state_is_followed_by_what_its_log_has_and_no_more(make_node: MakeNode) -> None:
     """The log had forgotten its end; then the state that knew more is lost, and an older one taken above the log."""
-    world = following(make_world(3), 10)
-    meta, content = snapshot_of(world)
-    following(world, 5)
-    early = log_of(world)
-    following(world, 10)
-    forget(world, early)
-    last = world.node.raft.replica.log.last
-    world.node.lose_state("a flipped bit", world.now)
-    deliver(world, meta, content)
-    world.persist()
-    assert (world.node.machine.applied, world.node.committed) == (meta.index, last)
-    assert world.apply() is not None
-    assert (world.node.machine.applied, world.node.behind) == (last, False)
-    world.node.receive(append(world, TERM, (last, TERM), [put("next")], last), world.now)
-    assert not world.node.behind
+    harness = following(make_node(3), 10)
+    meta, content = snapshot_of(harness)
+    following(harness, 5)
+    early = log_of(harness)
+    following(harness, 10)
+    forget(harness, early)
+    last = harness.node.raft.replica.log.last
+    harness.node.lose_state("a flipped bit", harness.now)
+    deliver(harness, meta, content)
+    harness.persist()
+    assert (harness.node.machine.applied, harness.node.committed) == (meta.index, last)
+    assert harness.apply() is not None
+    assert (harness.node.machine.applied, harness.node.behind) == (last, False)
+    harness.node.receive(append(harness, TERM, (last, TERM), [put("next")], last), harness.now)
+    assert not harness.node.behind
 
 
-def test_a_state_below_the_beginning_of_the_log_is_lost_at_the_start(follower: World) -> None:
+def test_a_state_below_the_beginning_of_the_log_is_lost_at_the_start(follower: NodeHarness) -> None:
     """As one whose file was set aside, after the log before it was dropped."""
     meta, content = snapshot_of(follower)
     follower.node.machine.checkpoint()
@@ -188,39 +188,45 @@ def test_a_state_below_the_beginning_of_the_log_is_lost_at_the_start(follower: W
     follower.restart()
     follower.node.receive(append(follower, TERM, (meta.index, TERM), [put("new")], meta.index + 1), follower.now)
     follower.node.resync.turn(follower.now)
-    assert follower.wire.wanted == [StateWanted(follower.me, follower.peers[0], 15)]
+    assert follower.links.wanted == [StateWanted(follower.me, follower.peers[0], 15)]
     old = SnapshotMeta(10, TERM, 0, meta.configuration, 1, meta.size, "0" * 64)
     deliver(follower, old, content)
-    assert ("expect", follower.peers[0], 3, TERM, old) not in follower.shelf.orders  # nothing could go on from there
+    assert (
+        "expect",
+        follower.peers[0],
+        3,
+        TERM,
+        old,
+    ) not in follower.snapshots.orders  # nothing could go on from there
     assert not follower.node.has_state
     deliver(follower, meta, content)
     follower.settle()
     assert value_of(follower.node.machine, "new") == b"v"
 
 
-def test_without_others_a_state_below_the_log_is_refused(world: World) -> None:
+def test_without_others_a_state_below_the_log_is_refused(harness: NodeHarness) -> None:
     for n in range(20):
-        world.node.propose([put(f"k{n}")], world.now)
-    world.settle()
+        harness.node.propose([put(f"k{n}")], harness.now)
+    harness.settle()
     with pytest.raises(DamagedError, match="restore"):
-        world.node.lose_state("a flipped bit", world.now)
-    world.node.machine.checkpoint()
-    world.node.compact(10, world.now)
-    world.settle()
-    world.files.quarantine(world.node.state_file)
+        harness.node.lose_state("a flipped bit", harness.now)
+    harness.node.machine.checkpoint()
+    harness.node.compact(10, harness.now)
+    harness.settle()
+    harness.files.quarantine(harness.node.state_file)
     with pytest.raises(DamagedError, match="begins after"):
-        world.restart()
+        harness.restart()
 
 
-def test_a_compaction_under_way_is_waited_for(follower: World) -> None:
+def test_a_compaction_under_way_is_waited_for(follower: NodeHarness) -> None:
     """It moves the base on which the new state is to stand."""
     meta, content = snapshot_of(follower)
     follower.node.machine.checkpoint()
     follower.node.compact(15, follower.now)
     follower.node.lose_state("a flipped bit", follower.now)
     leader = follower.peers[0]
-    follower.shelf.arrived = follower.files.new_name(meta.index)
-    follower.files.path(follower.shelf.arrived).write_bytes(content)
+    follower.snapshots.arrived = follower.files.new_name(meta.index)
+    follower.files.path(follower.snapshots.arrived).write_bytes(content)
     follower.node.snapshot_received(SnapshotReceived(TERM, leader, 3, meta), follower.now)
     assert not follower.node.taking_state
     follower.settle()
@@ -229,74 +235,74 @@ def test_a_compaction_under_way_is_waited_for(follower: World) -> None:
     assert (follower.node.has_state, follower.node.raft.replica.log.base_index) == (True, 15)
 
 
-def test_it_votes_and_does_not_campaign(follower: World) -> None:
+def test_it_votes_and_does_not_campaign(follower: NodeHarness) -> None:
     follower.node.lose_state("a flipped bit", follower.now)
     follower.now += 10.0
-    follower.wire.sent.clear()
+    follower.links.sent.clear()
     log = follower.node.raft.replica.log
     follower.node.receive(RequestVote(TERM + 1, follower.peers[1], follower.me, log.last, log.last_term), follower.now)
     follower.persist()
-    assert [m.granted for m in follower.wire.sent if isinstance(m, VoteResponse)] == [True]
-    follower.answering = False
-    follower.wire.sent.clear()
-    follower.pass_time(2.0)  # after some more it would: see `raft.election`
-    assert not [m for m in follower.wire.sent if isinstance(m, RequestVote)]
+    assert [m.granted for m in follower.links.sent if isinstance(m, VoteResponse)] == [True]
+    follower.peers_respond = False
+    follower.links.sent.clear()
+    follower.advance(2.0)  # after some more it would: see `raft.election`
+    assert not [m for m in follower.links.sent if isinstance(m, RequestVote)]
 
 
-def test_a_leader_hands_over_and_sends_no_state(make_world: MakeWorld) -> None:
-    world = make_world(3, lead=True)
-    peer = world.peers[0]
-    world.node.resync.wanted(StateWanted(peer, world.me, 0), world.now)
-    order = expect(SendSnapshot, *world.shelf.orders)
+def test_a_leader_hands_over_and_sends_no_state(make_node: MakeNode) -> None:
+    harness = make_node(3, lead=True)
+    peer = harness.peers[0]
+    harness.node.resync.wanted(StateWanted(peer, harness.me, 0), harness.now)
+    order = expect(SendSnapshot, *harness.snapshots.orders)
     assert (order.peer, order.at_least) == (peer, 0)
-    world.node.resync.wanted(StateWanted(world.me, world.me, 0), world.now)  # of nobody that it leads
-    world.shelf.orders.clear()
-    world.node.lose_state("a flipped bit", world.now)
-    world.node.lose_state("and another", world.now)
-    assert world.observed.states_lost == 1
-    assert [m for m in world.wire.sent if isinstance(m, TimeoutNow)]
-    assert not world.node.ready
-    world.node.resync.wanted(StateWanted(peer, world.me, 0), world.now)
-    world.node.resync.turn(world.now)
-    assert not world.shelf.orders
-    assert not world.wire.wanted
+    harness.node.resync.wanted(StateWanted(harness.me, harness.me, 0), harness.now)  # of nobody that it leads
+    harness.snapshots.orders.clear()
+    harness.node.lose_state("a flipped bit", harness.now)
+    harness.node.lose_state("and another", harness.now)
+    assert harness.metrics.states_lost == 1
+    assert [m for m in harness.links.sent if isinstance(m, TimeoutNow)]
+    assert not harness.node.ready
+    harness.node.resync.wanted(StateWanted(peer, harness.me, 0), harness.now)
+    harness.node.resync.turn(harness.now)
+    assert not harness.snapshots.orders
+    assert not harness.links.wanted
 
 
-def test_no_client_is_admitted_without_a_state_to_authorize_it(follower: World) -> None:
+def test_no_client_is_admitted_without_a_state_to_authorize_it(follower: NodeHarness) -> None:
     follower.node.lose_state("a flipped bit", follower.now)
     with pytest.raises(NoLeaderError, match="damaged"):
         Authority(follower.node, None, lambda: follower.wall).require("", KvGet("k0"))
 
 
 def test_client_is_sent_to_another_server(tmp_path_factory: pytest.TempPathFactory) -> None:
-    desk = RequestHarness(tmp_path_factory.mktemp("desk"), 3)
-    following(desk.world)
-    desk.world.node.lose_state("a flipped bit", desk.world.now)
-    number = desk.ask(Read(KvGet("k0"), "stale"))
-    assert desk.told.codes()[-1] == (number, "no-leader")
-    desk.close()
+    server = RequestHarness(tmp_path_factory.mktemp("server"), 3)
+    following(server)
+    server.node.lose_state("a flipped bit", server.now)
+    number = server.send(Read(KvGet("k0"), "stale"))
+    assert server.replies.codes()[-1] == (number, "no-leader")
+    server.close()
 
 
 def test_a_subscriber_is_not_taken_back_with_the_state(tmp_path: Path) -> None:
     """The log had forgotten its end, and the leader's snapshot is older than the state that was shown."""
-    world = following(World(tmp_path, 3), 2)
-    early = log_of(world)
-    following(world, 10)
-    meta, content = snapshot_of(world)
-    last = following(world, 5).node.machine.applied
-    world.close()
+    harness = following(NodeHarness(tmp_path, 3), 2)
+    early = log_of(harness)
+    following(harness, 10)
+    meta, content = snapshot_of(harness)
+    last = following(harness, 5).node.machine.applied
+    harness.close()
     for path, log in early.items():
         path.write_bytes(log)
-    desk = RequestHarness(tmp_path, 3, bootstrapped=False)
-    desk.world.peers = world.peers
-    desk.world.hear(last)
-    number = desk.ask(Subscribe(1, KvGet("new")))
-    deliver(desk.world, meta, content)
-    desk.run()
-    assert desk.world.node.machine.applied == meta.index
+    server = RequestHarness(tmp_path, 3, bootstrapped=False)
+    server.peers = harness.peers
+    server.receive_heartbeats(last)
+    number = server.send(Subscribe(1, KvGet("new")))
+    deliver(server, meta, content)
+    server.run()
+    assert server.node.machine.applied == meta.index
     rest = [*(put("k") for _ in range(last - meta.index)), put("new")]
-    desk.world.node.receive(append(desk.world, TERM, (meta.index, meta.term), rest, last + 1), desk.world.now)
-    desk.run()
-    shown = [(view.index, view.previous) for view in desk.told.to(number) if isinstance(view, View)]
+    server.node.receive(append(server, TERM, (meta.index, meta.term), rest, last + 1), server.now)
+    server.run()
+    shown = [(view.index, view.previous) for view in server.replies.to(number) if isinstance(view, View)]
     assert shown == [(last, 0), (last + 1, last)]
-    desk.close()
+    server.close()

@@ -32,7 +32,7 @@ from coordd.storage.writer import ChainFound, FindChain, Job
 from coordd.types import Configuration
 from tests.support.descriptors import no_descriptors
 from tests.unit.server.builders import expect, put, sid
-from tests.unit.server.support import Bench, member, ports
+from tests.unit.server.support import ManualWorker, member, partial_deps
 from tests.unit.storage.support import scribble
 
 LEADER, FOLLOWER, OTHER = sid("s1"), sid("s2"), sid("s3")
@@ -50,7 +50,7 @@ class Half:
         self.me = me
         self.now = 0.0
         self.files = SnapshotStore(directory, pace)
-        self.bench = Bench()
+        self.bench = ManualWorker()
         self.sent: list[PeerMessage] = []
         self.room = 1 << 30
         """Messages that fit into the connection before it is full."""
@@ -65,7 +65,7 @@ class Half:
 
     def begin(self) -> None:
         """Start, with what the folder holds."""
-        around = ports(
+        around = partial_deps(
             me=self.me,
             settings=self.settings,
             files=self.files,
