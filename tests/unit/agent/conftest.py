@@ -9,7 +9,11 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from tests.support.certificates import sign_itself
+from tests.unit.agent.consul.served import Guarded, Served
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import *  # noqa: F403
+from tests.unit.agent.support.processes import Server
 
 
 @pytest.fixture(scope="session")
@@ -33,3 +37,23 @@ def health_server() -> Iterator[str]:
     server.start()
     yield f"127.0.0.1:{port}"
     server.stop(None).wait()
+
+
+@pytest.fixture
+async def served(cluster: UnitCluster) -> Served:
+    return Served(cluster)
+
+
+@pytest.fixture
+async def guarded(cluster: UnitCluster) -> Guarded:
+    return await Guarded(cluster).begin()
+
+
+@pytest.fixture
+async def etcd(cluster: UnitCluster) -> Etcd:
+    return Etcd(cluster)
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Server:
+    return Server(tmp_path / "server")

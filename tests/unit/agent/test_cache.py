@@ -17,8 +17,9 @@ from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
 from tests.correctness.sim.agents.cluster import accessor_of
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 WEB, DB = ServiceHealth("web"), ServiceHealth("db")
 

@@ -1,76 +1,24 @@
 """Two agents and a real server: what one registers the other resolves, through every kind of loss."""
 
-import contextlib
-import hashlib
 import json
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import dns.message
 import dns.query
 import dns.rcode
-import pytest
 
 from coordd.client import Client, Fence, request_types
 from coordd.messages.client import InfoRequest
-from coordd.messages.command import AclBootstrap, KvPut, ServiceDefinition
+from coordd.messages.command import KvPut, ServiceDefinition
 from coordd.messages.local import CheckSpec, DeregisterService, RegisterService
-from coordd.transport.security import generate, write_key_file
-from tests.support import fork_server
 from tests.support.ports import own_ports
-from tests.unit.agent.test_main import HOST, Agent, wait_for
+from tests.support.waiting import wait_for
+from tests.unit.agent.support.processes import HOST, Agent, Server, an_agent, bootstrap
 
 WEB = ServiceDefinition("web", "web", port=80, tags=("blue",))
-
-
-class Server:
-    """A cluster of one."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        directory.mkdir()
-        pair = generate()
-        raft_port, self.client_port = own_ports(2)
-        self.public_key = pair.public
-        addresses = f'raft_address = "{HOST}:{raft_port}"\nclient_address = "{HOST}:{self.client_port}"\n'
-        write_key_file(directory / "server.key", pair)
-        (directory / "server.toml").write_text(
-            f'name = "s1"\ncluster_name = "test"\ndata_dir = "data"\nkey_file = "server.key"\nbootstrap = true\n'
-            f"bootstrap_wait_ms = 0\n{addresses}"
-            f"[[servers]]\nname = \"s1\"\n{addresses}public_key = '''{pair.public}'''\n"
-        )
-
-    @contextlib.contextmanager
-    def running(self) -> Iterator[fork_server.Program]:
-        with (self.directory / "log").open("ab") as log:
-            options = ["--config", str(self.directory / "server.toml")]
-            process = fork_server.start("coordd", options, stdout=log.fileno(), stderr=log.fileno())
-        try:
-            with Client([(f"{HOST}:{self.client_port}", self.public_key)], timeout=30) as client:
-                client.servers()
-            assert process.poll() is None, (self.directory / "log").read_text()
-            yield process
-        finally:
-            process.kill()
-            process.wait()
-
-
-@pytest.fixture
-def server(tmp_path: Path) -> Server:
-    return Server(tmp_path / "server")
-
-
-def an_agent(tmp_path: Path, name: str, server: Server, extra: str = "") -> Agent:
-    directory = tmp_path / name
-    directory.mkdir()
-    agent = Agent(directory, own_ports(1)[0], server.client_port, extra)
-    lines = agent.config.read_text().replace('"h1"', f'"{name}"').splitlines()
-    lines = [f"public_key = '''{server.public_key}'''" if line.startswith("public_key") else line for line in lines]
-    agent.config.write_text("\n".join(lines) + "\n")
-    return agent
 
 
 def resolve(agent: Agent, name: str = "web.service.coord", qtype: str = "A") -> list[str]:
@@ -170,10 +118,3 @@ def test_without_a_valid_token_it_says_so_and_answers_from_its_cache(tmp_path: P
     assert sum("everything is allowed" in event for event in warnings) == 1
     assert sum("answers continue from the cache" in event for event in warnings) == 1
     assert secret not in json.dumps(h1.lines())
-
-
-def bootstrap(server: Server) -> str:
-    secret = "the-management-tokens-secret"
-    with Client([(f"{HOST}:{server.client_port}", server.public_key)], timeout=60) as client:
-        client.write(AclBootstrap("accessor", hashlib.sha256(secret.encode()).digest()))
-    return secret

@@ -17,9 +17,10 @@ from coordd_agent.catalog import host as module
 from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S, Position
 from coordd_agent.catalog.host import Host, describe_node
 from coordd_agent.settings import AgentSettings, HttpSettings
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.settings import SERVERS
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 LISTED = ("10.9.0.1:1", "10.9.0.2:1")
 

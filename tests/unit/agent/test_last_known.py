@@ -16,8 +16,9 @@ from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import FILE, LastKnown
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 WEB, LENT = ServiceHealth("web"), ServiceHealth("web", prepared="q1")
 

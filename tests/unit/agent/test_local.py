@@ -39,9 +39,10 @@ from coordd_agent.requests import local as module
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from tests.correctness.sim.agents.connections import VirtualClientSocket, VirtualConnector
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
 from tests.unit.agent.support.socket_loop import SocketLoop
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 WEB, OTHER = ServiceHealth("web"), ServiceHealth("other")
 

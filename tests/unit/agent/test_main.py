@@ -1,118 +1,33 @@
 """The program itself, in a process of its own: exit codes, restarts, signals, and life without any server."""
 
-import contextlib
 import hashlib
 import http.client
-import json
 import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, cast
 
 import dns.message
 import dns.query
 import dns.rcode
 import pytest
 
-from coordd.client import Client, request_types
-from coordd.messages.client import Body, InfoRequest, ReplyBody
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import (
     CheckSpec,
     DeregisterService,
-    ListLocalChecks,
-    ListLocalServices,
-    LocalBody,
     RegisterService,
     SetMaintenance,
     UpdateTtlCheck,
 )
-from coordd.transport.security import generate
 from coordd_agent.main import main
-from tests.support import fork_server
 from tests.support.ports import own_ports
 from tests.support.unread import full_pipe
+from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.unit.agent.support.processes import HOST, Agent
 
-HOST = "127.0.0.1"
-START_S = 60.0
 WEB = ServiceDefinition("web", "web", port=80)
-
-
-def wait_for(condition: Callable[[], bool], within_s: float = START_S) -> None:
-    deadline = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < deadline, "condition did not come to hold in time"
-        time.sleep(0.02)
-
-
-class Agent:
-    """A configuration and the process that runs with it."""
-
-    first = ""
-    """Python code that runs before the program."""
-
-    def __init__(self, directory: Path, port: int, servers_port: int, extra: str = "") -> None:
-        self.directory, self.port = directory, port
-        self.config = directory / "agent.toml"
-        self.log = directory / "log"
-        self.socket = directory / "agent.sock"
-        (directory / "services.d").mkdir()
-        self.config.write_text(
-            f'node = "h1"\naddress = "{HOST}"\ndata_dir = "data"\nlocal_socket = "agent.sock"\n'
-            f'services_dir = "services.d"\n{extra}\n'
-            f"[[servers]]\naddress = \"{HOST}:{servers_port}\"\npublic_key = '''{generate().public}'''\n"
-            f'[http]\naddress = ""\n[dns]\naddress = "{HOST}:{port}"\nmax_wait_ms = 200\n'
-        )
-
-    @property
-    def options(self) -> list[str]:
-        return ["--config", str(self.config), "--log-format", "json"]
-
-    def command(self) -> list[str]:
-        return [sys.executable, "-m", "coordd_agent.main", *self.options]
-
-    def start(self, log: int) -> "subprocess.Popen[bytes] | fork_server.Program":
-        return fork_server.start("coordd-agent", self.options, stderr=log, first=self.first)
-
-    def fail(self) -> tuple[int, str]:
-        """Exit code and last log line of a start that can't succeed."""
-        done = fork_server.run("coordd-agent", self.options, timeout=START_S)
-        return done.returncode, json.loads(done.stderr.splitlines()[-1])["event"]
-
-    @contextlib.contextmanager
-    def running(self) -> Iterator["subprocess.Popen[bytes] | fork_server.Program"]:
-        with self.log.open("wb") as log:
-            process = self.start(log.fileno())
-        try:
-            wait_for(lambda: process.poll() is not None or any(line["event"] == "ready" for line in self.lines()))
-            assert process.poll() is None, self.log.read_text()
-            yield process
-        finally:
-            process.kill()
-            process.wait()
-
-    def lines(self) -> list[dict[str, Any]]:
-        """Without one that is being written."""
-        return [json.loads(line) for line in self.log.read_text().splitlines(keepends=True) if line.endswith("}\n")]
-
-    def ask(self, body: Body | LocalBody) -> ReplyBody:
-        with Client(agent=f"ipc://{self.socket}", timeout=60) as client:
-            return client.ask(request_types.request(cast(Body, body)))
-
-    def checks(self) -> dict[str, str]:
-        reply = self.ask(ListLocalChecks())
-        return {one.check.id: one.check.status for one in reply.value.checks}
-
-    def services(self) -> set[str]:
-        reply = self.ask(ListLocalServices())
-        return {one.service.id for one in reply.value.entries[0].services}
-
-    def metrics(self) -> dict[str, Any]:
-        return self.ask(InfoRequest()).figures
 
 
 @pytest.fixture
@@ -167,7 +82,7 @@ def test_agent_runs_without_servers(agent: Agent) -> None:
         assert metrics["dns_servfail"] == 2
         assert metrics["memory_bytes"] < 80 * 1024 * 1024
         process.send_signal(signal.SIGTERM)
-        assert process.wait(timeout=START_S) == 0
+        assert process.wait(timeout=TIMEOUT_S) == 0
     assert not agent.socket.exists()
     assert not [line for line in agent.lines() if line["level"] == "error"]
 
@@ -182,7 +97,7 @@ def test_unread_log_blocks_nothing(agent: Agent) -> None:
                 agent.ask(RegisterService(WEB, ()))
             assert agent.services() == {"web"}
             process.send_signal(signal.SIGTERM)
-            assert process.wait(timeout=START_S) == 0
+            assert process.wait(timeout=TIMEOUT_S) == 0
         finally:
             process.kill()
             process.wait()
@@ -302,7 +217,7 @@ def test_no_permission(agent: Agent) -> None:
         loaded = "import os, shutil, sys, coordd_agent.agent, uvloop; from coordd_agent.main import main; "
         code = loaded + "os.setuid(65534); sys.exit(main())"
         command = [sys.executable, "-c", code, "--config", str(config)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == 3, done.stderr
     assert f"data directory {data} can't be used: permission denied" in done.stderr
 

@@ -13,10 +13,10 @@ from coordd.server.leader.expiry import HeartbeatTimers
 from coordd.server.settings import ClientSettings
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.catalog.anti_entropy import AntiEntropy
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.registry import NODE, WEB, registered, syncing
-from tests.unit.agent.support.tasks import eventually
 
 
 def node_check(cluster: UnitCluster) -> CheckInfo:

@@ -23,10 +23,10 @@ from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.requests import dispatch as requests_module
 from coordd_agent.requests.blocking import LAG_S
 from coordd_agent.services.registrations import NO_REGISTRATIONS
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
 from tests.unit.agent.support.requests import new_requests
-from tests.unit.agent.support.tasks import eventually
 
 
 def reads(cluster: UnitCluster) -> int:

@@ -43,11 +43,12 @@ from coordd_agent.services.registrations import register, set_maintenance
 from coordd_agent.services.registry import Registry, catalog_check
 from coordd_agent.settings import SyncSettings
 from tests.correctness.sim.agents.cluster import accessor_of
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import query_of, reject_commands_above
 from tests.unit.agent.support.registry import NODE, WEB, new_anti_entropy, put_service, registered, syncing
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 
 def test_a_new_node_comes_in_one_command_with_its_services_and_checks() -> None:

@@ -35,3 +35,6 @@ def check_strict(values: dict[str, Any], cls: type, table: str) -> None:
     text = str(caught.value)
     assert text.startswith(f"example.toml: {path}{nearest}x is not a known setting; the nearest is ")
     assert text.endswith(nearest)
+
+
+EXAMPLE = CONFIGS / "server.toml"

@@ -11,9 +11,7 @@ from coordd import server
 from coordd.errors import ConfigError
 from coordd.server.settings import RaftSettings, ServerSettings
 from coordd.settings.config import build, describe, load
-from tests.unit.settings.examples import CONFIGS, check_strict, tables
-
-EXAMPLE = CONFIGS / "server.toml"
+from tests.unit.settings.examples import EXAMPLE, check_strict, tables
 
 
 def example() -> dict[str, Any]:

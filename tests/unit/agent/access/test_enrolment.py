@@ -25,10 +25,8 @@ from coordd.messages.command import AclDeleteToken, AclPutPolicy, AclPutToken, S
 from coordd.messages.local import RegisterService
 from coordd.messages.query import KvGet, KvList, ListNodes
 from tests.support.ports import own_ports
-from tests.unit.agent.test_cluster import Server, an_agent, bootstrap, server
-from tests.unit.agent.test_main import HOST, wait_for
-
-__all__ = ["server"]
+from tests.support.waiting import wait_for
+from tests.unit.agent.support.processes import HOST, Server, an_agent, bootstrap
 
 
 def nodes(client: Client) -> set[str]:
@@ -130,8 +128,6 @@ def test_a_host_proves_itself_by_what_others_cannot_guess(tmp_path: Path) -> Non
 
 # --- a token that is deleted can do nothing more, wherever it is connected, and what it waits for ends ---
 
-
-__all__ = ["server"]
 
 SECRET = "the-secret-that-goes"
 RULES = '{"key_prefix": {"": "write"}, "service_prefix": {"": "write"}, "node_prefix": {"": "read"}}'

@@ -18,8 +18,8 @@ from coordd_agent.access import invalidation
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.tokens import OwnToken
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
-from tests.unit.agent.support.tasks import eventually
 
 
 def token(name: str, *policies: str) -> AclPutToken:

@@ -33,9 +33,10 @@ from coordd_agent.httpserver.rate_limit import MAX_BUCKETS, RateLimiter, other_h
 from coordd_agent.services.registrations import NO_REGISTRATIONS, register
 from coordd_agent.settings import AgentSettings, EtcdSettings
 from tests.correctness.sim.agents.cluster import accessor_of
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.settings import SERVERS
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 
 async def test_each_token_state_is_logged_once(cluster: UnitCluster, caplog: pytest.LogCaptureFixture) -> None:

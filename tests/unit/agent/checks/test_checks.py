@@ -42,11 +42,12 @@ from coordd_agent.services.registrations import (
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings
+from tests.support.waiting import eventually
 from tests.unit.agent.listening import answering, listening
 from tests.unit.agent.skipped_time import run_without_waiting
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.registry import put_service
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 Reports = list[tuple[str, CheckStatus, str]]
 

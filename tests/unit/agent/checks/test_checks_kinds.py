@@ -17,7 +17,6 @@ from hpack import Encoder
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFrame, SettingsFrame
 
 from coordd.messages.check import CheckSpec
-from coordd.processes.children import wait_for
 from coordd.services.check_kinds import KINDS, limits_of
 from coordd_agent.checks.host import apply_thresholds, disk, listener, load, memory, process
 from coordd_agent.checks.http2 import grpc, h2ping
@@ -25,8 +24,8 @@ from coordd_agent.checks.network import Network, udp
 from coordd_agent.checks.programs import script, systemd
 from coordd_agent.services.runner import Probe, probe_of
 from tests.support.ports import own_ports
+from tests.support.waiting import eventually, wait_for
 from tests.unit.agent.listening import Handler, answering, listening, refusing
-from tests.unit.agent.support.tasks import eventually
 
 NETWORK = Network(allow_link_local=False)
 
@@ -222,7 +221,7 @@ async def test_script_cancelled_while_starting_leaves_no_process(tmp_path: Path)
     )
     while set(psutil.Process().children()) <= known:  # noqa: ASYNC110  one turn of the loop at a time
         await asyncio.sleep(0)
-    wait_for("the script", path.exists, 60)  # and the loop stands still meanwhile
+    wait_for(path.exists)  # and the loop stands still meanwhile
     probe.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await probe

@@ -15,7 +15,8 @@ from coordd.services.check_kinds import KINDS
 from tests.support import fork_server
 from tests.support.mounts import ask_names_at
 from tests.support.ports import own_ports
-from tests.unit.agent.test_main import HOST, Agent, wait_for
+from tests.support.waiting import wait_for
+from tests.unit.agent.support.processes import HOST, Agent
 
 NAME_SERVER = "127.0.53.1"
 """An address of loopback alone that nobody else uses."""

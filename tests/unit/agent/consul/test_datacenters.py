@@ -18,12 +18,12 @@ from coordd.messages.mirror import FollowKeys
 from coordd_agent.cluster.remote import JoinedServers, follow
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.requests import blocking
+from tests.support.waiting import eventually
 from tests.unit.access import permission_matrix
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
-from tests.unit.agent.support.tasks import eventually
 
 
 @pytest.fixture

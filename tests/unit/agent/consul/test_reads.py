@@ -16,8 +16,8 @@ from coordd.messages.client import Read
 from coordd.messages.command import KvDelete, KvPut
 from coordd_agent.consul import caller as caller_module
 from coordd_agent.httpserver.request import Incoming
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Got, Served
-from tests.unit.agent.support.tasks import eventually
 
 
 def ask(served: Served, target: str) -> "asyncio.Task[Got]":

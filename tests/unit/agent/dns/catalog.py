@@ -29,8 +29,6 @@ from coordd.messages.query import (
 from coordd.types import make_server_id
 from coordd_agent.cluster.remote import NO_PATH, JoinedNames, JoinedServers, RemoteQuery
 
-__all__ = ["HandmadeCatalog", "node", "server"]
-
 
 def node(name: str, address: str, meta: dict[str, str] | None = None, tagged: dict[str, str] | None = None) -> NodeInfo:
     return NodeInfo(name, address, "", meta or {}, tagged or {}, 1, 1)
@@ -134,3 +132,12 @@ class HandmadeCatalog:
         if isinstance(query, ListNodes):
             return Nodes(tuple(self._nodes.values()))
         raise NotImplementedError(query)
+
+
+def large(count: int, prefix: str = "10.0", meta: dict[str, str] | None = None) -> HandmadeCatalog:
+    catalog = HandmadeCatalog()
+    for number in range(count):
+        address = f"{prefix}.{number // 250}.{number % 250 + 1}" if "." in prefix else f"{prefix}::{number + 1:x}"
+        info = node(f"h{number}", address, meta)
+        catalog.add(info, ServiceDefinition(f"big{number}", "big", port=80, address=address), "passing")
+    return catalog

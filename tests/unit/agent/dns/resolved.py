@@ -12,7 +12,7 @@ from pathlib import Path
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.test_programs import catalog, check_names, running, shown
+from tests.unit.agent.dns.programs import catalog, check_names, running, shown
 
 OWN = """
 ip link set lo up

@@ -11,7 +11,7 @@ from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
-from tests.unit.agent.dns.test_recursors import answer, name_server
+from tests.unit.agent.dns.sockets import answer, name_server
 
 
 @pytest.mark.parametrize(("instances", "max_wait_ms"), [(1, 10), (50, 10), (50, 30_000)])

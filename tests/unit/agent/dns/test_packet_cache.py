@@ -13,8 +13,7 @@ from coordd_agent.dns.packet_cache import VARIANTS, PacketCache
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import Asker
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node
-from tests.unit.agent.dns.test_packets import large
+from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
 
 
 def check(packed: PacketCache) -> None:

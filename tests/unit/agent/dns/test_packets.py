@@ -13,16 +13,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import Asker, strings
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node
-
-
-def large(count: int, prefix: str = "10.0", meta: dict[str, str] | None = None) -> HandmadeCatalog:
-    catalog = HandmadeCatalog()
-    for number in range(count):
-        address = f"{prefix}.{number // 250}.{number % 250 + 1}" if "." in prefix else f"{prefix}::{number + 1:x}"
-        info = node(f"h{number}", address, meta)
-        catalog.add(info, ServiceDefinition(f"big{number}", "big", port=80, address=address), "passing")
-    return catalog
+from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
 
 
 def count(asker: Asker, qtype: str = "A", **how: object) -> int:

@@ -1,13 +1,9 @@
 """The resolvers that hosts run, as docs/dns.md configures them: the real programs, with ports of the test."""
 
 import asyncio
-import contextlib
 import os
-import re
-import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import dns.asyncquery
@@ -22,68 +18,9 @@ from tests.support.mounts import OWN_MOUNTS
 from tests.support.ports import own_ports
 from tests.support.runner.needs import RESOLVED
 from tests.unit.agent.dns.asking import strings
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
-from tests.unit.agent.dns.test_server import HOST, serving
-
-PAGE = (Path(__file__).parents[4] / "docs" / "dns.md").read_text(encoding="utf-8")
-START_S = 50
-
-
-def shown(program: str, port: int) -> str:
-    """The configuration in docs/dns.md, for an agent on another port."""
-    found = re.search(rf"```{program}\n(.*?)```", PAGE, re.DOTALL)
-    assert "8600" in found[1]
-    return found[1].replace("8600", str(port))
-
-
-def catalog() -> HandmadeCatalog:
-    made = HandmadeCatalog()
-    made.server_list = (server("s1", "127.0.0.1"),)
-    for number in (1, 2):
-        host = node(f"h{number}", f"10.0.0.{number}")
-        made.add(host, ServiceDefinition(f"web{number}", "web", ("v1.2",), port=8000 + number), "passing")
-    return made
-
-
-@contextlib.asynccontextmanager
-async def running(program: str, *arguments: str) -> AsyncIterator[None]:
-    path = shutil.which(program) or f"/usr/sbin/{program}"
-    process = await asyncio.create_subprocess_exec(path, *arguments)
-    try:
-        yield
-    finally:
-        process.terminate()
-        await process.wait()
-
-
-async def ask(port: int, name: str, qtype: str, host: str = HOST) -> dns.message.Message:
-    """Ask until there is an answer other than SERVFAIL: the program may just be starting."""
-    async with asyncio.timeout(START_S):
-        while True:
-            with contextlib.suppress(dns.exception.Timeout, OSError):
-                query = dns.message.make_query(name, qtype, use_edns=0)
-                reply = await dns.asyncquery.udp(query, host, port=port, timeout=1)
-                if reply.rcode() != dns.rcode.SERVFAIL:
-                    return reply
-            await asyncio.sleep(0.05)
-
-
-async def check_names(port: int, host: str = HOST) -> None:
-    """Names of every depth, and the targets of SRV records, as a program asks for them one after the other."""
-
-    async def ask_here(name: str, qtype: str) -> dns.message.Message:
-        return await ask(port, name, qtype, host)
-
-    addresses = strings((await ask_here("web.service.coord", "A")).answer)
-    assert [line.split()[-1] for line in addresses] == ["10.0.0.1", "10.0.0.2"]
-    assert (await ask_here("v1.2.web.service.dc1.coord", "A")).answer
-    assert (await ask_here("nobody.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
-    srv = await ask_here("_web._tcp.service.coord", "SRV")
-    targets = {record.target.to_text(): record.port for record in srv.answer[0]}
-    assert targets == {"h1.node.dc1.coord.": 8001, "h2.node.dc1.coord.": 8002}
-    for target in targets:
-        assert (await ask_here(target, "A")).answer
-    assert (await ask_here("0a000001.addr.dc1.coord", "A")).answer
+from tests.unit.agent.dns.catalog import HandmadeCatalog, node
+from tests.unit.agent.dns.programs import START_S, ask, catalog, check_names, running, shown
+from tests.unit.agent.dns.sockets import HOST, serving
 
 
 @pytest.mark.needs("root", "dnsmasq")

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import dns.asyncquery
@@ -22,47 +22,7 @@ from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
-from tests.unit.agent.dns.test_server import HOST, question, serving, udp
-
-Reply = Callable[[dns.message.Message], list[bytes]]
-
-
-def answer(query: dns.message.Message, count: int = 1, rcode: int = 0) -> bytes:
-    reply = dns.message.make_response(query)
-    reply.set_rcode(dns.rcode.Rcode(rcode))
-    addresses = [f"192.0.2.{number + 1}" for number in range(count)]
-    if addresses:
-        reply.answer.append(dns.rrset.from_text(query.question[0].name, 300, "IN", "A", *addresses))
-    return reply.to_wire()
-
-
-class NameServer(asyncio.DatagramProtocol):
-    """Sends what `reply` gives. `asked` holds each question with the port that it came from."""
-
-    def __init__(self, reply: Reply) -> None:
-        self.asked: list[tuple[dns.message.Message, int]] = []
-        self.address = ""
-        self._reply = reply
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-        self.address = "{}:{}".format(*transport.get_extra_info("sockname"))
-
-    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        query = dns.message.from_wire(data)
-        self.asked.append((query, addr[1]))
-        for reply in self._reply(query):
-            self._transport.sendto(reply, addr)
-
-
-@contextlib.asynccontextmanager
-async def name_server(reply: Reply) -> AsyncIterator[NameServer]:
-    loop = asyncio.get_running_loop()
-    transport, server = await loop.create_datagram_endpoint(lambda: NameServer(reply), local_addr=(HOST, 0))
-    try:
-        yield server
-    finally:
-        transport.close()
+from tests.unit.agent.dns.sockets import HOST, NameServer, Reply, answer, name_server, question, serving, udp
 
 
 @contextlib.asynccontextmanager

@@ -26,8 +26,7 @@ from coordd_agent.dns.selection import select
 from coordd_agent.dns.views import Views
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.asking import Asker, strings
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node
-from tests.unit.agent.dns.test_packets import large
+from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
 from tests.unit.state.harness import StateHarness
 
 

@@ -6,7 +6,7 @@ import select
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from unittest.mock import Mock
 
@@ -19,33 +19,12 @@ from coordd.errors import InUseError
 from coordd.messages.query import ListNodes, ListServices, NodeCatalog, Query, ServiceHealth
 from coordd_agent.catalog.locality import UNKNOWN
 from coordd_agent.dns.datagrams import BATCH_SIZE, MAX_BYTES, Datagrams
-from coordd_agent.dns.resolver import Resolver
-from coordd_agent.dns.server import DnsServer, bind_pair
+from coordd_agent.dns.server import bind_pair
 from coordd_agent.settings import DnsSettings, ServiceTtl
 from tests.support.ports import own_ports
-from tests.unit.agent.dns.catalog import HandmadeCatalog
-from tests.unit.agent.dns.test_packets import large
-from tests.unit.agent.support.tasks import eventually
-
-HOST = "127.0.0.1"
-
-
-@contextlib.asynccontextmanager
-async def serving(catalog: HandmadeCatalog, settings: DnsSettings) -> AsyncIterator[tuple[DnsServer, int]]:
-    async with asyncio.TaskGroup() as group:
-        sockets = bind_pair(HOST, *own_ports(1), "test")
-        resolver = Resolver(catalog, settings)
-        catalog.on_expiry = resolver.clear_packet_cache
-        async with DnsServer(resolver, sockets, group.create_task) as server:
-            yield server, int(server.address.rpartition(":")[2])
-
-
-def question(name: str = "big.service.coord", qtype: str = "A") -> dns.message.Message:
-    return dns.message.make_query(name, qtype)
-
-
-async def udp(port: int, query: dns.message.Message, patience_s: float = 60) -> dns.message.Message:
-    return await dns.asyncquery.udp(query, HOST, port=port, timeout=patience_s)
+from tests.support.waiting import eventually
+from tests.unit.agent.dns.catalog import HandmadeCatalog, large
+from tests.unit.agent.dns.sockets import HOST, question, serving, udp
 
 
 async def test_udp_and_tcp() -> None:

@@ -6,10 +6,10 @@ import pytest
 
 from coordd.messages.command import KvPut
 from coordd_agent.keys import feeds
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import Stream
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
-from tests.unit.agent.support.tasks import eventually
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from coordd_agent.etcd import lock
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EtcdError
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.watch_client import before_reads
-from tests.unit.agent.support.tasks import eventually
 
 OUTAGES = [(ListKvEvents, CompactedError), (KvRead, NoAnswerError)]
 

@@ -10,10 +10,10 @@ from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, KvDelete, KvPut
 from coordd_agent.etcd import event_buffers
 from coordd_agent.keys import feeds
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.streamed import Streamed, ignore_after_index
 from tests.unit.agent.etcd.watch_client import Stream
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
-from tests.unit.agent.support.tasks import eventually
 
 
 @pytest.fixture

@@ -18,26 +18,9 @@ from coordd.messages.keyspace import (
     ReadRange,
     SetHistory,
 )
-from coordd_agent.etcd.keys import ALL, bytes_of, key_of, range_of, rest_of
+from coordd_agent.etcd.keys import bytes_of, key_of, range_of, rest_of
 from tests.unit.state.harness import StateHarness
-
-PARTS = [b"\0", b"\1", b"a", b"b", b"/", b"\x7f", b"\x80", b"\xbf", b"\xc2", b"\xc3", b"\xf4", b"\xf8", b"\xff"]
-PARTS += [text.encode() for text in "\x80¿Àé\ud7ff\ue000\U0010fe41\U0010ffff"]
-
-
-def within(keys: set[bytes], key: bytes, end: bytes) -> list[bytes]:
-    return sorted(one for one in keys if (one == key if not end else one >= key and (end == ALL or one < end)))
-
-
-def draw(rng: random.Random) -> bytes:
-    return b"".join(rng.choices(PARTS, k=rng.randint(1, 4)))
-
-
-def draw_range(rng: random.Random) -> tuple[bytes, bytes]:
-    key = ALL if rng.random() < 0.1 else draw(rng)
-    kept = key.rstrip(b"\xff")
-    prefix_end = kept[:-1] + bytes((kept[-1] + 1,)) if kept else ALL
-    return key, rng.choice([b"", ALL, key + b"\0", prefix_end, draw(rng), draw(rng), draw(rng)])
+from tests.unit.state.keys.ranges import draw_range, within
 
 
 @pytest.mark.parametrize("seed", range(20))

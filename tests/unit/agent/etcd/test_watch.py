@@ -23,11 +23,11 @@ from coordd_agent.etcd.connection.json_form import to_json
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError
 from coordd_agent.etcd.pages import Pages
 from coordd_agent.etcd.watch import METHODS
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.grpc_client import Client, framed
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.watch_client import add_reader
 from tests.unit.agent.support.proxy import Forward
-from tests.unit.agent.support.tasks import eventually
 
 (METHOD,) = METHODS
 

@@ -11,11 +11,11 @@ from coordd.messages.command import KvPut
 from coordd.messages.keyspace import ListKvEvents
 from coordd_agent.etcd import watch
 from coordd_agent.keys import feeds
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import Stream, before_reads, require_stale
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.tasks import eventually
 
 PREFIX = {"key": b"w/", "range_end": b"w0"}
 

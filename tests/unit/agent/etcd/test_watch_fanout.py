@@ -12,11 +12,11 @@ from coordd_agent.etcd import event_buffers, watch
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.keys import feeds, pacer
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import Stream
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
-from tests.unit.agent.support.tasks import eventually
 
 WATCHES, SLICE = 60, 4
 MAX_PER_ITERATION = 2 * SLICE

@@ -8,10 +8,10 @@ from coordd.messages.command import KvPut
 from coordd.messages.keyspace import KeyDelta, SetHistory
 from coordd.messages.stream import Delta
 from coordd_agent.keys import feeds
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.streamed import Streamed
 from tests.unit.agent.etcd.watch_client import Stream
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.tasks import eventually
 
 
 @pytest.fixture

@@ -15,11 +15,11 @@ from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
 from coordd_agent.etcd import watch
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.grpc_client import Client, framed
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.proxy import Forward
-from tests.unit.agent.support.tasks import eventually
 
 (METHOD,) = watch.METHODS
 ALL_WATCHES = -1

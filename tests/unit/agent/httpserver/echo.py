@@ -1,11 +1,15 @@
 """A handler for tests of the HTTP server."""
 
 import asyncio
-from collections.abc import AsyncGenerator
+import contextlib
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator
 
 from coordd_agent.future import Future
 from coordd_agent.httpserver.reply import PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
+from coordd_agent.httpserver.server import HttpServer
+from coordd_agent.settings import HttpSettings
 
 LIMIT = 1000
 
@@ -53,3 +57,38 @@ class Echo:
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
         return plain(413, f"{size} bytes")
+
+
+@contextlib.asynccontextmanager
+async def serving(
+    settings: HttpSettings | None = None, echo: Echo | None = None
+) -> AsyncIterator[tuple[HttpServer, Echo]]:
+    echo, listener = echo or Echo(), socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    async with HttpServer(echo, settings or HttpSettings(), listener) as server:
+        yield server, echo
+
+
+async def talk(server: HttpServer, *sent: bytes) -> bytes:
+    """All that comes back until the server hangs up."""
+    reader, writer = await connect(server)
+    for part in sent:
+        writer.write(part)
+        await writer.drain()
+        await asyncio.sleep(0.01)
+    async with asyncio.timeout(60):
+        received = await reader.read()
+    writer.close()
+    return received
+
+
+async def connect(server: HttpServer) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    host, port = server.address.split(":")
+    return await asyncio.open_connection(host, int(port))
+
+
+def request(path: str = "/", method: str = "GET", *headers: str, body: bytes = b"", close: bool = True) -> bytes:
+    lines = [f"{method} {path} HTTP/1.1", "Host: x", *headers, *(["Connection: close"] if close else [])]
+    if body:
+        lines.append(f"Content-Length: {len(body)}")
+    return "\r\n".join([*lines, "", ""]).encode() + body

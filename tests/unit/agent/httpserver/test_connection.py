@@ -1,7 +1,6 @@
 """The HTTP server over real sockets: how requests are read, and what becomes of clients that take too much."""
 
 import asyncio
-import contextlib
 import math
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -15,18 +14,8 @@ from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer, bind
 from coordd_agent.settings import HttpSettings
-from tests.unit.agent.httpserver.echo import LIMIT, Echo
-from tests.unit.agent.support.tasks import eventually
-
-
-@contextlib.asynccontextmanager
-async def serving(
-    settings: HttpSettings | None = None, echo: Echo | None = None
-) -> AsyncIterator[tuple[HttpServer, Echo]]:
-    echo, listener = echo or Echo(), socket.create_server(("127.0.0.1", 0))
-    listener.setblocking(False)
-    async with HttpServer(echo, settings or HttpSettings(), listener) as server:
-        yield server, echo
+from tests.support.waiting import eventually
+from tests.unit.agent.httpserver.echo import LIMIT, Echo, connect, request, serving, talk
 
 
 @pytest.fixture
@@ -38,31 +27,6 @@ def echo() -> Echo:
 async def server(echo: Echo) -> AsyncIterator[HttpServer]:
     async with serving(echo=echo) as (server, _):
         yield server
-
-
-async def talk(server: HttpServer, *sent: bytes) -> bytes:
-    """All that comes back until the server hangs up."""
-    reader, writer = await connect(server)
-    for part in sent:
-        writer.write(part)
-        await writer.drain()
-        await asyncio.sleep(0.01)
-    async with asyncio.timeout(60):
-        received = await reader.read()
-    writer.close()
-    return received
-
-
-async def connect(server: HttpServer) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    host, port = server.address.split(":")
-    return await asyncio.open_connection(host, int(port))
-
-
-def request(path: str = "/", method: str = "GET", *headers: str, body: bytes = b"", close: bool = True) -> bytes:
-    lines = [f"{method} {path} HTTP/1.1", "Host: x", *headers, *(["Connection: close"] if close else [])]
-    if body:
-        lines.append(f"Content-Length: {len(body)}")
-    return "\r\n".join([*lines, "", ""]).encode() + body
 
 
 async def test_requests_in_one_piece_and_in_many(server: HttpServer, echo: Echo) -> None:

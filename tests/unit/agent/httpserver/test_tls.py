@@ -18,9 +18,9 @@ from coordd_agent.settings import HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import Written, create_authority, create_certificate
 from tests.support.certificates import sign_itself
 from tests.support.ports import own_ports
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.httpserver.echo import Echo
-from tests.unit.agent.support.tasks import eventually
 
 
 def made(directory: Path, authority: Written, name: str, *, client: bool = False) -> Written:

@@ -1,6 +1,7 @@
 """An in-memory transport for the agent's HTTP/2, with the buffers and flow control of a socket."""
 
 import asyncio
+import os
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple, cast
 
@@ -133,3 +134,6 @@ class Link:
 
     def is_closing(self) -> bool:
         return self.closed
+
+
+SEEDS = int(os.environ.get("COORDD_HTTP2_SEEDS", "40"))

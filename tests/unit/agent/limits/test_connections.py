@@ -17,10 +17,10 @@ from coordd_agent.httpserver.server import for_etcd
 from coordd_agent.limits import REFUSALS
 from coordd_agent.settings import HttpSettings
 from tests.support.ports import own_ports
-from tests.unit.agent.httpserver.test_connection import connect, request, serving, talk
+from tests.support.waiting import eventually, wait_for
+from tests.unit.agent.httpserver.echo import connect, request, serving, talk
 from tests.unit.agent.limits.link import GREETING, PING
-from tests.unit.agent.support.tasks import eventually
-from tests.unit.agent.test_main import HOST, Agent, wait_for
+from tests.unit.agent.support.processes import HOST, Agent
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from tests.unit.agent.limits.link import (
     PRIORITY,
     PUSH,
     RESET,
+    SEEDS,
     SETTINGS,
     WINDOW,
     Frame,
@@ -37,7 +38,6 @@ from tests.unit.agent.limits.link import (
     header_block,
     request_headers,
 )
-from tests.unit.agent.limits.test_http2_random import SEEDS
 
 PROTOCOL, FLOW_CONTROL, STREAM_CLOSED, FRAME_SIZE, COMPRESSION, CALM = 1, 3, 5, 6, 9, 11
 ECHO, COUNT, JSON = header_block("echo"), header_block("count"), header_block("echo", "application/json")

@@ -6,7 +6,6 @@ reset must get exactly its reply. `COORDD_HTTP2_SEEDS=2000` runs more sessions.
 
 import asyncio
 import contextlib
-import os
 from dataclasses import dataclass, field
 from random import Random
 
@@ -25,12 +24,12 @@ from tests.unit.agent.limits.link import (
     END_HEADERS,
     HEADERS,
     PADDED,
+    SEEDS,
     Link,
     frames_of,
     request_headers,
 )
 
-SEEDS = int(os.environ.get("COORDD_HTTP2_SEEDS", "40"))
 SIZES = (0, 1, 100, 16_379, 16_384, 40_000, 65_535, 70_000, 200_000)
 SETTINGS = {
     SettingCodes.INITIAL_WINDOW_SIZE: (0, 1, 100, 16_384, 65_535, 1 << 20),

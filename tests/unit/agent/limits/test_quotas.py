@@ -21,11 +21,12 @@ from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.limits import REFUSALS
 from coordd_agent.requests import datacenters, dispatch
 from coordd_agent.requests.dispatch import Requests
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

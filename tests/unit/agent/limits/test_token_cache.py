@@ -15,8 +15,8 @@ from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.tls import common_name
+from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
-from tests.unit.agent.support.tasks import eventually
 
 
 def enable_acls(cluster: UnitCluster) -> None:

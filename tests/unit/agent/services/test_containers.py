@@ -24,7 +24,8 @@ from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registrations import ServiceWithChecks, register
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.services_files import Files, read_files
-from tests.unit.agent.support.tasks import eventually, running
+from tests.support.waiting import eventually
+from tests.unit.agent.support.tasks import running
 
 PUBLISHED = [{"PrivatePort": 8080, "PublicPort": 32768, "IP": "0.0.0.0", "Type": "tcp"}]
 TWO = [*PUBLISHED, {"PrivatePort": 9090, "PublicPort": 32769, "Type": "tcp"}]

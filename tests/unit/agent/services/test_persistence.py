@@ -11,7 +11,7 @@ from coordd.errors import DiskFullError, StorageError
 from coordd_agent.services import persistence as module
 from coordd_agent.services.persistence import MAX_RUNS, Persistence
 from coordd_agent.services.store import write_durably
-from tests.unit.agent.support.tasks import eventually
+from tests.support.waiting import eventually
 
 
 def started(directory: Path) -> Persistence:

@@ -25,8 +25,9 @@ from coordd_agent.services.registrations import (
 )
 from coordd_agent.services.registry import CheckState, Registry, catalog_check
 from coordd_agent.services.services_files import Files
+from tests.support.waiting import eventually
 from tests.unit.agent.support.registry import put_service
-from tests.unit.agent.support.tasks import eventually, running
+from tests.unit.agent.support.tasks import running
 
 WEB = ServiceDefinition("web", "web", port=80)
 TCP = CheckSpec(tcp="127.0.0.1:80")

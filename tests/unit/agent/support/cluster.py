@@ -26,13 +26,14 @@ from coordd.state.access import lookups
 from coordd.state.file.connections import connect
 from coordd.state.limits import Limits
 from coordd.state.machine import PAGE_CACHE_MIB, Machine
-from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, Cluster, eventually
+from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, Cluster
 from tests.correctness.sim.agents.connections import VirtualConnector
 from tests.correctness.sim.agents.loop import DeadlockError, running_loop
 from tests.correctness.sim.agents.server import ServerOptions, SocketServer
 from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.network import Conditions
 from tests.correctness.sim.world import memory_directory
+from tests.support.waiting import eventually
 from tests.unit.agent.support.proxy import Proxy
 from tests.unit.state.harness import StateHarness
 

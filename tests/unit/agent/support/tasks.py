@@ -1,18 +1,9 @@
-"""Background tasks and conditions, on real or virtual time."""
+"""Background tasks that are cancelled at the end of a block."""
 
 import asyncio
 import contextlib
-import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from typing import Any
-
-
-async def eventually(condition: Callable[[], object], within_s: float = 60.0) -> None:
-    """Wait until `condition` returns a true value. Raises: AssertionError."""
-    deadline = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < deadline, f"the condition is still false after {within_s} s"
-        await asyncio.sleep(0.005)
 
 
 @contextlib.asynccontextmanager

@@ -14,9 +14,10 @@ from coordd.messages.client import View
 from coordd.messages.command import AclDeleteToken, Deregister, KvPut, Register, ServiceDefinition
 from coordd.messages.query import Health, KvGet, KvPairs, Query, ServiceHealth
 from coordd_agent.settings import CacheSettings, DnsSettings
-from tests.correctness.sim.agents.cluster import Cluster, accessor_of, eventually
+from tests.correctness.sim.agents.cluster import Cluster, accessor_of
 from tests.correctness.sim.agents.host import Host
 from tests.correctness.sim.agents.server import SocketServer
+from tests.support.waiting import eventually
 
 WEB, NAME, CACHED = ServiceHealth("web"), "web.service.coord", "/v1/health/service/web?cached"
 OLD, NEW = "192.0.2.101", "192.0.2.102"
@@ -38,7 +39,7 @@ async def resolves_to(host: Host, address: str, within_s: float) -> None:
     async def has_address() -> bool:
         return await host.resolve(NAME) == [address]
 
-    await eventually(has_address, within_s)
+    await eventually(has_address, timeout_s=within_s)
 
 
 def address_in(view: View) -> str:
@@ -123,7 +124,7 @@ async def test_views_age_without_a_quorum(cluster_of_three: Cluster, caplog: pyt
 
         for server in others:
             server.start()
-        await eventually(lambda: freshness.age() == 0, FAILOVER_S)
+        await eventually(lambda: freshness.age() == 0, timeout_s=FAILOVER_S)
         assert (await host.http("GET", CACHED)).headers["age"] == "0"
         assert {address_in(view) for view in views} == {OLD}
     assert (await metrics(host))["view_restarts"] == 0
@@ -194,7 +195,9 @@ async def test_subscribers_of_agents_switch_to_a_new_cluster(cluster_of_three: C
         subscribers = [await stack.enter_async_context(following(client, query)) for client in clients]
         await cluster.bootstrap()
         await register(cluster, NEW)
-        await eventually(lambda: all(address_in(views[-1]) == NEW for views, _ in subscribers), NEW_CLUSTER_S / 2)
+        await eventually(
+            lambda: all(address_in(views[-1]) == NEW for views, _ in subscribers), timeout_s=NEW_CLUSTER_S / 2
+        )
         await asyncio.sleep(3)
         for views, freshness in subscribers:
             assert any(view.reset for view in views)

@@ -1,8 +1,9 @@
 """What /v1/acl answers about tokens, policies and roles, and how it takes them."""
 
 from coordd.messages.query import ListTokens
-from tests.unit.agent.consul.access.test_acl import READ
 from tests.unit.agent.consul.served import Got, Guarded
+
+READ = 'key_prefix "app/" { policy = "read" }'
 
 
 async def test_acl_write_sees_other_secrets_only_while_it_has_the_permission(guarded: Guarded) -> None:

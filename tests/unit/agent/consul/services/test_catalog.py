@@ -9,8 +9,8 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Nod
 from coordd.messages.validation import MAX_OUTPUT
 from coordd.services.server_instances import CONSUL_VERSION
 from coordd_agent.catalog.locality import Location
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.support.tasks import eventually
 
 ID = "aaaaaaaa-0000-0000-0000-000000000001"
 EXTERNAL = {

@@ -7,8 +7,8 @@ from urllib.parse import quote
 
 import pytest
 
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
-from tests.unit.client.support import until
 
 
 async def register(served: Served, node: str = "e", address: str = "10.0.0.8", **fields: object) -> None:
@@ -110,7 +110,7 @@ async def test_reads_after_a_long_wait_get_a_new_deadline(
     await register(served, Service={"Service": "web"})
     index = served.cluster.world.index
     waiter = asyncio.create_task(served.get(f"/v1/{target}&index={index}"))
-    await until(lambda: served.requests.waiting > 0)
+    await eventually(lambda: served.requests.waiting > 0)
     later = SimpleNamespace(monotonic=lambda: time.monotonic() + 60)
     for module in ("consul.caller", "requests.dispatch"):
         monkeypatch.setattr(f"coordd_agent.{module}.time", later)

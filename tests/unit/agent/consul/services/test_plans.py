@@ -19,8 +19,8 @@ from coordd_agent.httpserver import protocol
 from coordd_agent.httpserver.protocol import Connection
 from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.settings import HttpSettings
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.support.tasks import eventually
 
 
 def reads(served: Served) -> int:

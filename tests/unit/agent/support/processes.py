@@ -1,0 +1,140 @@
+"""Agents and a server as real processes, for tests of signals, exit codes and resource limits."""
+
+import contextlib
+import hashlib
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+from coordd.client import Client, request_types
+from coordd.messages.client import Body, InfoRequest, ReplyBody
+from coordd.messages.command import AclBootstrap
+from coordd.messages.local import (
+    ListLocalChecks,
+    ListLocalServices,
+    LocalBody,
+)
+from coordd.transport.security import generate, write_key_file
+from tests.support import fork_server
+from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+HOST = "127.0.0.1"
+
+
+class Agent:
+    """A configuration and the process that runs with it."""
+
+    first = ""
+    """Python code that runs before the program."""
+
+    def __init__(self, directory: Path, port: int, servers_port: int, extra: str = "") -> None:
+        self.directory, self.port = directory, port
+        self.config = directory / "agent.toml"
+        self.log = directory / "log"
+        self.socket = directory / "agent.sock"
+        (directory / "services.d").mkdir()
+        self.config.write_text(
+            f'node = "h1"\naddress = "{HOST}"\ndata_dir = "data"\nlocal_socket = "agent.sock"\n'
+            f'services_dir = "services.d"\n{extra}\n'
+            f"[[servers]]\naddress = \"{HOST}:{servers_port}\"\npublic_key = '''{generate().public}'''\n"
+            f'[http]\naddress = ""\n[dns]\naddress = "{HOST}:{port}"\nmax_wait_ms = 200\n'
+        )
+
+    @property
+    def options(self) -> list[str]:
+        return ["--config", str(self.config), "--log-format", "json"]
+
+    def command(self) -> list[str]:
+        return [sys.executable, "-m", "coordd_agent.main", *self.options]
+
+    def start(self, log: int) -> "subprocess.Popen[bytes] | fork_server.Program":
+        return fork_server.start("coordd-agent", self.options, stderr=log, first=self.first)
+
+    def fail(self) -> tuple[int, str]:
+        """Exit code and last log line of a start that can't succeed."""
+        done = fork_server.run("coordd-agent", self.options, timeout=TIMEOUT_S)
+        return done.returncode, json.loads(done.stderr.splitlines()[-1])["event"]
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator["subprocess.Popen[bytes] | fork_server.Program"]:
+        with self.log.open("wb") as log:
+            process = self.start(log.fileno())
+        try:
+            wait_for(lambda: process.poll() is not None or any(line["event"] == "ready" for line in self.lines()))
+            assert process.poll() is None, self.log.read_text()
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+    def lines(self) -> list[dict[str, Any]]:
+        """Without one that is being written."""
+        return [json.loads(line) for line in self.log.read_text().splitlines(keepends=True) if line.endswith("}\n")]
+
+    def ask(self, body: Body | LocalBody) -> ReplyBody:
+        with Client(agent=f"ipc://{self.socket}", timeout=60) as client:
+            return client.ask(request_types.request(cast(Body, body)))
+
+    def checks(self) -> dict[str, str]:
+        reply = self.ask(ListLocalChecks())
+        return {one.check.id: one.check.status for one in reply.value.checks}
+
+    def services(self) -> set[str]:
+        reply = self.ask(ListLocalServices())
+        return {one.service.id for one in reply.value.entries[0].services}
+
+    def metrics(self) -> dict[str, Any]:
+        return self.ask(InfoRequest()).figures
+
+
+class Server:
+    """A cluster of one."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        directory.mkdir()
+        pair = generate()
+        raft_port, self.client_port = own_ports(2)
+        self.public_key = pair.public
+        addresses = f'raft_address = "{HOST}:{raft_port}"\nclient_address = "{HOST}:{self.client_port}"\n'
+        write_key_file(directory / "server.key", pair)
+        (directory / "server.toml").write_text(
+            f'name = "s1"\ncluster_name = "test"\ndata_dir = "data"\nkey_file = "server.key"\nbootstrap = true\n'
+            f"bootstrap_wait_ms = 0\n{addresses}"
+            f"[[servers]]\nname = \"s1\"\n{addresses}public_key = '''{pair.public}'''\n"
+        )
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[fork_server.Program]:
+        with (self.directory / "log").open("ab") as log:
+            options = ["--config", str(self.directory / "server.toml")]
+            process = fork_server.start("coordd", options, stdout=log.fileno(), stderr=log.fileno())
+        try:
+            with Client([(f"{HOST}:{self.client_port}", self.public_key)], timeout=30) as client:
+                client.servers()
+            assert process.poll() is None, (self.directory / "log").read_text()
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+
+def an_agent(tmp_path: Path, name: str, server: Server, extra: str = "") -> Agent:
+    directory = tmp_path / name
+    directory.mkdir()
+    agent = Agent(directory, own_ports(1)[0], server.client_port, extra)
+    lines = agent.config.read_text().replace('"h1"', f'"{name}"').splitlines()
+    lines = [f"public_key = '''{server.public_key}'''" if line.startswith("public_key") else line for line in lines]
+    agent.config.write_text("\n".join(lines) + "\n")
+    return agent
+
+
+def bootstrap(server: Server) -> str:
+    secret = "the-management-tokens-secret"
+    with Client([(f"{HOST}:{server.client_port}", server.public_key)], timeout=60) as client:
+        client.write(AclBootstrap("accessor", hashlib.sha256(secret.encode()).digest()))
+    return secret
