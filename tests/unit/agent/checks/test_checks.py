@@ -29,7 +29,7 @@ from coordd_agent.checks.schedule import (
     run_check,
     shorten,
 )
-from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.services.registrations import (
     FileContent,
     LocalCheck,

@@ -18,10 +18,11 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.locality import Location
-from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
+from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
 from coordd_agent.dns.resolver import Resolver
+from coordd_agent.future import StartTask
 from coordd_agent.httpserver.reply import Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.log_monitor import RecentLog

@@ -19,8 +19,7 @@ from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import command_of
-from tests.unit.state.backups.exported import export_of
-from tests.unit.state.backups.test_restore import restore
+from tests.unit.state.backups.exported import export_of, restore
 
 MAX_STEPS = 12
 

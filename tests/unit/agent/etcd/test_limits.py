@@ -11,7 +11,7 @@ from coordd_agent.etcd.errors import OUT_OF_RANGE, EtcdError
 from coordd_agent.limits import REFUSALS
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.fixtures import StartCluster
-from tests.unit.state.keys.test_byte_order import put_all
+from tests.unit.state.keys.ranges import put_all
 
 PREFIX: dict[str, Any] = {"key": b"a/", "range_end": b"a0"}
 
