@@ -510,7 +510,7 @@ class Daemon:
 
     def _is_state_awaited(self) -> bool:
         """Return whether a watch or a read waits for the state to advance, or the process exits."""
-        return bool(self._clients.watches or self._clients.reads.quota) or self._stopping_since is not None
+        return bool(self._clients.watches or self._clients.barrier.quota) or self._stopping_since is not None
 
     def _finished(self, since: float) -> bool:
         """Return whether the process may exit: another server leads, none can, or the leadership

@@ -2,14 +2,14 @@
 functions; `participant.py` applies them.
 
 All bootstrapping servers know each other's names. The server whose name sorts first is the
-*proposer*. The message classes are in parentheses:
+*proposer*. They exchange these messages:
 
     proposer                                each other server
     promises ballot 1
-    prepare 1 (Ask) ──────────────────────► promises ballot 1
-                    ◄────────────────────── promise 1 (Free), with its id, key and addresses
+    Prepare 1 ────────────────────────────► promises ballot 1
+                    ◄────────────────────── Promise 1, with its id, key and addresses
     commits a configuration of all servers
-    commit 1 (Found) ─────────────────────► commits the same configuration
+    Commit 1 ─────────────────────────────► commits the same configuration
 
 A server has *committed* a configuration once that is on its disk. It then belongs to that cluster
 permanently.
@@ -47,7 +47,7 @@ def prepare(record: BootstrapRecord, proposer: ServerId, heard: Ballot) -> Boots
 def handle_prepare(
     record: BootstrapRecord, me: Member, cluster_id: str, ballot: Ballot
 ) -> tuple[BootstrapRecord, Promise | AlreadyMember | BallotRejected]:
-    """Handle a prepare (`Ask`). The returned record must be durable before the response is sent.
+    """Handle a `Prepare`. The returned record must be durable before the response is sent.
     `cluster_id` is this server's cluster, possibly known only from a leader, or ""."""
     if cluster_id:
         return record, AlreadyMember(ballot, me.id, cluster_id, record.configuration)
@@ -79,8 +79,8 @@ def conclude(
         return None
     if own is not None:
         return own
-    free = [me, *(a.member for a in answers.values() if isinstance(a, Promise))]
-    return create(tuple(sorted(free, key=lambda member: member.id)))
+    promised = [me, *(a.member for a in answers.values() if isinstance(a, Promise))]
+    return create(tuple(sorted(promised, key=lambda member: member.id)))
 
 
 def commit(

@@ -40,9 +40,10 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay, Position
 from coordd.server.requests.audit import open_log
 from coordd.server.requests.backup import Saving
+from coordd.server.requests.barrier import REAUTHORIZE_TIMEOUT_S, ReadBarrier
 from coordd.server.requests.inbox import Inbox
 from coordd.server.requests.operator import Operator
-from coordd.server.requests.reads import DOUBT_SECONDS, Reads
+from coordd.server.requests.reads import Reads
 from coordd.server.requests.renewals import Renewals
 from coordd.server.requests.timing import RequestTimer
 from coordd.server.requests.watches import Watches
@@ -81,6 +82,7 @@ class Api:
         node: Node,
         deps: Deps,
         writes: Writes,
+        barrier: ReadBarrier,
         reads: Reads,
         watches: Watches,
         duties: LeaderDuties,
@@ -89,9 +91,10 @@ class Api:
         gateway: GatewayProcess,
     ) -> None:
         self._node = node
-        self._authority = reads.authority
+        self._authority = barrier.authority
         self._answers = deps.answers
         self._writes = writes
+        self._barrier = barrier
         self._reads = reads
         self._watches = watches
         self._duties = duties
@@ -103,7 +106,7 @@ class Api:
         self._timer = RequestTimer(deps.clock)
         deps.server_metrics.durations["request_duration_seconds"] = self._timer.durations
         self.inbox = Inbox(deps.requests)
-        self.renewals = Renewals(node, deps, reads, duties, self._must_lead)
+        self.renewals = Renewals(node, deps, barrier, duties, self._must_lead)
         self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name)
         self._position = Position(deps.me)
         self._handlers: dict[type, Callable[[wire.Request, Any, Waiter, float], wire.ReplyBody | None]] = {
@@ -213,14 +216,14 @@ class Api:
         try:
             return self._handle(request, waiter, now)
         except (NotLeaderError, BusyError):
-            if may_wait and self._reads.await_leader(waiter, partial(self._answer, request, waiter), now):
+            if may_wait and self._barrier.await_leader(waiter, partial(self._answer, request, waiter), now):
                 return None
             raise
         except DeniedError:
-            if self._reads.is_sure():
+            if self._barrier.is_denial_final():
                 raise
-        doubtful = waiter._replace(deadline=min(waiter.deadline, now + DOUBT_SECONDS))
-        self._reads.once_sure(doubtful, request.token, partial(self._handle, request, waiter))
+        bounded = waiter._replace(deadline=min(waiter.deadline, now + REAUTHORIZE_TIMEOUT_S))
+        self._barrier.after_acl_sync(bounded, request.token, partial(self._handle, request, waiter))
         return None
 
     def _handle(self, request: wire.Request, waiter: Waiter, now: float) -> wire.ReplyBody | None:
@@ -259,14 +262,14 @@ class Api:
             must_be_snapshot = body.consistency == "consistent" or not isinstance(query, KvList)
             authorizer = self._authority.require(request.token, query)[1]
             return coordinator.read(query, waiter, authorizer, must_be_snapshot=must_be_snapshot)
-        return self._reads.ask(waiter, request.token, body, now)
+        return self._reads.handle_read(waiter, request.token, body, now)
 
     def _subscribe(self, request: wire.Request, body: wire.Subscribe, waiter: Waiter, now: float) -> None:
         """Start a subscription. A stale state is acceptable, but an empty one is not: the client
         would conclude that everything was deleted."""
         if not self._node.machine.applied:
             raise NoLeaderError("this server has no state yet: subscribe on another server")
-        self._reads.subscribe(waiter, request.token, body, now)
+        self._reads.views.subscribe(waiter, request.token, body, now)
 
     def _credit(self, request: wire.Request, body: wire.Credit, waiter: Waiter, now: float) -> None:
         self._watches.credit(waiter.connection, body.subscription, body.credit, now)
@@ -327,7 +330,7 @@ class Api:
                 self._duties.client_heard(body.client, now)
             return wire.Ok()
         if body.progress:
-            return wire.Ok(progress=self._reads.progress(waiter.connection, now))
+            return wire.Ok(progress=self._reads.views.progress(waiter.connection, now))
         if not alive:
             raise NotFoundError("this connection has no subscriptions on this server: subscribe again")
         self._require_contact(now)
@@ -375,7 +378,7 @@ class Api:
             self._position.coordinate,
             self._duties.agents,
             self._heartbeats.local_agents,
-            self._reads.progress(waiter.connection, now),
+            self._reads.views.progress(waiter.connection, now),
         )
 
     # --- about the cluster --------------------------------------------------------------------------------------------
@@ -402,9 +405,9 @@ class Api:
         lag = self._duties.clock_lag(now, self._wall())
         begin = partial(self.saving.begin, lag=lag, whole=body.whole)
         if self._authority.delegated_acl is None:
-            return self._reads.confirm(waiter, begin, now)
+            return self._barrier.confirm(waiter, begin, now)
         # The root cluster may have committed an intent of this group, so the archive must have its writes.
-        self._reads.after_read_index(waiter, partial(self._reads.intents.run, Footprint(ALL_KEYS), waiter, begin))
+        self._barrier.after_read_index(waiter, partial(self._barrier.intents.run, Footprint(ALL_KEYS), waiter, begin))
         return None
 
     def _operate(self, request: wire.Request, body: Any, waiter: Waiter, now: float) -> wire.ReplyBody | None:

@@ -23,6 +23,7 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.api import Api
+from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.operator import Operator
 from coordd.server.requests.proposals import Proposals
 from coordd.server.requests.reads import Reads
@@ -127,15 +128,18 @@ class ClientHandler:
         limits = deps.settings.limits
         self.proposals = Proposals(deps.answers, limits.pending_writes)
         self.watches = Watches(limits.watches, limits.watch_idle_ms / 1000, lambda query: node.machine.topics(query))
-        self.reads = Reads(node, deps, self.watches)
+        self.barrier = ReadBarrier(node, deps)
+        self.reads = Reads(node, deps, self.barrier, self.watches)
         self.gateway = GatewayProcess(
             node, deps, lambda *args: self.writes.propose_for(*args), operator.overview.servers
         )
         self.coordinator = Coordinator(
-            node, deps, self.reads, duties, self.gateway, lambda *args: self.writes.propose_for(*args), self._wake
+            node, deps, self.barrier, duties, self.gateway, lambda *args: self.writes.propose_for(*args), self._wake
         )
-        self.writes = Writes(node, deps, self.proposals, self.reads, duties, levels, self.gateway, self.coordinator)
-        self.api = Api(node, deps, self.writes, self.reads, self.watches, duties, operator, heartbeats, self.gateway)
+        self.writes = Writes(node, deps, self.proposals, self.barrier, duties, levels, self.gateway, self.coordinator)
+        self.api = Api(
+            node, deps, self.writes, self.barrier, self.reads, self.watches, duties, operator, heartbeats, self.gateway
+        )
         self._inbox, self._renewals = self.api.inbox, self.api.renewals
         node.on_reads = self.reads_ready
         node.on_leadership = self.leadership_changed
@@ -145,7 +149,7 @@ class ClientHandler:
         """Apply changed limits. Requests that already wait are kept."""
         self.proposals.limit = limits.pending_writes
         self.watches.quota.maximum, self.watches.idle = limits.watches, limits.watch_idle_ms / 1000
-        self.reads.quota.maximum, self.reads.longest_wait = limits.pending_reads, limits.watch_wait_ms / 1000
+        self.barrier.quota.maximum, self.reads.longest_wait = limits.pending_reads, limits.watch_wait_ms / 1000
 
     @property
     def full(self) -> bool:
@@ -212,7 +216,7 @@ class ClientHandler:
     def reads_ready(self, ready: list[ReadReady]) -> None:
         """Queue confirmed read indexes. The node calls this in the middle of a step."""
         self.awake = True
-        self.reads.told(ready)
+        self.barrier.on_read_index(ready)
         self._renewals.reads_ready(ready)
 
     def applied(self, batch: AppliedBatch, clock: Callable[[], float]) -> None:
@@ -228,7 +232,7 @@ class ClientHandler:
         self.watches.changed(self._node.machine.changes)
         began = now = clock()
         if len(self.watches.due) <= _SHOWN_FIRST and began >= self._answered_first_until:
-            self.reads.show(clock)
+            self.reads.serve_watches(clock)
             now = clock()
             if now - began > SLICE_SECONDS:
                 self._answered_first_until = now + _ANSWERED_FIRST * (now - began)
@@ -243,7 +247,7 @@ class ClientHandler:
         if self._renewals.unfinished:
             self._renewals.turn(clock)
             self.awake |= self._renewals.unfinished
-        if self.reads.intents.waiting and self.reads.intents.turn():
+        if self.barrier.intents.waiting and self.barrier.intents.turn():
             self.awake = True
         if self.coordinator.admitted:
             self._attempt(self.coordinator.turn, clock())
@@ -264,7 +268,7 @@ class ClientHandler:
         waiting_since = min(self._inbox.urgent_since, self._renewals.waiting_since)
         self._attempt(self._duties.tick, now, self._wall(), caught_up=caught_up, waiting_since=waiting_since)
         self._attempt(self.coordinator.tick, now)
-        self.reads.intents.expire(now)
+        self.barrier.intents.expire(now)
         self._propose(now)
         self._operator.turn(now)
         self.proposals.expire(now)

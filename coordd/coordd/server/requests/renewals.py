@@ -28,7 +28,7 @@ from coordd.raft.output import ReadReady
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
-from coordd.server.requests.reads import Reads
+from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.rpc.quotas import RequestQuota, caller_of
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.fair_queue import FairQueue
@@ -49,17 +49,17 @@ class _Waiting:
 
 
 class Renewals:
-    """One server's session renewals. Its read indexes have negative numbers, and those of `Reads`
+    """One server's session renewals. Its read indexes have negative numbers, and those of `ReadBarrier`
     positive ones."""
 
     def __init__(
-        self, node: Node, deps: Deps, reads: Reads, duties: LeaderDuties, must_lead: Callable[[], None]
+        self, node: Node, deps: Deps, barrier: ReadBarrier, duties: LeaderDuties, must_lead: Callable[[], None]
     ) -> None:
         """`must_lead` raises the error for a client unless this server is a ready leader."""
         self._node = node
         self._answers = deps.answers
-        self._authority = reads.authority
-        self._is_current = reads.is_current
+        self._authority = barrier.authority
+        self._is_current = barrier.is_current
         self._duties = duties
         self._must_lead = must_lead
         self._quota = RequestQuota(_MAX_WAITING, "waiting renewals")

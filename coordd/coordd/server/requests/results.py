@@ -53,11 +53,11 @@ Outcome: TypeAlias = Result | RequestError
 
 
 class Results:
-    def __init__(self, node: Node, authority: Authority, cache: AnswerCache, restricted: RestrictedIndexes) -> None:
+    def __init__(self, node: Node, authority: Authority, cache: AnswerCache) -> None:
         self._node = node
         self._authority = authority
         self._cache = cache
-        self._restricted = restricted
+        self.restricted = RestrictedIndexes()
         self._generation = 0
 
     def forget(self) -> None:
@@ -112,7 +112,7 @@ class Results:
         """Return the lowest index for this token's answer, or 0 if `_final` computes the index."""
         if is_restricted(request.query, request.authorizer) or _leaves_out(request.query):
             return 0
-        return self._restricted.floor(self._node.machine, request.accessor, request.query)
+        return self.restricted.floor(self._node.machine, request.accessor, request.query)
 
     def _authorize(self, token: str, query: Query) -> _Authorized:
         accessor, authorizer = self._authority.require(token, query)
@@ -162,7 +162,7 @@ class Results:
         if delegated is not None and isinstance(query, ResolveToken):
             answer = answer._replace(value=delegated.rules(request.token))
         if answer.filtered or _leaves_out(query):
-            index = self._restricted.index(self._node.machine, request.accessor, query, answer.value, applied)
+            index = self.restricted.index(self._node.machine, request.accessor, query, answer.value, applied)
             answer = answer._replace(index=index)
         return answer
 

@@ -140,7 +140,7 @@ class Subscription:
     again, there is nothing new."""
     dirty: bool = True
     """Whether a view must be sent as soon as there is credit."""
-    doubted: bool = False
+    is_reauthorizing: bool = False
     """Whether the subscription is denied by a state that may be stale. It gets no views
     meanwhile."""
     stream: StreamState | None = None

@@ -57,10 +57,10 @@ from coordd.server.deps import Deps
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
+from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.logins import login_command
 from coordd.server.requests.mirror_check import ask_source
 from coordd.server.requests.proposals import Proposals, refusal_error
-from coordd.server.requests.reads import Reads
 from coordd.server.requests.two_phase.coordinator import Coordinator
 from coordd.server.rpc import validation
 from coordd.server.rpc.replies import Waiter, error_body
@@ -101,7 +101,7 @@ class Writes:
         node: Node,
         deps: Deps,
         proposals: Proposals,
-        reads: Reads,
+        barrier: ReadBarrier,
         duties: LeaderDuties,
         levels: Levels,
         gateway: GatewayProcess,
@@ -111,9 +111,9 @@ class Writes:
         self._directory = deps.settings.data_dir
         self._wall = deps.wall
         self._answers = deps.answers
-        self._authority = reads.authority
+        self._authority = barrier.authority
         self._proposals = proposals
-        self._reads = reads
+        self._barrier = barrier
         self._duties = duties
         self._levels = levels
         self._gateway = gateway
@@ -134,7 +134,7 @@ class Writes:
         known = self._node.machine.feature_level >= features.SUPPORTED
         is_ordinary = known and type(command) in _ORDINARY
         if is_ordinary and self._node.machine.has_shard_map:
-            is_ordinary = not (self._reads.intents.blocks(command) or self.coordinator.spans(command))
+            is_ordinary = not (self._barrier.intents.blocks(command) or self.coordinator.spans(command))
         if is_ordinary and not self._node.lacks_space():
             self._authority.require(token, command)
             self._add(body, raw, waiter, now)
@@ -156,7 +156,7 @@ class Writes:
         command = machine.known_ids(command)
         if isinstance(command, Transaction):
             refused = self._authority.refused_steps(token, command)
-            if refused and self._reads.is_sure():
+            if refused and self._barrier.is_denial_final():
                 return wire.Written(Transacted(machine.applied, refused))
         accessor, authorizer = self._authority.require(token, command)
         self._levels.require(command)
@@ -168,18 +168,18 @@ class Writes:
         # this takes nine.
         raw = _require_length(encode(command), added=_MAX_ADDED_BYTES)
         if answer := self._needless(command, authorizer, body):
-            if confirmed or self._reads.is_current():
+            if confirmed or self._barrier.is_current():
                 return answer
-            self._reads.after_read_index(waiter, partial(self._take_confirmed, token, body, requested, waiter))
+            self._barrier.after_read_index(waiter, partial(self._take_confirmed, token, body, requested, waiter))
             return None
         if machine.has_shard_map and not self._is_over(body):
-            if isinstance(command, PrepareTransaction) and self._reads.intents.would_starve(footprint(command), now):
+            if isinstance(command, PrepareTransaction) and self._barrier.intents.would_starve(footprint(command), now):
                 return wire.Written(Failure(machine.applied, BusyError.code, "other requests wait for these keys"))
             if isinstance(command, KvDeleteTree) and (refusal := machine.two_phase.shard_map.refusal(command)):
                 raise refusal
-            if self._reads.intents.blocks(command):
+            if self._barrier.intents.blocks(command):
                 retry = partial(self._take_confirmed, token, body, requested, waiter)
-                self._reads.intents.hold(footprint(command), waiter, retry)
+                self._barrier.intents.hold(footprint(command), waiter, retry)
                 return None
         self._require_space(command)
         special = _SPECIAL.get(type(command), _DEFAULT)

@@ -77,7 +77,7 @@ class DelegatedAcl:
         self.pipe = pipe
         self.on_report: Callable[[bytes], None] = lambda frame: None
         """Called with each of the parent's reports."""
-        self.is_sure = False
+        self.is_denial_final = False
         """Whether a denial is final. True only while resuming requests that waited for a
         linearizable lookup."""
         self.clock = clock
@@ -198,11 +198,11 @@ class DelegatedAcl:
             self._others[token] = _FailedLookup(now, is_missing)
             if len(self._others) > _MAX_FAILED_LOOKUPS:
                 self._others.popitem(last=False)
-        self.is_sure = is_missing or (is_valid and question.surely)
+        self.is_denial_final = is_missing or (is_valid and question.surely)
         for caller, size, then in lookup.waiting:
             self._quota.release(caller, size)
             then()
-        self.is_sure = False
+        self.is_denial_final = False
 
     def _store_valid(self, token: str, body: ReplyBody | None, now: float) -> bool:
         """Cache the rules in a reply, and return whether there are any."""

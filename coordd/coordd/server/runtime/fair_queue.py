@@ -67,22 +67,23 @@ class FairQueue(Generic[T]):
 
     def __init__(self) -> None:
         self._root: _Flow[T] = _Flow()
-        self._owners: dict[T, Owner] = {}
+        self.owners: dict[T, Owner] = {}
+        """The queued items with their owners. Hot paths test this dict, which saves a call of `__len__`."""
 
     def __len__(self) -> int:
-        return len(self._owners)
+        return len(self.owners)
 
     def __contains__(self, item: T) -> bool:
-        return item in self._owners
+        return item in self.owners
 
     def __iter__(self) -> Iterator[T]:
-        return iter(self._owners)
+        return iter(self.owners)
 
     def push(self, item: T, owner: Owner, *, first: bool = False) -> None:
         """Add an item, unless it is queued. With `first` it precedes its connection's other items."""
-        if item in self._owners:
+        if item in self.owners:
             return
-        self._owners[item] = owner
+        self.owners[item] = owner
         token = self._root.child(owner[0])
         connection = token.child(owner[1])
         token.size += 1
@@ -92,10 +93,10 @@ class FairQueue(Generic[T]):
             connection.items.move_to_end(item, last=False)
 
     def discard(self, item: T) -> None:
-        owner = self._owners.pop(item, None)
+        owner = self.owners.pop(item, None)
         if owner is None:
             return
-        if not self._owners:
+        if not self.owners:
             self._root.children.clear()
             self._root.heap.clear()
             return
@@ -108,7 +109,7 @@ class FairQueue(Generic[T]):
     def pop(self) -> tuple[T, Owner]:
         """Remove the next item, and return it with its owner. The queue must not be empty."""
         item = next(iter(self._root.least_served().least_served().items))
-        owner = self._owners[item]
+        owner = self.owners[item]
         self.discard(item)
         self.charge(owner, _MIN_SECONDS)
         return item, owner
@@ -129,7 +130,7 @@ class FairQueue(Generic[T]):
         """Remove and yield at most `maximum` items, and no more than are queued now. Each owner is
         charged the time until the caller takes the next item or stops."""
         for _ in range(len(self) if maximum is None else min(maximum, len(self))):
-            if not self._owners:
+            if not self.owners:
                 return
             item, owner = self.pop()
             began = clock()

@@ -20,7 +20,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
-from coordd.server.requests.reads import Reads
+from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.two_phase.commit import Commit, Propose, Run
 from coordd.server.requests.two_phase.participants import TIMEOUT_SECONDS, Participants
 from coordd.server.requests.two_phase.queue import ConflictQueue, Ticket
@@ -52,7 +52,7 @@ class Coordinator:
         self,
         node: Node,
         deps: Deps,
-        reads: Reads,
+        barrier: ReadBarrier,
         duties: LeaderDuties,
         gateway: GatewayProcess,
         propose: Callable[[Command, Waiter, float], None],
@@ -63,7 +63,7 @@ class Coordinator:
         self._answers = deps.answers
         self._clock = deps.clock
         self._wall = deps.wall
-        self._reads = reads
+        self._barrier = barrier
         self._duties = duties
         self._wake = wake
         self._participants = Participants(gateway, deps.clock, self._guarded)
@@ -71,7 +71,7 @@ class Coordinator:
         self._queue = ConflictQueue()
         self.admitted: dict[Ticket, _Admitted] = {}
         self._undecided: set[str] = set()
-        self._sweep = Sweep(node, self._participants, reads, propose, deps.clock, self._undecided)
+        self._sweep = Sweep(node, self._participants, barrier, propose, deps.clock, self._undecided)
 
     def spans(self, item: Command | Query) -> bool:
         """Return whether a request is for this coordinator. Pass it as the client sent it, before
@@ -141,10 +141,10 @@ class Coordinator:
                 raise BusyError("a backup or restore has paused transactions across groups: try again")
             then(now)
 
-        if self._reads.is_current():
+        if self._barrier.is_current():
             confirmed(self._clock())
         else:
-            self._reads.after_read_index(waiter._replace(then=failed), confirmed)
+            self._barrier.after_read_index(waiter._replace(then=failed), confirmed)
 
     def _admit(
         self,
@@ -164,7 +164,7 @@ class Coordinator:
             raise unsupported
         for part in (plan.root, *plan.groups.values()):
             transactions.check_length(part.steps)
-        standing = self._reads.authority.standing(waiter.token)
+        standing = self._barrier.authority.standing(waiter.token)
         caller = caller_of(waiter, waiter.token, standing)
         self._quota.admit(caller, waiter.size, trusted=standing == "management")
         ticket = Ticket(

@@ -19,7 +19,7 @@ from coordd.messages.command import Command
 from coordd.messages.query import Keys
 from coordd.messages.two_phase import ForgetCommits, ListIntents
 from coordd.server.consensus.node import Node
-from coordd.server.requests.reads import Reads
+from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.two_phase.commit import resolution
 from coordd.server.requests.two_phase.participants import TIMEOUT_SECONDS, Participants, Replies
 from coordd.server.rpc.replies import Waiter
@@ -32,14 +32,14 @@ class Sweep:
         self,
         node: Node,
         participants: Participants,
-        reads: Reads,
+        barrier: ReadBarrier,
         propose: Callable[[Command, Waiter, float], None],
         clock: Callable[[], float],
         undecided: Collection[str],
     ) -> None:
         self._node = node
         self._participants = participants
-        self._reads = reads
+        self._barrier = barrier
         self._propose = propose
         self._clock = clock
         self._undecided = undecided
@@ -69,7 +69,7 @@ class Sweep:
         self._forget(group, set(commits).difference(intents))
         if any(intent not in self._undecided for intent in intents):
             with suppress(RequestError):  # the next sweep tries again
-                self._reads.confirm(self._waiter(), partial(self._resolve_orphans, group, intents), self._clock())
+                self._barrier.confirm(self._waiter(), partial(self._resolve_orphans, group, intents), self._clock())
 
     def _resolve_orphans(self, group: str, intents: tuple[str, ...], now: float) -> Ok:
         for intent in intents if self._node.ready else ():
