@@ -19,12 +19,12 @@ Every queue, cache and wait that unauthenticated clients can fill has a quota.
 """
 
 import hashlib
-from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeAlias
 
 from coordd.errors import BusyError
+from coordd.lru import LruCache
 
 RESERVED = 16
 """1/RESERVED of the slots is reserved for trusted callers."""
@@ -123,22 +123,17 @@ class AcceptedTokens:
     never has one, because any client can use it."""
 
     def __init__(self) -> None:
-        self._tokens: OrderedDict[str | bytes, None] = OrderedDict()
+        self._tokens = LruCache[str | bytes, bool](_MAX_ACCEPTED)
 
     def __contains__(self, token: object) -> bool:
-        return isinstance(token, str) and token_key(token) in self._tokens
+        return isinstance(token, str) and token_key(token) in self._tokens.entries
 
     def add(self, token: str) -> None:
-        if token in ("", "anonymous"):
-            return
-        key = token_key(token)
-        self._tokens[key] = None
-        self._tokens.move_to_end(key)
-        if len(self._tokens) > _MAX_ACCEPTED:
-            self._tokens.popitem(last=False)
+        if token not in ("", "anonymous") and not self._tokens.get(key := token_key(token)):
+            self._tokens.put(key, True)
 
     def discard(self, token: str) -> None:
-        self._tokens.pop(token_key(token), None)
+        self._tokens.pop(token_key(token))
 
 
 class Held:

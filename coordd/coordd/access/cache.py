@@ -4,7 +4,6 @@ Tokens with the same rules share one set of merged rules, and each policy is par
 tokens.
 """
 
-from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
@@ -13,6 +12,7 @@ from msgspec.structs import replace
 from coordd.access.authorizer import Authorizer, Default
 from coordd.access.builtin import ANONYMOUS
 from coordd.access.rules import Rules, parse_rules
+from coordd.lru import LruCache
 from coordd.messages.results import TokenRules
 
 MAX_BYTES = 128 << 20
@@ -42,69 +42,61 @@ class AuthorizerCache:
     """Maps a token's secret, or a hash of it, to its permissions. The oldest entries are evicted."""
 
     def __init__(self, max_bytes: int = MAX_BYTES) -> None:
-        self._max_parsed_bytes = max_bytes // _PARSED_DIVISOR
-        self._max_bytes = max_bytes - self._max_parsed_bytes
-        self._bytes = self._parsed_bytes = 0
-        self._tokens: OrderedDict[str, CachedToken] = OrderedDict()
-        self._rule_sets: dict[_RuleSetKey, _RuleSet] = {}
-        self._parsed: OrderedDict[str, Rules] = OrderedDict()
+        self._max_bytes = max_bytes - max_bytes // _PARSED_DIVISOR
+        self._parsed = LruCache[str, Rules](max_bytes // _PARSED_DIVISOR, lambda text, _: _size(text))
+        self.clear()
 
     def get(self, key: str) -> CachedToken | None:
-        return self._tokens.get(key)
+        return self._tokens.entries.get(key)
 
     def put(self, key: str, rules: TokenRules, now: float = 0.0) -> CachedToken:
         """Add or replace a token. Its authorizer stays the same object if its rules are unchanged.
 
         Raises: InvalidError if the rules can't be parsed.
         """
-        if (old := self._tokens.get(key)) is not None and old.rules == rules:
-            self._tokens.move_to_end(key)
-            entry = self._tokens[key] = old._replace(resolved_at=now)
-            return entry
         shared = self._rule_sets.get(_key_of(rules))
         if shared is None:
             parsed = [self._parse(text) for text in rules.rules]
             authorizer = Authorizer(parsed, rules.management, rules.enabled, rules.default)
             shared = self._rule_sets[_key_of(rules)] = _RuleSet(rules.rules, authorizer)
-            self._bytes += _size(*rules.rules)
+            self._tokens.max_size -= _size(*rules.rules)
         shared.users += 1
-        self.remove(key)
-        self._bytes += _TOKEN_BYTES + _string_size(key)
-        while self._tokens and self._bytes > self._max_bytes:
-            self.remove(next(iter(self._tokens)))
-        authorizer = shared.authorizer.with_accessor(rules.accessor or ANONYMOUS)
-        entry = self._tokens[key] = CachedToken(replace(rules, rules=shared.policies), authorizer, now)
+        if (old := self._tokens.get(key)) is not None and old.rules == rules:
+            entry = old._replace(resolved_at=now)
+        else:
+            authorizer = shared.authorizer.with_accessor(rules.accessor or ANONYMOUS)
+            entry = CachedToken(replace(rules, rules=shared.policies), authorizer, now)
+        self._tokens.put(key, entry)
         return entry
 
     def remove(self, key: str) -> None:
-        if (entry := self._tokens.pop(key, None)) is None:
-            return
-        self._bytes -= _TOKEN_BYTES + _string_size(key)
+        self._tokens.pop(key)
+
+    def _release_rules(self, key: str, entry: CachedToken) -> None:
         shared = self._rule_sets[_key_of(entry.rules)]
         shared.users -= 1
         if not shared.users:
             del self._rule_sets[_key_of(entry.rules)]
-            self._bytes -= _size(*shared.policies)
+            self._tokens.max_size += _size(*shared.policies)
 
     def clear(self) -> None:
         """Remove all tokens. Parsed policies stay, because they are cached by their text."""
-        self._tokens.clear()
-        self._rule_sets.clear()
-        self._bytes = 0
+        self._tokens = LruCache[str, CachedToken](self._max_bytes, _token_size, self._release_rules)
+        self._rule_sets: dict[_RuleSetKey, _RuleSet] = {}
+        """The rules that tokens share. Their size is deducted from the limit of `_tokens`."""
 
     def _parse(self, text: str) -> Rules:
-        if (parsed := self._parsed.get(text)) is not None:
-            self._parsed.move_to_end(text)
-            return parsed
-        parsed = self._parsed[text] = parse_rules(text)
-        self._parsed_bytes += _size(text)
-        while self._parsed_bytes > self._max_parsed_bytes:
-            self._parsed_bytes -= _size(self._parsed.popitem(last=False)[0])
+        if (parsed := self._parsed.get(text)) is None:
+            self._parsed.put(text, parsed := parse_rules(text))
         return parsed
 
 
 def _key_of(rules: TokenRules) -> _RuleSetKey:
     return rules.rules, rules.management, rules.enabled, rules.default
+
+
+def _token_size(key: str, entry: CachedToken) -> int:
+    return _TOKEN_BYTES + _string_size(key)
 
 
 def _size(*policies: str) -> int:

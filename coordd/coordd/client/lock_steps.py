@@ -88,12 +88,12 @@ def acquire(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
         )
         hold.tokens = (index,)
     else:
-        hold.tokens = yield from _take_surely(hold, clock)
+        hold.tokens = yield from _acquire_in_valid_session(hold, clock)
         hold.guard.waits = False
     hold.check()  # the session may have ended before the answer came
 
 
-def _take_surely(hold: Hold, clock: Callable[[], float]) -> Steps[tuple[Index, ...]]:
+def _acquire_in_valid_session(hold: Hold, clock: Callable[[], float]) -> Steps[tuple[Index, ...]]:
     """Wait for a grant in a session that is known to be valid.
 
     If no server responded for longer than the TTL, renew the session and request the lock again: an
@@ -105,7 +105,7 @@ def _take_surely(hold: Hold, clock: Callable[[], float]) -> Steps[tuple[Index, .
         try:
             if not hold.guard.is_certain:
                 yield from _renew(hold, clock)
-            tokens = yield from _take(hold, hold.settings.wanted, hold.settings.wait, clock)
+            tokens = yield from _acquire(hold, hold.settings.wanted, hold.settings.wait, clock)
         except (NotFoundError, InvalidError) as error:
             if hold.guard.is_certain:
                 raise
@@ -118,7 +118,7 @@ def _take_surely(hold: Hold, clock: Callable[[], float]) -> Steps[tuple[Index, .
 def upgrade(hold: Hold, wait: float | None, clock: Callable[[], float]) -> Steps[None]:
     """Upgrade a shared lock to exclusive once the other holders have released it. Raises: as
     `acquire`; also ConflictError if another session is waiting to upgrade."""
-    hold.tokens = yield from _take(hold, (WantedLock(hold.settings.name),), wait, clock)
+    hold.tokens = yield from _acquire(hold, (WantedLock(hold.settings.name),), wait, clock)
     hold.check()
 
 
@@ -130,7 +130,7 @@ def stay_shared(hold: Hold) -> Steps[None]:
 
 def downgrade(hold: Hold) -> Steps[None]:
     shared = WantedLock(hold.settings.name, shared=True)
-    hold.tokens = (yield from _ask_for(hold, AcquireLocks(hold.session, (shared,)))).tokens
+    hold.tokens = (yield from _send_acquire(hold, AcquireLocks(hold.session, (shared,)))).tokens
 
 
 def release(hold: Hold) -> Steps[None]:
@@ -163,7 +163,7 @@ def _release_locks(hold: Hold) -> Steps[None]:
     settings = hold.settings
     if settings.as_consul:
         yield from semaphores.leave(settings.name, hold.session, settings.places)
-    elif not hold.by_old_commands:
+    elif not hold.uses_legacy_commands:
         yield request_types.write(ReleaseLocks(hold.session, tuple(wanted.name for wanted in settings.wanted)))
     elif hold.tokens:
         yield request_types.write(LockRelease(settings.name, hold.token))
@@ -171,7 +171,7 @@ def _release_locks(hold: Hold) -> Steps[None]:
         yield request_types.write(LockCancel(settings.name, hold.session))
 
 
-def _take(
+def _acquire(
     hold: Hold, wanted: tuple[WantedLock, ...], wait: float | None, clock: Callable[[], float]
 ) -> Steps[tuple[Index, ...]]:
     settings = hold.settings
@@ -181,12 +181,12 @@ def _take(
     wait_ms = _FOREVER_MS if wait is None else int(min(wait * 1000, _FOREVER_MS))
     command = AcquireLocks(hold.session, wanted, wait_ms, _user(settings.purpose), settings.refuse_circle)
     try:
-        granted = yield from _ask_for(hold, command)
+        granted = yield from _send_acquire(hold, command)
     except (ConflictError, InvalidError) as error:
-        if not _is_unknown(error) or wanted != (WantedLock(settings.name),):
+        if not _is_unsupported(error) or wanted != (WantedLock(settings.name),):
             raise
-        hold.by_old_commands = True
-        return (yield from _take_by_old_commands(hold, wait_ms, deadline, clock))
+        hold.uses_legacy_commands = True
+        return (yield from _acquire_below_level_5(hold, wait_ms, deadline, clock))
     if granted.tokens:
         return granted.tokens
     if wait_ms == 0:
@@ -206,7 +206,7 @@ def _take(
             raise LockTakenError(f"lock {settings.name!r}: removed from the queue before the lock was granted")
 
 
-def _ask_for(hold: Hold, command: AcquireLocks) -> Steps[AcquiredLocks]:
+def _send_acquire(hold: Hold, command: AcquireLocks) -> Steps[AcquiredLocks]:
     """Run the command, unless the agent is too old to forward it. Raises: the hold's `obstacle` in
     that case, before anything is sent; otherwise as `request_types.write`."""
     if hold.obstacle is not None:
@@ -214,9 +214,10 @@ def _ask_for(hold: Hold, command: AcquireLocks) -> Steps[AcquiredLocks]:
     return request_types.expect((yield request_types.write(command)), AcquiredLocks)
 
 
-def _take_by_old_commands(
+def _acquire_below_level_5(
     hold: Hold, wait_ms: int, deadline: float | None, clock: Callable[[], float]
 ) -> Steps[tuple[Index, ...]]:
+    """Acquire a lock from servers or an agent older than feature level 5 (release 3e22ae6)."""
     settings = hold.settings
     grant = request_types.expect(
         (yield request_types.write(LockAcquire(settings.name, hold.session, wait_ms))), LockGrant
@@ -248,7 +249,7 @@ def _time_left(hold: Hold, deadline: float | None, clock: Callable[[], float]) -
     return left
 
 
-def _is_unknown(error: RequestError) -> bool:
+def _is_unsupported(error: RequestError) -> bool:
     """Return whether the command was refused because a server is too old for it."""
     return "needs feature level" in error.text or "unreadable command" in error.text
 

@@ -176,7 +176,7 @@ class Hold:
     ends_session: bool = True
     """Whether releasing this lock also ends the session. That is true for one lock of each session.
     If it is released before the others, one of them takes over."""
-    by_old_commands: bool = False
+    uses_legacy_commands: bool = False
     """Whether the cluster or the agent needs the commands from before feature level 5."""
     obstacle: ConflictError | None = None
     """Why the agent can't forward the commands of feature level 5, or None if it can."""

@@ -4,6 +4,9 @@ A host that vanishes closes no connection, and a server that is cut off from its
 So a server with subscriptions is probed 2 s after its last progress report, and one with blocking
 reads after 2 s of silence. An agent's heartbeats bring the reports without probes. `progress.py`
 evaluates them.
+
+*Legacy* servers and agents, from before feature level 13 (release 223180bd), send no reports. They
+only confirm or refuse a probe.
 """
 
 import math
@@ -32,10 +35,10 @@ from coordd.messages.client import (
 INTERVAL_S, MAX_INTERVAL_S = 2.0, 20.0
 """Servers keep the subscriptions of a silent client for at least 25 s."""
 TIMEOUT_S = 3.0
-_OLDER_SERVER_LAG_S = 5.0
-"""An older server or agent that confirms a view has everything that was committed this long before."""
-_BLIND_MOVE_S = 10.0
-"""The minimum time between two moves to a server that may be no better. An older server reports its
+_LEGACY_LAG_S = 5.0
+"""A legacy server or agent that confirms a view has everything that was committed this long before."""
+_LEGACY_MOVE_INTERVAL_S = 10.0
+"""The minimum time between two moves to a server that may be no better. A legacy server reports its
 state only to its subscribers, so a client must move to learn it."""
 
 Result = ReplyBody | RequestError
@@ -67,7 +70,7 @@ class Prober:
         """The last progress report of each connected server."""
         self._polled_at: dict[str, float] = {}
         """When each connected server was last asked for a report."""
-        self._moved_blindly_at = -math.inf
+        self._legacy_move_at = -math.inf
         self._stale_warning = StaleWarning()
         placement.on_placed, placement.on_first_view = self._placed, self._first_view
 
@@ -156,7 +159,7 @@ class Prober:
         if server not in self._polled_at:
             self._schedule(now)
         if isinstance(result, Ok):
-            progress = result.progress or Progress(self._servers.cluster_id, 0, 1)  # an older server confirms all
+            progress = result.progress or Progress(self._servers.cluster_id, 0, 1)  # a legacy server confirms all
             report = Report.of(progress, sent_at, self._interval)
             self._reported(server, progress, report, now, is_exact=result.progress is not None)
         elif isinstance(result, NoAnswerError):
@@ -165,11 +168,11 @@ class Prober:
                 self._exchange.move_blocking(server, now)
                 self._abandon_server(server, now)
         elif isinstance(result, NotFoundError):
-            self._older_server_has_no_subscriptions(server, now)
-        elif len(self._servers.up) > 1 and self._try_blind_move(now):  # an older server is cut off from the leader
+            self._on_legacy_not_found(server, now)
+        elif len(self._servers.up) > 1 and self._try_legacy_move(now):  # a legacy server is cut off from the leader
             self._abandon_server(server, now)
 
-    def _older_server_has_no_subscriptions(self, server: str, now: float) -> None:
+    def _on_legacy_not_found(self, server: str, now: float) -> None:
         """Subscribe again if the server has dropped them. Otherwise try it in place of a stale server."""
         if dropped := self._subscriptions.at(server):
             for subscription in dropped:
@@ -177,13 +180,13 @@ class Prober:
                     self._placement.place_at(server, subscription, now)
             return
         stale = [other for other, report in self._reports.items() if report.is_stale and self._subscriptions.at(other)]
-        if stale and self._try_blind_move(now):
+        if stale and self._try_legacy_move(now):
             self._replace_servers(stale, server, now)
 
-    def _try_blind_move(self, now: float) -> bool:
-        if now - self._moved_blindly_at < _BLIND_MOVE_S:
+    def _try_legacy_move(self, now: float) -> bool:
+        if now - self._legacy_move_at < _LEGACY_MOVE_INTERVAL_S:
             return False
-        self._moved_blindly_at = now
+        self._legacy_move_at = now
         return True
 
     def _reported(self, server: str, progress: Progress, report: Report, now: float, *, is_exact: bool = True) -> None:
@@ -192,7 +195,7 @@ class Prober:
             self._exchange.list_wanted = True
             return
         self._reports[server] = report
-        margin_s = 0.0 if is_exact else _OLDER_SERVER_LAG_S
+        margin_s = 0.0 if is_exact else _LEGACY_LAG_S
         for subscription, accepts_any_index in confirm(self._subscriptions.at(server), progress, report, margin_s):
             self._placement.place_at(server, subscription, now)
             if accepts_any_index:

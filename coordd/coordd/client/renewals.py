@@ -51,7 +51,7 @@ class Renewals:
         self._sessions: dict[str, dict[str, Hold]] = {}
         """The same locks as session → name → hold."""
         self._maximum = MAX_TOGETHER
-        """Number of sessions in one request: 1 if the servers are too old for several."""
+        """Number of sessions in one request: 1 for legacy servers, from before feature level 2 (release 2143993)."""
         self._asked: list[set[str]] = []
         """The sessions of each request that is under way."""
         self._renewal_at = self._loss_at = math.inf
@@ -153,7 +153,7 @@ class Renewals:
             self._asked.remove(sessions)
         self._renewal_at = self._clock()
         of_first = [hold for hold in holds if hold.session == holds[0].session]
-        if isinstance(answer, NotFoundError):  # from an old server, which renews only the first session
+        if isinstance(answer, NotFoundError):  # from a legacy server, which renews only the first session
             for hold in of_first:
                 self._lose(hold, _ENDED)
             return
@@ -163,7 +163,8 @@ class Renewals:
                 for hold in holds:
                     hold.guard.doubt(f"its renewals are refused: {answer.text}")
             return
-        if answer.gone is None and len(holds) > len(of_first):
+        is_legacy_server = answer.gone is None
+        if is_legacy_server and len(holds) > len(of_first):
             self._maximum = 1
             holds = of_first
         gone = set(answer.gone or ())

@@ -19,6 +19,7 @@ clock below a quarter of its speed either.
 
 import math
 
+from coordd.messages import levels
 from coordd.server.settings import ClientSettings
 
 GRACE_SECONDS = 0.5
@@ -37,8 +38,6 @@ _LARGE_FLEET_RATE = 2_000
 _INTERVALS_PER_TIMEOUT = 3
 _MAX_INTERVAL_SECONDS = 60.0
 """Agents never wait longer."""
-_GROWING_TIMEOUT_LEVEL = 12
-"""Below this feature level, the leader may be of a version whose timeout does not grow."""
 
 
 class DetectorClock:
@@ -74,7 +73,7 @@ class DetectorClock:
 def heartbeat_interval(settings: ClientSettings, agents: int, feature_level: int) -> float:
     """Return the seconds between an agent's heartbeats in a fleet of this size."""
     within_timeout = min(agents / _SMALL_FLEET_RATE, settings.heartbeat_timeout_ms / 1000 / _INTERVALS_PER_TIMEOUT)
-    beyond_timeout = agents / _LARGE_FLEET_RATE if feature_level >= _GROWING_TIMEOUT_LEVEL else 0.0
+    beyond_timeout = agents / _LARGE_FLEET_RATE if feature_level >= levels.GROWING_HEARTBEAT_TIMEOUT else 0.0
     return min(max(settings.heartbeat_interval_ms / 1000, within_timeout, beyond_timeout), _MAX_INTERVAL_SECONDS)
 
 

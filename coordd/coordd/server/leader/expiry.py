@@ -1,4 +1,6 @@
-"""The leader's expiry timers for sessions, clients and nodes. No I/O.
+"""The leader's expiry timers for sessions, etcd's leases, clients and nodes. No I/O.
+
+An etcd lease is a session with a TTL, so `SessionTimers` expires leases too.
 
 Deadlines are kept only in memory, and a new leader restarts them all. So expiry may be late, but
 never early (rule 94). The timers of sessions, clients and nodes run on a `DetectorClock`.

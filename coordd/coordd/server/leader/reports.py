@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from coordd.messages import levels
 from coordd.messages.reports import ClusterStatus, LeaderMove, ServerCondition, ServerReport
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.group_voters import newest_status
 from coordd.types import server_name
 
-FEATURE_LEVEL = 12
 MEMORY_SECONDS = 3600.0
 """How long failures and leader moves are remembered."""
 _INTERVAL_SECONDS = 1.0
@@ -121,7 +121,7 @@ class Reports:
 
     def _send(self, now: float) -> None:
         receivers = [member for member in self._node.members if member.id != self._me]
-        if not receivers or self._node.machine.feature_level < FEATURE_LEVEL:
+        if not receivers or self._node.machine.feature_level < levels.LEADER_REPORTS:
             return
         boot, condition = self._node.raft.replica.boot, self._own(now)
         moves = tuple((move, now - at) for move, at in self.moves.items())

@@ -28,9 +28,6 @@ from coordd.server.peers.key_rotation import keys_of
 from coordd.settings.formats import ADDRESS
 from coordd.types import Member, Term, server_name
 
-_REACHED_AT_LEVEL = 10
-"""The lowest level at which a hello reports the address where its receiver is reached."""
-
 
 def next_level(active: int, supported: Sequence[int | None]) -> int | None:
     """Return the highest level that all members support, or None if it is not above the active one,
@@ -137,7 +134,7 @@ class Levels:
         in_settings = self._me is None or self._me.raft_address != ""
         return (
             not in_settings
-            and level >= _REACHED_AT_LEVEL
+            and level >= levels.REPORTED_ADDRESSES
             and self.reported_addresses().keys().isdisjoint(keys_of(member))
         )
 

@@ -14,14 +14,15 @@ An unfiltered result has the index of its topics. From feature level 13 it has a
 the last change of the token's permissions, because the token may have seen less before.
 """
 
-from collections import OrderedDict
+from dataclasses import dataclass
 from hashlib import blake2b
-from typing import NamedTuple
 
 import msgspec
 
 from coordd.access.authorizer import DENY_ALL
 from coordd.access.builtin import ANONYMOUS
+from coordd.lru import LruCache
+from coordd.messages import levels
 from coordd.messages.query import Query, QueryResult
 from coordd.messages.timeline import Timeline
 from coordd.state.machine import Machine
@@ -36,12 +37,10 @@ MAX_BYTES = 24 << 20
 results. A client that blocks on an evicted result receives it again, unchanged."""
 _TOPIC_BYTES, _MAX_PREFIX_LENGTH = 384, 1024
 _MAX_TOKENS = 32_768
-_FLOOR_LEVEL = 13
-"""Below this level some servers may know no floor. An agent polls while its subscription has a higher
-index than its reads, so all servers must agree."""
 
 
-class _Seen(NamedTuple):
+@dataclass(slots=True)
+class _Seen:
     content: bytes
     first: Index
     """The index that the content gets."""
@@ -55,35 +54,25 @@ class _SeenResults:
 
     def __init__(self, history: TopicHistory) -> None:
         self._history = history
-        self._entries: OrderedDict[bytes, _Seen] = OrderedDict()
-        self._bytes = 0
+        self._entries = LruCache[bytes, _Seen](MAX_BYTES, _size, lambda _, seen: history.untrack(seen.topics))
 
     def index(self, key: bytes, content: bytes, topics: tuple[Topic, ...], applied: Index, newest: Index) -> Index:
         """Record the content at the index `applied`, and return its index. `newest` is the index of
         the current state."""
         seen = self._entries.get(key)
         if seen is None:
-            self._add(key, _Seen(content, applied, applied, topics), newest)
+            self._history.track(topics, newest)
+            self._entries.put(key, _Seen(content, applied, applied, topics))
             return applied
-        self._entries.move_to_end(key)
         if applied < seen.last:  # from an older snapshot
             return seen.first if content == seen.content and seen.first <= applied else applied
         if content == seen.content and self._history.changed_at_most_once(topics, seen.last):
-            self._entries[key] = seen._replace(last=applied)
+            seen.last = applied
         elif applied > seen.first:
-            self._entries[key] = seen._replace(content=content, first=applied, last=applied)
+            seen.content, seen.first, seen.last = content, applied, applied
         # Otherwise the content has changed without an entry, as when a token expires. It gets a
         # higher index as soon as there is one.
-        return self._entries[key].first
-
-    def _add(self, key: bytes, seen: _Seen, newest: Index) -> None:
-        self._history.track(seen.topics, newest)
-        self._entries[key] = seen
-        self._bytes += _size(seen.topics)
-        while self._bytes > MAX_BYTES:
-            _, oldest = self._entries.popitem(last=False)
-            self._bytes -= _size(oldest.topics)
-            self._history.untrack(oldest.topics)
+        return seen.first
 
 
 class RestrictedIndexes:
@@ -113,7 +102,8 @@ class RestrictedIndexes:
 
     def floor(self, machine: Machine, accessor: str, query: Query) -> Index:
         """Return the lowest index for a token's unfiltered result. It is the same on all servers."""
-        if machine.feature_level < _FLOOR_LEVEL or not is_restricted(query, DENY_ALL):
+        # All servers must agree on the floor: an agent polls while its subscription's index exceeds that of its reads.
+        if machine.feature_level < levels.PERMISSION_WAKEUPS or not is_restricted(query, DENY_ALL):
             return 0
         acl_index = machine.topic_index((("acl",),))
         if acl_index != self._floors_at or len(self._floors) >= _MAX_TOKENS:
@@ -129,8 +119,8 @@ def _shortened(topic: Topic) -> Topic:
     return (KV_PREFIX, topic[1][:_MAX_PREFIX_LENGTH]) if is_long else topic
 
 
-def _size(topics: tuple[Topic, ...]) -> int:
-    return sum(_TOPIC_BYTES + len(topic[-1]) for topic in topics)
+def _size(key: bytes, seen: _Seen) -> int:
+    return sum(_TOPIC_BYTES + len(topic[-1]) for topic in seen.topics)
 
 
 def _hash(value: object) -> bytes:

@@ -42,7 +42,6 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.group_voters import health_of, weakness
 from coordd.server.leader.membership_changes import MembershipChanges
 from coordd.server.leader.placer import Placer, StatusSampler
-from coordd.server.leader.reports import FEATURE_LEVEL as REPORTS_LEVEL
 from coordd.server.leader.reports import Reports
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members import address_change
@@ -293,7 +292,7 @@ class Operator:
     def _require_usable(self, *addresses: str) -> None:
         """Raise ConflictError if some server is too old for host names in these addresses."""
         if named := [address for address in addresses if address and not is_numeric(address)]:
-            self._levels.require_level(features.NAMES, f"the name in {named[0]}")
+            self._levels.require_level(features.HOST_NAMES, f"the name in {named[0]}")
 
     def _require_resolved(self, *addresses: str) -> None:
         """Raise ConflictError for unknown host names, BusyError while they are looked up."""
@@ -305,7 +304,7 @@ class Operator:
 
     def _require_standby(self, request: wire.AddServerRequest) -> None:
         """Check that a standby can be added. Raises: ConflictError."""
-        self._levels.require_level(2, "a standby")
+        self._levels.require_level(features.STANDBYS, "a standby")
         replaced = self._find(request.replaces) if request.replaces else None
         if self._node.configuration and replaced in self._node.configuration.voters:
             raise ConflictError(f"{request.replaces} votes, and a standby does not: add this one without --standby")
@@ -369,7 +368,7 @@ class Operator:
     def _change_key(self, request: wire.ChangeKeyRequest, waiter: Waiter, now: float) -> None:
         self.must_lead()
         require_key(request.public_key)
-        self._levels.require_level(2, "another key")
+        self._levels.require_level(features.KEY_ROTATION, "another key")
         server = self._find(request.server)
         change = key_rotation.announced(self._node.members, server, request.public_key)
         self._begin(self.changes.request(change, now))
@@ -457,7 +456,7 @@ class Operator:
         self.changes.turn(now)
         self._change_automatically(now)
         # The root cluster also places the leaders of its groups, once its servers exchange reports.
-        if self._deps.delegated_acl is None or self._node.machine.feature_level < REPORTS_LEVEL:
+        if self._deps.delegated_acl is None or self._node.machine.feature_level < features.LEADER_REPORTS:
             self.reports.tick(now)
             self.placer.tick(now)
         self.admissions.turn(now)
@@ -542,7 +541,7 @@ class Operator:
             known = [candidate for candidate in addresses if candidate in self._resolver.addresses(member.raft_address)]
             return next(iter(known or addresses), "") or self._links.address_of(member, now)
 
-        with_names = self._node.machine.feature_level >= features.NAMES
+        with_names = self._node.machine.feature_level >= features.HOST_NAMES
         return address_change.due(members, place_of, said_by, self._resolver, with_names=with_names)
 
     def _key_in_use(self, member: Member) -> str | None:

@@ -317,9 +317,10 @@ class Writes:
         if isinstance(command, AclEnrol):
             return replace(command, by=accessor)
         if isinstance(command, PutPreparedQuery):
-            shares = self._node.machine.feature_level >= 4 and not authorizer.unrestricted
+            shares = self._node.machine.feature_level >= features.PREPARED_QUERY_OWNERS and not authorizer.unrestricted
             return replace(command, owner=accessor if shares else "")
-        owner = accessor if self._node.machine.acl_enabled and self._node.machine.feature_level > 1 else ""
+        machine = self._node.machine
+        owner = accessor if machine.acl_enabled and machine.feature_level >= features.SESSION_OWNERS else ""
         if isinstance(command, CreateSession) and command.owner != owner:
             return replace(command, owner=owner)
         if isinstance(command, Transaction) and any(isinstance(step.change, CreateSession) for step in command.steps):

@@ -1,7 +1,6 @@
 """Recent results with their encodings, so that each is built and encoded once for each change,
 however many clients wait for it and whatever is requested in between."""
 
-from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -9,6 +8,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.lru import LruCache
 from coordd.messages.codec import encode_value
 from coordd.messages.query import (
     KvList,
@@ -52,9 +52,7 @@ class AnswerCache:
     depends on, apart from the state. Call `clear` when the state is replaced."""
 
     def __init__(self) -> None:
-        self._entries: OrderedDict[Hashable, Cached] = OrderedDict()
-        self._by_value: dict[int, msgspec.Raw] = {}
-        self.bytes = 0
+        self.clear()
         self.now = 0.0
         """The time of the last call of `expire`."""
 
@@ -83,8 +81,7 @@ class AnswerCache:
         self._put((encode_query(query), whose), answer, (answer.value,), answer.index, applied)
 
     def get(self, key: Hashable) -> Cached | None:
-        if (cached := self._entries.get(key)) is not None:
-            self._entries.move_to_end(key)
+        if (cached := self.lru.get(key)) is not None:
             cached.used_at = self.now
         return cached
 
@@ -94,18 +91,13 @@ class AnswerCache:
     def _put(self, key: _Key, item: Any, values: tuple[QueryResult, ...], version: Index, applied: Index) -> Cached:
         """Add an item. The newest one is kept even if it exceeds the limit alone. An item for a
         very large query is only returned: such queries are rarely shared."""
-        if key in self._entries:
-            self._remove(key)
+        self.lru.pop(key)  # first, because the old item may have the same values
         encodings = {id(value): msgspec.Raw(encode_value(value)) for value in values}
         size = sum(map(len, encodings.values())) + len(key[0]) + len(values) * _OVERHEAD_BYTES
         cached = Cached(item, version, applied, values, size, self.now, self.now)
-        if len(key[0]) > _MAX_QUERY_BYTES:
-            return cached
-        self._entries[key] = cached
-        self._by_value.update(encodings)
-        self.bytes += size
-        while self.bytes > MAX_BYTES and len(self._entries) > 1:
-            self._remove(next(iter(self._entries)))
+        if len(key[0]) <= _MAX_QUERY_BYTES:
+            self._by_value.update(encodings)
+            self.lru.put(key, cached)
         return cached
 
     def encoded(self, value: QueryResult) -> msgspec.Raw | None:
@@ -115,17 +107,13 @@ class AnswerCache:
     def expire(self, now: float) -> None:
         """Drop unused results. To be called regularly."""
         self.now = now
-        while self._entries and next(iter(self._entries.values())).used_at <= now - IDLE_SECONDS:
-            self._remove(next(iter(self._entries)))
+        self.lru.evict_while(lambda cached: cached.used_at <= now - IDLE_SECONDS)
 
     def clear(self) -> None:
-        self._entries.clear()
-        self._by_value.clear()
-        self.bytes = 0
+        self.lru = LruCache[Hashable, Cached](MAX_BYTES, lambda _, cached: cached.size, self._drop_encodings)
+        self._by_value: dict[int, msgspec.Raw] = {}
 
-    def _remove(self, key: Hashable) -> None:
-        cached = self._entries.pop(key)
-        self.bytes -= cached.size
+    def _drop_encodings(self, key: Hashable, cached: Cached) -> None:
         for value in cached.values:
             self._by_value.pop(id(value), None)
 

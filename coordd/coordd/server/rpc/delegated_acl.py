@@ -11,11 +11,10 @@ wait here for about a millisecond until their token is resolved. On a timeout th
 another server, and this server transfers leadership (`root_link.py`).
 
 Waiting requests have a byte quota per connection, and one for all tokens not previously seen as
-valid. At most `_AT_ONCE` lookups are in flight, so unauthenticated clients can't overload the root
+valid. At most `_MAX_IN_FLIGHT` lookups are in flight, so unauthenticated clients can't overload the root
 cluster with invalid tokens. Connections are served round-robin.
 """
 
-from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
@@ -23,6 +22,7 @@ from typing import NamedTuple
 from coordd.access.authorizer import Authorizer
 from coordd.access.cache import AuthorizerCache
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
+from coordd.lru import LruCache
 from coordd.messages.client import PROTOCOL_VERSION, Error, Read, ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.query import ResolveToken, TokenRules
@@ -41,11 +41,11 @@ _OLDEST_STATE_MS = 3_600_000
 """How long a partitioned server keeps resolving tokens. Until it has heard from a leader it
 resolves none: its state may predate the enabling of ACLs."""
 _MAX_FAILED_LOOKUPS = 1_024
-_AT_ONCE = 64
+_MAX_IN_FLIGHT = 64
 _MAX_WAITING_BYTES, _MIN_BYTES = 32 * 1024 * 1024, 1_024
 _OF_CONNECTION = Share(1 / 16, "over this connection")
 """Enough for the largest frame. A request that is larger in memory takes the whole quota."""
-_OF_UNKNOWN = Share(1 / 2, "with tokens that are not known yet")
+_OF_UNKNOWN = Share(1 / 2, "with unresolved tokens")
 
 Then = Callable[[], None]
 """Called when a token is resolved, or the lookup has timed out."""
@@ -57,13 +57,13 @@ class _FailedLookup(NamedTuple):
     """True if there is no such token, False if the lookup timed out."""
 
 
-class _Question(NamedTuple):
+class _LookupKey(NamedTuple):
     token: str
-    surely: bool
+    linearizable: bool
     """Whether the lookup must be linearizable."""
 
 
-class _OpenQuestion(NamedTuple):
+class _PendingLookup(NamedTuple):
     at: float
     waiting: list[tuple[Caller, int, Then]]
     """The caller, size and callback of each waiting request."""
@@ -82,15 +82,15 @@ class DelegatedAcl:
         linearizable lookup."""
         self.clock = clock
         self._valid = AuthorizerCache()
-        self._others: OrderedDict[str, _FailedLookup] = OrderedDict()
+        self._failed = LruCache[str, _FailedLookup](_MAX_FAILED_LOOKUPS)
         """Cached results for invalid tokens, kept apart so that they can't evict valid ones."""
-        self._next: dict[bytes, dict[_Question, _OpenQuestion]] = {}
+        self._next: dict[bytes, dict[_LookupKey, _PendingLookup]] = {}
         """Unsent lookups, by connection. Only these are shared between requests, because a lookup
         in flight may be too stale for a new request."""
-        self._under_way: dict[int, tuple[_Question, _OpenQuestion]] = {}
+        self._in_flight: dict[int, tuple[_LookupKey, _PendingLookup]] = {}
         self._number = 0
         self._heard_at = clock()
-        self._quota = Quota(_MAX_WAITING_BYTES, "bytes wait until it is known what their tokens may do")
+        self._quota = Quota(_MAX_WAITING_BYTES, "bytes in requests that wait for token resolution")
 
     @property
     def is_silent(self) -> bool:
@@ -101,7 +101,7 @@ class DelegatedAcl:
     def of(self, token: str) -> tuple[str, Authorizer] | None:
         """Return a token's accessor and authorizer, or None if there is no such token. Raises:
         NoLeaderError if the token is not resolved."""
-        valid, failed = self._valid.get(token), self._others.get(token)
+        valid, failed = self._valid.get(token), self._failed.entries.get(token)
         # The request may have waited for something else since its token was resolved.
         oldest = self.clock() - KEPT_SECONDS - _ANSWER_SECONDS
         if valid is not None and valid.resolved_at >= oldest:
@@ -122,16 +122,16 @@ class DelegatedAcl:
         now, valid = self.clock(), self._valid.get(token)
         if valid is not None and now - valid.resolved_at <= KEPT_SECONDS:
             if now - valid.resolved_at > _RENEWED_AFTER_SECONDS:
-                self.ask(token, surely=False)
+                self.look_up(token, linearizable=False)
             return True
-        other = self._others.get(token)
-        if other is not None and now - other.at <= _FAILED_LOOKUP_SECONDS:
+        failed = self._failed.entries.get(token)
+        if failed is not None and now - failed.at <= _FAILED_LOOKUP_SECONDS:
             return True
-        self.ask(token, connection, then, size, surely=False)
+        self.look_up(token, connection, then, size, linearizable=False)
         return False
 
-    def ask(
-        self, token: str, connection: bytes = b"", then: Then | None = None, size: int = 0, *, surely: bool = True
+    def look_up(
+        self, token: str, connection: bytes = b"", then: Then | None = None, size: int = 0, *, linearizable: bool = True
     ) -> None:
         """Look up a token's permissions, then call `then`. Raises: BusyError."""
         caller: Caller = ((_OF_CONNECTION, connection),)
@@ -139,8 +139,8 @@ class DelegatedAcl:
             caller += () if token and self._valid.get(token) else ((_OF_UNKNOWN, ""),)
             size = min(max(size, _MIN_BYTES), int(_OF_CONNECTION.part * _MAX_WAITING_BYTES))
             self._quota.acquire(caller, size)
-        questions = self._next.setdefault(connection, {})
-        lookup = questions.setdefault(_Question(token, surely), _OpenQuestion(self.clock(), []))
+        queued = self._next.setdefault(connection, {})
+        lookup = queued.setdefault(_LookupKey(token, linearizable), _PendingLookup(self.clock(), []))
         if then is not None:
             lookup.waiting.append((caller, size, then))
         self._send()
@@ -152,7 +152,7 @@ class DelegatedAcl:
                 self.on_report(frame[1:])
                 continue
             reply = decode_reply(frame)
-            if (in_flight := self._under_way.pop(reply.id, None)) is not None:
+            if (in_flight := self._in_flight.pop(reply.id, None)) is not None:
                 self._answered(*in_flight, reply.body)
         self._send()
 
@@ -160,34 +160,34 @@ class DelegatedAcl:
         """Time out overdue lookups."""
         self.knows("")  # so `is_silent` is known without requests, too
         late = self.clock() - _ANSWER_SECONDS
-        for number in [number for number, (_, lookup) in self._under_way.items() if lookup.at <= late]:
-            self._answered(*self._under_way.pop(number), None)
-        for connection, questions in list(self._next.items()):
-            self._next[connection] = {question: lookup for question, lookup in questions.items() if lookup.at > late}
-            for question in questions.keys() - self._next[connection].keys():
-                self._answered(question, questions[question], None)
+        for number in [number for number, (_, lookup) in self._in_flight.items() if lookup.at <= late]:
+            self._answered(*self._in_flight.pop(number), None)
+        for connection, queued in list(self._next.items()):
+            self._next[connection] = {key: lookup for key, lookup in queued.items() if lookup.at > late}
+            for key in queued.keys() - self._next[connection].keys():
+                self._answered(key, queued[key], None)
         self._send()
 
     def _send(self) -> None:
         """Send queued lookups, up to the in-flight limit."""
         self.pipe.flush()
-        while self._next and len(self._under_way) < _AT_ONCE:
-            connection, questions = next(iter(self._next.items()))
+        while self._next and len(self._in_flight) < _MAX_IN_FLIGHT:
+            connection, queued = next(iter(self._next.items()))
             del self._next[connection]
-            if not questions:
+            if not queued:
                 continue
-            self._next[connection] = questions  # round-robin: move to the back
-            question = next(iter(questions))
+            self._next[connection] = queued  # round-robin: move to the back
+            key = next(iter(queued))
             self._number += 1
-            body = Read(ResolveToken(), "consistent" if question.surely else "stale", _OLDEST_STATE_MS)
-            request = Request(PROTOCOL_VERSION, self._number, question.token, int(1000 * _ANSWER_SECONDS), body)
+            body = Read(ResolveToken(), "consistent" if key.linearizable else "stale", _OLDEST_STATE_MS)
+            request = Request(PROTOCOL_VERSION, self._number, key.token, int(1000 * _ANSWER_SECONDS), body)
             if not self.pipe.send(encode_request(request)):
                 return
-            self._under_way[self._number] = question, questions.pop(question)
+            self._in_flight[self._number] = key, queued.pop(key)
 
-    def _answered(self, question: _Question, lookup: _OpenQuestion, body: ReplyBody | None) -> None:
+    def _answered(self, key: _LookupKey, lookup: _PendingLookup, body: ReplyBody | None) -> None:
         """Handle a reply (None for a timeout), and resume the waiting requests."""
-        token, now = question.token, self.clock()
+        token, now = key.token, self.clock()
         is_valid = self._store_valid(token, body, now)
         is_missing = isinstance(body, Error) and body.code == DeniedError.code
         if is_valid or is_missing:
@@ -195,10 +195,8 @@ class DelegatedAcl:
         if is_missing:
             self._valid.remove(token)
         if not is_valid:
-            self._others[token] = _FailedLookup(now, is_missing)
-            if len(self._others) > _MAX_FAILED_LOOKUPS:
-                self._others.popitem(last=False)
-        self.is_denial_final = is_missing or (is_valid and question.surely)
+            self._failed.put(token, _FailedLookup(now, is_missing))
+        self.is_denial_final = is_missing or (is_valid and key.linearizable)
         for caller, size, then in lookup.waiting:
             self._quota.release(caller, size)
             then()
@@ -209,7 +207,7 @@ class DelegatedAcl:
         if isinstance(body, ReadResult) and isinstance(body.value, TokenRules):
             with suppress(CoorddError):  # rules that can't be read
                 self._valid.put(token, body.value, now)
-                self._others.pop(token, None)
+                self._failed.pop(token)
                 return True
         return False
 
