@@ -96,7 +96,7 @@ class ReadBarrier:
             else:
                 self._answers.answer(waiter, error_body(unresolved_token_error()))
 
-        delegated.look_up(token, waiter.connection, known, waiter.size)
+        delegated.ask(token, waiter.connection, known, waiter.size)
 
     def await_leader(self, waiter: Waiter, then: Callable[[float], ReplyBody | None], now: float) -> bool:
         """Answer with the result of `then(now)` once there is a leader, or after

@@ -231,7 +231,7 @@ class ClientHandler:
         self._changes |= self._node.machine.changes
         self.watches.changed(self._node.machine.changes)
         began = now = clock()
-        if len(self.watches.due) <= _SHOWN_FIRST and began >= self._answered_first_until:
+        if len(self.watches.due.owners) <= _SHOWN_FIRST and began >= self._answered_first_until:
             self.reads.serve_watches(clock)
             now = clock()
             if now - began > SLICE_SECONDS:

@@ -76,7 +76,7 @@ class Reads:
     @property
     def unfinished(self) -> bool:
         """Return whether the next loop iteration has work that it can do without waiting."""
-        return self._barrier.unfinished or bool(self._watches.due) or self._node.queries.is_busy
+        return self._barrier.unfinished or bool(self._watches.due.owners) or self._node.queries.is_busy
 
     def turn(self, clock: Callable[[], float]) -> bool:
         """Begin new reads, and answer what can be answered within a time slice. Returns whether
@@ -93,7 +93,7 @@ class Reads:
 
     def serve_watches(self, clock: Callable[[], float]) -> None:
         """Evaluate the watches that are due, until a time slice is used up."""
-        if self._watches.due:
+        if self._watches.due.owners:
             current_at = self.views.current_at(clock())
             for watch in until(begin_slice(clock), self._watches.take_due(_MAX_WATCHES_PER_SLICE, clock)):
                 self._woken(watch, clock())

@@ -404,7 +404,7 @@ class Watches:
             room -= len(watches)
             for watch in watches:
                 self.wake(watch)
-        if not self.due:
+        if not self.due.owners:
             self._wake_backlog()
 
     def _wake_backlog(self) -> None:

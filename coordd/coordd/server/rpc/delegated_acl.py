@@ -122,15 +122,15 @@ class DelegatedAcl:
         now, valid = self.clock(), self._valid.get(token)
         if valid is not None and now - valid.resolved_at <= KEPT_SECONDS:
             if now - valid.resolved_at > _RENEWED_AFTER_SECONDS:
-                self.look_up(token, linearizable=False)
+                self.ask(token, linearizable=False)
             return True
         failed = self._failed.entries.get(token)
         if failed is not None and now - failed.at <= _FAILED_LOOKUP_SECONDS:
             return True
-        self.look_up(token, connection, then, size, linearizable=False)
+        self.ask(token, connection, then, size, linearizable=False)
         return False
 
-    def look_up(
+    def ask(
         self, token: str, connection: bytes = b"", then: Then | None = None, size: int = 0, *, linearizable: bool = True
     ) -> None:
         """Look up a token's permissions, then call `then`. Raises: BusyError."""

@@ -129,7 +129,7 @@ class FairQueue(Generic[T]):
     def serve(self, clock: Callable[[], float], maximum: int | None = None) -> Iterator[T]:
         """Remove and yield at most `maximum` items, and no more than are queued now. Each owner is
         charged the time until the caller takes the next item or stops."""
-        for _ in range(len(self) if maximum is None else min(maximum, len(self))):
+        for _ in range(len(self.owners) if maximum is None else min(maximum, len(self.owners))):
             if not self.owners:
                 return
             item, owner = self.pop()
