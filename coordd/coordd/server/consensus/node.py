@@ -181,6 +181,12 @@ class Node(Role):
         replica = self.raft.replica
         return replica.leader not in (None, replica.me) and not self._links.reaches(replica.leader)
 
+    def silence_s(self, peer: ServerId) -> float:
+        """Return the time since a peer last answered this leader, at most the age of the leadership."""
+        leading = self.raft.replica.leading
+        progress = leading.peers.get(peer) if leading else None
+        return self._clock() - progress.contact if progress else math.inf
+
     def _transfer_if_full(self, now: float) -> None:
         """Transfer leadership if this disk is full and another server has space. Otherwise stay
         leader and keep serving reads."""

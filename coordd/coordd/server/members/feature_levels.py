@@ -28,6 +28,9 @@ from coordd.server.peers.key_rotation import keys_of
 from coordd.settings.formats import ADDRESS
 from coordd.types import Member, Term, server_name
 
+_HELLO_TIMEOUT_S = 5.0
+"""How long a member may be silent before its unknown level is an error. A new leader knows no levels yet."""
+
 
 def next_level(active: int, supported: Sequence[int | None]) -> int | None:
     """Return the highest level that all members support, or None if it is not above the active one,
@@ -173,7 +176,9 @@ class Levels:
         behind = [
             f"{name} supports level {level} only" for name, level in supported if level is not None and level < needed
         ]
-        behind += [f"{name} is not reached" for name, level in supported if level is None]
+        unknown = [member.id for member in self._node.members if self.supported_by(member) is None]
+        if behind or any(self._node.silence_s(server) > _HELLO_TIMEOUT_S for server in unknown):
+            behind += [f"{server_name(server)} is not reached" for server in unknown]
         what = f"{what} needs feature level {needed}, the cluster is at {active}"
         if not behind and any(map(self._is_holding, self._node.members)):
             raise ConflictError(f"{what}: not until `coordctl operator upgrade finalize` has ended the upgrade's hold")
