@@ -197,9 +197,9 @@ def _add_parameters(run: Callable[..., None], function: Callable[..., None]) -> 
         for key, type_ in SHARED.items()
         if key not in signature.parameters
     ]
-    parameters = [*(one.replace(kind=kind) for one in own), *shared]
+    parameters = [*(parameter.replace(kind=kind) for parameter in own), *shared]
     run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-    run.__annotations__ = {one.name: one.annotation for one in parameters}
+    run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
 
 
 def _report(error: CoorddError, render: Renderer, call: Call | None) -> ExitCode:

@@ -62,7 +62,7 @@ class Link:
 
     def to_group(self, group: GroupInfo) -> "Link":
         """Return a connection to the servers of a group. The caller closes it."""
-        servers = [f"{one.address}@{one.public_key}" for one in group.servers]
+        servers = [f"{server.address}@{server.public_key}" for server in group.servers]
         return Link(self._resolved.with_servers(servers, f"group {group.name}"))
 
     def close(self) -> None:
@@ -89,10 +89,10 @@ class Link:
         in order."""
         rest = iter(commands)
         while batch := list(islice(rest, _MAX_IN_FLIGHT)):
-            writes = [self.client.start(request_types.write(one)) for one in batch]
-            for one in writes:
+            writes = [self.client.start(request_types.write(command)) for command in batch]
+            for write in writes:
                 try:
-                    yield one.result()
+                    yield write.result()
                 except (ConflictError, DeniedError, HistoryOffError, InvalidError) as error:
                     yield error
 
@@ -119,7 +119,7 @@ class Link:
         if isinstance(result, Registered):
             return list(result.services)
         entries = result.entries if isinstance(result, Catalog) else ()
-        return [RegisteredService(one.service) for entry in entries for one in entry.services]
+        return [RegisteredService(info.service) for entry in entries for info in entry.services]
 
     def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> Client:
         addresses = [(server.client_address, server.public_key) for server in servers]
@@ -139,7 +139,7 @@ class Link:
         direct = self._direct(servers, SERVER_TIMEOUT_SECONDS)
         try:
             pending: dict[str, Future[Info]] = {
-                one.public_key: direct.start(request_types.info(one.client_address)) for one in servers
+                server.public_key: direct.start(request_types.info(server.client_address)) for server in servers
             }
             return {key: answer for key, future in pending.items() if (answer := _answer(future)) is not None}
         finally:
@@ -182,7 +182,7 @@ def _client(resolved: Resolved) -> "Client | HttpClient":
             settings.http, token=token, timeout=timeout, tls=tls_of(settings), auth=settings.http_auth, datacenter=there
         )
     if resolved.direct:
-        servers = [(one.address, one.public_key) for one in resolved.servers]
+        servers = [(server.address, server.public_key) for server in resolved.servers]
         return Client(servers, token=token, timeout=timeout, name="coordctl", datacenter=there)
     return Client(
         agent=f"ipc://{_agent_socket(resolved)}", token=token, timeout=timeout, name="coordctl", datacenter=there

@@ -44,7 +44,7 @@ def instance_document(entry: HealthEntry) -> Document:
         "node_address": entry.node.address,
         "node_meta": entry.node.meta,
         **with_defaults(entry.service.later),
-        "checks": [check_document(one) for one in entry.checks],
+        "checks": [check_document(check) for check in entry.checks],
     }
 
 
@@ -76,7 +76,7 @@ def node_document(node: NodeInfo) -> Document:
 
 def lock_document(lock: LockInfo, session: SessionInfo | None = None) -> Document:
     """Describe a lock. `session` is the holder's."""
-    holders = [{"token": one.token, **_user_document(one)} for one in lock.holders]
+    holders = [{"token": holder.token, **_user_document(holder)} for holder in lock.holders]
     return {
         "name": lock.name,
         "kind": "key" if lock.key else "lock",
@@ -104,14 +104,14 @@ def past_document(past: PastHolder) -> Document:
     }
 
 
-def _user_document(one: LockHolder | LockWaiter) -> Document:
-    facts = {name: getattr(one.user, name) for name in ("host", "user", "process", "purpose")}
+def _user_document(contender: LockHolder | LockWaiter) -> Document:
+    facts = {name: getattr(contender.user, name) for name in ("host", "user", "process", "purpose")}
     return {
-        "session": one.session,
-        "shared": one.shared,
+        "session": contender.session,
+        "shared": contender.shared,
         **facts,
-        "by": described_user(one.user),
-        "since": moment(one.since),
+        "by": described_user(contender.user),
+        "since": moment(contender.since),
     }
 
 

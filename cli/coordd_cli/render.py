@@ -39,9 +39,9 @@ def as_object(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         return {field: as_object(getattr(value, field)) for field in value.__struct_fields__}
     if isinstance(value, Mapping):
-        return {key: as_object(one) for key, one in value.items()}
+        return {key: as_object(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [as_object(one) for one in value]
+        return [as_object(item) for item in value]
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     return str(value) if isinstance(value, Path) else value
@@ -56,7 +56,7 @@ def escaped(document: str) -> str:
     Encoders do this only for those below U+0020."""
     if document.isascii() and "\x7f" not in document:
         return document
-    return _BEYOND_ASCII.sub(lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], document)
+    return _BEYOND_ASCII.sub(lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], document)
 
 
 def visible(value: Any) -> str:
@@ -70,7 +70,7 @@ def visible(value: Any) -> str:
     if isinstance(value, bytes):
         value = value.decode(errors="backslashreplace")
     if isinstance(value, Mapping):
-        value = " ".join(f"{key}={one}" for key, one in value.items())
+        value = " ".join(f"{key}={item}" for key, item in value.items())
     elif isinstance(value, list | tuple):
         value = " ".join(map(str, value))
     text = str(value)
@@ -157,7 +157,7 @@ class Renderer:
 def _width(text: str) -> int:
     if text.isascii():
         return len(text)
-    return sum(0 if combining(one) else 2 if east_asian_width(one) in "WF" else 1 for one in text)
+    return sum(0 if combining(char) else 2 if east_asian_width(char) in "WF" else 1 for char in text)
 
 
 def _wrapped(cell: str, width: int) -> list[str]:

@@ -47,5 +47,5 @@ def handled(numbers: Iterable[int], handler: Callable[[int, FrameType | None], N
             signal.signal(number, handler)
         yield
     finally:
-        for number, one in earlier.items():
-            signal.signal(number, one)
+        for number, previous in earlier.items():
+            signal.signal(number, previous)

@@ -159,8 +159,8 @@ def may_see_service(authorizer: Authorizer, name: str) -> bool:
     return authorizer.allows("service", name, "read")
 
 
-def may_see_check(authorizer: Authorizer, one: CheckInfo) -> bool:
-    return authorizer.allows(*(("service", one.service_name) if one.service_name else ("node", one.node)), "read")
+def may_see_check(authorizer: Authorizer, check: CheckInfo) -> bool:
+    return authorizer.allows(*(("service", check.service_name) if check.service_name else ("node", check.node)), "read")
 
 
 def may_see_server(authorizer: Authorizer, name: str) -> bool:

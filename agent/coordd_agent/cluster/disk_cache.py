@@ -184,9 +184,9 @@ def _for_dns(value: Health | Catalog | ServiceNames | Nodes) -> Health | Catalog
     return value
 
 
-def _bare(one: CheckInfo) -> CheckInfo:
-    check = msgspec.structs.replace(one.check, output="", notes="")
-    return msgspec.structs.replace(one, check=check, definition="")
+def _bare(info: CheckInfo) -> CheckInfo:
+    check = msgspec.structs.replace(info.check, output="", notes="")
+    return msgspec.structs.replace(info, check=check, definition="")
 
 
 def _name(token: str) -> str:

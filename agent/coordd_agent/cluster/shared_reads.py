@@ -155,7 +155,7 @@ class SharedReads:
             result = to_client_error(error)
         self._end(read, result)
 
-    def _end(self, read: _SharedRead, found: ReadResult | CoorddError) -> None:
+    def _end(self, read: _SharedRead, result: ReadResult | CoorddError) -> None:
         self._all -= 1
         self._in_flight[read.key] -= 1
         if not self._in_flight[read.key]:
@@ -168,4 +168,4 @@ class SharedReads:
             self._send_soon(following)
         else:
             self._woken -= read.woken
-        read.answer.set_result(found)
+        read.answer.set_result(result)

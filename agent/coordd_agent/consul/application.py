@@ -338,8 +338,8 @@ class Application:
         caller = request.cluster
         body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
 
-        def show(found: ReadResult | CoorddError) -> Reply:
-            return self._with_common_headers(_render_read(endpoint, outcome, request, keep, found))
+        def show(result: ReadResult | CoorddError) -> Reply:
+            return self._with_common_headers(_render_read(endpoint, outcome, request, keep, result))
 
         plan = Plan(caller.requests, body, caller.token, show)
         self._plans.put(self._key(incoming), plan)

@@ -142,8 +142,8 @@ class Caller:
             done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
             return max((read.result() for read in done), key=lambda result: result.index)
         finally:
-            for one in reads:
-                one.cancel()
+            for task in reads:
+                task.cancel()
             await asyncio.gather(*reads, return_exceptions=True)
 
     async def read_after(self, query: Query, index: int) -> ReadResult:

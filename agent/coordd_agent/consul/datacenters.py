@@ -30,24 +30,24 @@ async def _datacenters(request: Request) -> Answer:
     )
 
 
-def _datacenter(one: DatacenterInfo, is_operator: bool) -> dict[str, Json]:
+def _datacenter(datacenter: DatacenterInfo, is_operator: bool) -> dict[str, Json]:
     return {
-        "Name": one.name,
-        "Reached": one.up,
-        "Fault": one.fault if is_operator else "",
-        "RoundTripMs": round(one.round_trip_us / 1000, 1) if one.round_trip_us else None,
-        "ContactMs": one.contact_ms,
+        "Name": datacenter.name,
+        "Reached": datacenter.up,
+        "Fault": datacenter.fault if is_operator else "",
+        "RoundTripMs": round(datacenter.round_trip_us / 1000, 1) if datacenter.round_trip_us else None,
+        "ContactMs": datacenter.contact_ms,
     }
 
 
-def _copy(one: MirrorInfo) -> Json:
+def _copy(mirror: MirrorInfo) -> Json:
     return {
-        "Prefix": one.prefix,
-        "Datacenter": one.datacenter,
-        "InCharge": one.in_charge,
-        "State": one.state,
-        "Fails": bool(one.stopped or one.trouble),
-        "ContactMs": int(max(0.0, time.time() * 1000 - one.heard_at / 1e6)) if one.heard_at else -1,
+        "Prefix": mirror.prefix,
+        "Datacenter": mirror.datacenter,
+        "InCharge": mirror.in_charge,
+        "State": mirror.state,
+        "Fails": bool(mirror.stopped or mirror.trouble),
+        "ContactMs": int(max(0.0, time.time() * 1000 - mirror.heard_at / 1e6)) if mirror.heard_at else -1,
     }
 
 

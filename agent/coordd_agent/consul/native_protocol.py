@@ -46,19 +46,19 @@ async def _request(request: Request) -> Answer:
     return Answer(encode_reply(Reply(payload.id, reply)), content_type="application/octet-stream")
 
 
-async def _reply(request: Request, asked: LocalRequest) -> ReplyBody:
+async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
     """Answer the native request in the HTTP body. Raises: RequestError."""
-    request.cluster.allow(min(max(0, asked.budget_ms) / 1000, LONGEST_S))
+    request.cluster.allow(min(max(0, call.budget_ms) / 1000, LONGEST_S))
     # The local socket skips this permission check: only the agent's own user can open it, and that
     # user may read all of this.
-    if isinstance(asked.body, InfoRequest | TraceQuestion):
+    if isinstance(call.body, InfoRequest | TraceQuestion):
         READ.require(await request.cluster.authorizer(), request)
-    if isinstance(asked.body, RegisterService):
+    if isinstance(call.body, RegisterService):
         await request.cluster.authorizer()  # first, so that only valid tokens learn about settings
-        request.agent.local.require_for_http(asked.body.checks)
-    if isinstance(asked.body, InfoRequest):
+        request.agent.local.require_for_http(call.body.checks)
+    if isinstance(call.body, InfoRequest):
         return Info(cast(dict[str, str | int | float | bool], dict(request.agent.metrics())))
-    return await request.cluster.request(asked.body)
+    return await request.cluster.request(call.body)
 
 
 ENDPOINTS = (

@@ -53,7 +53,7 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
     schemas, components = msgspec.json.schema_components(declared.values(), ref_template=_REFERENCE + "{name}")
     for kind in Document.__subclasses__():
         if kind.__name__ in components:  # msgspec requires no field that may be missing in a request
-            always = [one.encode_name for one in msgspec.structs.fields(kind) if one.default is msgspec.NODEFAULT]
+            always = [field.encode_name for field in msgspec.structs.fields(kind) if field.default is msgspec.NODEFAULT]
             components[kind.__name__]["required"] = always
     answers = dict(zip(declared, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
@@ -77,7 +77,10 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
 def _operation(endpoint: Endpoint, answer: Json) -> Json:
     reading = endpoint.method == "GET" and endpoint.reads
     cached = (_CACHED,) if reading and endpoint.cache != "none" else ()
-    by_name = {one.name: one for one in (*(_READING if reading else ()), *cached, *_ALL, *endpoint.parameters)}
+    by_name = {
+        parameter.name: parameter
+        for parameter in (*(_READING if reading else ()), *cached, *_ALL, *endpoint.parameters)
+    }
     path_parameters = [
         {"name": name, "in": "path", "required": True, "schema": _SCHEMAS["string"]}
         for name in _PLACE.findall(endpoint.path)
@@ -116,18 +119,18 @@ def _whole_schema(kind: Any) -> Json:
                 return whole(components[part["$ref"]])
             if part.get("format") == "duration":  # "10s", or nanoseconds
                 return part | {"type": ["string", "integer"]}
-            return {name: whole(one) for name, one in part.items() if name != "title" or isinstance(one, dict)}
-        return [whole(one) for one in part] if isinstance(part, list) else part
+            return {name: whole(child) for name, child in part.items() if name != "title" or isinstance(child, dict)}
+        return [whole(child) for child in part] if isinstance(part, list) else part
 
     return whole(schema)
 
 
-def _parameter(one: Parameter) -> Json:
-    shown: dict[str, Any] = {"name": one.name, "in": "query", "description": one.text}
-    if one.kind == "boolean":  # only its presence counts, not its value
+def _parameter(parameter: Parameter) -> Json:
+    shown: dict[str, Any] = {"name": parameter.name, "in": "query", "description": parameter.text}
+    if parameter.kind == "boolean":  # only its presence counts, not its value
         return shown | {"schema": {}}
-    schema = _SCHEMAS[one.kind]
-    return shown | {"schema": {"type": "array", "items": schema} if one.repeated else schema}
+    schema = _SCHEMAS[parameter.kind]
+    return shown | {"schema": {"type": "array", "items": schema} if parameter.repeated else schema}
 
 
 def endpoint_about(others: Iterable[Endpoint]) -> Endpoint:

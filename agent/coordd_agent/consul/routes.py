@@ -114,7 +114,7 @@ class Routes:
             invariant(endpoint.access.complete, "an endpoint does not say who may call it", path=endpoint.path)
             methods[endpoint.method] = endpoint
         for alike in self._shapes.values():
-            alike.sort(key=lambda one: -one.fixed)
+            alike.sort(key=lambda route: -route.fixed)
         self._deepest = max((prefix.count("/") for prefix in self._shapes), default=0)
 
     def find(self, path: str) -> Route | None:

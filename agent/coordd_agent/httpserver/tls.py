@@ -149,8 +149,8 @@ def names_of(settings: TlsSettings) -> frozenset[str]:
 
     try:
         shown = x509.load_pem_x509_certificates(settings.cert_file.read_bytes() if settings.cert_file else b"")[0]
-        found = shown.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        return frozenset(name.lower() for name in found.get_values_for_type(x509.DNSName))
+        alternatives = shown.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return frozenset(name.lower() for name in alternatives.get_values_for_type(x509.DNSName))
     except (OSError, ValueError, x509.ExtensionNotFound):  # OpenSSL accepts some files that `cryptography` can't read
         return frozenset()
 
@@ -161,7 +161,7 @@ def _end(file: Path | None, choose: Callable[[list[datetime]], datetime]) -> flo
     if file is None:
         return None
     try:
-        ends = [one.not_valid_after_utc for one in x509.load_pem_x509_certificates(file.read_bytes())]
+        ends = [certificate.not_valid_after_utc for certificate in x509.load_pem_x509_certificates(file.read_bytes())]
     except (OSError, ValueError):  # OpenSSL accepts some files that `cryptography` can't read
         return None
     return choose(ends).timestamp()

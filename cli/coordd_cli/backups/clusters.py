@@ -70,7 +70,7 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
         same = [origin for origin in origins if origin.id and owner is not None and origin.may_be(owner)]
         owners[backup] = same[0] if len(same) == 1 else owner
     clusters = sorted({owner for owner in owners.values() if owner is not None})
-    chosen = [one for one in clusters if not named or named in one]
+    chosen = [cluster for cluster in clusters if not named or named in cluster]
     if len(chosen) > 1:
         listed = f"these backups belong to several clusters: {', '.join(map(str, clusters))}"
         if named:
@@ -79,7 +79,7 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
             own = asked(link())
         except CoorddError as error:
             raise UsageError(f"{listed}; name one with --cluster ({error})") from error
-        chosen = [one for one in chosen if one.may_be(own)]
+        chosen = [cluster for cluster in chosen if cluster.may_be(own)]
         if not chosen:
             raise UsageError(f"{listed}, and none is of {own}; name one with --cluster")
     if clusters and not chosen:

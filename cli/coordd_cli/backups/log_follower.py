@@ -87,7 +87,7 @@ class LogFollower:
             except (DeniedError, InvalidError):
                 raise
             except CoorddError as error:
-                if self._group or not any(exists(log_of(one)) for one in kept_in(self._directory)):
+                if self._group or not any(exists(log_of(backup)) for backup in kept_in(self._directory)):
                     raise
                 self._wait(f"the log can't be followed for now: {error}")
                 time.sleep(_PAUSE_SECONDS)
@@ -131,7 +131,7 @@ class LogFollower:
 
     def _resumed(self) -> BackupLog | None:
         """Open the newest log in the directory. Return None if it is missing or damaged."""
-        backup = next((one for one in self._own_backups() if exists(log_of(one, self._group))), None)
+        backup = next((backup for backup in self._own_backups() if exists(log_of(backup, self._group))), None)
         start = _start(backup, "", self._group) if backup is not None else None
         if backup is None or start is None:
             return None

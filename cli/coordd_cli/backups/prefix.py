@@ -49,34 +49,39 @@ class Change(NamedTuple):
     def shown(self) -> dict[str, str]:
         """Return the beginnings of both values, for the cells of a table."""
         return {
-            name: "" if one is None else shortened(one.value) for name, one in (("now", self.now), ("then", self.then))
+            name: "" if pair is None else shortened(pair.value)
+            for name, pair in (("now", self.now), ("then", self.then))
         }
 
 
 def differences(then: Iterable[ArchivedKey], now: Iterable[KvPair]) -> list[Change]:
     """Return the keys whose value or flags differ, sorted by key."""
-    earlier, present = {one.key: one for one in then}, {one.key: one for one in now}
+    earlier, present = {pair.key: pair for pair in then}, {pair.key: pair for pair in now}
     changes = [Change(earlier.get(key), present.get(key)) for key in sorted(earlier.keys() | present.keys())]
-    return [one for one in changes if one.then is None or one.now is None or _content(one.then) != _content(one.now)]
+    return [
+        change
+        for change in changes
+        if change.then is None or change.now is None or _content(change.then) != _content(change.now)
+    ]
 
 
 def compare(link: Link, prefix: str, archived: Iterable[ArchivedKey]) -> list[Change]:
     """Compare the present keys below a prefix with those of a backup. Raises: NotFoundError if the
     backup has no such key, DeniedError if the token may not read all of the present ones."""
-    then = [one for one in archived if one.key.startswith(prefix)]
+    then = [pair for pair in archived if pair.key.startswith(prefix)]
     if not then:
         raise NotFoundError(f"no key began with {prefix!r} then")
     now = link.read(KvList(prefix), KvPairs).pairs
     if link.filtered:
         raise DeniedError(f"the token may not read all keys that begin with {prefix!r}")
-    left = {one.key for one in then if not one.lasting or records_holders(one.flags)}
-    left |= {one.key for one in now if records_holders(one.flags)}
-    return differences((one for one in then if one.key not in left), (one for one in now if one.key not in left))
+    left = {pair.key for pair in then if not pair.lasting or records_holders(pair.flags)}
+    left |= {pair.key for pair in now if records_holders(pair.flags)}
+    return differences((pair for pair in then if pair.key not in left), (pair for pair in now if pair.key not in left))
 
 
 def put_back(link: Link, changes: Iterable[Change]) -> int:
     """Restore these keys, and return their number. Raises: RequestError, after all are tried."""
-    old = [(one.then, one.now) for one in changes if one.then is not None and one.kind != "held"]
+    old = [(change.then, change.now) for change in changes if change.then is not None and change.kind != "held"]
     writes = [
         KvPut(then.key, then.value, then.flags, cas=now.modify_index if now is not None else 0) for then, now in old
     ]
@@ -84,5 +89,5 @@ def put_back(link: Link, changes: Iterable[Change]) -> int:
     return len(old)
 
 
-def _content(one: ArchivedKey | KvPair) -> tuple[int, bytes]:
-    return one.flags, one.value
+def _content(pair: ArchivedKey | KvPair) -> tuple[int, bytes]:
+    return pair.flags, pair.value

@@ -129,10 +129,10 @@ def restore(
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
 
 
-def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) -> None:
+def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool) -> None:
     from coordd_cli.backups.prefix import compare, put_back
 
-    changes, meta = compare(call.link, prefix, found.all_keys()), found.first.meta
+    changes, meta = compare(call.link, prefix, backup.all_keys()), backup.first.meta
     if dry_run:
         rows = [change.document() for change in changes]
         if not call.render.json:

@@ -254,12 +254,12 @@ def _knows(call: Call, name: str, cluster_id: str) -> bool:
     return any(remote.cluster_id == cluster_id for remote in datacenters.joined)
 
 
-def _request_remote(call: Call, name: str, asked: "ClientRequest[T]") -> T:
+def _request_remote(call: Call, name: str, request: "ClientRequest[T]") -> T:
     """Send a request to the remote cluster through the local servers, which proves that they can
     reach it."""
     from coordd.client import request_types
 
-    remote = replace(request_types.forward_to_datacenter(name, asked), token="")
+    remote = replace(request_types.forward_to_datacenter(name, request), token="")
     deadline = time.monotonic() + _LINK_TIMEOUT_SECONDS
     retry = RetryPolicy(NoPathError)
     while True:

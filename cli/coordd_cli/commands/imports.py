@@ -186,7 +186,7 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
     return AgentTokens(OldPermissions(old).may_write, own, node, converted.service_token)
 
 
-def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Converted":
+def _convert(call: Call, config: "Found", address: str, public_key: str) -> "Converted":
     from coordd_cli.consul.addresses import find_address, interfaces
     from coordd_cli.consul.conversion import Host, convert
 
@@ -196,7 +196,7 @@ def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Conv
         socket.gethostname(), lambda text: find_address(text or address, known), public_key, servers, _read_directory
     )
     try:
-        return convert(found.settings, host)
+        return convert(config.settings, host)
     except ValueError as error:
         raise UsageError(f"this host's own address is not known: {error}") from error
 

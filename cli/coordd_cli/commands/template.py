@@ -187,11 +187,11 @@ class _Run:
                 views.follow(())
                 views = Latest(self._call)
 
-    def _is_due(self, found: "list[Rendering]") -> bool:
+    def _is_due(self, renderings: "list[Rendering]") -> bool:
         """Return whether to render again for a reason other than a change in the cluster."""
         from coordd_cli.watching.templates import has_changed
 
-        return self._reload.due or any(map(has_changed, found))
+        return self._reload.due or any(map(has_changed, renderings))
 
     def _read_again(self) -> None:
         """Read the templates again, and the token's file too, by closing the connection."""
@@ -203,11 +203,11 @@ class _Run:
                 self._call.render.note(f"{error}; the previous template is used until this is fixed")
         self._call.close()
 
-    def _write(self, views: "Latest", found: "list[Rendering]") -> bool:
+    def _write(self, views: "Latest", renderings: "list[Rendering]") -> bool:
         """Write the files of all templates that could be rendered. Returns False if one of them
         could not be written."""
         written = True
-        for target, rendering in zip(self._targets, found, strict=True):
+        for target, rendering in zip(self._targets, renderings, strict=True):
             hidden = next(filter(None, (_hidden_part(views, query) for query in rendering.queries)), "")
             if rendering.fault:
                 self._fail(CoorddError(rendering.fault))

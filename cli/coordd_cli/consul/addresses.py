@@ -25,7 +25,7 @@ _Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 def _networks(text: str) -> list[_Network]:
-    return [ipaddress.ip_network(one) for one in text.split()]
+    return [ipaddress.ip_network(cidr) for cidr in text.split()]
 
 
 _NOT_FORWARDED = _networks(
@@ -54,7 +54,7 @@ class Interface(NamedTuple):
         return ipaddress.ip_interface(f"{self.address}/{mask}" if mask else self.address)
 
     def is_in(self, networks: Iterable[_Network]) -> bool:
-        return any(self.network.ip in one for one in networks)
+        return any(self.network.ip in network for network in networks)
 
 
 def interfaces() -> Iterator[Interface]:
@@ -62,12 +62,12 @@ def interfaces() -> Iterator[Interface]:
     import psutil
 
     default, states = _default_route(), psutil.net_if_stats()
-    addresses = [(name, one) for name, several in psutil.net_if_addrs().items() for one in several]
+    addresses = [(name, address) for name, several in psutil.net_if_addrs().items() for address in several]
     for family in (socket.AF_INET, socket.AF_INET6):
-        for name, one in addresses:
-            if one.family == family:
+        for name, entry in addresses:
+            if entry.family == family:
                 is_up = name not in states or states[name].isup
-                yield Interface(name, one.address.partition("%")[0], one.netmask or "", name == default, is_up)
+                yield Interface(name, entry.address.partition("%")[0], entry.netmask or "", name == default, is_up)
 
 
 def _default_route() -> str:
@@ -84,7 +84,7 @@ def find_address(text: str, known: list[Interface]) -> str:
     no such address."""
     address = text.strip()
     if not address:
-        private = [one for one in known if one.network.version == 4 and one.network.ip.is_private]
+        private = [nic for nic in known if nic.network.version == 4 and nic.network.ip.is_private]
         address = _attribute("address", _sorted("default", _chosen("flags", _LOCAL_ONLY, private, wanted=False)))
     elif "{{" in address:
         try:
@@ -107,17 +107,17 @@ def fill_in(template: str, known: Sequence[Interface]) -> str:
 
 
 def _functions(known: Sequence[Interface]) -> Mapping[str, Callable[..., Any]]:
-    in_order = sorted(known, key=lambda one: (not one.is_default, *_order(one)))
-    usable = [one for one in in_order if one.is_up and not one.is_in(_NOT_FORWARDED)]
-    private = [one for one in usable if one.is_in(_PRIVATE)]
-    public = [one for one in usable if one not in private]
+    in_order = sorted(known, key=lambda nic: (not nic.is_default, *_order(nic)))
+    usable = [nic for nic in in_order if nic.is_up and not nic.is_in(_NOT_FORWARDED)]
+    private = [nic for nic in usable if nic.is_in(_PRIVATE)]
+    public = [nic for nic in usable if nic not in private]
 
     def named(pattern: str) -> list[Interface]:
         return sorted(_chosen("name", pattern, known), key=_order)
 
     return {
         "GetAllInterfaces": lambda: list(known),
-        "GetDefaultInterfaces": lambda: [one for one in known if one.is_default],
+        "GetDefaultInterfaces": lambda: [nic for nic in known if nic.is_default],
         "GetPrivateInterfaces": lambda: private,
         "GetPublicInterfaces": lambda: public,
         "GetPrivateIP": lambda: _attribute("address", private),
@@ -129,57 +129,57 @@ def _functions(known: Sequence[Interface]) -> Mapping[str, Callable[..., Any]]:
         "include": _chosen,
         "exclude": partial(_chosen, wanted=False),
         "sort": _sorted,
-        "unique": lambda name, found: list({_attribute(name, one): one for one in reversed(found)}.values())[::-1],
-        "limit": lambda most, found: found[:most],
-        "offset": lambda first, found: found[first:],
+        "unique": lambda name, nics: list({_attribute(name, nic): nic for nic in reversed(nics)}.values())[::-1],
+        "limit": lambda most, nics: nics[:most],
+        "offset": lambda first, nics: nics[first:],
         "attr": _attribute,
         "Attr": _attribute,
         "join": _joined,
     }
 
 
-def _order(one: Interface) -> tuple[int, int]:
+def _order(nic: Interface) -> tuple[int, int]:
     """Return the key by which IPv4 comes before IPv6, and large networks before small ones."""
-    return one.network.version, one.network.network.prefixlen
+    return nic.network.version, nic.network.network.prefixlen
 
 
 _SORTED: Mapping[str, Callable[[Interface], Any]] = {
-    "address": lambda one: (one.network.version, one.network.ip),
-    "default": lambda one: not one.is_default,
-    "name": lambda one: one.name,
-    "private": lambda one: not one.is_in(_PRIVATE),
-    "size": lambda one: one.network.network.prefixlen,
-    "type": lambda one: one.network.version,
+    "address": lambda nic: (nic.network.version, nic.network.ip),
+    "default": lambda nic: not nic.is_default,
+    "name": lambda nic: nic.name,
+    "private": lambda nic: not nic.is_in(_PRIVATE),
+    "size": lambda nic: nic.network.network.prefixlen,
+    "type": lambda nic: nic.network.version,
 }
 
 
-def _sorted(by: str, found: list[Interface]) -> list[Interface]:
+def _sorted(by: str, nics: list[Interface]) -> list[Interface]:
     for clause in reversed(by.lower().split(",")):
         name = clause.strip()
-        found = sorted(found, key=_SORTED[name.lstrip("+-")], reverse=name.startswith("-"))
-    return found
+        nics = sorted(nics, key=_SORTED[name.lstrip("+-")], reverse=name.startswith("-"))
+    return nics
 
 
 _FLAGS: Mapping[str, Callable[[Interface], bool]] = {
-    "up": lambda one: one.is_up,
-    "down": lambda one: not one.is_up,
-    "forwardable": lambda one: not one.is_in(_NOT_FORWARDED),
-    "loopback": lambda one: one.network.ip.is_loopback,
-    "multicast": lambda one: one.network.ip.is_multicast,
-    "link-local unicast": lambda one: one.network.ip.is_link_local,
-    "unspecified": lambda one: one.network.ip.is_unspecified,
-    "global unicast": lambda one: (
-        not (one.network.ip.is_loopback or one.network.ip.is_link_local or one.network.ip.is_multicast)
+    "up": lambda nic: nic.is_up,
+    "down": lambda nic: not nic.is_up,
+    "forwardable": lambda nic: not nic.is_in(_NOT_FORWARDED),
+    "loopback": lambda nic: nic.network.ip.is_loopback,
+    "multicast": lambda nic: nic.network.ip.is_multicast,
+    "link-local unicast": lambda nic: nic.network.ip.is_link_local,
+    "unspecified": lambda nic: nic.network.ip.is_unspecified,
+    "global unicast": lambda nic: (
+        not (nic.network.ip.is_loopback or nic.network.ip.is_link_local or nic.network.ip.is_multicast)
     ),
 }
 _CHOICES: Mapping[str, Callable[[str, Interface], bool]] = {
-    "name": lambda pattern, one: compile_pattern(pattern).matches(one.name),
-    "address": lambda pattern, one: compile_pattern(pattern).matches(one.address),
-    "network": lambda network, one: one.is_in([ipaddress.ip_network(network, strict=False)]),
-    "size": lambda bits, one: one.network.network.prefixlen == int(bits),
-    "type": lambda kind, one: kind.lower() in ("ip", f"ipv{one.network.version}"),
-    **dict.fromkeys(("flag", "flags"), lambda flag, one: _FLAGS[flag.lower()](one)),
-    **dict.fromkeys(("rfc", "rfcs"), lambda number, one: one.is_in(_RFCS[number])),
+    "name": lambda pattern, nic: compile_pattern(pattern).matches(nic.name),
+    "address": lambda pattern, nic: compile_pattern(pattern).matches(nic.address),
+    "network": lambda network, nic: nic.is_in([ipaddress.ip_network(network, strict=False)]),
+    "size": lambda bits, nic: nic.network.network.prefixlen == int(bits),
+    "type": lambda kind, nic: kind.lower() in ("ip", f"ipv{nic.network.version}"),
+    **dict.fromkeys(("flag", "flags"), lambda flag, nic: _FLAGS[flag.lower()](nic)),
+    **dict.fromkeys(("rfc", "rfcs"), lambda number, nic: nic.is_in(_RFCS[number])),
 }
 _RFCS: Mapping[str, list[_Network]] = {
     "1918": _networks("10.0.0.0/8 172.16.0.0/12 192.168.0.0/16"),
@@ -189,30 +189,30 @@ _RFCS: Mapping[str, list[_Network]] = {
 }
 
 
-def _chosen(by: str, values: str, found: Iterable[Interface], *, wanted: bool = True) -> list[Interface]:
+def _chosen(by: str, values: str, nics: Iterable[Interface], *, wanted: bool = True) -> list[Interface]:
     matches = _CHOICES[by.lower()]
     parts = [values] if by.lower() in ("name", "address") else values.split("|")
-    return [one for one in found if any(matches(part, one) for part in parts) == wanted]
+    return [nic for nic in nics if any(matches(part, nic) for part in parts) == wanted]
 
 
 _ATTRIBUTES: Mapping[str, Callable[[Interface], Any]] = {
-    "address": lambda one: one.address,
-    "name": lambda one: one.name,
-    "network": lambda one: one.network.network.network_address,
-    "netmask": lambda one: one.network.netmask,
-    "mask_bits": lambda one: one.network.network.prefixlen,
-    "broadcast": lambda one: one.network.network.broadcast_address,
-    "size": lambda one: one.network.network.num_addresses,
-    "type": lambda one: f"IPv{one.network.version}",
-    "string": lambda one: str(one.network) if one.mask else one.address,
+    "address": lambda nic: nic.address,
+    "name": lambda nic: nic.name,
+    "network": lambda nic: nic.network.network.network_address,
+    "netmask": lambda nic: nic.network.netmask,
+    "mask_bits": lambda nic: nic.network.network.prefixlen,
+    "broadcast": lambda nic: nic.network.network.broadcast_address,
+    "size": lambda nic: nic.network.network.num_addresses,
+    "type": lambda nic: f"IPv{nic.network.version}",
+    "string": lambda nic: str(nic.network) if nic.mask else nic.address,
 }
 
 
-def _attribute(name: str, found: Interface | Sequence[Interface]) -> str:
+def _attribute(name: str, nics: Interface | Sequence[Interface]) -> str:
     """Return an attribute of an interface, or of the first one in a list. Raises: KeyError."""
-    one = found if isinstance(found, Interface) else next(iter(found), None)
-    return "" if one is None else str(_ATTRIBUTES[name.lower()](one))
+    nic = nics if isinstance(nics, Interface) else next(iter(nics), None)
+    return "" if nic is None else str(_ATTRIBUTES[name.lower()](nic))
 
 
-def _joined(name: str, between: str, found: Iterable[Interface]) -> str:
-    return between.join(_attribute(name, one) for one in found)
+def _joined(name: str, between: str, nics: Iterable[Interface]) -> str:
+    return between.join(_attribute(name, nic) for nic in nics)

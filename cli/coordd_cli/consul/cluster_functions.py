@@ -97,7 +97,7 @@ class _Cluster:
         parsed = _SERVICE.fullmatch(name)
         if parsed is None:
             raise ValueError(f"{name!r} is not a valid service: expected [TAG.]NAME[|STATE,...]")
-        wanted = [one.strip() for one in ",".join((*states, parsed["states"] or "")).split(",") if one.strip()]
+        wanted = [state.strip() for state in ",".join((*states, parsed["states"] or "")).split(",") if state.strip()]
         for state in wanted:
             if state not in _STATES:
                 raise ValueError(f"{state!r} is not a service status: expected one of {', '.join(_STATES)}")
@@ -106,10 +106,12 @@ class _Cluster:
         if not entries and parsed["name"].lower() == SERVERS:
             entries = self._servers(parsed["datacenter"])
         instances = [
-            _instance(one) for one in entries if not parsed["tag"] or parsed["tag"] in one.service.service.tags
+            _instance(entry) for entry in entries if not parsed["tag"] or parsed["tag"] in entry.service.service.tags
         ]
-        fitting = [one for one in instances if "any" in wanted or one["Status"] in (wanted or ("passing",))]
-        return sorted(fitting, key=lambda one: (one["Node"], one["ID"]))
+        fitting = [
+            instance for instance in instances if "any" in wanted or instance["Status"] in (wanted or ("passing",))
+        ]
+        return sorted(fitting, key=lambda instance: (instance["Node"], instance["ID"]))
 
     def services(self, place: str = "", *_: str) -> list[Record]:
         """Return the names of all services, with `@DATACENTER` those of another one."""
@@ -147,10 +149,10 @@ class _Cluster:
     def tree(self, prefix: str = "") -> list[Record]:
         """Return all keys with the prefix, except directory placeholders."""
         path, answer = _split_datacenter(prefix)[0], self.pairs(prefix)
-        return [_pair(one, path) for one in (answer.pairs if answer else ()) if not one.key.endswith("/")]
+        return [_pair(pair, path) for pair in (answer.pairs if answer else ()) if not pair.key.endswith("/")]
 
     def ls(self, prefix: str = "") -> list[Record]:
-        return [one for one in self.tree(prefix) if one["Key"] and "/" not in one["Key"]]
+        return [pair for pair in self.tree(prefix) if pair["Key"] and "/" not in pair["Key"]]
 
     def nodes(self, place: str = "", *_: str) -> list[Record]:
         """Return all nodes, with `@DATACENTER[~NEAR]` those of another datacenter."""
@@ -167,8 +169,12 @@ class _Cluster:
             return None
         entry = answer.entries[0]
         servers = (server.service for server in self._servers(datacenter) if server.node.node == entry.node.node)
-        services = sorted((one.service for one in (*entry.services, *servers)), key=lambda one: (one.name, one.id))
-        return Record(Node=self._node(entry.node, datacenter), Services=[_service_of_node(one) for one in services])
+        services = sorted(
+            (info.service for info in (*entry.services, *servers)), key=lambda service: (service.name, service.id)
+        )
+        return Record(
+            Node=self._node(entry.node, datacenter), Services=[_service_of_node(service) for service in services]
+        )
 
     def _node(self, node: NodeInfo, datacenter: str) -> Record:
         return Record(
@@ -181,10 +187,10 @@ class _Cluster:
         )
 
 
-def _split_datacenter(asked: str) -> tuple[str, str]:
+def _split_datacenter(argument: str) -> tuple[str, str]:
     """Divide `config/app@dc2` into the key and the datacenter, or "" if none is named."""
-    suffix = _DATACENTER.search(asked)
-    return _DATACENTER.sub("", asked).removeprefix("/"), suffix[1] if suffix else ""
+    suffix = _DATACENTER.search(argument)
+    return _DATACENTER.sub("", argument).removeprefix("/"), suffix[1] if suffix else ""
 
 
 def _service_of_node(service: ServiceDefinition) -> Record:
@@ -225,20 +231,20 @@ def _instance(entry: HealthEntry) -> Record:
 def _checks(checks: Iterable[CheckInfo]) -> list[Record]:
     return [
         Record(
-            Node=one.node,
-            CheckID=one.check.id,
-            Name=one.check.name,
-            Status=one.check.status,
-            Notes=one.check.notes,
-            Output=one.check.output,
-            ServiceID=one.check.service_id,
-            ServiceName=one.service_name,
-            ServiceTags=list(one.service_tags),
-            Type=one.check.type,
-            CreateIndex=one.create_index,
-            ModifyIndex=one.modify_index,
+            Node=info.node,
+            CheckID=info.check.id,
+            Name=info.check.name,
+            Status=info.check.status,
+            Notes=info.check.notes,
+            Output=info.check.output,
+            ServiceID=info.check.service_id,
+            ServiceName=info.service_name,
+            ServiceTags=list(info.service_tags),
+            Type=info.check.type,
+            CreateIndex=info.create_index,
+            ModifyIndex=info.modify_index,
         )
-        for one in checks
+        for info in checks
     ]
 
 

@@ -41,8 +41,8 @@ class Definitions(NamedTuple):
 
     def instances(self) -> Iterator[Instance]:
         for part, value in self.content.items():
-            for one in _several(value):
-                service = _plain(one)
+            for block in _several(value):
+                service = _plain(block)
                 own = part.startswith("check")
                 checks = (
                     [service]
@@ -56,10 +56,10 @@ class Definitions(NamedTuple):
 
     def written(self, token: str) -> str:
         """Return the text for the agent's `services_dir`, with `token` for services without one."""
-        if self.text and not (token and any(one.name and not one.token for one in self.instances())):
+        if self.text and not (token and any(instance.name and not instance.token for instance in self.instances())):
             return self.text
         content = {
-            part: [_with_token(one, token) for one in _several(value)] if part.startswith("service") else value
+            part: [_with_token(block, token) for block in _several(value)] if part.startswith("service") else value
             for part, value in self.content.items()
         }
         return json.dumps(content, indent=2, ensure_ascii=False) + "\n"
@@ -76,11 +76,13 @@ class Found(NamedTuple):
 def read_directories(paths: Iterable[Path], encoding: str = "") -> Found:
     """Read these files and directories, using this encoding for files that are not UTF-8. Raises:
     ConfigError."""
-    found, paths = Found({}, [], []), list(paths)
+    config, paths = Found({}, [], []), list(paths)
     for place in paths:
         files, inner = _files(place)
-        found.left_out.extend(
-            f"{one} is not read, as in Consul: pass it explicitly to include it" for one in inner if one not in paths
+        config.left_out.extend(
+            f"{directory} is not read, as in Consul: pass it explicitly to include it"
+            for directory in inner
+            if directory not in paths
         )
         for file in files:
             text = _read(file, encoding)
@@ -91,25 +93,25 @@ def read_directories(paths: Iterable[Path], encoding: str = "") -> Found:
             definitions = {name: value for name, value in document.items() if name in _PARTS}
             settings = {name: value for name, value in document.items() if name not in _PARTS}
             if definitions:
-                found.definitions.append(Definitions(file, definitions, "" if settings else text))
-            _merge(found.settings, settings)
-    _add_kept_tokens(found)
-    return found
+                config.definitions.append(Definitions(file, definitions, "" if settings else text))
+            _merge(config.settings, settings)
+    _add_kept_tokens(config)
+    return config
 
 
-def _add_kept_tokens(found: Found) -> None:
+def _add_kept_tokens(config: Found) -> None:
     """Add the tokens of `consul acl set-agent-token`, which replace those in its files."""
-    acl = found.settings.get("acl")
+    acl = config.settings.get("acl")
     if not isinstance(acl, dict) or str(acl.get("enable_token_persistence")).lower() != "true":
         return
-    file = Path(str(found.settings.get("data_dir"))) / "acl-tokens.json"
+    file = Path(str(config.settings.get("data_dir"))) / "acl-tokens.json"
     try:
         kept = json.loads(file.read_text(encoding="utf-8"))
         _merge(acl, {"tokens": {name: secret for name, secret in kept.items() if secret}})
     except FileNotFoundError:
         pass  # the agent has not been given any
     except (OSError, ValueError, AttributeError) as error:
-        found.left_out.append(f"{file} can't be read, so the agent may lack its token: {error}")
+        config.left_out.append(f"{file} can't be read, so the agent may lack its token: {error}")
 
 
 def _read(file: Path, encoding: str) -> str:
@@ -131,8 +133,14 @@ def _files(place: Path) -> tuple[list[Path], list[Path]]:
         return [place], []
     try:
         inside = sorted(place.iterdir())
-        inner = [one for one in inside if is_directory(one) and any(file.suffix in _ENDINGS for file in one.iterdir())]
-        return [one for one in inside if one.suffix in _ENDINGS and is_file(one) and one.stat().st_size], inner
+        inner = [
+            entry
+            for entry in inside
+            if is_directory(entry) and any(file.suffix in _ENDINGS for file in entry.iterdir())
+        ]
+        return [
+            entry for entry in inside if entry.suffix in _ENDINGS and is_file(entry) and entry.stat().st_size
+        ], inner
     except OSError as error:
         raise ConfigError(f"{place} can't be read: {(error.strerror or str(error)).lower()}") from error
 
@@ -144,10 +152,10 @@ def _merge(into: dict[str, Any], more: Mapping[str, Any], *, as_written: bool = 
         known, blocks = into.get(name), _several(value)
         if name in _LISTS:
             into[name] = [*(known or []), *blocks]
-        elif blocks and all(isinstance(one, dict) for one in blocks):
+        elif blocks and all(isinstance(block, dict) for block in blocks):
             into[name] = known if isinstance(known, dict) else {}
-            for one in blocks:
-                _merge(into[name], one, as_written=name in _FREE)
+            for part in blocks:
+                _merge(into[name], part, as_written=name in _FREE)
         elif isinstance(value, list) and isinstance(known, list):
             into[name] = [*known, *value]
         else:

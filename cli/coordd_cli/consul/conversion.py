@@ -86,7 +86,7 @@ class _Given:
 def _names(settings: Mapping[str, Any], before: str) -> Iterator[str]:
     for key, value in settings.items():
         name = before + key
-        if isinstance(value, Mapping) and any(one.startswith(name + ".") for row in SETTINGS for one in row.names):
+        if isinstance(value, Mapping) and any(known.startswith(name + ".") for row in SETTINGS for known in row.names):
             yield from _names(value, name + ".")
         elif value not in _EMPTY:
             yield name
@@ -97,18 +97,18 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     found."""
     source = _Given(settings)
     files: dict[str, dict[str, Any]] = {"agent": {}, "server": {}}
-    remarks = [one for name in source.names() for one in _take(name, source, files)]
+    remarks = [remark for name in source.names() for remark in _take(name, source, files)]
     has_server = source.text("server").lower() == "true"
     secrets, service_token = _tokens(source, files["agent"])
     _complete_agent(source, host, files["agent"], secrets, remarks)
     if has_server:
         _complete_server(host, files)
     else:
-        remarks = [_without_server(one) if one.here.startswith("server.toml") else one for one in remarks]
+        remarks = [_without_server(remark) if remark.here.startswith("server.toml") else remark for remark in remarks]
     for address, key in host.servers or [(files["server"].get("client_address", ""), host.public_key)]:
         if key:
             files["agent"].setdefault("servers", []).append({"address": address, "public_key": key})
-    remarks.sort(key=lambda one: (TAKEN, DIFFERS, MISSING).index(one.part))
+    remarks.sort(key=lambda remark: (TAKEN, DIFFERS, MISSING).index(remark.part))
     return Converted(files["agent"], files["server"] if has_server else None, secrets, service_token, remarks)
 
 
@@ -123,7 +123,7 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
         yield Remark(MISSING, name, note="Consul's documentation does not have it")
         return
     if name == "watches":
-        yield from (Remark(MISSING, name, note=_watch(one)) for one in given.get(name))
+        yield from (Remark(MISSING, name, note=_watch(watch)) for watch in given.get(name))
         return
     file, _, key = row.here.partition(".")
     here, note = f"{file}.toml: {key}" if file else "", row.note
@@ -195,12 +195,12 @@ def _complete_agent(
     dns["nxdomain_above_names"] = [dns["domain"]]
     for name, port, key in (("http", HTTP_PORT, "http"), ("dns", DNS_PORT, "dns"), ("https", -1, "http.tls")):
         addresses = _ADDRESSES.findall(given.text(f"addresses.{name}", "client_addr")) or ["127.0.0.1"]
-        hosts = [one for one in addresses if not one.startswith("unix:")]
+        hosts = [address for address in addresses if not address.startswith("unix:")]
         chosen = given.get(f"ports.{name}")
         number = port if chosen is None else int(chosen)  # 0 is off, as -1 is
         here = f"agent.toml: {key}.address"
         if number > 0 and hosts:
-            first, *others = _listening([find(one, f"addresses.{name}") or "127.0.0.1" for one in hosts], number)
+            first, *others = _listening([find(host, f"addresses.{name}") or "127.0.0.1" for host in hosts], number)
             put(agent, f"{key}.address", first)
             if others:
                 put(agent, f"{key}.more_addresses", others)
@@ -215,7 +215,7 @@ def _complete_agent(
                 note = "off: Consul's API has no socket here; coordctl asks at `local_socket`"
                 remarks.append(Remark(DIFFERS, "addresses.http", here, note))
     open_to = [agent["http"]["address"], *agent["http"].get("more_addresses", ())]
-    if any(one and not one.startswith(("127.", "[::1]")) for one in open_to):
+    if any(address and not address.startswith(("127.", "[::1]")) for address in open_to):
         note = "list the names that other hosts use for this one there, such as consul.example.com"
         remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.hosts", note))
     if agent.get("http", {}).get("tls"):
@@ -229,15 +229,15 @@ def _complete_agent(
     ):
         agent["checks"] = {"scripts": scripts}
     if sinks := given.get("audit.sink"):
-        paths = [one["path"] for one in sinks.values() if isinstance(one, Mapping) and "path" in one]
+        paths = [sink["path"] for sink in sinks.values() if isinstance(sink, Mapping) and "path" in sink]
         agent["audit"] = {"file": str(paths[0])} if paths else {}
     agent["services_dir"] = "services.d"
 
 
 def _listening(addresses: list[str], port: int) -> list[str]:
     """Return the addresses to listen at, or only the one that includes all, such as 0.0.0.0."""
-    every = [one for one in addresses if one in ("0.0.0.0", "::")]  # noqa: S104  # what Consul's settings say
-    return [joined(one, port) for one in dict.fromkeys(every[:1] or addresses)]
+    every = [address for address in addresses if address in ("0.0.0.0", "::")]  # noqa: S104  # what Consul's settings say
+    return [joined(address, port) for address in dict.fromkeys(every[:1] or addresses)]
 
 
 def _is_on(given: _Given, *names: str) -> bool:

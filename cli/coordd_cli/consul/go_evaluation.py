@@ -98,7 +98,9 @@ class Evaluation:
         with _at(action.line):
             value = self._pipe(action.pipe, dot, scopes)
         for name in action.variables[:1]:
-            where = scopes[-1] if action.declares else next((one for one in reversed(scopes) if name in one), None)
+            where = (
+                scopes[-1] if action.declares else next((scope for scope in reversed(scopes) if name in scope), None)
+            )
             if where is None:
                 raise TemplateError(f"line {action.line}: there is no variable {name}")
             where[name] = value
@@ -143,7 +145,7 @@ class Evaluation:
         first, *others = command.words
         if isinstance(first, Name) and first.name in ("and", "or"):
             return self._logic(first.name, others, piped, dot, scopes)
-        arguments = [self._value(one, dot, scopes) for one in others] + piped
+        arguments = [self._value(other, dot, scopes) for other in others] + piped
         if isinstance(first, Name) and first.name[0] not in "$.":
             return self._function(first.name)(*arguments)
         value = self._value(first, dot, scopes)
@@ -156,8 +158,8 @@ class Evaluation:
     def _logic(self, name: str, words: list[Expression], piped: list[Any], dot: Any, scopes: _Scopes) -> Any:
         """Evaluate `and` or `or`, but only up to the value that decides."""
         value: Any = None
-        for one in words:
-            value = self._value(one, dot, scopes)
+        for word in words:
+            value = self._value(word, dot, scopes)
             if bool(value) == (name == "or"):
                 return value
         return piped[0] if piped else value
@@ -183,17 +185,17 @@ class Evaluation:
         return self._template if name == "executeTemplate" else self._functions[name]
 
 
-def _items(found: Any) -> Iterator[tuple[Any, Any]]:
-    match found:
+def _items(collection: Any) -> Iterator[tuple[Any, Any]]:
+    match collection:
         case None:
             return iter(())
         case Mapping():
-            return iter(sorted(found.items()))
-        case int() if not isinstance(found, bool):
-            return ((number, number) for number in range(found))
+            return iter(sorted(collection.items()))
+        case int() if not isinstance(collection, bool):
+            return ((number, number) for number in range(collection))
         case list() | tuple() | range():
-            return iter(enumerate(found))
-    raise TypeError(f"{shown(found)[:40]} is not a list")
+            return iter(enumerate(collection))
+    raise TypeError(f"{shown(collection)[:40]} is not a list")
 
 
 def _field(value: Any, name: str) -> Any:
@@ -211,7 +213,7 @@ def _field(value: Any, name: str) -> Any:
 
 
 _CONTAINS: Mapping[str, Callable[[Sequence[Any]], Callable[..., bool]]] = {
-    "Contains": lambda having: lambda one: one in having,
+    "Contains": lambda having: lambda item: item in having,
     "ContainsAll": lambda having: lambda wanted: set(wanted) <= set(having),
     "ContainsAny": lambda having: lambda wanted: not set(wanted).isdisjoint(having),
     "ContainsNone": lambda having: lambda wanted: set(wanted).isdisjoint(having),

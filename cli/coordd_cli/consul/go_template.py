@@ -211,7 +211,7 @@ class _Parser:
         """Parse `$a, $b := pipe`, `$a = pipe`, or only a pipe."""
         variables: list[str] = []
         signs = [token.value for token in self._tokens]
-        sign = next((one for one in (":=", "=") if one in signs[:4]), "")
+        sign = next((sign for sign in (":=", "=") if sign in signs[:4]), "")
         while sign and self._tokens[0].value != sign:
             token = self._take()
             if token.kind == "variable":
@@ -335,11 +335,11 @@ def _number(text: str) -> int | float:
         return float(text)
 
 
-def _unescaped(found: re.Match[str]) -> str:
+def _unescaped(match: re.Match[str]) -> str:
     """Return what an escape stands for. `\\xc3` is one byte of perhaps several in a character."""
-    byte, short, long, octal, sign = found.groups()
+    byte, short, long, octal, sign = match.groups()
     if sign:
-        return _CONTROLS.get(sign, found[0])
+        return _CONTROLS.get(sign, match[0])
     if short or long:
         return chr(int(short or long, 16))
     code = int(byte, 16) if byte else int(octal, 8)

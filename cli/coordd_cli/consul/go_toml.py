@@ -18,16 +18,16 @@ def to_toml(value: Any) -> str:
 def _lines(values: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
     """Yield the lines of a table: first its own values, then the tables in it."""
     indent = "  " * len(path)
-    items = sorted((key, one) for key, one in values.items() if one is not None)
-    for key, one in items:
-        if not _tables(one):
-            yield f"{indent}{_key(key)} = {_value(one)}"
-    for key, one in items:
+    items = sorted((key, item) for key, item in values.items() if item is not None)
+    for key, child in items:
+        if not _tables(child):
+            yield f"{indent}{_key(key)} = {_value(child)}"
+    for key, child in items:
         inner = (*path, _key(key))
-        for table in _tables(one):
+        for table in _tables(child):
             name = ".".join(inner)
             yield from () if path else ("",)
-            yield f"{indent}[{name}]" if isinstance(one, Mapping) else f"{indent}[[{name}]]"
+            yield f"{indent}[{name}]" if isinstance(child, Mapping) else f"{indent}[[{name}]]"
             yield from _lines(table, inner)
 
 
@@ -35,7 +35,7 @@ def _tables(value: Any) -> list[Mapping[str, Any]]:
     """Return the tables in a value: the value itself, or the items of a list of tables."""
     if isinstance(value, Mapping):
         return [value]
-    is_list = isinstance(value, list) and value and all(isinstance(one, Mapping) for one in value)
+    is_list = isinstance(value, list) and value and all(isinstance(item, Mapping) for item in value)
     return list(value) if is_list else []
 
 
@@ -53,7 +53,7 @@ def _value(value: Any) -> str:
         case list() | tuple() | range():
             return f"[{', '.join(map(_value, value))}]"
         case Mapping():
-            return f"{{{', '.join(f'{_key(key)} = {_value(one)}' for key, one in sorted(value.items()) if one is not None)}}}"
+            return f"{{{', '.join(f'{_key(key)} = {_value(item)}' for key, item in sorted(value.items()) if item is not None)}}}"
         case bool() | int():
             return shown(value)
     raise TypeError(f"{shown(value)[:40]} can't be written as TOML")

@@ -43,7 +43,7 @@ def shown(value: Any) -> str:
         case float():
             return _float(value)
         case Mapping():
-            return f"map[{' '.join(f'{shown(key)}:{shown(one)}' for key, one in sorted(value.items()))}]"
+            return f"map[{' '.join(f'{shown(key)}:{shown(item)}' for key, item in sorted(value.items()))}]"
         case list() | tuple() | range():
             return f"[{' '.join(map(shown, value))}]"
     return str(value)
@@ -96,9 +96,9 @@ def format_values(form: str, *values: Any) -> str:
             raise ValueError(f"printf has no value for verb {at} of {form!r}")
         return values[at - 1]
 
-    def one(found: re.Match[str]) -> str:
+    def one(match: re.Match[str]) -> str:
         nonlocal at
-        flags, first, width, precision, second, verb = found.groups()
+        flags, first, width, precision, second, verb = match.groups()
         if verb == "%":
             return "%"
         at = int(first or second or at + 1) - 1
@@ -107,15 +107,15 @@ def format_values(form: str, *values: Any) -> str:
         if wide < 0:
             flags, wide = flags + "-", -wide
         if max(wide, exact or 0) > _LONGEST:
-            raise ValueError(f"{found[0]} is too wide")
-        return _formatted(take(), verb, flags, wide, exact, found[0])
+            raise ValueError(f"{match[0]} is too wide")
+        return _formatted(take(), verb, flags, wide, exact, match[0])
 
     return _VERB.sub(one, form)
 
 
 def _formatted(value: Any, verb: str, flags: str, width: int, precision: int | None, written: str) -> str:
     if isinstance(value, list | tuple | range) and verb != "T":
-        return f"[{' '.join(_formatted(one, verb, flags, width, precision, written) for one in value)}]"
+        return f"[{' '.join(_formatted(item, verb, flags, width, precision, written) for item in value)}]"
     text = _by_verb(value, verb, flags, precision)
     if text is None:
         raise ValueError(f"{written} can't show {shown(value)[:40]}")
@@ -205,16 +205,16 @@ def _json(value: Any, escaped: re.Pattern[str], line: str) -> Iterator[str]:
             yield shown(value)
         case Mapping():
             items = value.items() if isinstance(value, Record) else sorted(value.items())
-            for number, (key, one) in enumerate(items):
+            for number, (key, item) in enumerate(items):
                 yield ("," if number else "{") + inner
                 yield from _json(shown(key), escaped, "")
                 yield colon
-                yield from _json(one, escaped, inner)
+                yield from _json(item, escaped, inner)
             yield line + "}" if value else "{}"
         case list() | tuple() | range():
-            for number, one in enumerate(value):
+            for number, item in enumerate(value):
                 yield ("," if number else "[") + inner
-                yield from _json(one, escaped, inner)
+                yield from _json(item, escaped, inner)
             yield line + "]" if value else "[]"
         case _:
             raise ValueError(f"{shown(value)[:40]} can't be written as JSON")
@@ -227,9 +227,9 @@ def _json_float(value: float) -> str:
     return f"{Decimal(repr(value)):f}".removesuffix(".0")
 
 
-def _json_escape(found: re.Match[str]) -> str:
-    code = ord(found[0])
-    return _JSON.get(found[0]) or f"\\u{0xFFFD if 0xD800 <= code < 0xE000 else code:04x}"
+def _json_escape(match: re.Match[str]) -> str:
+    code = ord(match[0])
+    return _JSON.get(match[0]) or f"\\u{0xFFFD if 0xD800 <= code < 0xE000 else code:04x}"
 
 
 _PARTS: Mapping[str, str] = {
@@ -266,11 +266,11 @@ def go_time(layout: str, moment: datetime) -> str:
     """Format a time, which must be in UTC, like Go programs. A layout shows how January 2nd 2006,
     15:04:05 would be written: `2006-01-02` gives a text such as 2026-12-22."""
 
-    def shown(found: re.Match[str]) -> str:
-        part = found[0]
-        if found["zone"]:
+    def shown(match: re.Match[str]) -> str:
+        part = match[0]
+        if match["zone"]:
             return "Z"
-        if found["offset"]:
+        if match["offset"]:
             return "+" + part[1:].replace("7", "0")
         if part == "__2":
             return f"{moment:%j}".lstrip("0").rjust(3)

@@ -35,11 +35,11 @@ def new_files(directory: Path, converted: Converted, definitions: Iterable[Defin
         NewFile(directory / name, f"{text}\n" if text else "", _SECRET) for name, text in converted.secrets.items()
     ]
     names: set[str] = set()
-    for one in definitions:
-        text = one.written(converted.service_token)
-        name = one.file.name if text == one.text else one.file.with_suffix(".json").name
+    for definition in definitions:
+        text = definition.written(converted.service_token)
+        name = definition.file.name if text == definition.text else definition.file.with_suffix(".json").name
         while name in names:
-            name = f"{one.file.parent.name}-{name}"
+            name = f"{definition.file.parent.name}-{name}"
         names.add(name)
         # A definition may have a token in it.
         files.append(NewFile(directory / "services.d" / name, text, _SECRET))

@@ -48,11 +48,11 @@ def risks(
     scripts = "checks" in agent and agent["checks"].get("scripts", "off") != "off"
     if permissions and permissions.may_write(permissions.own, "node", permissions.node) is False:
         yield Risk("all of this host", "agent.toml", f"its token may not register the node {permissions.node}")
-    for one in definitions:
-        for instance in one.instances():
+    for definition in definitions:
+        for instance in definition.instances():
             name = instance.name or "all of this host"
-            yield from (Risk(name, one.file.name, reason) for reason in _reasons(instance, scripts, permissions))
-    defined = {instance.id for one in definitions for instance in one.instances()}
+            yield from (Risk(name, definition.file.name, reason) for reason in _reasons(instance, scripts, permissions))
+    defined = {instance.id for definition in definitions for instance in definition.instances()}
     for name in sorted({name for id_, name in registered.items() if id_ not in defined}):
         yield Risk(name, "", "no file defines it: it must be registered over HTTP again")
     for key, path in agent.get("http", {}).get("tls", {}).items():
@@ -66,8 +66,8 @@ def refused(files: Iterable[NewFile], directory: Path, faults_of: Callable[[Path
     with TemporaryDirectory() as name:
         temporary = Path(name)
         (temporary / "services.d").mkdir()
-        for one in files:
-            (temporary / one.path.relative_to(directory)).write_text(one.content, encoding="utf-8")
+        for new_file in files:
+            (temporary / new_file.path.relative_to(directory)).write_text(new_file.content, encoding="utf-8")
         for problem in faults_of(temporary / "agent.toml"):
             its_own, _, of_file = problem.partition(f"{temporary}/")
             file, _, reason = ("agent.toml", "", its_own) if its_own else of_file.partition(": ")

@@ -50,11 +50,11 @@ def _not(value: Any) -> bool:
 
 
 def _strings(value: Any) -> dict[str, str]:
-    return {str(key): str(one) for key, one in dict(value).items()}
+    return {str(key): str(item) for key, item in dict(value).items()}
 
 
 def _list(value: Any) -> list[str]:
-    return [str(one) for one in (value if isinstance(value, list) else [value])]
+    return [str(item) for item in (value if isinstance(value, list) else [value])]
 
 
 def _number(value: Any) -> int:
@@ -273,7 +273,7 @@ def _node(value: Any) -> Any:
     )
 
 
-_BY_NAME: Mapping[str, Setting] = {name: one for one in SETTINGS for name in one.names}
+_BY_NAME: Mapping[str, Setting] = {name: setting for setting in SETTINGS for name in setting.names}
 
 
 def setting_for(name: str) -> Setting | None:

@@ -48,7 +48,7 @@ def from_file(path: Path) -> OldState:
             f"{path}: its state can't be read, by {type(error).__name__} {error}; try --from http://…"
         ) from error
     state.has_acl = bool(state.tokens)
-    state.nodes = [one for one in nodes.values() if all(check["CheckID"] != NODE_CHECK for check in one["Checks"])]
+    state.nodes = [node for node in nodes.values() if all(check["CheckID"] != NODE_CHECK for check in node["Checks"])]
     return state
 
 
@@ -56,7 +56,9 @@ def _content(path: Path) -> bytes:
     """Return the content of `state.bin`, after checking its checksum. Raises: ConfigError."""
     try:
         with tarfile.open(path, "r:gz") as archive:
-            files = {one.name: file.read() for one in archive if (file := archive.extractfile(one)) is not None}
+            files = {
+                member.name: file.read() for member in archive if (file := archive.extractfile(member)) is not None
+            }
     except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
         raise ConfigError(f"{path} can't be read as a file of `consul snapshot save`: {error}") from error
     if _STATE not in files or _SUMS not in files:

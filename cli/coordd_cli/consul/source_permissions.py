@@ -16,36 +16,40 @@ from coordd_cli.consul.source_state import Document, OldState
 class OldPermissions:
     def __init__(self, state: OldState) -> None:
         self._state = state
-        self._policies = {one["ID"]: one for one in state.policies}
-        self._roles = {one["ID"]: one for one in state.roles}
-        self._tokens = {one["SecretID"]: one for one in state.tokens}
+        self._policies = {policy["ID"]: policy for policy in state.policies}
+        self._roles = {role["ID"]: role for role in state.roles}
+        self._tokens = {token["SecretID"]: token for token in state.tokens}
 
     def grants(self, owner: Mapping[str, Any]) -> Grants:
         """Return policies and identities of a token or a role, in the form that they have here."""
         return Grants(
             tuple(self._names(owner.get("Policies"))),
             tuple(
-                ServiceIdentity(one["ServiceName"], tuple(one.get("Datacenters") or ()), self.is_here(one))
-                for one in owner.get("ServiceIdentities") or ()
+                ServiceIdentity(
+                    identity["ServiceName"], tuple(identity.get("Datacenters") or ()), self.is_here(identity)
+                )
+                for identity in owner.get("ServiceIdentities") or ()
             ),
             tuple(
-                NodeIdentity(one["NodeName"], one["Datacenter"], one["Datacenter"] == self._state.datacenter)
-                for one in owner.get("NodeIdentities") or ()
+                NodeIdentity(
+                    identity["NodeName"], identity["Datacenter"], identity["Datacenter"] == self._state.datacenter
+                )
+                for identity in owner.get("NodeIdentities") or ()
             ),
             tuple(
                 TemplatedPolicy(
-                    one["TemplateName"],
-                    str((one.get("TemplateVariables") or {}).get("Name") or ""),
-                    tuple(one.get("Datacenters") or ()),
-                    self.is_here(one),
+                    policy["TemplateName"],
+                    str((policy.get("TemplateVariables") or {}).get("Name") or ""),
+                    tuple(policy.get("Datacenters") or ()),
+                    self.is_here(policy),
                 )
-                for one in owner.get("TemplatedPolicies") or ()
+                for policy in owner.get("TemplatedPolicies") or ()
             ),
         )
 
-    def is_here(self, one: Mapping[str, Any]) -> bool:
+    def is_here(self, scoped: Mapping[str, Any]) -> bool:
         """Return whether a policy or an identity is valid in this datacenter."""
-        return not one.get("Datacenters") or self._state.datacenter in one["Datacenters"]
+        return not scoped.get("Datacenters") or self._state.datacenter in scoped["Datacenters"]
 
     def _names(self, links: Iterable[Mapping[str, str]] | None) -> Iterator[str]:
         for link in links or ():
@@ -55,11 +59,11 @@ class OldPermissions:
                 yield self._policies[link["ID"]]["Name"]
 
     def authorizer(self, token: Document) -> Authorizer:
-        owners = [token, *(self._roles[one["ID"]] for one in token.get("Roles") or () if one["ID"] in self._roles)]
-        grants = [self.grants(one) for one in owners]
-        strings = [rules for one in grants for _, rules in identity_rules(one)]
-        known = {one["Name"]: one for one in self._state.policies if self.is_here(one)}
-        for name in {name for one in grants for name in one.policies}:
+        owners = [token, *(self._roles[link["ID"]] for link in token.get("Roles") or () if link["ID"] in self._roles)]
+        grants = [self.grants(owner) for owner in owners]
+        strings = [rules for grant in grants for _, rules in identity_rules(grant)]
+        known = {policy["Name"]: policy for policy in self._state.policies if self.is_here(policy)}
+        for name in {name for grant in grants for name in grant.policies}:
             if policy := builtin(name):
                 strings.append(policy.rules)
             elif name in known:
@@ -81,13 +85,13 @@ class OldPermissions:
         if token is None:
             return False
         authorizer = self.authorizer(token)
-        return all(authorizer.allows_prefix(one, "", "read") for one in ("key", "node", "service", "query"))
+        return all(authorizer.allows_prefix(resource, "", "read") for resource in ("key", "node", "service", "query"))
 
     def manager(self, secret: str = "") -> Document | None:
         """Return a management token that never expires, preferably this one, or None."""
         first = [self._tokens[secret]] if secret in self._tokens else []
-        lasting = (one for one in (*first, *self._state.tokens) if not one.get("ExpirationTime"))
-        return next((one for one in lasting if self.authorizer(one).allows("acl", "", "write")), None)
+        lasting = (token for token in (*first, *self._state.tokens) if not token.get("ExpirationTime"))
+        return next((token for token in lasting if self.authorizer(token).allows("acl", "", "write")), None)
 
 
 def _rules(policy: Document) -> str:

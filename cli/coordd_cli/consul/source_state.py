@@ -100,7 +100,8 @@ def _read(consul: _Consul) -> OldState:
     about = consul.get("agent/self")
     state = OldState(str(about["Config"]["Datacenter"]))
     state.keys = [
-        Key(one["Key"], base64.b64decode(one["Value"] or ""), one["Flags"]) for one in consul.get("kv/?recurse") or []
+        Key(pair["Key"], base64.b64decode(pair["Value"] or ""), pair["Flags"])
+        for pair in consul.get("kv/?recurse") or []
     ]
     if (policies := consul.get("acl/policies", (_NO_ACL, _NOT_FOUND))) is not None:
         _read_acl(consul, policies, state)
@@ -109,9 +110,9 @@ def _read(consul: _Consul) -> OldState:
     state.queries = consul.get("query") or []
     services = consul.get("agent/services").items()
     state.registered = {
-        name: one["Service"] for name, one in services if not one.get("Kind")
+        name: service["Service"] for name, service in services if not service.get("Kind")
     }  # without proxies of the service mesh
-    with_agent = {one["Node"] for one in consul.get("health/state/any") if one["CheckID"] == NODE_CHECK}
+    with_agent = {check["Node"] for check in consul.get("health/state/any") if check["CheckID"] == NODE_CHECK}
     for node in consul.get("catalog/nodes"):
         if node["Node"] not in with_agent:
             name = quote(node["Node"], safe="")
@@ -124,10 +125,12 @@ def _read(consul: _Consul) -> OldState:
 def _read_acl(consul: _Consul, policies: Iterable[Mapping[str, Any]], state: OldState) -> None:
     """Read policies, roles and tokens, one by one: Consul's lists lack rules and secrets."""
     state.has_acl = True
-    state.policies = [consul.get(f"acl/policy/{one['ID']}") for one in policies]
+    state.policies = [consul.get(f"acl/policy/{policy['ID']}") for policy in policies]
     state.roles = consul.get("acl/roles") or []
     state.tokens = [
-        token for one in consul.get("acl/tokens") if (token := consul.get(f"acl/token/{one['AccessorID']}")) is not None
+        token
+        for listed in consul.get("acl/tokens")
+        if (token := consul.get(f"acl/token/{listed['AccessorID']}")) is not None
     ]
     state.left["auth methods"] = len(consul.get("acl/auth-methods") or [])
     state.left["binding rules"] = len(consul.get("acl/binding-rules") or [])

@@ -30,7 +30,7 @@ InvalidError."""
 
 def _strings(value: Any) -> list[str]:
     if isinstance(value, list | tuple | range):
-        return [shown(one) for one in value if one is not None]
+        return [shown(item) for item in value if item is not None]
     return [] if value is None else [shown(value)]
 
 
@@ -45,7 +45,7 @@ def _whole(value: Any) -> int:
 
 def _reckoned(work: Callable[[Decimal, Decimal], Decimal], *values: Any) -> float:
     """Calculate in decimal arithmetic, so that 0.1 + 0.2 is 0.3."""
-    return float(reduce(work, (Decimal(shown(one)) for one in values)))
+    return float(reduce(work, (Decimal(shown(value)) for value in values)))
 
 
 def _float(value: Any) -> float:
@@ -186,8 +186,8 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "trimSuffix": lambda end, text: text.removesuffix(end),
     "upper": str.upper,
     "lower": str.lower,
-    "title": lambda text: re.sub(r"(?<!\w)\w", lambda found: found[0].upper(), text),
-    "untitle": lambda text: re.sub(r"(?<!\S)\w", lambda found: found[0].lower(), text),
+    "title": lambda text: re.sub(r"(?<!\w)\w", lambda match: match[0].upper(), text),
+    "untitle": lambda text: re.sub(r"(?<!\S)\w", lambda match: match[0].lower(), text),
     "swapcase": str.swapcase,
     "repeat": lambda times, text: text * times,
     "substr": _part,
@@ -196,13 +196,13 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "contains": lambda part, text: part in text,
     "hasPrefix": lambda start, text: text.startswith(start),
     "hasSuffix": lambda end, text: text.endswith(end),
-    "quote": lambda *values: " ".join(quoted(shown(one)) for one in values if one is not None),
-    "squote": lambda *values: " ".join(f"'{shown(one)}'" for one in values if one is not None),
-    "cat": lambda *values: " ".join(shown(one) for one in values if one is not None),
+    "quote": lambda *values: " ".join(quoted(shown(value)) for value in values if value is not None),
+    "squote": lambda *values: " ".join(f"'{shown(value)}'" for value in values if value is not None),
+    "cat": lambda *values: " ".join(shown(value) for value in values if value is not None),
     "indent": lambda by, text: " " * by + text.replace("\n", "\n" + " " * by),
     "nindent": lambda by, text: "\n" + " " * by + text.replace("\n", "\n" + " " * by),
     "replace": lambda old, new, text: text.replace(old, new),
-    "plural": lambda one, many, count: one if count == 1 else many,
+    "plural": lambda singular, many, count: singular if count == 1 else many,
     "toString": shown,
     "toStrings": _strings,
     "join": lambda between, values: between.join(_strings(values)),
@@ -218,11 +218,11 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "sha256sum": lambda text: hashlib.sha256(to_bytes(text)).hexdigest(),
     "adler32sum": lambda text: str(zlib.adler32(to_bytes(text))),
     # regular expressions
-    "regexMatch": lambda asked, text: pattern(asked).matches(text),
-    "regexFind": lambda asked, text: (*pattern(asked).groups(text), "")[0],
-    "regexFindAll": lambda asked, text, most: pattern(asked).find_all(text)[: most if most >= 0 else None],
-    "regexReplaceAll": lambda asked, text, new: pattern(asked).replace(new, text),
-    "regexReplaceAllLiteral": lambda asked, text, new: pattern(asked).replace(new.replace("$", "$$"), text),
+    "regexMatch": lambda regex, text: pattern(regex).matches(text),
+    "regexFind": lambda regex, text: (*pattern(regex).groups(text), "")[0],
+    "regexFindAll": lambda regex, text, most: pattern(regex).find_all(text)[: most if most >= 0 else None],
+    "regexReplaceAll": lambda regex, text, new: pattern(regex).replace(new, text),
+    "regexReplaceAllLiteral": lambda regex, text, new: pattern(regex).replace(new.replace("$", "$$"), text),
     "regexQuoteMeta": lambda text: re.sub(r"([\\.+*?()|\[\]{}^$])", r"\\\1", text),
     # numbers
     "atoi": lambda text: int(text) if re.fullmatch("[+-]?[0-9]+", text) else 0,
@@ -254,7 +254,7 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     # choices
     "default": lambda default, value=None: value or default,
     "empty": lambda value: not value,
-    "coalesce": lambda *values: next((one for one in values if one), None),
+    "coalesce": lambda *values: next((value for value in values if value), None),
     "all": _each(all),
     "any": _each(any),
     "ternary": lambda yes, no, judged: yes if judged else no,
@@ -272,8 +272,8 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "concat": lambda *lists: list(chain(*lists)),
     "reverse": lambda values: list(reversed(values)),
     "uniq": _distinct,
-    "compact": lambda values: [one for one in values if one],
-    "without": lambda values, *others: [one for one in values if one not in others],
+    "compact": lambda values: [value for value in values if value],
+    "without": lambda values, *others: [value for value in values if value not in others],
     "has": lambda value, values: value in (values or ()),
     "slice": lambda values, first=0, end=None: values[_whole(first) : end],
     "chunk": _chunks,
@@ -300,7 +300,7 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     # the host
     "env": lambda name: os.environ.get(name, ""),
     "expandenv": lambda text: re.sub(
-        r"\$(?:\{(\w+)\}|(\w+))", lambda found: os.environ.get(found[1] or found[2], ""), text
+        r"\$(?:\{(\w+)\}|(\w+))", lambda match: os.environ.get(match[1] or match[2], ""), text
     ),
     "base": _file_name,
     "dir": _directory,

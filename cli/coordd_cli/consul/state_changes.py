@@ -65,82 +65,88 @@ _Rows = Iterator[tuple[str, Command | str, object]]
 
 
 def _keys(old: OldState, present: Present) -> _Rows:
-    for one in old.keys:
-        known = present.keys.get(one.name)
-        yield one.name, KvPut(one.name, one.value, one.flags), _SAME if known == one else known
+    for key in old.keys:
+        known = present.keys.get(key.name)
+        yield key.name, KvPut(key.name, key.value, key.flags), _SAME if known == key else known
 
 
 def _policies(old: OldState, present: Present) -> _Rows:
     permissions = OldPermissions(old)
-    for one in old.policies:
-        if builtin(one["ID"]):
+    for policy in old.policies:
+        if builtin(policy["ID"]):
             continue
         try:
-            rules = rules_of(one["Rules"])
+            rules = rules_of(policy["Rules"])
         except InvalidError as error:
-            yield one["Name"], error.text, None
+            yield policy["Name"], error.text, None
             continue
-        datacenters = tuple(one.get("Datacenters") or ())
+        datacenters = tuple(policy.get("Datacenters") or ())
         command = AclSetPolicy(
-            one["ID"], one["Name"], rules, one["Rules"], one["Description"], datacenters, permissions.is_here(one)
+            policy["ID"],
+            policy["Name"],
+            rules,
+            policy["Rules"],
+            policy["Description"],
+            datacenters,
+            permissions.is_here(policy),
         )
-        known = present.policies.get(one["ID"])
+        known = present.policies.get(policy["ID"])
         same = known and (known.name, known.rules, known.description, known.datacenters) == (
             command.name,
             command.rules,
             command.description,
             datacenters,
         )
-        yield one["Name"], command, _SAME if same else known
+        yield policy["Name"], command, _SAME if same else known
 
 
 def _roles(old: OldState, present: Present) -> _Rows:
     permissions = OldPermissions(old)
-    for one in old.roles:
-        command = AclSetRole(one["ID"], one["Name"], one["Description"], permissions.grants(one))
-        known = present.roles.get(one["ID"])
+    for role in old.roles:
+        command = AclSetRole(role["ID"], role["Name"], role["Description"], permissions.grants(role))
+        known = present.roles.get(role["ID"])
         same = known and (known.name, known.description, known.grants) == (
             command.name,
             command.description,
             command.grants,
         )
-        yield one["Name"], command, _SAME if same else known
+        yield role["Name"], command, _SAME if same else known
 
 
 def _tokens(old: OldState, present: Present) -> _Rows:
     permissions = OldPermissions(old)
-    for one in old.tokens:
-        accessor = ANONYMOUS if one["AccessorID"] == ANONYMOUS_ID else one["AccessorID"]
-        shown = f"{accessor} {one['Description']}".rstrip()
-        if one.get("AuthMethod"):
-            yield shown, f"it was made by a login with {one['AuthMethod']}: log in again", None
+    for token in old.tokens:
+        accessor = ANONYMOUS if token["AccessorID"] == ANONYMOUS_ID else token["AccessorID"]
+        shown = f"{accessor} {token['Description']}".rstrip()
+        if token.get("AuthMethod"):
+            yield shown, f"it was made by a login with {token['AuthMethod']}: log in again", None
             continue
-        if 0 < _nanoseconds(one.get("ExpirationTime")) < time.time_ns():
+        if 0 < _nanoseconds(token.get("ExpirationTime")) < time.time_ns():
             yield shown, "it has expired", None
             continue
-        if one["SecretID"] == HIDDEN:
+        if token["SecretID"] == HIDDEN:
             yield shown, "its secret is hidden: read from Consul with a token that may write ACLs", None
             continue
-        grants, roles = permissions.grants(one), tuple(role["ID"] for role in one.get("Roles") or ())
+        grants, roles = permissions.grants(token), tuple(role["ID"] for role in token.get("Roles") or ())
         if accessor == ANONYMOUS and accessor not in present.tokens and not (grants.policies or roles):
             continue  # the anonymous token without permissions exists in every cluster
         known = present.tokens.get(accessor)
-        if known is not None and _is_same(known, one["Description"], grants, roles):
+        if known is not None and _is_same(known, token["Description"], grants, roles):
             yield shown, "", _SAME
             continue
-        secret, key = one["SecretID"], present.sealing_key
+        secret, key = token["SecretID"], present.sealing_key
         is_new = known is None and accessor != ANONYMOUS
-        may_manage = permissions.authorizer(one).allows("acl", "", "write")
+        may_manage = permissions.authorizer(token).allows("acl", "", "write")
         yield (
             shown,
             AclSetToken(
                 accessor,
                 hash_of(secret) if is_new else b"",
-                one["Description"],
+                token["Description"],
                 grants=grants,
                 roles=roles,
-                local=bool(one.get("Local")),
-                expires=_nanoseconds(one.get("ExpirationTime")),
+                local=bool(token.get("Local")),
+                expires=_nanoseconds(token.get("ExpirationTime")),
                 sealed=seal_secret(key, accessor, secret) if key and is_new else "",
                 key=seal_key(key, secret) if key and may_manage and accessor != ANONYMOUS else "",
             ),
@@ -160,12 +166,12 @@ def _nanoseconds(at: str | None) -> int:
 
 
 def _queries(old: OldState, present: Present) -> _Rows:
-    accessors = {one["SecretID"]: one["AccessorID"] for one in old.tokens if one["SecretID"] != HIDDEN}
-    for one in old.queries:
-        service, template = one["Service"], one.get("Template") or {}
+    accessors = {token["SecretID"]: token["AccessorID"] for token in old.tokens if token["SecretID"] != HIDDEN}
+    for source in old.queries:
+        service, template = source["Service"], source.get("Template") or {}
         failover = service.get("Failover") or {}
-        name, token = one["Name"] or one["ID"], one.get("Token") or ""
-        if one.get("Session"):
+        name, token = source["Name"] or source["ID"], source.get("Token") or ""
+        if source.get("Session"):
             yield name, "it is bound to a session, and sessions are not imported", None
             continue
         if token and token not in accessors:
@@ -177,7 +183,7 @@ def _queries(old: OldState, present: Present) -> _Rows:
             continue
         query = PreparedQuery(
             service=service["Service"],
-            name=one["Name"],
+            name=source["Name"],
             tags=tuple(service.get("Tags") or ()),
             only_passing=bool(service.get("OnlyPassing")),
             near=service.get("Near") or "",
@@ -187,14 +193,16 @@ def _queries(old: OldState, present: Present) -> _Rows:
             mesh=bool(service.get("Connect")),
             nearest_datacenters=failover.get("NearestN") or 0,
             datacenters=(*(failover.get("Datacenters") or ()), *(each["Datacenter"] for each in targets)),
-            ttl=(one.get("DNS") or {}).get("TTL") or "",
+            ttl=(source.get("DNS") or {}).get("TTL") or "",
             template=bool(template.get("Type")),
             regexp=template.get("Regexp") or "",
             remove_empty_tags=bool(template.get("RemoveEmptyTags")),
             token=accessors.get(token, ""),
         )
-        known = present.queries.get(one["ID"])
-        command = PutPreparedQuery(one["ID"], query, create=known is None, secret_hash=hash_of(token) if token else b"")
+        known = present.queries.get(source["ID"])
+        command = PutPreparedQuery(
+            source["ID"], query, create=known is None, secret_hash=hash_of(token) if token else b""
+        )
         yield name, command, _SAME if known == query else known
 
 
@@ -206,23 +214,23 @@ def _is_datacenter(target: Mapping[str, Any]) -> bool:
 
 
 def _nodes(old: OldState, present: Present) -> _Rows:
-    for one in old.nodes:
-        services = [describe(_service_values(each)) for each in one["Services"]]
-        checks = [_check(each) for each in one["Checks"]]
+    for node in old.nodes:
+        services = [describe(_service_values(each)) for each in node["Services"]]
+        checks = [_check(each) for each in node["Checks"]]
         command = Register(
-            one["Node"],
-            one["Address"],
-            one.get("ID") or "",
-            one.get("NodeMeta") or {},
-            one.get("TaggedAddresses") or {},
+            node["Node"],
+            node["Address"],
+            node.get("ID") or "",
+            node.get("NodeMeta") or {},
+            node.get("TaggedAddresses") or {},
             tuple(each.definition for each in services),
             tuple(check for check, _ in checks),
             check_details=tuple(details for _, details in checks if details.definition),
             external=True,
             later_fields=tuple(_later(each) for each in services if each.later),
         )
-        known = present.nodes.get(one["Node"])
-        yield one["Node"], command, _SAME if known and _describes(known, command) else known
+        known = present.nodes.get(node["Node"])
+        yield node["Node"], command, _SAME if known and _describes(known, command) else known
 
 
 def _describes(known: CatalogEntry, command: Register) -> bool:
@@ -232,8 +240,12 @@ def _describes(known: CatalogEntry, command: Register) -> bool:
         command.meta,
         command.tagged_addresses,
     )
-    services, checks = [one.service for one in known.services], [one.check for one in known.checks]
-    return about and all(one in services for one in command.services) and all(one in checks for one in command.checks)
+    services, checks = [service.service for service in known.services], [check.check for check in known.checks]
+    return (
+        about
+        and all(service in services for service in command.services)
+        and all(check in checks for check in command.checks)
+    )
 
 
 def _later(service: Described) -> LaterFields:
@@ -243,15 +255,15 @@ def _later(service: Described) -> LaterFields:
 def _service_values(given: Document) -> dict[str, Any]:
     """Return the fields of a service, by the names that they have here."""
     values: dict[str, Any] = {}
-    for one in SERVICE:
+    for field in SERVICE:
         value: Any = given
-        for part in ("Service" if one.consul == "Name" else one.consul).split("."):
+        for part in ("Service" if field.consul == "Name" else field.consul).split("."):
             value = (value or {}).get(part)
-        if one.name == "tagged_addresses":
+        if field.name == "tagged_addresses":
             value = {name: (each["Address"], each["Port"]) for name, each in (value or {}).items()}
         elif isinstance(value, list):
             value = tuple(value)
-        values[one.name] = one.setting.default if value is None else value
+        values[field.name] = field.setting.default if value is None else value
     return values
 
 

@@ -103,10 +103,10 @@ def _by_meta(names: str, services: Iterable[Mapping[str, Any]]) -> dict[str, lis
     groups: dict[str, list[Any]] = {}
     for service in services:
         parts = []
-        for name, _, kind in (one.partition("|") for one in names.split(",")):
+        for name, _, kind in (entry.partition("|") for entry in names.split(",")):
             value = service["ServiceMeta"].get(name, "")
             parts.append(f"{int(value or 0):05}" if kind == "int" else value or f"_no_{name}_")
-        groups.setdefault("_".join(re.sub(r"[^a-zA-Z0-9_-]", "_", one) for one in parts), []).append(service)
+        groups.setdefault("_".join(re.sub(r"[^a-zA-Z0-9_-]", "_", part) for part in parts), []).append(service)
     return groups
 
 
@@ -242,7 +242,7 @@ def _reckon(work: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
 def _divide(value: Any, by: Any) -> Any:
     if not by:
         raise ZeroDivisionError("division by zero")
-    if any(isinstance(one, JsonNumber | float) for one in (value, by)):
+    if any(isinstance(operand, JsonNumber | float) for operand in (value, by)):
         return value / by
     return abs(value) // abs(by) * (1 if (value < 0) == (by < 0) else -1)
 
@@ -268,20 +268,20 @@ def _truth(text: str) -> bool:
     return _TRUTHS[text]
 
 
-def _is_in(having: Any, one: Any) -> bool:
+def _is_in(having: Any, item: Any) -> bool:
     if isinstance(having, str):
-        return isinstance(one, str) and one in having
-    return isinstance(having, list | tuple | range) and one in having
+        return isinstance(item, str) and item in having
+    return isinstance(having, list | tuple | range) and item in having
 
 
 def _contains_each(
     combine: Callable[[Iterable[bool]], bool], wanted: Iterable[Any], having: Any, *, without: bool = False
 ) -> bool:
-    return combine(_is_in(having, one) != without for one in wanted)
+    return combine(_is_in(having, item) != without for item in wanted)
 
 
 def _loop(first: int | str, *last: int | str) -> range:
-    return range(*(int(one) for one in (first, *last)))
+    return range(*(int(bound) for bound in (first, *last)))
 
 
 def _split(between: str, text: str) -> list[str]:
@@ -290,14 +290,14 @@ def _split(between: str, text: str) -> list[str]:
 
 
 def _split_to_map(between: str, inside: str, text: str) -> Strings:
-    pairs = (one.partition(inside) for one in _split(between, text))
+    pairs = (entry.partition(inside) for entry in _split(between, text))
     return Strings({key: value for key, sign, value in pairs if sign})
 
 
 def _title(text: str) -> str:
     """Begin each word with a capital letter. An apostrophe, a dot or a colon inside a word does not
     begin a new one."""
-    return re.sub(r"(?<!\w)(?<!\w['.:\u2019])([\d_]*[^\W\d_])", lambda found: found[0].upper(), text)
+    return re.sub(r"(?<!\w)(?<!\w['.:\u2019])([\d_]*[^\W\d_])", lambda match: match[0].upper(), text)
 
 
 def _indent(by: int, text: str) -> str:
@@ -349,7 +349,7 @@ _PLAIN: Mapping[str, Callable[..., Any]] = {
     "env": lambda name: os.environ.get(name, ""),
     "envOrDefault": lambda name, default: os.environ.get(name, default),
     "mustEnv": _must_env,
-    "sockaddr": lambda *asked: fill_in(f"{{{{ {' '.join(asked)} }}}}", list(interfaces())),
+    "sockaddr": lambda *words: fill_in(f"{{{{ {' '.join(words)} }}}}", list(interfaces())),
     "timestamp": _timestamp,
     # lists and maps
     "byKey": _by_key,
@@ -360,7 +360,7 @@ _PLAIN: Mapping[str, Callable[..., Any]] = {
     "explodeMap": lambda values: _exploded(sorted(values.items())),
     "mergeMap": merged,
     "mergeMapWithOverride": partial(merged, override=True),
-    "contains": lambda one, having: _is_in(having, one),
+    "contains": lambda item, having: _is_in(having, item),
     "in": _is_in,
     "containsAll": partial(_contains_each, all),
     "containsAny": partial(_contains_each, any),
@@ -379,8 +379,8 @@ _PLAIN: Mapping[str, Callable[..., Any]] = {
     "trimPrefix": lambda start, text: text.removeprefix(start),
     "trimSuffix": lambda end, text: text.removesuffix(end),
     "replaceAll": lambda old, new, text: text.replace(old, new),
-    "regexReplaceAll": lambda asked, new, text: pattern(asked).replace(new, text),
-    "regexMatch": lambda asked, text: pattern(asked).matches(text),
+    "regexReplaceAll": lambda regex, new, text: pattern(regex).replace(new, text),
+    "regexMatch": lambda regex, text: pattern(regex).matches(text),
     "indent": _indent,
     "base64Encode": lambda text: base64.b64encode(to_bytes(text)).decode(),
     "base64Decode": _decoded,

@@ -58,7 +58,7 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
     if named or exists(default_agent_socket(os.environ)) or not exists(file):
         return resolved
     values = read_toml(file)
-    own = next((one for one in values.get("servers", [values.get("join", {})]) if one.get("public_key")), None)
+    own = next((server for server in values.get("servers", [values.get("join", {})]) if server.get("public_key")), None)
     if own is None:
         raise ConfigError(f"{file} names no server; name one with --server ADDRESS@KEY")
     server = f"{own.get('client_address') or own['address']}@{own['public_key']}"
@@ -132,24 +132,28 @@ def _retry_until_ready(ask: Callable[[], T]) -> T:
 
 def _present(link: Link, old: OldState, secret: str) -> Present:
     token = link.read(OwnToken(), Tokens).tokens
-    entries = [link.read(NodeCatalog(one["Node"]), Catalog).entries for one in old.nodes]
+    entries = [link.read(NodeCatalog(node["Node"]), Catalog).entries for node in old.nodes]
     return Present(
-        {one.key: Key(one.key, one.value, one.flags) for one in link.read(KvList(""), KvPairs).pairs},
-        {one.id: one for one in link.read(ListPolicies(), Policies).policies},
-        {one.id: one for one in link.read(ListRoles(), Roles).roles},
-        {one.accessor: one for one in link.read(ListTokens(), Tokens).tokens},
-        {one.id: one.query for one in link.read(ListPreparedQueries(), PreparedQueries).queries},
-        {one.node.node: one for found in entries for one in found},
+        {pair.key: Key(pair.key, pair.value, pair.flags) for pair in link.read(KvList(""), KvPairs).pairs},
+        {policy.id: policy for policy in link.read(ListPolicies(), Policies).policies},
+        {role.id: role for role in link.read(ListRoles(), Roles).roles},
+        {token.accessor: token for token in link.read(ListTokens(), Tokens).tokens},
+        {query.id: query.query for query in link.read(ListPreparedQueries(), PreparedQueries).queries},
+        {entry.node.node: entry for node_entries in entries for entry in node_entries},
         unseal_key(token[0].details.key, secret) if token and token[0].details.key and secret else b"",
     )
 
 
-def _write(link: Link, found: Iterable[Change]) -> Iterator[Change]:
+def _write(link: Link, planned: Iterable[Change]) -> Iterator[Change]:
     """Write the changes, and yield each with its outcome, refused or not. Raises: DeniedError."""
-    changes = list(found)
-    outcomes = link.outcomes(one.command for one in changes if one.command is not None)
-    for one in changes:
-        outcome = next(outcomes) if one.command is not None else None
+    changes = list(planned)
+    outcomes = link.outcomes(change.command for change in changes if change.command is not None)
+    for planned_change in changes:
+        outcome = next(outcomes) if planned_change.command is not None else None
         if isinstance(outcome, DeniedError):
             raise outcome
-        yield one._replace(state="refused", reason=outcome.text) if isinstance(outcome, RequestError) else one
+        yield (
+            planned_change._replace(state="refused", reason=outcome.text)
+            if isinstance(outcome, RequestError)
+            else planned_change
+        )

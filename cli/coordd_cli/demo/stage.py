@@ -87,7 +87,7 @@ class Stage:
         added = [
             LocalServer(directory, name, (self._ports.pop(), self._ports.pop())) for name, directory in hosts.items()
         ]
-        self.servers |= {one.name: one for one in added}
+        self.servers |= {program.name: program for program in added}
         return added
 
     # --- commands

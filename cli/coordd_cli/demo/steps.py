@@ -43,7 +43,7 @@ def start_http(stage: Stage) -> None:
 def start_servers(stage: Stage) -> None:
     hosts = stage.add_servers(*INITIAL_SERVERS)
     for host in hosts:
-        host.configure("demo", {"servers": [one.entry for one in hosts]})
+        host.configure("demo", {"servers": [host.entry for host in hosts]})
         stage.start_daemon(host)
     for host in hosts:
         host.wait_ready()
@@ -104,11 +104,11 @@ def start_agents(stage: Stage) -> None:
         host.wait_ready()
 
     def both(members: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
-        alive = [one["name"] for one in members if one["kind"] == "agent" and one["state"] == "alive"]
+        alive = [member["name"] for member in members if member["kind"] == "agent" and member["state"] == "alive"]
         return members if alive == sorted(stage.agents) else None
 
     members = stage.poll("both agents being alive", both, 10.0, *stage.via_agent("h1"), "members")
-    stage.show(", ".join(f"{one['name']} ({one['kind']}): {one['state']}" for one in members))
+    stage.show(", ".join(f"{member['name']} ({member['kind']}): {member['state']}" for member in members))
     stage.expect(len(members) == 5, "three servers and two agents are members")
 
 
@@ -126,7 +126,7 @@ def register(stage: Stage) -> None:
     stage.run(*agent, "services", "register", "api", "--port", "9000")
 
     def passing(instances: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
-        return instances if [one["status"] for one in instances] == ["passing"] else None
+        return instances if [instance["status"] for instance in instances] == ["passing"] else None
 
     listed = stage.poll(
         "the check passing", passing, _PASSING_SECONDS, *stage.via_agent("h2"), "services", "list", "web"
@@ -138,7 +138,7 @@ def resolve(stage: Stage) -> None:
     records = {}
     for record_type, name in (("A", "web.service.coord"), ("SRV", "_web._tcp.service.coord"), ("A", "h1.node.coord")):
         answer = until_dns(stage, "h2", name, record_type, lambda answer: bool(answer.answers))
-        records[name] = [one.data for one in answer.answers]
+        records[name] = [answer.data for answer in answer.answers]
         stage.show(f"{name} {record_type} {records[name]}")
     unknown = stage.ask_dns("h2", "nothing.service.coord", "A")
     stage.show(f"nothing.service.coord A {unknown.status}")
@@ -193,8 +193,8 @@ def hold_lock(stage: Stage) -> None:
 
 def held_by(name: str, waiting: int = 0) -> Callable[[list[dict[str, Any]]], dict[str, Any] | None]:
     def look(locks: list[dict[str, Any]]) -> dict[str, Any] | None:
-        held = (one for one in locks if one["name"] == name and one["holder"])
-        return next((one for one in held if one["waiting"] == waiting), None)
+        held = (lock for lock in locks if lock["name"] == name and lock["holder"])
+        return next((lock for lock in held if lock["waiting"] == waiting), None)
 
     return look
 
@@ -214,7 +214,7 @@ def kill_leader(stage: Stage) -> None:
 def show_survival(stage: Stage) -> None:
     token = stage.as_token()
     locks = stage.run(*token, "lock", "list", "--output", "json").json()
-    held: dict[str, Any] = next((one for one in locks if one["name"] == "backup-long"), {})
+    held: dict[str, Any] = next((lock for lock in locks if lock["name"] == "backup-long"), {})
     value = stage.run(*token, "kv", "get", "backup/done").output
     facts = {
         "lock": held.get("token") == stage.notes["token"] and stage.notes["holder"].poll() is None,

@@ -113,7 +113,7 @@ def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram
             return place
         except ProcessError:
             _end(running)
-            taken = [one.role for one in running if one.process.returncode == IN_USE]
+            taken = [program.role for program in running if program.process.returncode == IN_USE]
             fixed_ports = (
                 (options.raft_port, options.client_port)
                 if "server" in taken

@@ -137,7 +137,7 @@ def _queue_sentence(call: Call, held: "Lock") -> str:
         return f"waiting for lock {held.name!r}; {semaphore_holders_hint(held.name)}"
     for name in held.names:
         lock = next(iter(call.link.read(ListLocks(name), Locks).locks), None)
-        if lock is not None and held.session in (queue := [one.session for one in lock.waiters]):
+        if lock is not None and held.session in (queue := [waiter.session for waiter in lock.waiters]):
             return f"waiting for lock {name!r}: place {queue.index(held.session) + 1} of {len(queue)}, {_holder(call, lock)}"
     return f"waiting for lock {held.name!r}; `coordctl lock list` says who holds it"
 
@@ -145,11 +145,11 @@ def _queue_sentence(call: Call, held: "Lock") -> str:
 def _holder(call: Call, lock: LockInfo) -> str:
     if not lock.holder:
         return "nobody holds it" + (" until its delay is over" if lock.delayed_until else "")
-    first = next((one for one in lock.holders if one.user.host), None)
+    first = next((holder for holder in lock.holders if holder.user.host), None)
     others = f" and {len(lock.holders) - 1} more" if len(lock.holders) > 1 else ""
     if first is None:
         sessions = call.link.read(ListSessions(), Sessions).sessions
-        session = next((one for one in sessions if one.id == lock.holder), None)
+        session = next((session for session in sessions if session.id == lock.holder), None)
         return f"held by {described_session(session) or lock.holder}{others}"
     since = time.strftime("%H:%M:%S", time.localtime(first.since / 1e9))
     return f"held by {described_user(first.user)}{others} since {since}"

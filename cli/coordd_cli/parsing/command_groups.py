@@ -58,7 +58,7 @@ class Noun(TyperGroup):
         listing = verb and self.get_command(ctx, verb)
         if not listing:
             return ""
-        takes_name = any(isinstance(one, click.Argument) for one in listing.params)
+        takes_name = any(isinstance(param, click.Argument) for param in listing.params)
         line = " ".join(["coordctl", *_words(ctx), verb or "", *([name] if takes_name else [])])
         return f"There is no command '{name}'. Use: {line}"
 
@@ -71,7 +71,11 @@ class Noun(TyperGroup):
         commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
         width = max(map(len, commands))
         for heading, names in self.headings(ctx).items():
-            shown = [(name.ljust(width), _first_sentence(one.help or "")) for name in names if (one := commands[name])]
+            shown = [
+                (name.ljust(width), _first_sentence(command.help or ""))
+                for name in names
+                if (command := commands[name])
+            ]
             with formatter.section(heading):
                 formatter.write_dl(shown)
 
@@ -154,7 +158,7 @@ def explain_options(command: click.Command) -> None:
         if isinstance(parameter, click.Option):
             _accept_all_spellings(parameter)
     parse = command.parse_args
-    takes_index = any(one.name == "cas" for one in command.params)
+    takes_index = any(param.name == "cas" for param in command.params)
 
     def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
         args = suggestions.with_index(args) if takes_index else args
@@ -175,7 +179,7 @@ def explain_options(command: click.Command) -> None:
             whole = next((word for word in typed if word.startswith(name) or _holds(word, name)), name)
             shown = whole.partition("=")[0]
             hint = suggestions.option_for(shown, _words(ctx))
-            arguments = [(one.name or "").upper() for one in command.params if isinstance(one, click.Argument)]
+            arguments = [(param.name or "").upper() for param in command.params if isinstance(param, click.Argument)]
             is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
             if not hint and arguments and is_value and not whole.startswith("--"):
                 line = " ".join([ctx.command_path, *arguments[:-1], "--", whole])
@@ -209,7 +213,7 @@ def _positional_indexes(ctx: click.Context, args: Sequence[str]) -> Iterator[int
 
 def _with_program_apart(ctx: click.Context, args: list[str]) -> list[str]:
     """Insert `--` before the program that the command is to run, if it is missing."""
-    arguments = [one for one in ctx.command.params if isinstance(one, click.Argument)]
+    arguments = [param for param in ctx.command.params if isinstance(param, click.Argument)]
     if not arguments or not (arguments[-1].metavar or "").startswith("-- "):
         return args
     program = [*_positional_indexes(ctx, args)][len(arguments) - 1 :]
@@ -228,7 +232,7 @@ def _explain_arguments(command: click.Command) -> None:
     for parameter in command.params:
         if isinstance(parameter, TyperArgument) and parameter.name in declared:
             infos = getattr(declared[parameter.name].annotation, "__metadata__", ())
-            parameter.help = next((one.help for one in infos if isinstance(one, ArgumentInfo)), None)
+            parameter.help = next((info.help for info in infos if isinstance(info, ArgumentInfo)), None)
 
 
 def _words(context: click.Context | None) -> list[str]:

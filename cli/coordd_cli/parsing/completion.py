@@ -79,26 +79,27 @@ def _given(context: typer.Context | None) -> dict[str, Any]:
     return options
 
 
-keys = _names(lambda typed: q.KvList(typed, keys_only=True, separator="/"), lambda found: found.keys)
-services = _names(lambda typed: q.ListServices(), lambda found: [name for name, _ in found.services])
-nodes = _names(lambda typed: q.ListNodes(), lambda found: [one.node for one in found.nodes])
-locks = _names(lambda typed: q.ListLocks(keys=True), lambda found: [one.name for one in found.locks])
-sessions = _names(lambda typed: q.ListSessions(), lambda found: [one.id for one in found.sessions])
-policies = _names(lambda typed: q.ListPolicies(), lambda found: [one.name for one in found.policies])
-roles = _names(lambda typed: ListRoles(), lambda found: [one.name for one in found.roles])
-groups = _names(lambda typed: ListGroups(), lambda found: [one.name for one in found.groups])
-tokens = _names(lambda typed: q.ListTokens(), lambda found: [one.accessor for one in found.tokens])
+keys = _names(lambda typed: q.KvList(typed, keys_only=True, separator="/"), lambda result: result.keys)
+services = _names(lambda typed: q.ListServices(), lambda result: [name for name, _ in result.services])
+nodes = _names(lambda typed: q.ListNodes(), lambda result: [node.node for node in result.nodes])
+locks = _names(lambda typed: q.ListLocks(keys=True), lambda result: [lock.name for lock in result.locks])
+sessions = _names(lambda typed: q.ListSessions(), lambda result: [session.id for session in result.sessions])
+policies = _names(lambda typed: q.ListPolicies(), lambda result: [policy.name for policy in result.policies])
+roles = _names(lambda typed: ListRoles(), lambda result: [role.name for role in result.roles])
+groups = _names(lambda typed: ListGroups(), lambda result: [group.name for group in result.groups])
+tokens = _names(lambda typed: q.ListTokens(), lambda result: [token.accessor for token in result.tokens])
 servers = _complete(
-    lambda call, typed: [server_name(one.id) for one in call.link.request(ServersRequest(), Servers).servers]
+    lambda call, typed: [server_name(server.id) for server in call.link.request(ServersRequest(), Servers).servers]
 )
 instances = _complete(
     lambda call, typed: [
-        one.service.id for one in call.link.local_read(local.ListLocalServices(with_owners=True), q.Registered).services
+        info.service.id
+        for info in call.link.local_read(local.ListLocalServices(with_owners=True), q.Registered).services
     ]
 )
 """Ids of the services that are registered at the agent."""
 checks = _complete(
-    lambda call, typed: [one.check.id for one in call.link.local_read(local.ListLocalChecks(), q.Checks).checks]
+    lambda call, typed: [info.check.id for info in call.link.local_read(local.ListLocalChecks(), q.Checks).checks]
 )
 """Ids of the checks that are registered at the agent."""
 

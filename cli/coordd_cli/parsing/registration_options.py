@@ -15,7 +15,7 @@ from coordd_cli.parsing.values import milliseconds, pairs
 _ALONE = frozenset({"interval_ms", "timeout_ms"})
 """Options that are allowed without a check, because version 0.1 accepted that."""
 _BY_FIELD = {kind.field: kind for kind in KINDS}
-_OFFERED = [one for name, one in SETTINGS.items() if name not in _BY_FIELD or not _BY_FIELD[name].files_only]
+_OFFERED = [field for name, field in SETTINGS.items() if name not in _BY_FIELD or not _BY_FIELD[name].files_only]
 _OF_SERVICE = [field for field in SERVICE if field.is_native and not field.setting.required]
 
 
@@ -26,10 +26,12 @@ def flag(field: Field) -> str:
 def with_registration_options(function: Callable[..., None]) -> Callable[..., None]:
     """Replace the parameter `**given` of a command by options for a service and its check."""
     signature = inspect.signature(function)
-    own = [one for one in signature.parameters.values() if one.kind is not inspect.Parameter.VAR_KEYWORD]
-    of_service = [_option("service_", one) for one in _OF_SERVICE]
+    own = [
+        parameter for parameter in signature.parameters.values() if parameter.kind is not inspect.Parameter.VAR_KEYWORD
+    ]
+    of_service = [_option("service_", field) for field in _OF_SERVICE]
     of_check = [
-        _option("check_", one, _BY_FIELD[one.name].metavar if one.name in _BY_FIELD else "") for one in _OFFERED
+        _option("check_", field, _BY_FIELD[field.name].metavar if field.name in _BY_FIELD else "") for field in _OFFERED
     ]
     function.__signature__ = signature.replace(parameters=[*own, *of_service, *of_check])  # type: ignore[attr-defined]
     return function
@@ -66,7 +68,7 @@ def _option(prefix: str, field: Field, metavar: str = "") -> inspect.Parameter:
 def _values(prefix: str, fields: list[Field], options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of the fields, each list of words converted."""
     reads: dict[Any, Callable[[Any], Any]] = {dict[str, str]: pairs, tuple[str, ...]: tuple}
-    return {one.name: reads.get(one.kind, lambda given: given)(options[prefix + one.name]) for one in fields}
+    return {field.name: reads.get(field.kind, lambda given: given)(options[prefix + field.name]) for field in fields}
 
 
 def described_service(name: str, options: Mapping[str, Any]) -> Described:
@@ -80,7 +82,11 @@ def registered_checks(options: Mapping[str, Any]) -> tuple[CheckSpec, ...]:
     if len(kinds) > 1:
         raise UsageError(f"a check is of one kind: give {' or '.join(kinds)}, not both")
     if not kinds:
-        idle = [flag(one) for one in _OFFERED if values[one.name] != one.setting.default and one.name not in _ALONE]
+        idle = [
+            flag(field)
+            for field in _OFFERED
+            if values[field.name] != field.setting.default and field.name not in _ALONE
+        ]
         if idle:
             raise UsageError(f"{idle[0]} describes a check; also specify what to check, for example with --http")
         return ()

@@ -255,8 +255,8 @@ def with_index(words: Sequence[str]) -> list[str]:
     """Replace a `-cas` without a number by `--cas=0`: Consul's index is another option."""
     end = words.index("--") if "--" in words else len(words)
     return [
-        "--cas=0" if place < end and _is_alone(one, after) else one
-        for place, (one, after) in enumerate(pairwise([*words, ""]))
+        "--cas=0" if place < end and _is_alone(word, after) else word
+        for place, (word, after) in enumerate(pairwise([*words, ""]))
     ]
 
 
@@ -278,7 +278,7 @@ def option_for(typed: str, command: Sequence[str]) -> str:
 def about_server(words: Sequence[str], command: Sequence[str]) -> str:
     """Return a hint if `-server` has no value, as in `consul tls cert create -server`, or ""."""
     words = words[: words.index("--")] if "--" in words else words
-    is_alone = any(one in ("-server", "--server") and after[:1] in ("", "-") for one, after in pairwise([*words, ""]))
+    is_alone = any(word in ("-server", "--server") and after[:1] in ("", "-") for word, after in pairwise([*words, ""]))
     return f"--server takes ADDRESS@KEY. {option_for('server', command)}".rstrip() if is_alone else ""
 
 

@@ -71,7 +71,9 @@ def identities(policies: Sequence[str], services: Sequence[str], nodes: Sequence
 
 def role_ids(call: Call, names: Sequence[str]) -> tuple[str, ...]:
     """Return the ids of these roles. Raises: NotFoundError."""
-    known = {one.name: one.id for one in call.link.read(ListRoles(matching=tuple(names)), Roles).roles} if names else {}
+    known = (
+        {role.name: role.id for role in call.link.read(ListRoles(matching=tuple(names)), Roles).roles} if names else {}
+    )
     for name in names:
         if name not in known:
             raise NotFoundError(f"there is no role {name!r}; the HTTP API makes one: PUT /v1/acl/role")
@@ -80,10 +82,10 @@ def role_ids(call: Call, names: Sequence[str]) -> tuple[str, ...]:
 
 def in_cells(details: TokenDetails) -> dict[str, object]:
     """Return a token's roles, identities and expiry as table cells."""
-    services = [f"service:{one.service}" for one in details.grants.services]
+    services = [f"service:{identity.service}" for identity in details.grants.services]
     return {
         "roles": details.role_names,
-        "identities": services + [f"node:{one.node}" for one in details.grants.nodes],
+        "identities": services + [f"node:{identity.node}" for identity in details.grants.nodes],
         "expires": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(details.expires / 1e9)) if details.expires else "",
     }
 

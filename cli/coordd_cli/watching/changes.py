@@ -58,15 +58,15 @@ QUERIES: Mapping[str, Callable[[str], Query]] = {
 """Makes the query for a name, by kind. The name "" stands for all."""
 
 ITEMS: Mapping[type, Callable[[Any], dict[str, Document]]] = {
-    q.KvPairs: lambda found: {one.key: key_document(one) for one in found.pairs},
-    q.Health: lambda found: {
-        f"{one.node.node}/{one.service.service.id}": instance_document(one) for one in found.entries
+    q.KvPairs: lambda result: {pair.key: key_document(pair) for pair in result.pairs},
+    q.Health: lambda result: {
+        f"{entry.node.node}/{entry.service.service.id}": instance_document(entry) for entry in result.entries
     },
-    q.ServiceNames: lambda found: {name: {"service": name, "tags": tags} for name, tags in found.services},
-    q.Catalog: lambda found: {one.node.node: _node_with_parts(one) for one in found.entries},
-    q.Nodes: lambda found: {one.node: node_document(one) for one in found.nodes},
-    q.Checks: lambda found: {f"{one.node}/{one.check.id}": check_document(one) for one in found.checks},
-    q.Locks: lambda found: {one.name: lock_document(one) for one in found.locks},
+    q.ServiceNames: lambda result: {name: {"service": name, "tags": tags} for name, tags in result.services},
+    q.Catalog: lambda result: {entry.node.node: _node_with_parts(entry) for entry in result.entries},
+    q.Nodes: lambda result: {node.node: node_document(node) for node in result.nodes},
+    q.Checks: lambda result: {f"{info.node}/{info.check.id}": check_document(info) for info in result.checks},
+    q.Locks: lambda result: {lock.name: lock_document(lock) for lock in result.locks},
 }
 
 
@@ -76,8 +76,8 @@ def items_of(result: QueryResult) -> dict[str, Document]:
 
 def _node_with_parts(entry: q.CatalogEntry) -> Document:
     return node_document(entry.node) | {
-        "services": [{"id": one.service.id, "service": one.service.name} for one in entry.services],
-        "checks": [check_document(one) for one in entry.checks],
+        "services": [{"id": info.service.id, "service": info.service.name} for info in entry.services],
+        "checks": [check_document(check) for check in entry.checks],
     }
 
 
@@ -91,7 +91,7 @@ def fingerprints(items: Mapping[str, Document]) -> dict[str, str]:
 
 def _without_output(item: Document) -> Document:
     item = {name: value for name, value in item.items() if name != "output"}
-    return item | {"checks": [_without_output(one) for one in item["checks"]]} if "checks" in item else item
+    return item | {"checks": [_without_output(check) for check in item["checks"]]} if "checks" in item else item
 
 
 def difference(before: Mapping[str, str], items: Mapping[str, Document]) -> list[Change]:
@@ -101,7 +101,7 @@ def difference(before: Mapping[str, str], items: Mapping[str, Document]) -> list
     changes += [
         Change("changed" if id_ in before else "added", id_, items[id_]) for id_ in now if before.get(id_) != now[id_]
     ]
-    return sorted(changes, key=lambda one: one.id)
+    return sorted(changes, key=lambda change: change.id)
 
 
 def changes_of(events: Iterable[KvEvent], name: str) -> list[Change]:

@@ -69,9 +69,9 @@ def stamp(path: Path) -> Stamp | None:
     return Stamp(status.st_mtime_ns, status.st_size, status.st_ino)
 
 
-def has_changed(one: Rendering) -> bool:
+def has_changed(rendering: Rendering) -> bool:
     """Return whether a file has changed since it was read for this rendering."""
-    return any(stamp(path) != before for path, before in one.files.items())
+    return any(stamp(path) != before for path, before in rendering.files.items())
 
 
 class Template:
@@ -167,8 +167,8 @@ class _Dependencies:
 class _Functions:
     """The functions that a Jinja2 template can call. `docs/watches.md` lists them."""
 
-    def __init__(self, asked: _Dependencies) -> None:
-        self._asked = asked
+    def __init__(self, dependencies: _Dependencies) -> None:
+        self._asked = dependencies
 
     def table(self) -> dict[str, Callable[..., Any]]:
         named = (self.service, self.services, self.key, self.keys, self.node, self.nodes, self.env)
@@ -181,7 +181,11 @@ class _Functions:
         instances = self._ask(q.ServiceHealth(name))
         if not instances and name.lower() == SERVERS:
             instances = self._ask(ServerInstances())
-        return [one for one in instances if tag in ("", *one["tags"]) and status in ("any", one["status"])]
+        return [
+            instance
+            for instance in instances
+            if tag in ("", *instance["tags"]) and status in ("any", instance["status"])
+        ]
 
     def services(self) -> list[Document]:
         return self._ask(q.ListServices())
@@ -203,7 +207,7 @@ class _Functions:
         pairs = self._ask(q.KvList(prefix))
         if required and not pairs and self._asked.whole:
             raise CoorddError(f"there are no keys that begin with {prefix!r}")
-        return [one | {"name": one["key"].removeprefix(prefix)} for one in pairs]
+        return [pair | {"name": pair["key"].removeprefix(prefix)} for pair in pairs]
 
     def node(self, name: str) -> Document | None:
         nodes = self._ask(q.NodeCatalog(name))

@@ -86,18 +86,18 @@ async def _authorize(request: Request) -> Answer:
     return Answer(answers)
 
 
-def _allows(authorizer: Authorizer, asked: _Asked) -> bool:
+def _allows(authorizer: Authorizer, permission: _Asked) -> bool:
     """Raises: HttpError for resources and access levels that Consul does not have."""
-    resource, access = asked.resource, asked.access.lower()
+    resource, access = permission.resource, permission.access.lower()
     if resource not in (*RESOURCES, *WHOLES, _INTENTION):
         raise HttpError(500, f'Invalid ACL resource requested: "{resource}"')
     if access not in (("read", "write", "list", _TREE) if resource == "key" else ("read", "write")):
-        raise HttpError(500, f"Invalid access level for {resource} resource: {asked.access}")
+        raise HttpError(500, f"Invalid access level for {resource} resource: {permission.access}")
     if resource == _INTENTION:
-        return _allows_intention(authorizer, asked.segment, access)
+        return _allows_intention(authorizer, permission.segment, access)
     if access == _TREE:
-        return authorizer.allows_prefix(resource, asked.segment, "write")
-    return authorizer.allows(resource, asked.segment, "write" if access == "write" else "read")
+        return authorizer.allows_prefix(resource, permission.segment, "write")
+    return authorizer.allows(resource, permission.segment, "write" if access == "write" else "read")
 
 
 def _allows_intention(authorizer: Authorizer, service: str, access: str) -> bool:
@@ -117,9 +117,9 @@ def _why(request: Request) -> Read:
     split_resource(resource)
     accessor = ANONYMOUS if accessor == ANONYMOUS_ID else accessor
 
-    def show(found: ExplainedTokens) -> Json:
+    def show(explained: ExplainedTokens) -> Json:
         try:
-            reason = explain(found, accessor, resource, cast("Verb", access))
+            reason = explain(explained, accessor, resource, cast("Verb", access))
         except NotFoundError as error:
             return Answer(error.text.encode(), 404, "text/plain; charset=utf-8")
         return {"Allowed": reason.allowed, "Why": reason.why}

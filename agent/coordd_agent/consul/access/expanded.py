@@ -22,16 +22,16 @@ from coordd_agent.consul.access.shared import grants_document, stored_policies, 
 from coordd_agent.consul.endpoint import Json, Request
 
 
-def policy_document(one: PolicyInfo) -> AclPolicy:
+def policy_document(policy: PolicyInfo) -> AclPolicy:
     return with_hash(
         AclPolicy(
-            one.id,
-            one.name,
-            one.description,
-            one.text or ("" if one.rules == "{}" else one.rules),
-            one.datacenters,
-            create_index=one.create_index,
-            modify_index=one.modify_index,
+            policy.id,
+            policy.name,
+            policy.description,
+            policy.text or ("" if policy.rules == "{}" else policy.rules),
+            policy.datacenters,
+            create_index=policy.create_index,
+            modify_index=policy.modify_index,
         )
     )
 
@@ -58,9 +58,9 @@ def synthetic_policy(description: str, rules: str, datacenters: Sequence[str] = 
     )
 
 
-def role_document(one: RoleInfo) -> AclRole:
-    document = AclRole(one.id, one.name, one.description, **grants_document(one.grants, one.policy_ids))
-    document.create_index, document.modify_index = one.create_index, one.modify_index
+def role_document(role: RoleInfo) -> AclRole:
+    document = AclRole(role.id, role.name, role.description, **grants_document(role.grants, role.policy_ids))
+    document.create_index, document.modify_index = role.create_index, role.modify_index
     return with_hash(document)
 
 
@@ -70,8 +70,8 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
     if token.management:
         grants = msgspec.structs.replace(grants, policies=(GLOBAL_MANAGEMENT, *grants.policies))
     roles, granted, policy_infos = await _permissions_of(request, grants, token.details.roles)
-    policies = {one.id: policy_document(one) for one in policy_infos}
-    policies |= {one.id: one for each in granted for one in _of_identities(each)}
+    policies = {info.id: policy_document(info) for info in policy_infos}
+    policies |= {policy.id: policy for each in granted for policy in _of_identities(each)}
     explained = await request.cluster.find(ExplainTokens(token.accessor), ExplainedTokens)
     return {
         "ExpandedPolicies": list(policies.values()),
@@ -99,11 +99,11 @@ async def _permissions_of(
     """Return the roles with these ids, the given grants with those of the roles, and their
     policies."""
     own = [role for role in await stored_roles(request, *roles) if role.id in roles]
-    granted = [grants, *(one.grants for one in own)]
+    granted = [grants, *(role.grants for role in own)]
     names = dict.fromkeys(name for grant_set in granted for name in grant_set.policies)
     stored = {policy.name: policy for policy in await stored_policies(request, *names)}
     policies = (stored.get(name) or built_in(name) for name in names)
-    return own, granted, [one for one in policies if one is not None]
+    return own, granted, [policy for policy in policies if policy is not None]
 
 
 def _of_identities(grants: Grants) -> Iterator[AclPolicy]:

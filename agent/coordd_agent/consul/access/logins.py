@@ -75,23 +75,23 @@ class _Login(msgspec.Struct, rename="pascal"):
 # --- auth methods -------------------------------------------------------------------------------------------------------
 
 
-def _method(one: AuthMethodInfo, *, listed: bool = False) -> dict[str, Json]:
-    ttl = one.max_ttl_ms * _MILLISECOND
+def _method(method: AuthMethodInfo, *, listed: bool = False) -> dict[str, Json]:
+    ttl = method.max_ttl_ms * _MILLISECOND
     return {
-        "Name": one.name,
-        "Type": one.kind,
-        **({"DisplayName": one.display_name} if one.display_name else {}),
-        **({"Description": one.description} if one.description else {}),
+        "Name": method.name,
+        "Type": method.kind,
+        **({"DisplayName": method.display_name} if method.display_name else {}),
+        **({"Description": method.description} if method.description else {}),
         **({"MaxTokenTTL": format_duration(ttl)} if ttl else {}),
-        **({"TokenLocality": one.locality} if one.locality else {}),
-        **({} if listed else {"Config": json.loads(one.config)}),
-        "CreateIndex": one.create_index,
-        "ModifyIndex": one.modify_index,
+        **({"TokenLocality": method.locality} if method.locality else {}),
+        **({} if listed else {"Config": json.loads(method.config)}),
+        "CreateIndex": method.create_index,
+        "ModifyIndex": method.modify_index,
     }
 
 
 def _methods(request: Request) -> Read:
-    return Read(ListAuthMethods(), lambda found: [_method(method, listed=True) for method in found.methods])
+    return Read(ListAuthMethods(), lambda result: [_method(method, listed=True) for method in result.methods])
 
 
 async def _known(request: Request, name: str) -> AuthMethodInfo | None:
@@ -100,7 +100,7 @@ async def _known(request: Request, name: str) -> AuthMethodInfo | None:
 
 def _one_method(request: Request) -> Read:
     name = _named(request, "name", "auth method name")
-    return Read(ListAuthMethods(name), lambda found: _method(found.methods[0]) if found.methods else ABSENT)
+    return Read(ListAuthMethods(name), lambda result: _method(result.methods[0]) if result.methods else ABSENT)
 
 
 def _named(request: Request, argument: str, what: str) -> str:
@@ -167,16 +167,16 @@ async def _delete_method(request: Request) -> Answer:
 # --- binding rules ------------------------------------------------------------------------------------------------------
 
 
-def _rule(one: BindingRuleInfo) -> dict[str, Json]:
+def _rule(rule: BindingRuleInfo) -> dict[str, Json]:
     return {
-        "ID": one.id,
-        "Description": one.description,
-        "AuthMethod": one.method,
-        "Selector": one.selector,
-        "BindType": one.bind_type,
-        "BindName": one.bind_name,
-        "CreateIndex": one.create_index,
-        "ModifyIndex": one.modify_index,
+        "ID": rule.id,
+        "Description": rule.description,
+        "AuthMethod": rule.method,
+        "Selector": rule.selector,
+        "BindType": rule.bind_type,
+        "BindName": rule.bind_name,
+        "CreateIndex": rule.create_index,
+        "ModifyIndex": rule.modify_index,
     }
 
 
@@ -184,7 +184,7 @@ def _rules(request: Request) -> Read:
     method = request.first("authmethod")
     return Read(
         ListBindingRules(method=method),
-        lambda found: [_rule(rule) for rule in found.rules if method in ("", rule.method)],
+        lambda result: [_rule(rule) for rule in result.rules if method in ("", rule.method)],
     )
 
 
@@ -196,7 +196,7 @@ def _one_rule(request: Request) -> Read:
     rule = _named(request, "id", "binding rule ID").lower()
     if problem := lookup_fault("binding rule", rule):
         raise HttpError(400, problem, read=True)
-    return Read(ListBindingRules(rule), lambda found: _rule(found.rules[0]) if found.rules else ABSENT)
+    return Read(ListBindingRules(rule), lambda result: _rule(result.rules[0]) if result.rules else ABSENT)
 
 
 async def _create_rule(request: Request) -> Answer:

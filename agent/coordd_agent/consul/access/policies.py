@@ -38,24 +38,26 @@ _LONGEST_NAME = {"Policy": 128, "Role": 256}
 
 def _policies(request: Request) -> Read[list[AclPolicyInList]]:
 
-    def show(found: Policies) -> Json:
+    def show(result: Policies) -> Json:
         management = built_in(GLOBAL_MANAGEMENT)
-        return [_in_list(policy_document(policy)) for policy in (management, *found.policies) if policy is not None]
+        return [_in_list(policy_document(policy)) for policy in (management, *result.policies) if policy is not None]
 
     return Read(ListPolicies(), show)
 
 
-def _in_list(one: AclPolicy) -> AclPolicyInList:
-    indexes = one.create_index, one.modify_index
-    return AclPolicyInList(one.datacenters or None, one.id, one.name, one.description, one.hash, *indexes)
+def _in_list(policy: AclPolicy) -> AclPolicyInList:
+    indexes = policy.create_index, policy.modify_index
+    return AclPolicyInList(
+        policy.datacenters or None, policy.id, policy.name, policy.description, policy.hash, *indexes
+    )
 
 
 def _policy_by_id(request: Request) -> Read[AclPolicy]:
     policy = _id(request, "policy")
 
-    def show(found: Policies) -> Json:
+    def show(result: Policies) -> Json:
         return _one_policy(
-            built_in(policy) or next((policy_info for policy_info in found.policies if policy_info.id == policy), None)
+            built_in(policy) or next((policy_info for policy_info in result.policies if policy_info.id == policy), None)
         )
 
     return Read(ListPolicies(matching=(policy,)), show)
@@ -67,12 +69,16 @@ def _policy_by_name(request: Request) -> Read[AclPolicy]:
         raise HttpError(400, "Bad request: Missing policy Name")
     return Read(
         ListPolicies(matching=(name.lower(),)),
-        lambda found: _one_policy(built_in(name.lower()) or named(found.policies, name)),
+        lambda result: _one_policy(built_in(name.lower()) or named(result.policies, name)),
     )
 
 
-def _one_policy(one: PolicyInfo | None) -> Json:
-    return policy_document(one) if one is not None else unknown("Requested policy does not exist: ACL not found", 404)
+def _one_policy(policy: PolicyInfo | None) -> Json:
+    return (
+        policy_document(policy)
+        if policy is not None
+        else unknown("Requested policy does not exist: ACL not found", 404)
+    )
 
 
 def _id(request: Request, what: str) -> str:
@@ -143,7 +149,7 @@ def _id_to_change(request: Request, what: str, given: AclPolicy | AclRole) -> st
 
 
 def _is_taken(known: Iterable[PolicyInfo | RoleInfo], name: str, own: str) -> bool:
-    other = named((one for one in known if one.id != own), name)
+    other = named((other for other in known if other.id != own), name)
     return other is not None
 
 
@@ -174,9 +180,9 @@ async def _delete_policy(request: Request) -> Answer[bool]:
 
 
 def _template(name: str) -> Template:
-    if (found := TEMPLATES.get(name)) is None:
+    if (template := TEMPLATES.get(name)) is None:
         raise HttpError(404, f"Invalid templated policy Name: {name}")
-    return found
+    return template
 
 
 def _shown_template(name: str) -> dict[str, Json]:
@@ -220,23 +226,23 @@ def _roles(request: Request) -> Read[list[AclRole]]:
     policy = request.first("policy").lower()
     return Read(
         ListRoles(),
-        lambda found: [role_document(role) for role in found.roles if not policy or policy in role.policy_ids],
+        lambda result: [role_document(role) for role in result.roles if not policy or policy in role.policy_ids],
     )
 
 
 def _role_by_id(request: Request) -> Read[AclRole]:
     role = _id(request, "role")
-    return Read(ListRoles(role), lambda found: _one_role(next(iter(found.roles), None)))
+    return Read(ListRoles(role), lambda result: _one_role(next(iter(result.roles), None)))
 
 
 def _role_by_name(request: Request) -> Read[AclRole]:
     if not (name := request.arguments["name"]):
         raise HttpError(400, "Bad request: Missing role Name")
-    return Read(ListRoles(matching=(name.lower(),)), lambda found: _one_role(named(found.roles, name)))
+    return Read(ListRoles(matching=(name.lower(),)), lambda result: _one_role(named(result.roles, name)))
 
 
-def _one_role(one: RoleInfo | None) -> Json:
-    return role_document(one) if one is not None else ABSENT
+def _one_role(role: RoleInfo | None) -> Json:
+    return role_document(role) if role is not None else ABSENT
 
 
 async def _create_role(request: Request) -> Answer[AclRole]:

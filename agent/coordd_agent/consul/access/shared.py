@@ -68,11 +68,11 @@ class _Named(Protocol):
 Named = TypeVar("Named", bound=_Named)
 
 
-def named(found: Iterable[Named], name: str) -> Named | None:
+def named(candidates: Iterable[Named], name: str) -> Named | None:
     """Return the policy or role with this name, without regard to case. If several names differ
     only in case, as older ones may, the exact one wins."""
-    alike = [one for one in found if one.name.lower() == name.lower()]
-    return next((one for one in alike if one.name == name), alike[0] if alike else None)
+    alike = [candidate for candidate in candidates if candidate.name.lower() == name.lower()]
+    return next((candidate for candidate in alike if candidate.name == name), alike[0] if alike else None)
 
 
 def grants_from(request: Request, given: AclToken | AclRole, owner: str, policies: tuple[str, ...]) -> Grants:
@@ -113,9 +113,11 @@ def _merged(services: Sequence[AclServiceIdentity]) -> Sequence[AclServiceIdenti
     if len(services) < 2:
         return services
     merged: dict[str, tuple[str, ...]] = {}
-    for one in sorted(services, key=lambda one: one.service_name):
-        known = merged.get(one.service_name, one.datacenters)
-        merged[one.service_name] = tuple(sorted({*known, *one.datacenters})) if known and one.datacenters else ()
+    for identity in sorted(services, key=lambda identity: identity.service_name):
+        known = merged.get(identity.service_name, identity.datacenters)
+        merged[identity.service_name] = (
+            tuple(sorted({*known, *identity.datacenters})) if known and identity.datacenters else ()
+        )
     return [AclServiceIdentity(name, datacenters) for name, datacenters in merged.items()]
 
 
@@ -156,7 +158,7 @@ def _lowered(matching: Iterable[str]) -> tuple[str, ...]:
 
 async def policy_names(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
     known = await stored_policies(request, *(link.id or link.name for link in links))
-    by_id = {one.id: one.name for one in known}
+    by_id = {target.id: target.name for target in known}
     names = []
     for link in links:
         built_in = builtin(link.id or link.name)
@@ -188,13 +190,13 @@ def grants_document(grants: Grants, policy_ids: Iterable[str]) -> dict[str, Any]
     }
 
 
-def _template(one: TemplatedPolicy) -> AclTemplatedPolicy:
-    variables = AclTemplateVariables(one.name) if one.name else None
-    return AclTemplatedPolicy(one.template, template_variables=variables, datacenters=one.datacenters)
+def _template(policy: TemplatedPolicy) -> AclTemplatedPolicy:
+    variables = AclTemplateVariables(policy.name) if policy.name else None
+    return AclTemplatedPolicy(policy.template, template_variables=variables, datacenters=policy.datacenters)
 
 
 def links_document(ids: Iterable[str], names: Iterable[str]) -> tuple[AclLink, ...]:
-    return tuple(AclLink(one, name) for one, name in zip(ids, names, strict=True))
+    return tuple(AclLink(link_id, name) for link_id, name in zip(ids, names, strict=True))
 
 
 def with_hash(document: Hashed) -> Hashed:

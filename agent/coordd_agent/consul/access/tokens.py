@@ -48,18 +48,18 @@ _BY_ACCESSOR = "Failed acl token lookup by accessor: "
 # --- responses --------------------------------------------------------------------------------------------------------
 
 
-def token_document(one: TokenInfo, secret: str) -> AclToken:
-    details = one.details
+def token_document(token: TokenInfo, secret: str) -> AclToken:
+    details = token.details
     grants, ids = details.grants, details.policy_ids
     management = builtin(GLOBAL_MANAGEMENT)
-    if one.management and management is not None:
+    if token.management and management is not None:
         grants = msgspec.structs.replace(grants, policies=(management.name, *grants.policies))
         ids = (management.id, *ids)
     return with_hash(
         AclToken(
-            ANONYMOUS_ID if one.accessor == ANONYMOUS else one.accessor,
+            ANONYMOUS_ID if token.accessor == ANONYMOUS else token.accessor,
             secret,
-            one.description,
+            token.description,
             **grants_document(grants, ids),
             roles=links_document(details.roles, details.role_names),
             local=details.local,
@@ -67,8 +67,8 @@ def token_document(one: TokenInfo, secret: str) -> AclToken:
             expiration_time=time_text(details.expires) if details.expires else "",
             create_time=time_text(details.created),
             # The anonymous token always exists, but is stored only once it is modified.
-            create_index=DEFAULT_ANONYMOUS_TOKEN.create_index if one.accessor == ANONYMOUS else one.create_index,
-            modify_index=one.modify_index,
+            create_index=DEFAULT_ANONYMOUS_TOKEN.create_index if token.accessor == ANONYMOUS else token.create_index,
+            modify_index=token.modify_index,
         )
     )
 
@@ -76,19 +76,19 @@ def token_document(one: TokenInfo, secret: str) -> AclToken:
 async def _tokens(request: Request) -> Read[list[AclToken]]:
     vault = await vault_of(request)
 
-    def wanted(one: TokenInfo) -> bool:
-        details = one.details
+    def wanted(token: TokenInfo) -> bool:
+        details = token.details
         if details.method == AGENT and request.first("authmethod") != AGENT:
             return False  # each host has such a token, and Consul's programs don't know them
         return (
-            _any(request.first("policy").lower(), (*details.policy_ids, *_management_id(one)))
+            _any(request.first("policy").lower(), (*details.policy_ids, *_management_id(token)))
             and _any(request.first("role").lower(), details.roles)
             and _any(request.first("authmethod"), (details.method,))
             and _any(request.first("servicename"), (service.service for service in details.grants.services))
         )
 
-    def show(found: Tokens) -> Json:
-        return [token_document(one, vault.secret_of(one)) for one in _with_anonymous(found) if wanted(one)]
+    def show(result: Tokens) -> Json:
+        return [token_document(token, vault.secret_of(token)) for token in _with_anonymous(result) if wanted(token)]
 
     return Read(ListTokens(), show)
 
@@ -97,16 +97,16 @@ def _any(value: str, having: Iterable[str]) -> bool:
     return not value or value in having
 
 
-def _management_id(one: TokenInfo) -> tuple[str, ...]:
-    found = builtin(GLOBAL_MANAGEMENT)
-    return (found.id,) if one.management and found is not None else ()
+def _management_id(token: TokenInfo) -> tuple[str, ...]:
+    policy = builtin(GLOBAL_MANAGEMENT)
+    return (policy.id,) if token.management and policy is not None else ()
 
 
-def _with_anonymous(found: Tokens) -> tuple[TokenInfo, ...]:
+def _with_anonymous(result: Tokens) -> tuple[TokenInfo, ...]:
     """Add the anonymous token, which always exists. It is only stored once it has been modified."""
-    if any(token.accessor == ANONYMOUS for token in found.tokens):
-        return found.tokens
-    return (DEFAULT_ANONYMOUS_TOKEN, *found.tokens)
+    if any(token.accessor == ANONYMOUS for token in result.tokens):
+        return result.tokens
+    return (DEFAULT_ANONYMOUS_TOKEN, *result.tokens)
 
 
 async def _token(request: Request) -> Read[AclToken]:
@@ -116,8 +116,8 @@ async def _token(request: Request) -> Read[AclToken]:
     if request.has("expanded") and (wanted := await _found(request, accessor)) is not None:
         more = await expanded(request, wanted)
 
-    def show(found: Tokens) -> Json:
-        tokens = _with_anonymous(found) if accessor == ANONYMOUS else found.tokens
+    def show(result: Tokens) -> Json:
+        tokens = _with_anonymous(result) if accessor == ANONYMOUS else result.tokens
         if not tokens:
             return unknown()
         return more | msgspec.to_builtins(token_document(tokens[0], vault.secret_of(tokens[0])))
@@ -160,8 +160,8 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
         about = FAILED_READ_HEADERS | {"X-Consul-KnownLeader": "true"}
         return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about)
 
-    def show(found: Tokens) -> Json:
-        own = found.tokens[0] if found.tokens else DEFAULT_ANONYMOUS_TOKEN
+    def show(result: Tokens) -> Json:
+        own = result.tokens[0] if result.tokens else DEFAULT_ANONYMOUS_TOKEN
         return token_document(own, ANONYMOUS if own.accessor == ANONYMOUS else request.token)
 
     return Read(OwnToken(), show)
@@ -329,7 +329,7 @@ async def _permissions(request: Request, given: GivenToken) -> tuple[Grants, tup
 
 async def _role_ids(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
     known = await stored_roles(request, *(link.id or link.name for link in links))
-    ids = {one.id for one in known}
+    ids = {target.id for target in known}
     wanted = []
     for link in links:
         if link.id and link.id.lower() not in ids:

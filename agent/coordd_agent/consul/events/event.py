@@ -67,18 +67,18 @@ async def _list(request: Request) -> Answer[list[Event]]:
     wanted = [request.first(kind) for kind in ("node", "service", "tag")]
     query = ListEvents(request.first("name"))
 
-    def listed(found: ReadResult) -> list[EventInfo]:
-        events = expect(found.value, Events).events
+    def listed(result: ReadResult) -> list[EventInfo]:
+        events = expect(result.value, Events).events
         return [event for event in events if _is_for(event.event, node, services) and _matches_request(event, *wanted)]
 
     known, seen = read_options(request.parameters).index, 0
-    found = await request.cluster.read(query)
-    events = await asyncio.to_thread(listed, found)  # in a thread, as clients' patterns may be slow
-    while _index(events) == known and found.index > seen:
-        seen = found.index
-        found = await request.cluster.read_after(query, seen)
-        events = await asyncio.to_thread(listed, found)
-    headers = {INDEX: str(_index(events)), **acl_filter_headers(found.filtered, request.token)}
+    latest = await request.cluster.read(query)
+    events = await asyncio.to_thread(listed, latest)  # in a thread, as clients' patterns may be slow
+    while _index(events) == known and latest.index > seen:
+        seen = latest.index
+        latest = await request.cluster.read_after(query, seen)
+        events = await asyncio.to_thread(listed, latest)
+    headers = {INDEX: str(_index(events)), **acl_filter_headers(latest.filtered, request.token)}
     return Answer([_event(event.event, event.index) for event in events], headers=headers)
 
 
@@ -96,9 +96,9 @@ def _is_for(event: FireEvent, node: str, services: Iterable[ServiceDefinition]) 
     )
 
 
-def _matches_request(one: EventInfo, node: str, service: str, tag: str) -> bool:
+def _matches_request(info: EventInfo, node: str, service: str, tag: str) -> bool:
     """Return whether the event would reach the node, service and tag that the request names."""
-    event = one.event
+    event = info.event
     pairs = ((event.node_filter, node), (event.service_filter, service), (event.tag_filter, tag))
     return all(not given or _matches(pattern, [given]) for pattern, given in pairs)
 

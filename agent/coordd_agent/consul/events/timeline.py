@@ -29,9 +29,9 @@ def _list(request: Request) -> Read:
         except ValueError as error:
             raise HttpError(400, f"Invalid last: {error}") from error
 
-    def show(found: Timeline) -> Json:
-        rows = [row for row in found.rows if row.time >= since]
-        ends = found.reached < since or len(rows) < len(found.rows)
+    def show(timeline: Timeline) -> Json:
+        rows = [row for row in timeline.rows if row.time >= since]
+        ends = timeline.reached < since or len(rows) < len(timeline.rows)
         return {
             "Rows": [
                 {
@@ -46,7 +46,7 @@ def _list(request: Request) -> Read:
                 }
                 for row in rows
             ],
-            "Next": "" if ends else found.next,
+            "Next": "" if ends else timeline.next,
         }
 
     return Read(

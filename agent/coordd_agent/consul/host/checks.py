@@ -48,8 +48,8 @@ class _Update(msgspec.Struct, frozen=True, rename="pascal"):
 async def _list(request: Request) -> Answer[dict[str, Check]]:
     authorizer = await request.cluster.authorizer()
     checks = request.agent.local.checks()
-    found = {check.check.id: documents.check(check) for check in checks if may_see_check(authorizer, check)}
-    return Answer(found, filter="check", headers=acl_filter_headers(len(found) < len(checks), request.token))
+    visible = {check.check.id: documents.check(check) for check in checks if may_see_check(authorizer, check)}
+    return Answer(visible, filter="check", headers=acl_filter_headers(len(visible) < len(checks), request.token))
 
 
 async def _register(request: Request) -> Answer:
@@ -102,12 +102,14 @@ def _meant(request: Request, authorizer: Authorizer) -> dict[str, LocalCheck]:
     of them if it may change none. Raises: NotFoundError.
     """
     known, node = request.agent.local.registered, request.agent.node
-    if not (found := checks_with(known, request.arguments["id"])):
+    if not (matching := checks_with(known, request.arguments["id"])):
         raise _unknown(request)
     theirs = {
-        key: one for key, one in found.items() if authorizer.allows(*owner_of(one.service_id, known, node), "write")
+        key: check
+        for key, check in matching.items()
+        if authorizer.allows(*owner_of(check.service_id, known, node), "write")
     }
-    return theirs or found
+    return theirs or matching
 
 
 def _unknown(request: Request) -> NotFoundError:
@@ -124,7 +126,7 @@ async def _report(status: CheckStatus, request: Request) -> Answer:
 
 async def _update(request: Request) -> Answer:
     payload = request.decoded(_Update)
-    status = next((one for one in STATUSES if one == payload.status), None)
+    status = next((known for known in STATUSES if known == payload.status), None)
     if status is None:
         raise HttpError(400, f"Invalid check status: '{payload.status}'")
     return await _take(request, status, payload.output)
@@ -135,7 +137,7 @@ async def _take(request: Request, status: CheckStatus, output: str) -> Answer:
     local, authorizer = request.agent.local, await request.cluster.authorizer()
     meant = _meant(request, authorizer)
     waits = []
-    for key in [key for key, one in meant.items() if one.spec.ttl_ms] or meant:
+    for key in [key for key, check in meant.items() if check.spec.ttl_ms] or meant:
         require_check(authorizer, local.registered, request.agent.node, key, _unknown(request))
         if not meant[key].spec.ttl_ms:
             raise HttpError(500, f'CheckID "{request.arguments["id"]}" does not have associated TTL')

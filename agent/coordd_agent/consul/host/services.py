@@ -107,15 +107,17 @@ async def _maintenance(request: Request) -> Answer:
 # --- lists ------------------------------------------------------------------------------------------------------------
 
 
-def _shown(request: Request, one: LocalService) -> Json:
-    return {**document(one.definition, "agent", one.later), "Datacenter": request.agent.datacenter}
+def _shown(request: Request, service: LocalService) -> Json:
+    return {**document(service.definition, "agent", service.later), "Datacenter": request.agent.datacenter}
 
 
 async def _list(request: Request) -> Answer[dict[str, AgentService]]:
     authorizer = await request.cluster.authorizer()
     services = request.agent.local.registered.services
     shown = {
-        key: _shown(request, one) for key, one in services.items() if may_see_service(authorizer, one.definition.name)
+        key: _shown(request, service)
+        for key, service in services.items()
+        if may_see_service(authorizer, service.definition.name)
     }
     return Answer(shown, filter="service", headers=acl_filter_headers(len(shown) < len(services), request.token))
 
@@ -154,18 +156,18 @@ async def _health_by_name(request: Request) -> Answer:
     name = request.arguments["name"]
     if not name:
         raise HttpError(400, "Bad request: Missing service Name")
-    result = _instances(request, await request.cluster.authorizer(), lambda one: one.name == name)
+    result = _instances(request, await request.cluster.authorizer(), lambda service: service.name == name)
     if not result:
         reason = f"ServiceName {name} Not Found"
         return _health(request, [], reason, 404)
-    return _health(request, result, worst_of(one["AggregatedStatus"] for one in result))
+    return _health(request, result, worst_of(instance["AggregatedStatus"] for instance in result))
 
 
 async def _health_by_id(request: Request) -> Answer:
     service_id = request.arguments["id"]
     if not service_id:
         raise HttpError(400, "Bad request: Missing serviceID")
-    result = _instances(request, await request.cluster.authorizer(), lambda one: one.id == service_id)
+    result = _instances(request, await request.cluster.authorizer(), lambda service: service.id == service_id)
     if not result:
         reason = f"ServiceId {service_id} not found"
         absent = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
@@ -199,13 +201,13 @@ def _instances(
         if wanted(service_info.definition) and may_see_service(authorizer, service_info.definition.name)
     ]
     all_checks = local.checks() if services else ()
-    found = []
+    instances = []
     for service in services:
         checks = [check for check in all_checks if check.check.service_id in ("", service.definition.id)]
         status = status_of(checks)
         shown = list(map(documents.check_of_health, checks))
-        found.append({"AggregatedStatus": status, "Service": _shown(request, service), "Checks": shown})
-    return found
+        instances.append({"AggregatedStatus": status, "Service": _shown(request, service), "Checks": shown})
+    return instances
 
 
 REASON = Parameter("reason", "Why, for people")

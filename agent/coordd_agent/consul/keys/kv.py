@@ -30,17 +30,17 @@ _ABSENT = Answer(status=404, content_type="")
 _Run: TypeAlias = Callable[[Request], Outcome | Awaitable[Outcome]]
 
 
-def pair(found: KvPair) -> Key:
+def pair(stored: KvPair) -> Key:
     document: Key = {
-        "LockIndex": found.lock_index,
-        "Key": shown(found.key),
-        "Flags": found.flags,
-        "Value": found.value or None,
-        "CreateIndex": found.create_index,
-        "ModifyIndex": found.modify_index,
+        "LockIndex": stored.lock_index,
+        "Key": shown(stored.key),
+        "Flags": stored.flags,
+        "Value": stored.value or None,
+        "CreateIndex": stored.create_index,
+        "ModifyIndex": stored.modify_index,
     }
-    if found.session:
-        document["Session"] = found.session
+    if stored.session:
+        document["Session"] = stored.session
     return document
 
 
@@ -88,7 +88,7 @@ def _get(request: Request) -> Read[Sequence[Key | str]]:
     key = _key(request)
     if request.has("keys"):
         separator = request.first("separator") or request.first("seperator")
-        return Read(KvList(key, True, separator), lambda found: _keys(found, key))
+        return Read(KvList(key, True, separator), lambda result: _keys(result, key))
     if request.has("recurse"):
         return Read(KvList(key), _pairs)
     if not key:
@@ -96,19 +96,19 @@ def _get(request: Request) -> Read[Sequence[Key | str]]:
     return Read(KvGet(key), _raw if request.has("raw") else _pairs)
 
 
-def _pairs(found: KvPairs) -> Json:
-    return [pair(each_pair) for each_pair in found.pairs] or _ABSENT
+def _pairs(result: KvPairs) -> Json:
+    return [pair(each_pair) for each_pair in result.pairs] or _ABSENT
 
 
-def _keys(found: Keys, prefix: str) -> Json:
-    return [shown(key) for key in found.keys] or ([] if not prefix else _ABSENT)
+def _keys(result: Keys, prefix: str) -> Json:
+    return [shown(key) for key in result.keys] or ([] if not prefix else _ABSENT)
 
 
-def _raw(found: KvPairs) -> Answer:
-    if not found.pairs:
+def _raw(result: KvPairs) -> Answer:
+    if not result.pairs:
         return _ABSENT
     # `sandbox` keeps a browser from running the value as a web page.
-    return Answer(found.pairs[0].value, content_type="text/plain", headers={"Content-Security-Policy": "sandbox"})
+    return Answer(result.pairs[0].value, content_type="text/plain", headers={"Content-Security-Policy": "sandbox"})
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------

@@ -33,7 +33,7 @@ _SESSION = re.compile(r"invalid session '(.*)'")
 
 async def _txn(request: Request) -> Answer:
     operations = _operations(request)
-    problems = [{"OpIndex": number, "What": one.fault} for number, one in enumerate(operations) if one.fault]
+    problems = [{"OpIndex": number, "What": op.fault} for number, op in enumerate(operations) if op.fault]
     steps = tuple(step for operation in operations for step, _ in operation.steps) if not problems else ()
     if not any(operation.writes for operation in operations):
         return await _read(request, operations, steps, problems)
@@ -88,7 +88,7 @@ def _operations(request: Request) -> list[Operation]:
         payload = decode(request.body, list[TxnOp]) if request.body.strip() != b"null" else []
         if len(payload) > MAX_OPERATIONS:
             raise HttpError(413, f"Transaction contains too many operations ({len(payload)} > {MAX_OPERATIONS})")
-        return [operation(one) for one in payload]
+        return [operation(op) for op in payload]
     except JsonError as error:
         raise HttpError(400, f"Failed to parse body: {error}") from error
 
@@ -122,7 +122,7 @@ def _reason(result: Transacted) -> dict[str, str]:
 
 
 def _document(request: Request, operations: list[Operation], result: Transacted) -> tuple[dict[str, Json], int]:
-    steps = [(number, step, text) for number, one in enumerate(operations) for step, text in one.steps]
+    steps = [(number, step, text) for number, op in enumerate(operations) for step, text in op.steps]
     if result.errors:
         errors: dict[int, str] = {}
         for error in result.errors:
@@ -131,19 +131,19 @@ def _document(request: Request, operations: list[Operation], result: Transacted)
         return _failed([{"OpIndex": number, "What": what} for number, what in errors.items()]), 409
     datacenter = request.agent.datacenter
     shown: list[tuple[int, Json]] = [
-        *((step, {"KV": kv.pair(one)}) for step, one in result.keys),
-        *((step, {"Node": documents.node(one, datacenter)}) for step, one in result.nodes),
+        *((step, {"KV": kv.pair(pair)}) for step, pair in result.keys),
+        *((step, {"Node": documents.node(node, datacenter)}) for step, node in result.nodes),
         *(
-            (step, {"Service": {**documents.service(one), "Tags": one.service.tags or None}})
-            for step, one in result.services
+            (step, {"Service": {**documents.service(instance), "Tags": instance.service.tags or None}})
+            for step, instance in result.services
         ),
-        *((step, {"Check": {**check(one), "ServiceTags": one.service_tags or None}}) for step, one in result.checks),
+        *((step, {"Check": {**check(info), "ServiceTags": info.service_tags or None}}) for step, info in result.checks),
     ]
     there = {step for step, _ in shown}
     for number, (_, step, _) in enumerate(steps):
         if step.look is not None and step.look.optional and number not in there:
             shown.append((number, {"KV": kv.pair(KvPair(step.look.name, b"", 0, 0, 0, 0, 0))}))
-    return {"Results": [one for _, one in sorted(shown, key=lambda pair: pair[0])], "Errors": None}, 200
+    return {"Results": [document for _, document in sorted(shown, key=lambda pair: pair[0])], "Errors": None}, 200
 
 
 def _failed(errors: list[Json]) -> dict[str, Json]:
@@ -155,7 +155,7 @@ def _what(error: StepError, text: str) -> str:
         return "Permission denied"  # Consul says no more than this; the header from `_reason` has the details
     if text:
         return text
-    return _SESSION.sub(lambda found: unknown_session(found[1]), error.text)
+    return _SESSION.sub(lambda match: unknown_session(match[1]), error.text)
 
 
 ENDPOINTS = (

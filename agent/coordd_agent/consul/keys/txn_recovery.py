@@ -55,8 +55,8 @@ def results(steps: tuple[Step, ...], committed: Index, current: Transacted, chan
         if not isinstance(step.change, KvPut):
             return None
         written[number] = _written(step.change, committed, pairs.get(number))
-    keys = [*(one for one in current.keys if one[0] not in written), *written.items()]
-    return replace(current, index=committed, keys=tuple(sorted(keys, key=lambda one: one[0])))
+    keys = [*(entry for entry in current.keys if entry[0] not in written), *written.items()]
+    return replace(current, index=committed, keys=tuple(sorted(keys, key=lambda entry: entry[0])))
 
 
 def _may_change(step: Step, look: Look) -> bool:

@@ -26,8 +26,8 @@ def _list(request: Request) -> Read:
     return Read(ListLocks(keys=True), _shown)
 
 
-def _shown(found: Locks) -> Json:
-    return [_lock(lock) for lock in found.locks]
+def _shown(result: Locks) -> Json:
+    return [_lock(lock) for lock in result.locks]
 
 
 def _lock(lock: LockInfo) -> Json:

@@ -114,18 +114,18 @@ def _ttl(text: str) -> int:
     return ttl
 
 
-def _session(found: SessionInfo) -> Session:
+def _session(session: SessionInfo) -> Session:
     return {
-        "ID": found.id,
-        "Name": found.name,
-        "Node": found.node,
-        "LockDelay": max(-_LONGEST_NS, min(found.lock_delay_ms * MILLISECOND, _LONGEST_NS)),
-        "Behavior": found.behavior,
-        "TTL": found.ttl or _seconds(found.ttl_ms),
-        "NodeChecks": found.node_checks,
-        "ServiceChecks": [{"ID": check, "Namespace": ""} for check in found.service_checks] or None,
-        "CreateIndex": found.create_index,
-        "ModifyIndex": found.modify_index,
+        "ID": session.id,
+        "Name": session.name,
+        "Node": session.node,
+        "LockDelay": max(-_LONGEST_NS, min(session.lock_delay_ms * MILLISECOND, _LONGEST_NS)),
+        "Behavior": session.behavior,
+        "TTL": session.ttl or _seconds(session.ttl_ms),
+        "NodeChecks": session.node_checks,
+        "ServiceChecks": [{"ID": check, "Namespace": ""} for check in session.service_checks] or None,
+        "CreateIndex": session.create_index,
+        "ModifyIndex": session.modify_index,
     }
 
 
@@ -137,8 +137,8 @@ def _seconds(ttl_ms: int) -> str:
     return f"{ttl_ms}ms" if ttl_ms % 1000 else f"{ttl_ms // 1000}s"
 
 
-def _sessions(found: Sessions) -> list[Session]:
-    return [_session(session) for session in found.sessions]
+def _sessions(result: Sessions) -> list[Session]:
+    return [_session(session) for session in result.sessions]
 
 
 def _id(request: Request) -> str:

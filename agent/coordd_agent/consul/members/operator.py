@@ -76,12 +76,12 @@ async def _remove(request: Request) -> Answer:
         raise HttpError(400, "Bad request: Must specify only one of ?id or ?address")
     ((kind, name),) = given
     servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
-    found = next(
+    target = next(
         (server.id for server in servers if name in (server.id, server_name(server.id), server.raft_address)), None
     )
-    if found is None:
+    if target is None:
         raise HttpError(500, f'{kind} "{name}" was not found in the Raft configuration')
-    await request.cluster.request(RemoveServersRequest((found,)))
+    await request.cluster.request(RemoveServersRequest((target,)))
     return Answer(content_type="")
 
 
@@ -120,8 +120,8 @@ async def _get_settings(request: Request) -> Answer[schemas.AutopilotSettings]:
     return Answer(_shown(await request.cluster.find(GetAutopilot(), AutopilotInfo)))
 
 
-def _shown(found: AutopilotInfo) -> schemas.AutopilotSettings:
-    settings = found.settings
+def _shown(autopilot: AutopilotInfo) -> schemas.AutopilotSettings:
+    settings = autopilot.settings
     return {
         "CleanupDeadServers": settings.cleanup_dead_servers,
         "LastContactThreshold": format_duration(settings.last_contact_ms * _MS),
@@ -131,9 +131,9 @@ def _shown(found: AutopilotInfo) -> schemas.AutopilotSettings:
         "RedundancyZoneTag": "",
         "DisableUpgradeMigration": settings.disable_upgrade_migration,
         "UpgradeVersionTag": "",
-        "Admit": found.admit,
-        "CreateIndex": found.create_index or _SINCE_THE_BEGINNING,
-        "ModifyIndex": found.modify_index or _SINCE_THE_BEGINNING,
+        "Admit": autopilot.admit,
+        "CreateIndex": autopilot.create_index or _SINCE_THE_BEGINNING,
+        "ModifyIndex": autopilot.modify_index or _SINCE_THE_BEGINNING,
     }
 
 
@@ -170,18 +170,18 @@ def _cas(request: Request) -> int | None:
     return 0 if index == _SINCE_THE_BEGINNING else index
 
 
-def _one(one: ServerHealth) -> schemas.AnyServer:
+def _one(server: ServerHealth) -> schemas.AnyServer:
     """Return the fields of a server that both reports have."""
-    since = datetime.now(UTC) - timedelta(milliseconds=one.stable_ms)
+    since = datetime.now(UTC) - timedelta(milliseconds=server.stable_ms)
     return {
-        "ID": one.id,
-        "Name": server_name(one.id),
-        "Address": one.raft_address,
+        "ID": server.id,
+        "Name": server_name(server.id),
+        "Address": server.raft_address,
         "Version": CONSUL_VERSION,
-        "LastContact": format_duration(one.contact_ms * _MS),
-        "LastTerm": one.last_term,
-        "LastIndex": one.last_index,
-        "Healthy": one.healthy,
+        "LastContact": format_duration(server.contact_ms * _MS),
+        "LastTerm": server.last_term,
+        "LastIndex": server.last_index,
+        "Healthy": server.healthy,
         "StableSince": since.isoformat(timespec="seconds").replace("+00:00", "Z"),
     }
 
@@ -200,8 +200,8 @@ async def _show_health(request: Request) -> Answer[schemas.ServersHealth]:
     return Answer(document, 200 if result.healthy else 429)
 
 
-def _status(one: ServerHealth) -> str:
-    return "alive" if one.healthy else "failed"
+def _status(server: ServerHealth) -> str:
+    return "alive" if server.healthy else "failed"
 
 
 async def _show_state(request: Request) -> Answer[schemas.ServersState]:

@@ -52,13 +52,13 @@ async def _status_from_leader(request: Request) -> Answer:
     return Answer(
         {
             "Servers": [
-                _server(one, peers.get(one.id), states.get(one.id)) | {"Version": version}
-                for one, version in zip(servers, versions, strict=True)
+                _server(server, peers.get(server.id), states.get(server.id)) | {"Version": version}
+                for server, version in zip(servers, versions, strict=True)
             ],
             "Leader": info.figures,
             "FailureTolerance": health.failure_tolerance,
             "Advice": health.advice,
-            "History": [_sample(one) for one in info.history],
+            "History": [_sample(sample) for sample in info.history],
         }
     )
 
@@ -110,13 +110,13 @@ async def _health(request: Request) -> ClusterHealth:
         return ClusterHealth(False, 0, ())
 
 
-def _sample(one: Sample) -> Json:
+def _sample(sample: Sample) -> Json:
     return {
-        "AgeMs": one.age_ms,
-        "LastIndex": one.last_index,
-        "Term": one.term,
-        "WriteP50Ms": round(one.write_p50_ms, 1),
-        "WriteP99Ms": round(one.write_p99_ms, 1),
+        "AgeMs": sample.age_ms,
+        "LastIndex": sample.last_index,
+        "Term": sample.term,
+        "WriteP50Ms": round(sample.write_p50_ms, 1),
+        "WriteP99Ms": round(sample.write_p99_ms, 1),
     }
 
 
@@ -141,8 +141,8 @@ def _agents(request: Request) -> Read:
     return Read(ListNodes(), _show_agents)
 
 
-def _show_agents(found: Nodes) -> Json:
-    versions = {node.node: node.later.get("agent_version") for node in found.nodes}
+def _show_agents(result: Nodes) -> Json:
+    versions = {node.node: node.later.get("agent_version") for node in result.nodes}
     return [{"Name": name, "Version": version} for name, version in versions.items() if version]
 
 

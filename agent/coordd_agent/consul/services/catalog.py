@@ -126,10 +126,10 @@ async def _nodes(request: Request) -> Read[list[Node]]:
     wanted = node_meta(request)
     ordered = await in_order(request)
 
-    def show(found: Nodes) -> Json:
-        nodes = unless_peer(request, found.nodes)
+    def show(result: Nodes) -> Json:
+        nodes = unless_peer(request, result.nodes)
         shown = [documents.node(node, request.agent.datacenter) for node in nodes if has_meta(node.meta, wanted)]
-        return ordered(shown, lambda one: one["Node"])
+        return ordered(shown, lambda node: node["Node"])
 
     return Read(ListNodes(), show, filter="node")
 
@@ -140,8 +140,8 @@ async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
         return await _services_that_fit(request, wanted, expression)
     authorizer = await request.cluster.authorizer()
 
-    def show(found: ServiceNames) -> Json:
-        names = dict(found.services)
+    def show(result: ServiceNames) -> Json:
+        names = dict(result.services)
         if request.agent.servers and not wanted and may_see_service(authorizer, SERVERS):
             names.setdefault(SERVERS, ())
         return dict(sorted(unless_peer(request, names.items())))
@@ -159,15 +159,15 @@ async def _services_that_fit(request: Request, wanted: dict[str, str], expressio
     if SERVERS not in by_name:
         by_name[SERVERS] = tuple(unless_peer(request, await entries(request, SERVERS)))
     instances = [
-        documents.catalog_service(one.node, one.service, request.agent.datacenter)
-        for name, found in sorted(by_name.items())
-        for one in found
-        if one.service.service.name == name and has_meta(one.node.meta, wanted)
+        documents.catalog_service(entry.node, entry.service, request.agent.datacenter)
+        for name, entries in sorted(by_name.items())
+        for entry in entries
+        if entry.service.service.name == name and has_meta(entry.node.meta, wanted)
     ]
     tags: dict[str, set[str]] = {}
-    for one in await asyncio.to_thread(keep, instances):
-        tags.setdefault(one["ServiceName"], set()).update(one["ServiceTags"])
-    shown: Json = {name: sorted(found) for name, found in tags.items()}
+    for instance in await asyncio.to_thread(keep, instances):
+        tags.setdefault(instance["ServiceName"], set()).update(instance["ServiceTags"])
+    shown: Json = {name: sorted(service_tags) for name, service_tags in tags.items()}
     return Answer(
         shown, headers=query_meta_headers(listed, read_options(request.parameters).consistency, request.token)
     )
@@ -179,14 +179,14 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[Catal
     ordered = await in_order(request)
     servers = await entries(request, service) if not mesh else ()
 
-    def show(found: Health) -> Json:
-        known = mesh_instances(found.entries, service) if mesh else found.entries or servers
+    def show(health: Health) -> Json:
+        known = mesh_instances(health.entries, service) if mesh else health.entries or servers
         shown = [
-            documents.catalog_service(one.node, one.service, datacenter)
-            for one in by_id(unless_peer(request, known))
-            if has_meta(one.node.meta, wanted) and has_tags(one.service.service, request)
+            documents.catalog_service(entry.node, entry.service, datacenter)
+            for entry in by_id(unless_peer(request, known))
+            if has_meta(entry.node.meta, wanted) and has_tags(entry.service.service, request)
         ]
-        return ordered(shown, lambda one: one["Node"])
+        return ordered(shown, lambda instance: instance["Node"])
 
     return Read(ServiceHealth(service, mesh), show, filter="catalog service")
 
@@ -219,11 +219,13 @@ async def _one_node(
         name = await _name_of(request, name)
     authorizer = await request.cluster.authorizer()
 
-    def show(found: Catalog) -> Json:
-        if (entry := next(iter(unless_peer(request, found.entries)), None)) is None:
+    def show(catalog: Catalog) -> Json:
+        if (entry := next(iter(unless_peer(request, catalog.entries)), None)) is None:
             return absent
-        known = sorted([*entry.services, *_own(request, entry, authorizer)], key=lambda one: one.service.id.lower())
-        services = [documents.service(one) for one in known]
+        known = sorted(
+            [*entry.services, *_own(request, entry, authorizer)], key=lambda instance: instance.service.id.lower()
+        )
+        services = [documents.service(instance) for instance in known]
         return {"Node": documents.node(entry.node, request.agent.datacenter), "Services": shape(services)}
 
     return Read(NodeCatalog(name), show, filter="service of a node")
@@ -241,14 +243,14 @@ async def _name_of(request: Request, name: str) -> str:
     if (await request.cluster.find(NodeCatalog(name), Catalog)).entries:
         return name
     result = await request.cluster.find(ListNodes(name.lower() if is_id(name) else ""), Nodes)
-    node = find_by_id(result.nodes, name, lambda one: one.node_id)
+    node = find_by_id(result.nodes, name, lambda info: info.node_id)
     return node.node if node else name
 
 
 def _gateway_services(request: Request) -> Read:
     """Return null: there are no gateways."""
     gateway = named(request, "gateway", "Missing gateway name")
-    return Read(ServiceHealth(gateway, True), lambda found: None)
+    return Read(ServiceHealth(gateway, True), lambda _: None)
 
 
 _LIST = (NEAR, NODE_META, FILTER)

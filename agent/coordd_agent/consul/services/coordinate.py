@@ -21,31 +21,31 @@ class _Update(msgspec.Struct, rename="pascal"):
     token: str = ""
 
 
-def _shown(found: Coordinates) -> list[Json]:
-    return [_document(node, one) for node, one in found.nodes]
+def _shown(result: Coordinates) -> list[Json]:
+    return [_document(node, coordinate) for node, coordinate in result.nodes]
 
 
-def _document(node: str, one: Coordinate) -> Json:
-    return {"Node": node, "Segment": "", "Coord": coord(one)}
+def _document(node: str, coordinate: Coordinate) -> Json:
+    return {"Node": node, "Segment": "", "Coord": coord(coordinate)}
 
 
-def coord(one: Coordinate) -> Place:
-    return Place(one.vector, one.error, one.adjustment, one.height)
+def coord(coordinate: Coordinate) -> Place:
+    return Place(coordinate.vector, coordinate.error, coordinate.adjustment, coordinate.height)
 
 
-def _in_segment(request: Request, found: Coordinates) -> list[Json]:
+def _in_segment(request: Request, result: Coordinates) -> list[Json]:
     """Return all coordinates for the network segment without a name. There is no other segment."""
-    return _shown(found) if not request.first("segment") else []
+    return _shown(result) if not request.first("segment") else []
 
 
 def _nodes(request: Request) -> Read[list[NodeCoordinate]]:
-    return Read(ListCoordinates(), lambda found: _in_segment(request, found))
+    return Read(ListCoordinates(), lambda result: _in_segment(request, result))
 
 
 def _node(request: Request) -> Read[list[NodeCoordinate]]:
     if not (name := request.arguments["node"]):
         raise HttpError(404, "")
-    return Read(ListCoordinates(name), lambda found: _in_segment(request, found) or ABSENT)
+    return Read(ListCoordinates(name), lambda result: _in_segment(request, result) or ABSENT)
 
 
 async def _datacenters(request: Request) -> Answer[list[DatacenterCoordinates]]:
@@ -59,8 +59,8 @@ async def _datacenters(request: Request) -> Answer[list[DatacenterCoordinates]]:
 async def _update(request: Request) -> Answer:
     payload = request.decoded(_Update)
     request = await request.at(payload.datacenter)
-    one = payload.coord or Place()
-    coordinate = Coordinate(one.vec, one.error, one.adjustment, one.height)
+    place = payload.coord or Place()
+    coordinate = Coordinate(place.vec, place.error, place.adjustment, place.height)
     if problem := coordinate_problem(coordinate):
         raise HttpError(500, problem)  # as Consul has it
     await request.cluster.write(UpdateCoordinates(((payload.node, coordinate),)))

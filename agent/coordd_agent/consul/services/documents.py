@@ -34,32 +34,32 @@ _NO_DEFINITION = {
 _decode_mesh = msgspec.json.Decoder(schemas.StoredMesh).decode
 
 
-def node(found: NodeInfo, datacenter: str) -> Node:
+def node(info: NodeInfo, datacenter: str) -> Node:
     shown = {
-        **document(found, "node", found.later),
+        **document(info, "node", info.later),
         "Datacenter": datacenter,
-        "CreateIndex": found.create_index,
-        "ModifyIndex": found.modify_index,
+        "CreateIndex": info.create_index,
+        "ModifyIndex": info.modify_index,
     }
     return cast(Node, shown)
 
 
-def service(found: ServiceInfo) -> Service:
+def service(info: ServiceInfo) -> Service:
     """Return a service instance as a part of its node or of a health entry."""
-    mesh = _mesh(found)
+    mesh = _mesh(info)
     shown = {
         **mesh,
-        **document(found.service, "entry", found.later),
-        "CreateIndex": found.create_index,
-        "ModifyIndex": found.modify_index,
+        **document(info.service, "entry", info.later),
+        "CreateIndex": info.create_index,
+        "ModifyIndex": info.modify_index,
     }
-    if found.kind:
-        shown["Kind"] = found.kind
+    if info.kind:
+        shown["Kind"] = info.kind
     return cast(Service, shown)
 
 
-def catalog_service(on: NodeInfo, found: ServiceInfo, datacenter: str) -> CatalogService:
-    mesh = {"SocketPath": "", **_mesh(found)}
+def catalog_service(on: NodeInfo, info: ServiceInfo, datacenter: str) -> CatalogService:
+    mesh = {"SocketPath": "", **_mesh(info)}
     shown = {
         "ID": on.node_id,
         "Node": on.node,
@@ -67,36 +67,36 @@ def catalog_service(on: NodeInfo, found: ServiceInfo, datacenter: str) -> Catalo
         "Datacenter": datacenter,
         "TaggedAddresses": on.tagged_addresses or None,
         "NodeMeta": on.meta or None,
-        "ServiceKind": found.kind,
+        "ServiceKind": info.kind,
         **{f"Service{name}": value for name, value in mesh.items()},
-        **document(found.service, "flat", found.later),
-        "CreateIndex": found.create_index,
-        "ModifyIndex": found.modify_index,
+        **document(info.service, "flat", info.later),
+        "CreateIndex": info.create_index,
+        "ModifyIndex": info.modify_index,
     }
     return cast(CatalogService, shown)
 
 
-def check(found: CheckInfo) -> Check:
-    one = found.check
-    shown = document(one, "check", found.later)
+def check(info: CheckInfo) -> Check:
+    definition = info.check
+    shown = document(definition, "check", info.later)
     shown |= {
-        "Node": found.node,
-        "ServiceName": found.service_name,
-        "ServiceTags": found.service_tags,
-        "Interval": _duration(one.interval),
-        "Timeout": _duration(one.timeout),
+        "Node": info.node,
+        "ServiceName": info.service_name,
+        "ServiceTags": info.service_tags,
+        "Interval": _duration(definition.interval),
+        "Timeout": _duration(definition.timeout),
         "ExposedPort": 0,
-        "Definition": definition_json(found.definition) if found.definition else {},
-        "CreateIndex": found.create_index,
-        "ModifyIndex": found.modify_index,
+        "Definition": definition_json(info.definition) if info.definition else {},
+        "CreateIndex": info.create_index,
+        "ModifyIndex": info.modify_index,
     }
     return cast(Check, shown)
 
 
-def check_of_health(found: CheckInfo) -> dict[str, Json]:
+def check_of_health(info: CheckInfo) -> dict[str, Json]:
     """Return a check as /v1/agent/health shows it, without its definition."""
     hidden = {"Type": "", "Interval": "", "Timeout": "", "Definition": _NO_DEFINITION}
-    return {**check(found), "ServiceTags": found.service_tags or None, **hidden}
+    return {**check(info), "ServiceTags": info.service_tags or None, **hidden}
 
 
 @lru_cache(512)
@@ -108,19 +108,19 @@ def _duration(text: str) -> str:
         return text
 
 
-def health_entry(found: HealthEntry, datacenter: str) -> schemas.HealthEntry:
+def health_entry(entry: HealthEntry, datacenter: str) -> schemas.HealthEntry:
     """Return a service instance with its node and checks. The node's checks come first."""
     return {
-        "Node": node(found.node, datacenter),
-        "Service": service(found.service),
-        "Checks": [check(one) for one in sorted(found.checks, key=lambda one: bool(one.check.service_id))],
+        "Node": node(entry.node, datacenter),
+        "Service": service(entry.service),
+        "Checks": [check(info) for info in sorted(entry.checks, key=lambda info: bool(info.check.service_id))],
     }
 
 
-def _mesh(found: ServiceInfo) -> Mesh:
+def _mesh(info: ServiceInfo) -> Mesh:
     """Return the service's mesh fields. They are stored as a client-supplied string, which is
     ignored if it can't be parsed, because it would otherwise break every listing."""
     try:
-        return cast(Mesh, {**_NO_MESH, **_decode_mesh(found.mesh)}) if found.mesh else _NO_MESH
+        return cast(Mesh, {**_NO_MESH, **_decode_mesh(info.mesh)}) if info.mesh else _NO_MESH
     except UNREADABLE:
         return _NO_MESH

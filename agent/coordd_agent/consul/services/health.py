@@ -59,21 +59,22 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[schem
     ordered = await in_order(request)
     servers = await entries(request, service) if not mesh else ()
 
-    def fits(one: HealthEntry, only_passing: bool) -> bool:
+    def fits(entry: HealthEntry, only_passing: bool) -> bool:
         return (
-            has_meta(one.node.meta, wanted)
-            and has_tags(one.service.service, request)
-            and not (only_passing and any(check.check.status != "passing" for check in one.checks))
+            has_meta(entry.node.meta, wanted)
+            and has_tags(entry.service.service, request)
+            and not (only_passing and any(check.check.status != "passing" for check in entry.checks))
         )
 
-    def show(found: Health, only_passing: bool) -> Json:
-        known = mesh_instances(found.entries, service) if mesh else found.entries or servers
+    def show(health: Health, only_passing: bool) -> Json:
+        known = mesh_instances(health.entries, service) if mesh else health.entries or servers
         fitting = ordered(
-            by_id(one for one in unless_peer(request, known) if fits(one, only_passing)), lambda one: one.node.node
+            by_id(entry for entry in unless_peer(request, known) if fits(entry, only_passing)),
+            lambda entry: entry.node.node,
         )
         if not near:
-            fitting = sorted(fitting, key=lambda one: distance(request.agent.here, one.service.later))
-        return [documents.health_entry(one, request.agent.datacenter) for one in fitting]
+            fitting = sorted(fitting, key=lambda entry: distance(request.agent.here, entry.service.later))
+        return [documents.health_entry(entry, request.agent.datacenter) for entry in fitting]
 
     near = bool(request.first("near"))
     return Read(
@@ -88,12 +89,12 @@ def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Calla
     """Return a `show` for `Read` that receives the value of `passing=`. As in Consul, an invalid
     value is rejected after the read."""
 
-    def shown(found: Health) -> Json | Answer:
+    def shown(health: Health) -> Json | Answer:
         try:
             only_passing = flag(request, "passing")
         except HttpError as error:
             return Answer(error.text.encode(), error.status, TEXT)
-        return show(found, only_passing)
+        return show(health, only_passing)
 
     return shown
 
@@ -104,7 +105,7 @@ def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Calla
 async def _of_node(request: Request) -> Read[list[Check]]:
     query = ListChecks(node=named(request, "node", "Missing node name"))
     return Read(
-        query, lambda found: [check(check_info) for check_info in unless_peer(request, found.checks)], filter="check"
+        query, lambda result: [check(check_info) for check_info in unless_peer(request, result.checks)], filter="check"
     )
 
 
@@ -121,17 +122,17 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
     wanted = node_meta(request)
     nodes: set[str] = set()
     if wanted:
-        found = await request.cluster.find(ListNodes(), Nodes)
-        nodes = {node.node for node in found.nodes if has_meta(node.meta, wanted)}
+        catalog = await request.cluster.find(ListNodes(), Nodes)
+        nodes = {node.node for node in catalog.nodes if has_meta(node.meta, wanted)}
     ordered = await in_order(request)
 
-    def show(found: Checks) -> Json:
+    def show(result: Checks) -> Json:
         shown = [
             check(check_info)
-            for check_info in unless_peer(request, found.checks)
+            for check_info in unless_peer(request, result.checks)
             if not wanted or check_info.node in nodes
         ]
-        return ordered(shown, lambda one: one["Node"])
+        return ordered(shown, lambda document: document["Node"])
 
     return Read(query, show, filter="check")
 
@@ -141,19 +142,19 @@ def _times(request: Request) -> Read:
     its health. `Since` is "" for a status set before feature level 7."""
     service, node, status = (request.first(name) for name in ("service", "node", "status"))
 
-    def of_service(found: Health) -> Json:
+    def of_service(health: Health) -> Json:
         return shown(
-            {(check.node, check.check.id): check for entry in found.entries for check in entry.checks}.values()
+            {(check.node, check.check.id): check for entry in health.entries for check in entry.checks}.values()
         )
 
-    def of_all(found: Checks) -> Json:
-        return shown(found.checks)
+    def of_all(result: Checks) -> Json:
+        return shown(result.checks)
 
-    def shown(found: Iterable[CheckInfo]) -> Json:
+    def shown(checks: Iterable[CheckInfo]) -> Json:
         return [
-            _with_time(one)
-            for one in found
-            if status in ("", one.check.status) and node.lower() in ("", one.node.lower())
+            _with_time(info)
+            for info in checks
+            if status in ("", info.check.status) and node.lower() in ("", info.node.lower())
         ]
 
     if service:
@@ -161,15 +162,15 @@ def _times(request: Request) -> Read:
     return Read(ListChecks(node, "", status, times=True), of_all)
 
 
-def _with_time(one: CheckInfo) -> Json:
+def _with_time(info: CheckInfo) -> Json:
     return {
-        "Node": one.node,
-        "CheckID": one.check.id,
-        "Name": one.check.name,
-        "ServiceID": one.check.service_id,
-        "ServiceName": one.service_name,
-        "Status": one.check.status,
-        "Since": moment(one.since),
+        "Node": info.node,
+        "CheckID": info.check.id,
+        "Name": info.check.name,
+        "ServiceID": info.check.service_id,
+        "ServiceName": info.service_name,
+        "Status": info.check.status,
+        "Since": moment(info.since),
     }
 
 

@@ -58,9 +58,9 @@ class Plan:
             flight.then(partial(self._finish, self._shared))
         return self._shared
 
-    def _finish(self, shared: Future[Reply], found: ReadResult | CoorddError) -> None:
-        if self._shown is None or found != self._last:
-            self._last, self._shown = found, self._show(found)
+    def _finish(self, shared: Future[Reply], result: ReadResult | CoorddError) -> None:
+        if self._shown is None or result != self._last:
+            self._last, self._shown = result, self._show(result)
             self.on_reply(self._shown)
         shared.set_result(self._shown)
 
@@ -104,11 +104,11 @@ class Plans:
     def _release(self, size: int) -> None:
         self._bytes -= size
 
-    async def written_aside(self, key: Hashable, found: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
+    async def written_aside(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
         """Like `written`, but render the reply in a thread because that is slow."""
         known = self._slow.get(key)
-        if known is None or known[0] is not found:
-            known = self._slow[key] = found, asyncio.create_task(self.aside.run(write, found))
+        if known is None or known[0] is not result:
+            known = self._slow[key] = result, asyncio.create_task(self.aside.run(write, result))
             known[1].add_done_callback(lambda task: self._forget_slow(key, task))
         return await asyncio.shield(known[1])
 
@@ -116,15 +116,15 @@ class Plans:
         if self._slow[key][1] is task:
             del self._slow[key]
 
-    def written(self, key: Hashable, found: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
+    def written(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
         """Return the reply to a blocking query. All clients woken by one change share the same
         result, and `write` is called only for the first of them."""
         known = self._written.get(key)
-        if known is not None and known[0] is found:
+        if known is not None and known[0] is result:
             return known[1]
-        reply = write(found)
+        reply = write(result)
         if known is not None or (len(self._written) < MAX_PLANS and self._reserve(reply)):
-            self._written[key] = found, reply
+            self._written[key] = result, reply
         if known is None:
             asyncio.get_running_loop().call_later(KEPT_S, self._written.pop, key, None)
         return reply

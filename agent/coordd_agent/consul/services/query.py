@@ -110,9 +110,9 @@ def _fault(given: schemas.PreparedQuery) -> str:
     return f"DNS TTL '{ttl}', must be >=0" if ttl < 0 else ""
 
 
-def _document(found: PreparedQueryInfo, secrets: Mapping[str, str] = {}) -> schemas.PreparedQuery:
+def _document(prepared: PreparedQueryInfo, secrets: Mapping[str, str] = {}) -> schemas.PreparedQuery:
     """`secrets` has the secrets of those tokens that the caller may see."""
-    query = found.query
+    query = prepared.query
     service = schemas.QueryService(
         query.service,
         schemas.QueryFailover(query.nearest_datacenters, query.datacenters or None),
@@ -125,15 +125,15 @@ def _document(found: PreparedQueryInfo, secrets: Mapping[str, str] = {}) -> sche
         query.mesh,
     )
     return schemas.PreparedQuery(
-        found.id,
+        prepared.id,
         query.name,
         query.session,
         secrets.get(query.token, HIDDEN) if query.token else "",
         schemas.QueryTemplate(_TEMPLATE_TYPE if query.template else "", query.regexp, query.remove_empty_tags),
         service,
         schemas.QueryDns(query.ttl),
-        found.create_index,
-        found.modify_index,
+        prepared.create_index,
+        prepared.modify_index,
     )
 
 
@@ -223,7 +223,7 @@ def _not_applied(fault: str) -> HttpError:
 
 async def _list(request: Request) -> Read[list[schemas.PreparedQuery]]:
     secrets = await visible_secrets(request)
-    return Read(ListPreparedQueries(), lambda found: [_document(query, secrets) for query in found.queries])
+    return Read(ListPreparedQueries(), lambda result: [_document(query, secrets) for query in result.queries])
 
 
 async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
@@ -233,13 +233,13 @@ async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
     await _require_shown(request, query_id, query_id)
     secrets = await visible_secrets(request)
 
-    def show(found: PreparedQueries) -> list[schemas.PreparedQuery] | Answer:
-        return [_document(query, secrets) for query in found.queries] or _DELETED
+    def show(result: PreparedQueries) -> list[schemas.PreparedQuery] | Answer:
+        return [_document(query, secrets) for query in result.queries] or _DELETED
 
     return Read(ListPreparedQueries(query_id), show)
 
 
-async def _require_shown(request: Request, query_id: str, asked: str) -> None:
+async def _require_shown(request: Request, query_id: str, name: str) -> None:
     """Raises: HttpError if the caller may not see the query. `asked` is the name or id in the
     request."""
     result = await request.cluster.read(ListPreparedQueries(query_id))
@@ -249,7 +249,7 @@ async def _require_shown(request: Request, query_id: str, asked: str) -> None:
         raise HttpError(404, _NOT_FOUND)
     # The servers have left the query out, because the caller may not see it.
     accessor = (await request.cluster.authorizer()).accessor
-    lacks = f"token with AccessorID '{accessor}' lacks permission 'query:read' on \"{asked}\""
+    lacks = f"token with AccessorID '{accessor}' lacks permission 'query:read' on \"{name}\""
     raise HttpError(403, f"Permission denied: {lacks}", read=True)
 
 
@@ -277,9 +277,9 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
         known, datacenter = select_instances(query, Health(health.entries or servers)), request.agent.datacenter
         if not known and remote is not None:
             known, datacenter = remote.instances, remote.datacenter or datacenter
-        shown = [health_entry(one, datacenter) for one in known]
+        shown = [health_entry(entry, datacenter) for entry in known]
         random.shuffle(shown)
-        ordered = nearest(shown, lambda one: one["Node"]["Node"])
+        ordered = nearest(shown, lambda entry: entry["Node"]["Node"])
         return {
             "Service": query.service,
             "Nodes": ordered[:limit] if limit > 0 else ordered,
@@ -292,12 +292,12 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
     return Read(instances_query(result), show, waits=False)
 
 
-async def _failover(request: Request, found: PreparedQueryInfo) -> Failover | None:
+async def _failover(request: Request, prepared: PreparedQueryInfo) -> Failover | None:
     """Fail over to the datacenters that the query names, if it has no local results."""
-    health = await request.cluster.find(instances_query(found), Health)
-    if select_instances(found.query, health):
+    health = await request.cluster.find(instances_query(prepared), Health)
+    if select_instances(prepared.query, health):
         return None
-    return await fail_over(request, found)
+    return await fail_over(request, prepared)
 
 
 def _limit(request: Request) -> int:

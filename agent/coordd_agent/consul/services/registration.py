@@ -107,9 +107,9 @@ def register_command(given: Registration) -> Register:
     if not given.address and not given.skip_node_update:
         raise HttpError(400, "Must provide address if SkipNodeUpdate is not set")
     node, service = read_node(given), described_service(given.service) if given.service is not None else {}
-    for one in checks:
-        if one.node and one.node.lower() != given.node.lower():
-            raise HttpError(500, f'check node "{one.node}" does not match node "{given.node}"')
+    for given_check in checks:
+        if given_check.node and given_check.node.lower() != given.node.lower():
+            raise HttpError(500, f'check node "{given_check.node}" does not match node "{given.node}"')
     definitions = [check_definition(check_info) for check_info in checks]
     last_details = {details.id: details for _, details in definitions}
     return Register(
@@ -189,7 +189,7 @@ def _mesh(given: Service, described: Described) -> str:
 
 def check_definition(given: Check) -> tuple[CheckDefinition, CheckDetails]:
     """Return the check, and the definition that Consul's API shows for it."""
-    fields = {one.name: getattr(given, one.name) for one in CHECK}
+    fields = {field.name: getattr(given, field.name) for field in CHECK}
     fields["id"] = given.id or given.name
     fields["status"] = _STATUSES.get(given.status, "warning")
     fields["output"] = given.output[:MAX_OUTPUT]

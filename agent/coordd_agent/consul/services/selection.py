@@ -44,7 +44,7 @@ async def by_distance(request: Request, near: str | None = None, *, itself_first
         return lambda items, node_of: items
     near = await _node_of(request, near)
     result = await request.cluster.find(ListCoordinates(), Coordinates)
-    coordinates = {node.lower(): one for node, one in result.nodes}
+    coordinates = {node.lower(): coordinate for node, coordinate in result.nodes}
     seconds = rtt_from(near, coordinates, itself_first=itself_first)
     return lambda items, node_of: sorted(items, key=lambda item: seconds(node_of(item)))
 
@@ -71,8 +71,8 @@ async def in_order(request: Request) -> Order:
     return lambda items, node_of: nearest(sorted(items, key=lambda item: node_of(item).lower()), node_of)
 
 
-def by_id(found: Iterable[HealthEntry]) -> list[HealthEntry]:
-    return sorted(found, key=lambda one: one.service.service.id.lower())
+def by_id(entries: Iterable[HealthEntry]) -> list[HealthEntry]:
+    return sorted(entries, key=lambda entry: entry.service.service.id.lower())
 
 
 def node_meta(request: Request) -> dict[str, str]:
@@ -106,7 +106,7 @@ async def instances_of(cluster: Caller, names: Iterable[str]) -> dict[str, tuple
     return dict(await asyncio.gather(*map(read, names)))
 
 
-def mesh_instances(found: Iterable[HealthEntry], service: str) -> list[HealthEntry]:
+def mesh_instances(entries: Iterable[HealthEntry], service: str) -> list[HealthEntry]:
     """Return the instances that serve this service in a mesh. Servers of feature level 1 send
     others, too."""
-    return [one for one in found if one.service.mesh_for.lower() == service.lower()]
+    return [entry for entry in entries if entry.service.mesh_for.lower() == service.lower()]

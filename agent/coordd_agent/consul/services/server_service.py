@@ -25,8 +25,8 @@ _MAX_CANDIDATES = 8
 
 def server_of(agent: AboutAgent, entry: CatalogEntry) -> ServiceInfo | None:
     """Return the server that runs on this node, or None."""
-    found = next((server for server in agent.servers if _runs_on(server, entry)), None)
-    return server_entry(found, entry.node).service if found is not None else None
+    local_server = next((server for server in agent.servers if _runs_on(server, entry)), None)
+    return server_entry(local_server, entry.node).service if local_server is not None else None
 
 
 async def entries(request: Request, service: str) -> tuple[HealthEntry, ...]:
@@ -42,7 +42,7 @@ async def entries(request: Request, service: str) -> tuple[HealthEntry, ...]:
 async def _entry(cluster: Caller, server: ServerInfo, nodes: tuple[NodeInfo, ...]) -> HealthEntry:
     name, host = server_name(server.id), host_of(server)
     candidates = [node.node for node in nodes if node.node.lower() == name.lower() or node.address == host]
-    for candidate in sorted(candidates, key=lambda one: one.lower() != name.lower())[:_MAX_CANDIDATES]:
+    for candidate in sorted(candidates, key=lambda node: node.lower() != name.lower())[:_MAX_CANDIDATES]:
         result = await cluster.find(NodeCatalog(candidate), Catalog)
         if result.entries and _runs_on(server, result.entries[0]):
             entry = result.entries[0]

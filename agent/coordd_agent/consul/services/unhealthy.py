@@ -72,9 +72,9 @@ async def _of_older_servers(request: Request) -> Troubles:
     nodes: dict[str, list[CheckInfo]] = {}
     services: dict[str, list[CheckInfo]] = {}
     for status in ("critical", "warning"):
-        for one in (await request.cluster.find(ListChecks(status=status), Checks)).checks:
-            named, name = (services, one.service_name) if one.check.service_id else (nodes, one.node)
-            named.setdefault(name, []).append(one)
+        for check in (await request.cluster.find(ListChecks(status=status), Checks)).checks:
+            named, name = (services, check.service_name) if check.check.service_id else (nodes, check.node)
+            named.setdefault(name, []).append(check)
     out = [name for name, of in nodes.items() if any(map(_counts, of))]
     for name in await _services_on(request, out[:_MAX_FALLBACK_READS]):
         services.setdefault(name, [])
@@ -98,10 +98,10 @@ async def _services_on(request: Request, nodes: Iterable[str]) -> set[str]:
     return {of.service.name for catalog in catalogs for entry in catalog.entries for of in entry.services}
 
 
-def _counts(one: CheckInfo) -> bool:
+def _counts(info: CheckInfo) -> bool:
     """Return whether the check affects an instance's health. A node check does so only while it is
     critical."""
-    return bool(one.check.service_id) or one.check.status == "critical"
+    return bool(info.check.service_id) or info.check.status == "critical"
 
 
 def _service(name: str, checks: Sequence[CheckInfo], instances: Sequence[HealthEntry]) -> Trouble:

@@ -37,14 +37,14 @@ def event(
     call.render.done(f"event {name} is sent, id {id_}", id=id_, name=name, index=done.index)
 
 
-def _document(one: EventInfo) -> Document:
-    event = one.event
+def _document(info: EventInfo) -> Document:
+    event = info.event
     return {
-        "id": event_id(event, one.index),
+        "id": event_id(event, info.index),
         "name": event.name,
         **text_or_base64("payload", event.payload),
         "node": event.node_filter,
         "service": event.service_filter,
         "tag": event.tag_filter,
-        "index": one.index,
+        "index": info.index,
     }

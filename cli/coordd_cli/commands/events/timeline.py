@@ -54,7 +54,7 @@ def timeline(
     request = ListTimeline(service, node, lock, key)
     events = _pages(lambda query: call.link.read(query, Timeline), request, since, limit)
     if key is not None:
-        events = sorted((*events, *_in_groups(call, key, since, limit)), key=lambda one: -one.time)[:limit]
+        events = sorted((*events, *_in_groups(call, key, since, limit)), key=lambda event: -event.time)[:limit]
     rows = [as_object(event) | {"time": moment(event.time)} for event in events]
     if not call.render.json:
         rows = [row | {"text": shortened(row["text"])} for row in rows]
@@ -62,13 +62,13 @@ def timeline(
 
 
 def _pages(
-    read: Callable[[ListTimeline], Timeline], asked: ListTimeline, since: int, limit: int
+    read: Callable[[ListTimeline], Timeline], query: ListTimeline, since: int, limit: int
 ) -> list[TimelineEvent]:
     events = list[TimelineEvent]()
     while len(events) < limit:
-        page = read(replace(asked, limit=min(limit - len(events), MAX_ROWS)))
+        page = read(replace(query, limit=min(limit - len(events), MAX_ROWS)))
         events += [event for event in page.rows if event.time >= since]
-        asked = replace(asked, after=page.next)
+        query = replace(query, after=page.next)
         if not page.next or page.reached < since:
             break
     return events

@@ -141,8 +141,8 @@ def _require_apart(prefixes: Sequence[str], homes: Sequence[PrefixOwner]) -> Non
             raise ConflictError(f"{prefix} and {other} overlap, so they can't be moved separately: {why}")
 
 
-def _overlap(one: str, other: str) -> bool:
-    return one.startswith(other) or other.startswith(one)
+def _overlap(prefix: str, other: str) -> bool:
+    return prefix.startswith(other) or other.startswith(prefix)
 
 
 def _missing(call: Call, name: str) -> str:

@@ -91,29 +91,29 @@ def copies(call: Call) -> None:
         call.render.rows([_line(mirror) for mirror in mirrors], columns)
 
 
-def _document(one: MirrorInfo) -> dict[str, object]:
+def _document(mirror: MirrorInfo) -> dict[str, object]:
     return {
-        "prefix": one.prefix,
-        "datacenter": one.datacenter,
-        "in_charge": one.in_charge,
-        "epoch": one.epoch,
-        "revision": one.position.revision,
-        "whole": one.whole,
-        "stopped": one.stopped,
-        "trouble": one.trouble,
-        "behind_s": _age(one.current_at),
-        "contact_s": _age(one.heard_at),
-        "aside": one.aside,
+        "prefix": mirror.prefix,
+        "datacenter": mirror.datacenter,
+        "in_charge": mirror.in_charge,
+        "epoch": mirror.epoch,
+        "revision": mirror.position.revision,
+        "whole": mirror.whole,
+        "stopped": mirror.stopped,
+        "trouble": mirror.trouble,
+        "behind_s": _age(mirror.current_at),
+        "contact_s": _age(mirror.heard_at),
+        "aside": mirror.aside,
     }
 
 
-def _line(one: MirrorInfo) -> dict[str, object]:
-    behind = "" if one.in_charge else _shown(one.current_at)
-    written = "here" if one.in_charge else one.datacenter
+def _line(mirror: MirrorInfo) -> dict[str, object]:
+    behind = "" if mirror.in_charge else _shown(mirror.current_at)
+    written = "here" if mirror.in_charge else mirror.datacenter
     return dict(
         zip(
             ("prefix", "written in", "state", "behind", "last contact", "aside"),
-            (one.prefix, written, one.state, behind, _shown(one.heard_at), one.aside),
+            (mirror.prefix, written, mirror.state, behind, _shown(mirror.heard_at), mirror.aside),
             strict=True,
         )
     )

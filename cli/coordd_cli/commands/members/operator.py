@@ -301,26 +301,26 @@ def recover(
     call.render.done(f"Start the server now. Its previous files are in {kept}.", copy=kept)
 
 
-def _show(call: Call, found: "DirectoryContent", again: str) -> None:
+def _show(call: Call, content: "DirectoryContent", again: str) -> None:
     """Print what this server has. `again` is how to type this command on this host."""
-    voters = [member.name for member in found.configuration.members if member.voter]
+    voters = [member.name for member in content.configuration.members if member.voter]
     call.render.one(
         {
-            "server": found.member.name,
-            "cluster": found.configuration.cluster_name,
-            "last_term": found.end.term,
-            "last_index": found.end.index,
-            "committed": found.committed,
-            "last_write": found.written,
+            "server": content.member.name,
+            "cluster": content.configuration.cluster_name,
+            "last_term": content.end.term,
+            "last_index": content.end.index,
+            "committed": content.committed,
+            "last_write": content.written,
             "voters": voters,
-            "others": [member.name for member in found.configuration.members if not member.voter],
-            "damage": found.damage,
-            "survivor": str(found.end),
+            "others": [member.name for member in content.configuration.members if not member.voter],
+            "damage": content.damage,
+            "survivor": str(content.end),
         }
     )
-    if found.damage:
+    if content.damage:
         call.render.note("This server can't bootstrap a new cluster: leave it out below.")
-    call.render.note(f"Run this on each surviving host. Then: {again} {found.end} …")
+    call.render.note(f"Run this on each surviving host. Then: {again} {content.end} …")
 
 
 def _explain(call: Call, decided: "Plan", again: str) -> None:

@@ -108,7 +108,7 @@ def finalize(call: Call) -> None:
     target = max(status.supported or 0 for status in statuses)
     if behind := _names([status for status in statuses if status.supported != target]):
         raise ConflictError(f"cannot finalize before all servers support feature level {target}: upgrade {behind}")
-    able = [one for one, status in zip(servers, statuses, strict=True) if status.holds is not None]
+    able = [server for server, status in zip(servers, statuses, strict=True) if status.holds is not None]
     call.link.send_to_each(able, UpgradeRequest(hold=False))
     deadline = time.monotonic() + _RISE_SECONDS
     while any(status.level != target for status in _statuses(call, servers)):

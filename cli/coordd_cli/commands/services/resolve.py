@@ -122,17 +122,21 @@ def _hidden(entry: HealthEntry) -> dict[str, object]:
     }
 
 
-def _local_only(one: RegisteredService) -> dict[str, object]:
+def _local_only(registered: RegisteredService) -> dict[str, object]:
     """Return the row of an instance that is registered at this agent, but missing in the catalog."""
     return {
-        "id": one.service.id,
+        "id": registered.service.id,
         "node": "",
-        "address": one.service.address,
-        "port": one.service.port,
+        "address": registered.service.address,
+        "port": registered.service.port,
         "status": "",
         "answered": False,
         "reason": "is registered at this agent, but "
-        + (f"the catalog does not take it: {one.refused}" if one.refused else "the catalog has not heard of it yet"),
+        + (
+            f"the catalog does not take it: {registered.refused}"
+            if registered.refused
+            else "the catalog has not heard of it yet"
+        ),
     }
 
 

@@ -144,20 +144,20 @@ def _worst_statuses(call: Call) -> dict[str, str]:
     return worst
 
 
-def _local_row(one: RegisteredService) -> dict[str, Any]:
+def _local_row(registered: RegisteredService) -> dict[str, Any]:
     """Describe a service that is registered at the agent. `file` is the file that defines it, or
     empty if it was registered by a request. `refused` is why the catalog does not take it."""
-    service = one.service
+    service = registered.service
     return {
         "service": service.name,
         "id": service.id,
         "port": service.port,
         "address": service.address,
         "tags": service.tags,
-        **with_defaults(one.later),
-        "file": one.file,
-        "refused": one.refused,
-        "maintenance": one.maintenance,
+        **with_defaults(registered.later),
+        "file": registered.file,
+        "refused": registered.refused,
+        "maintenance": registered.maintenance,
     }
 
 
