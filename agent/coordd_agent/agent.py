@@ -479,7 +479,7 @@ class Agent:
         backoff = Backoff(0.5, _LIST_SERVERS_S)
         while True:
             try:
-                await self._ask_for_servers()
+                await self._fetch_server_list()
             except CoorddError:
                 await asyncio.sleep(backoff.next_with_jitter())
                 continue
@@ -487,7 +487,7 @@ class Agent:
             await self._publish_servers()
             await asyncio.sleep(_LIST_SERVERS_S * self._heartbeats.slowdown)
 
-    async def _ask_for_servers(self) -> None:
+    async def _fetch_server_list(self) -> None:
         reply = await self._client.request(ServersRequest())
         if isinstance(reply, Servers):
             self._servers = reply.servers
@@ -543,7 +543,7 @@ class Agent:
 
     async def _describe_host(self) -> LocalNode:
         if not self._servers:
-            await self._ask_for_servers()
+            await self._fetch_server_list()
         self._follow_address()
         return self._host.node
 

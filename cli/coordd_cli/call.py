@@ -4,7 +4,7 @@
 
     @command
     def get(call: Call, key: str) -> None:
-        call.render.one(as_object(call.link.read(KvGet(key), KvPairs)))
+        call.render.record(as_object(call.link.read(KvGet(key), KvPairs)))
 
 It adds the shared options, such as --token-file, and builds the `Call` from them. If the function
 raises a coordd error, the message is printed and the process exits with that error's exit code

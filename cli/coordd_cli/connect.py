@@ -54,7 +54,7 @@ class Link:
         """Whether ACLs filtered any result."""
 
     @property
-    def asked(self) -> str:
+    def peer_description(self) -> str:
         """Describe the peer, for use in a message."""
         if self._resolved.over_http:
             return f"the agent at {self.client.agent}"

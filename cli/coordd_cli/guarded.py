@@ -1,4 +1,4 @@
-"""The guard's path in commits 7b237d0 and 6a3db44. Do not move or remove this file.
+"""A legacy shim at the guard's path in commits 7b237d0 and 6a3db44. Do not move or remove this file.
 
 A `coordctl lock` of such a version runs it when it gets its lock, which may be long after an upgrade.
 Its arguments are those of `coordd/guarded.py`, except that 7b237d0 passes no REPORT.

@@ -107,7 +107,7 @@ class Renderer:
             rows.sort(key=_severity_rank)
             self._print_table([column.upper() for column in columns], [[row[name] for name in columns] for row in rows])
 
-    def one(self, row: Row) -> None:
+    def record(self, row: Row) -> None:
         if self.json:
             self._print_json(row)
         else:

@@ -13,14 +13,15 @@ import asyncio
 import contextlib
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Set
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
 from coordd.access.token_changes import fingerprint
 from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
+from coordd.lru import LruCache
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.quotas import AcceptedTokens, token_key
@@ -47,7 +48,8 @@ MAX_MANAGEMENT_CHECKS = 4
 _Key = str | bytes
 
 
-class _CacheEntry(NamedTuple):
+@dataclass(slots=True)
+class _CacheEntry:
     at: float
     """When the entry was last refreshed, or -inf if the permissions may have changed since."""
     authorizer: Authorizer | None
@@ -66,28 +68,19 @@ class _Lookup(NamedTuple):
     started_at: float
 
 
-class _TokenCache:
-    """An LRU cache, bounded in bytes."""
+class _TokenCache(LruCache[_Key, _CacheEntry]):
+    """Cached permissions, bounded in bytes and indexed by the token's fingerprint."""
 
     def __init__(self, max_bytes: int) -> None:
-        self.entries: OrderedDict[_Key, _CacheEntry] = OrderedDict()
+        super().__init__(max_bytes, lambda _, known: known.size, self._unindex)
         self._by_fingerprint: dict[int, set[_Key]] = {}
-        self._max_bytes = max_bytes
-        self._bytes = 0
 
-    def put(self, key: _Key, known: _CacheEntry) -> None:
-        self.remove(key)
-        while self.entries and self._bytes + known.size > self._max_bytes:
-            self.remove(next(iter(self.entries)))
-        self.entries[key] = known
-        self._bytes += known.size
-        if known.rules is not None:
-            self._by_fingerprint.setdefault(fingerprint(known.rules.accessor), set()).add(key)
+    def put(self, key: _Key, value: _CacheEntry) -> None:
+        super().put(key, value)
+        if value.rules is not None:
+            self._by_fingerprint.setdefault(fingerprint(value.rules.accessor), set()).add(key)
 
-    def remove(self, key: _Key) -> None:
-        if (known := self.entries.pop(key, None)) is None:
-            return
-        self._bytes -= known.size
+    def _unindex(self, key: _Key, known: _CacheEntry) -> None:
         if known.rules is not None:
             token = fingerprint(known.rules.accessor)
             self._by_fingerprint[token].remove(key)
@@ -99,7 +92,7 @@ class _TokenCache:
         named = (key for token in tokens or () for key in self._by_fingerprint.get(token, ()))
         keys = list(self.entries if tokens is None else named)
         for key in keys:
-            self.entries[key] = self.entries[key]._replace(at=-math.inf)
+            self.entries[key].at = -math.inf
         return bool(keys)
 
 
@@ -222,7 +215,7 @@ class Authorizers:
             return _CacheEntry(
                 now, ALLOW_ALL, now, known.rules if known and known.rules and not known.rules.enabled else None
             )
-        return known._replace(at=now) if known is not None and now - known.resolved_at < HELD_S else None
+        return replace(known, at=now) if known is not None and now - known.resolved_at < HELD_S else None
 
     async def _refresh(self, token: str, known: _CacheEntry | None) -> Authorizer | None:
         """Look a token up, and wait only briefly if there is a fallback. Raises: RequestError."""
@@ -271,7 +264,7 @@ class Authorizers:
         if changes == self._changes:
             self._store(token, known)
         elif (newer := self._cached(token)) is None or newer.at == -math.inf:
-            self._store(token, known._replace(at=-math.inf))  # the answer may be from before the change
+            self._store(token, replace(known, at=-math.inf))  # the answer may be from before the change
         return known
 
     async def _fetch(self, token: str) -> _CacheEntry:
@@ -296,7 +289,7 @@ class Authorizers:
         try:
             return await self._resolved(token, "stale")
         except DeniedError as unknown:
-            self._valid.remove(token_key(token))  # requests must not fall back on it while the leader is slow
+            self._valid.pop(token_key(token))  # requests must not fall back on it while the leader is slow
             try:
                 return await self._resolved(token, "default")
             except CoorddError:
@@ -311,11 +304,11 @@ class Authorizers:
     def _store(self, token: str, known: _CacheEntry) -> None:
         key = token_key(token)
         if known.rules is not None and known.rules.enabled:
-            self._unverified.remove(key)
+            self._unverified.pop(key)
             self._valid.put(key, known)
             self.accepted.add(token)
         else:
-            self._valid.remove(key)
+            self._valid.pop(key)
             self._unverified.put(key, known)
             self.accepted.discard(token)
             if known.authorizer is None:

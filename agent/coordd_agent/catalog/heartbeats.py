@@ -6,13 +6,14 @@ import contextlib
 import logging
 import random
 import time
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable
 
 import msgspec
 
 from coordd.client.fleet import slowdown
 from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError
+from coordd.lru import LruCache
 from coordd.messages.client import AgentBeat, HeartbeatAck
 from coordd.messages.coordinate import ORIGIN, UpdateCoordinates, moved, round_trip
 from coordd_agent.cluster_client import ClusterClient
@@ -50,7 +51,7 @@ class Position:
         self._cluster = cluster
         self._clock = clock
         self.coordinate = ORIGIN
-        self._samples: OrderedDict[str, deque[float]] = OrderedDict()
+        self._samples = LruCache[str, deque[float]](_SERVERS)
         self._measured = ("", 0.0)
         self._reported = ORIGIN
         self._next_report = clock() + MIN_REPORT_INTERVAL_S  # the first measurements are not precise enough
@@ -64,10 +65,8 @@ class Position:
     def answered(self, reply: HeartbeatAck, seconds: float) -> None:
         if reply.coordinate is None:
             return
-        samples = self._samples.setdefault(reply.server, deque(maxlen=_SAMPLES))
-        self._samples.move_to_end(reply.server)
-        if len(self._samples) > _SERVERS:
-            self._samples.popitem(last=False)
+        if (samples := self._samples.get(reply.server)) is None:
+            self._samples.put(reply.server, samples := deque(maxlen=_SAMPLES))
         samples.append(seconds)
         shortest = min(samples)
         self._measured = reply.server, shortest

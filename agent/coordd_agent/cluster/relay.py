@@ -49,7 +49,7 @@ def error_reply(error: CoorddError) -> Error:
     return Error("no-leader", f"the agent can't reach a server: {error}")
 
 
-def without_way_back(budget_s: float) -> float:
+def forwarding_timeout(budget_s: float) -> float:
     """Shorten a client's timeout, so that an error still reaches the client before its deadline."""
     return time_to_work(budget_s, maximum=0.25)
 

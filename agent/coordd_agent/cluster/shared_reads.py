@@ -70,7 +70,7 @@ class SharedReads:
         self._all = 0
         """How many reads of all kinds are sent and not answered yet."""
         self._woken = 0
-        self._turns: deque[_SharedRead] = deque()
+        self._queued_woken: deque[_SharedRead] = deque()
         """Reads of woken callers that wait until another one has ended."""
 
     def __len__(self) -> int:
@@ -86,7 +86,7 @@ class SharedReads:
         if read is None:
             read = self._next[key] = _SharedRead(key, budget_s, woken)
             if woken and self._woken >= MAX_WOKEN:
-                self._turns.append(read)
+                self._queued_woken.append(read)
             else:
                 self._woken += woken
                 self._send_soon(read)
@@ -162,8 +162,8 @@ class SharedReads:
             del self._in_flight[read.key]
         if self._sent.get(read.key) is read:
             del self._sent[read.key]
-        if read.woken and self._turns:
-            following = self._turns.popleft()
+        if read.woken and self._queued_woken:
+            following = self._queued_woken.popleft()
             following.budget_s = max(_MIN_S, following.budget_s - (time.monotonic() - following.begun))
             self._send_soon(following)
         else:

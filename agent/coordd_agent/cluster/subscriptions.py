@@ -343,8 +343,8 @@ class Subscriptions:
         whole = _Key(query, token)
         if whole.is_streamed and not self._is_remote:
             await self._authenticate(whole)
-            has_room = self._streamed_bytes < MAX_STREAMED_BYTES and len(self._loading) < MAX_LOADING
-            if has_room or whole in self._shared:
+            has_capacity = self._streamed_bytes < MAX_STREAMED_BYTES and len(self._loading) < MAX_LOADING
+            if has_capacity or whole in self._shared:
                 with contextlib.suppress(InvalidError):  # an older server can't send so large a view
                     return await self._wait_past(whole, index, known)
         if isinstance(query, KvList | ListChecks | ListNodes | ServiceHealth):

@@ -320,7 +320,7 @@ class Application:
             show = partial(_render_read, endpoint, outcome, request, keep)
             if slow:
                 about = (_woken_key(request), *caller.cache_headers().items())
-                return self._with_common_headers(await self._plans.written_aside(about, result, show))
+                return self._with_common_headers(await self._plans.written_in_thread(about, result, show))
             if options.index and caller.cache is None and not judged:
                 return self._with_common_headers(self._plans.written(_woken_key(request), result, show))
             return self._with_common_headers(show(result))

@@ -15,6 +15,7 @@ import socket
 import time
 from collections.abc import Iterable
 
+from coordd.lru import LruCache
 from coordd.settings.config import split_address
 from coordd_agent.dns.records import AAAA, CNAME, NOERROR, NXDOMAIN, A, Name, ResourceRecord, numeric_address
 from coordd_agent.dns.views import HostLookup
@@ -36,7 +37,7 @@ class Recursors:
         self._networks = [ipaddress.ip_network(network) for network in settings.recursion_networks]
         self.serves_other_hosts = not all(network.is_loopback for network in self._networks)
         self._in_flight: dict[tuple[bytes, bool], asyncio.Task[bytes | None]] = {}
-        self._hosts: dict[HostLookup, tuple[float, float, tuple[ResourceRecord, ...]]] = {}
+        self._hosts = LruCache[HostLookup, tuple[float, float, tuple[ResourceRecord, ...]]](_MAX_HOSTS)
         """Cached records per host, with the times at which they were fetched and expire."""
 
     def allows(self, client: str) -> bool:
@@ -58,7 +59,7 @@ class Recursors:
     def cached_records(self, lookup: HostLookup) -> tuple[ResourceRecord, ...] | None:
         """Return a host's unexpired records, () if it has none, or None on a cache miss."""
         now = time.monotonic()
-        fetched_at, expires_at, records = self._hosts.get(lookup, (0.0, 0.0, ()))
+        fetched_at, expires_at, records = self._hosts.entries.get(lookup, (0.0, 0.0, ()))
         return (
             tuple(record._replace(ttl=record.ttl - int(now - fetched_at)) for record in records)
             if expires_at > now
@@ -72,11 +73,9 @@ class Recursors:
         question = lookup.host + lookup.qtype.to_bytes(2, "big") + b"\0\1"
         reply = await self.forward(b"\0\0\1\0\0\1\0\0\0\0\0\0" + question, question, over_tcp=False)
         records = _addresses(reply, 12 + len(question))[:_MAX_HOST_RECORDS] if reply else []
-        while len(self._hosts) >= _MAX_HOSTS:
-            del self._hosts[next(iter(self._hosts))]
         ttl_s = max(1, min((record.ttl for record in records), default=_RETRY_S))
         now = time.monotonic()
-        self._hosts[lookup] = now, now + ttl_s, tuple(records)
+        self._hosts.put(lookup, (now, now + ttl_s, tuple(records)))
 
     # --- upstream queries ---------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ import msgspec
 from coordd.backups.archive_file import DIGEST_BYTES, ETCD_BLOCK_BYTES, append_digest, pad
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError, HistoryOffError
+from coordd.messages import levels
 from coordd.messages.client import Body, Info, InfoRequest, Ok, ReplyBody, ServerInfo, TransferRequest
 from coordd.messages.keyspace import GetHistory, HistoryInfo, ReadRange
 from coordd.types import Index, server_name
@@ -184,8 +185,6 @@ async def _move_leader(caller: Caller, request: Message) -> Message:
 
 
 _CHUNK_BYTES = 32 * 1024
-_DIGEST_LEVEL = 13
-"""Below this feature level, a version that can't read an archive with a digest may have to restore it."""
 
 
 async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
@@ -209,9 +208,9 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
 
 def _finish_snapshot(packed: IO[bytes], feature_level: int) -> int:
     """Give the archive the length and digest of an etcd snapshot, rewind it, and return its size."""
-    if feature_level >= _DIGEST_LEVEL:
+    if feature_level >= levels.SNAPSHOT_DIGEST:
         append_digest(packed)
-    else:
+    else:  # a version that can't read the digest may have to restore this archive
         pad(packed, ETCD_BLOCK_BYTES, DIGEST_BYTES)
     packed.flush()
     size = packed.seek(0, 2)

@@ -12,16 +12,12 @@ or their bytes. Both raise `EtcdError`, or pass on `CoorddError` from the cluste
 A unary method runs as an `EagerTask`, so it is cheapest if it awaits nothing but agent `Future`s.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from coordd_agent.etcd.caller import REQUEST_S, Caller
-from coordd_agent.etcd.chunks import Chunk
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError, ReconnectError, record_limit
-
-Unary = Callable[[Caller, Message], Awaitable[Message | bytes | Chunk]]
-Streaming = Callable[[Caller, AsyncIterator[Message]], AsyncIterator[Message]]
 
 
 class Method(NamedTuple):
@@ -32,7 +28,7 @@ class Method(NamedTuple):
     request: str
     """Name of the request message in `proto/`."""
     run: Any
-    """The handler: a `Unary` or `Streaming` function."""
+    """The handler. It takes the `Caller` and a message, or an async iterator of messages if `is_stream`."""
     is_stream: bool = False
     seconds: float = REQUEST_S
     """Timeout. A client can set a shorter one."""

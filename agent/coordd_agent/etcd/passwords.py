@@ -13,6 +13,7 @@ import secrets
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 
+from coordd.lru import LruCache
 from coordd.quotas import OF_HOST, Share
 from coordd_agent.limits import LoggedQuota
 
@@ -35,14 +36,14 @@ class Passwords:
         self._waiting: OrderedDict[str, OrderedDict[str, deque[asyncio.Future[None]]]] = OrderedDict()
         """Waiting requests by host and user, in round-robin order."""
         self._key = secrets.token_bytes(32)
-        self._cache: OrderedDict[bytes, str] = OrderedDict()
+        self._cache = LruCache[bytes, str](_MAX_CACHED)
 
     async def secret(self, salt: str, user: str, password: str, host: str = "") -> str:
         """Return the secret of the user's token, or a random one without a password. `host` is the
         client's address. Raises: BusyError."""
         if not password:
             return secrets.token_urlsafe(32)
-        if (cached := self._cache.get(self._digest(salt, user, password))) is not None:
+        if (cached := self._cache.entries.get(self._digest(salt, user, password))) is not None:
             return cached
         await self._acquire(host, user)
         work = asyncio.ensure_future(asyncio.to_thread(derive_secret, salt, user, password))
@@ -51,9 +52,7 @@ class Passwords:
 
     def remember(self, salt: str, user: str, password: str, secret: str) -> None:
         """Cache the secret of a password that the cluster has accepted."""
-        self._cache[self._digest(salt, user, password)] = secret
-        if len(self._cache) > _MAX_CACHED:
-            self._cache.popitem(last=False)
+        self._cache.put(self._digest(salt, user, password), secret)
 
     def _digest(self, *parts: str) -> bytes:
         return hashlib.blake2b("\0".join(parts).encode(), key=self._key).digest()

@@ -5,9 +5,9 @@ tokens have no limit, so that operators get through a flood.
 """
 
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Hashable
 
+from coordd.lru import LruCache
 from coordd.quotas import token_key
 from coordd_agent.limits import record_refusal
 
@@ -31,7 +31,7 @@ class RateLimiter:
         self.per_second = per_second
         self._unbounded = unbounded
         self._clock = clock
-        self._buckets: OrderedDict[tuple[str, Hashable], tuple[float, float]] = OrderedDict()
+        self._buckets = LruCache[tuple[str, Hashable], tuple[float, float]](MAX_BUCKETS)
         """By kind ("token" or "host") and name: the requests left, and when that was calculated."""
 
     def allow(self, token: str, host: str) -> bool:
@@ -45,15 +45,12 @@ class RateLimiter:
         filled = [(key, self._filled(key, now)) for key in keys]
         allowed = all(left >= 1 for _, left in filled)
         for key, left in filled:
-            self._buckets[key] = (left - allowed, now)
-            self._buckets.move_to_end(key)
-        while len(self._buckets) > MAX_BUCKETS:
-            self._buckets.popitem(last=False)
+            self._buckets.put(key, (left - allowed, now))
         if not allowed:
             record_refusal("rate", f"more than {self.per_second} requests per second", setting="http.requests_per_s")
         return allowed
 
     def _filled(self, key: tuple[str, Hashable], now: float) -> float:
         maximum = self.per_second * BURST_S
-        left, at = self._buckets.get(key, (maximum, now))
+        left, at = self._buckets.entries.get(key, (maximum, now))
         return min(maximum, left + (now - at) * self.per_second)

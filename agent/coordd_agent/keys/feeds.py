@@ -26,7 +26,6 @@ import asyncio
 import logging
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
@@ -37,6 +36,7 @@ from msgspec.structs import replace
 from coordd.backoff import RetryPolicy
 from coordd.client.routing import cluster_of
 from coordd.errors import CoorddError
+from coordd.lru import LruCache
 from coordd.messages.client import Read, ReadResult, ReplyBody, View
 from coordd.messages.key_bytes import ByteRange, byte_range, bytes_of, ordered_part
 from coordd.messages.key_index import KeyIndex, Selector, selector_of
@@ -104,16 +104,13 @@ class Refusals:
     """A bounded set of things that are not to be tried again for a while."""
 
     def __init__(self) -> None:
-        self._until: OrderedDict[object, float] = OrderedDict()
+        self._until = LruCache[object, float](_MAX_REFUSALS)
 
     def __contains__(self, item: object) -> bool:
-        return item in self._until and time.monotonic() < self._until[item]
+        return item in self._until.entries and time.monotonic() < self._until.entries[item]
 
     def add(self, item: object, seconds: float) -> None:
-        self._until.pop(item, None)
-        self._until[item] = time.monotonic() + seconds
-        if len(self._until) > _MAX_REFUSALS:
-            self._until.popitem(last=False)
+        self._until.put(item, time.monotonic() + seconds)
 
 
 class Feed:
@@ -368,7 +365,7 @@ class Feeds:
             if (token, candidate) not in self._refusals and (
                 candidate == keys or (token, candidate) not in self.wasteful
             ):
-                if not self._make_room(feeds):
+                if not self._evict_for_new_feed(feeds):
                     return None
                 feed = Feed(self, self._cluster, token, candidate, previous)
                 self._by_token.setdefault(token, []).append(feed)
@@ -376,7 +373,7 @@ class Feeds:
                 return feed
         return None
 
-    def _make_room(self, own: Sequence[Feed]) -> bool:
+    def _evict_for_new_feed(self, own: Sequence[Feed]) -> bool:
         """Return whether a token with these feeds may open another. At a limit, close an idle feed."""
         if len(own) < MAX_FEEDS_PER_TOKEN and self._count < MAX_FEEDS:
             return True

@@ -48,6 +48,11 @@ class Wait(NamedTuple):
     """Whether the caller's index may be from a lost cluster, so that the servers must be asked."""
 
 
+def _is_from_legacy_server(view: View) -> bool:
+    """Return whether the view lacks `changed`. Such a server sends views after unrelated changes too."""
+    return not view.changed
+
+
 def decide(body: Read, last: Wait, view: View | None, result: ReadResult, *, is_over: bool) -> ReadResult | Wait:
     """Return the response or the next wait, given the last view and the result that was read after it."""
     is_stale = body.consistency == "stale"
@@ -59,7 +64,7 @@ def decide(body: Read, last: Wait, view: View | None, result: ReadResult, *, is_
     if view is not None:
         if view.index < known:  # from a lagging server, or from another cluster
             return Wait(past, 0, retries, verifies_index=result.index < body.index)
-        if not view.changed:  # an older server, where something else has changed
+        if _is_from_legacy_server(view):
             return Wait(view.index, known, retries)
         if view.filtered and not is_stale:  # servers differ in the index of a filtered result
             return Wait(view.changed, known, retries)

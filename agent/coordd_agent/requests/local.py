@@ -26,7 +26,7 @@ from coordd.messages.codec import encode_reply
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, decode_local_request
 from coordd.transport.clients import ClientSocket, Context, close_context, open_context
-from coordd_agent.cluster.relay import Relay, error_reply, without_way_back
+from coordd_agent.cluster.relay import Relay, error_reply, forwarding_timeout
 from coordd_agent.future import StartTask
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.requests.dispatch import AnyBody, Requests
@@ -153,7 +153,7 @@ class LocalSocket:
                 task.cancel()
 
     async def _answer(self, connection: bytes, request: LocalRequest, body: AnyBody) -> None:
-        budget_s = without_way_back(min(max(0, request.budget_ms) / 1000, _MAX_BUDGET_S))
+        budget_s = forwarding_timeout(min(max(0, request.budget_ms) / 1000, _MAX_BUDGET_S))
         reply: ReplyBody
         try:
             reply = await self._requests.ask_as_user(body, request.token, budget_s)

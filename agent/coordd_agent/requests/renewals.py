@@ -184,7 +184,7 @@ class RenewalLane:
             reply = None
         self.answered_at = time.monotonic()
         if not isinstance(reply, Renewed) or len(reply.results) != len(parts):
-            await self._send_separately(batch)
+            await self._send_to_legacy_server(batch)
             return
         results = {part.token: _Results(part, result) for part, result in zip(parts, reply.results, strict=True)}
         for part, result in zip(parts, reply.results, strict=True):
@@ -202,7 +202,7 @@ class RenewalLane:
         token = next((part.token for part in parts if part.token in self._authorizers.accepted), "")
         return request_types.relay(body, token, timeout_s)
 
-    async def _send_separately(self, batch: list[_Pending]) -> None:
+    async def _send_to_legacy_server(self, batch: list[_Pending]) -> None:
         """Send each caller's request to an older server, all at once."""
         for pending in batch:
             token, (first, *others), _ = pending.request

@@ -51,7 +51,7 @@ def group_in(backup: Path, group: str) -> Meta | None:
         return None
 
 
-def asked(link: Link) -> Origin:
+def fetch_origin(link: Link) -> Origin:
     """Ask the servers which cluster they belong to. Raises: CoorddError."""
     servers = link.request(ServersRequest(), Servers)
     return Origin(servers.cluster_id, servers.cluster_name)
@@ -76,7 +76,7 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
         if named:
             raise UsageError(f"{listed}; name one by its id, with --cluster")
         try:
-            own = asked(link())
+            own = fetch_origin(link())
         except CoorddError as error:
             raise UsageError(f"{listed}; name one with --cluster ({error})") from error
         chosen = [cluster for cluster in chosen if cluster.may_be(own)]

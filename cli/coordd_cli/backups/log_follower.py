@@ -17,7 +17,7 @@ from coordd.messages.archive import FollowLog, LogPiece
 from coordd.messages.groups import GroupInfo
 from coordd.processes.file_access import exists
 from coordd.types import Index
-from coordd_cli.backups.clusters import Origin, asked, cluster_of, group_in
+from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin, group_in
 from coordd_cli.backups.files import kept_in, save_in
 from coordd_cli.backups.groups import places
 from coordd_cli.connect import Link
@@ -49,7 +49,7 @@ class LogFollower:
         self.trouble = ""
         self._own: tuple[Index, float] = (-1, 0.0)
         """Index of the last backup made here, and when the next may be made without log entries."""
-        self._cluster = self._asked()
+        self._cluster = self._await_origin()
         self._log = self._resumed() or self._begun()
 
     def turn(self) -> bool:
@@ -78,12 +78,12 @@ class LogFollower:
         self._switch_to_newest(newest)
         return bool(piece.entries)
 
-    def _asked(self) -> Origin:
+    def _await_origin(self) -> Origin:
         """Return the identity of the servers' cluster. If the directory has a log, wait for a
         reply. Raises: CoorddError."""
         while True:
             try:
-                return asked(self._link)
+                return fetch_origin(self._link)
             except (DeniedError, InvalidError):
                 raise
             except CoorddError as error:
@@ -144,7 +144,7 @@ class LogFollower:
     def _begun(self) -> BackupLog:
         """Take a new backup and start a log next to it. The cluster id is fetched first, so that
         the first entries reveal it if another cluster replaces this one in between."""
-        self._cluster = asked(self._link)
+        self._cluster = fetch_origin(self._link)
         backup, _ = save_in(self._first, self._directory)
         start = _start(backup, self._cluster.id, self._group)
         if start is None:

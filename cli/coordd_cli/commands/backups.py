@@ -84,7 +84,7 @@ def check(call: Call, file: File) -> None:
         facts |= {f"rows of {name}": count for name, count in sorted(meta.rows.items())}
         if meta.groups:
             facts["groups"] = ", ".join(f"{group.name} ({groups.get(group.name, 'no')} keys)" for group in meta.groups)
-    call.render.one(facts)
+    call.render.record(facts)
     if missing:
         raise CoorddError(_partial_message(file, missing))
 

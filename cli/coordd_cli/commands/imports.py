@@ -17,7 +17,7 @@ from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
 
 if TYPE_CHECKING:
-    from coordd_cli.consul.config_files import Found
+    from coordd_cli.consul.config_files import ConsulConfig
     from coordd_cli.consul.conversion import Converted
     from coordd_cli.consul.risks import AgentTokens
     from coordd_cli.consul.source_state import OldState
@@ -139,7 +139,7 @@ def _known_encoding(name: str) -> str:
 def _import_files(
     call: Call, places: list[Path], out: Path, address: str, encoding: str, old: "OldState | None", dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
-    from coordd_cli.commands.host.validate import faults_of
+    from coordd_cli.commands.host.validate import errors_of
     from coordd_cli.consul.config_files import read_directories
     from coordd_cli.consul.output_files import make_directory, new_files, next_steps, write_file
     from coordd_cli.consul.risks import refused, risks
@@ -158,7 +158,7 @@ def _import_files(
     wanted = new_files(out, converted, config.definitions)
     registered = old.registered if old is not None else {}
     leaving = [
-        *refused(wanted, out, faults_of),
+        *refused(wanted, out, errors_of),
         *risks(converted.agent, config.definitions, _permissions(converted, old), registered),
     ]
     files = [{"file": str(file.path), "state": write_file(file, dry_run=dry_run)} for file in wanted]
@@ -186,7 +186,7 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
     return AgentTokens(OldPermissions(old).may_write, own, node, converted.service_token)
 
 
-def _convert(call: Call, config: "Found", address: str, public_key: str) -> "Converted":
+def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
     from coordd_cli.consul.addresses import find_address, interfaces
     from coordd_cli.consul.conversion import Host, convert
 
@@ -239,7 +239,7 @@ _TITLES = {
 
 def _show(call: Call, report: dict[str, list[dict[str, Any]]]) -> None:
     if call.render.json:
-        call.render.one(report)
+        call.render.record(report)
         return
     parts: dict[str, list[dict[str, Any]]] = {}
     for row in report.pop("settings", []):

@@ -21,7 +21,7 @@ from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import replace_file, require_writable
 from coordd_cli.parsing.values import duration
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
-from coordd_cli.watching.handler import print_patiently, retry_backoff, run_handler
+from coordd_cli.watching.handler import print_when_possible, retry_backoff, run_handler
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -226,7 +226,7 @@ class _Run:
             sys.stdout.buffer.write(content)
             sys.stdout.buffer.flush()
         else:
-            print_patiently(content, self._call.render.note)
+            print_when_possible(content, self._call.render.note)
 
     def _run_command(self) -> bool:
         if self._arguments and (fault := run_handler(self._arguments)) is not None:

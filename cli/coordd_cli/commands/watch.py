@@ -23,7 +23,7 @@ from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import arguments_before_separator
 from coordd_cli.render import as_json, visible
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
-from coordd_cli.watching.handler import print_patiently, retry_backoff, run_handler
+from coordd_cli.watching.handler import print_when_possible, retry_backoff, run_handler
 
 if TYPE_CHECKING:
     from coordd_cli.watching.changes import Change, Seen
@@ -176,7 +176,7 @@ class _Watch:
             item = change.item or {}
             shown = " ".join(f"{key}={visible(value)}" for key, value in item.items() if isinstance(value, str | int))
             line = f"{index} {change.change} {visible(change.id)} {shown}".rstrip()
-        print_patiently(f"{line}\n".encode(sys.stdout.encoding, "backslashreplace"), self._call.render.note)
+        print_when_possible(f"{line}\n".encode(sys.stdout.encoding, "backslashreplace"), self._call.render.note)
 
     def _load(self) -> "Seen":
         from coordd_cli.watching.changes import Seen

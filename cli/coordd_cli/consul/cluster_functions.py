@@ -53,13 +53,13 @@ def _not_empty(find: Callable[[str], list[Record]], ask: Callable[[str], Any]) -
     """Make a function that raises an error for an empty result, so that the template's file stays
     as it is."""
 
-    def found(prefix: str) -> list[Record]:
+    def checked(prefix: str) -> list[Record]:
         pairs = find(prefix)
         if not pairs and ask(prefix) is not None:
             raise TemplateError(f"there are no keys that begin with {prefix!r}")
         return pairs
 
-    return found
+    return checked
 
 
 class _Cluster:

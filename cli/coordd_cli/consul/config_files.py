@@ -65,7 +65,7 @@ class Definitions(NamedTuple):
         return json.dumps(content, indent=2, ensure_ascii=False) + "\n"
 
 
-class Found(NamedTuple):
+class ConsulConfig(NamedTuple):
     settings: dict[str, Any]
     """The settings, by name in lower case."""
     definitions: list[Definitions]
@@ -73,10 +73,10 @@ class Found(NamedTuple):
     """Warnings about what was not read."""
 
 
-def read_directories(paths: Iterable[Path], encoding: str = "") -> Found:
+def read_directories(paths: Iterable[Path], encoding: str = "") -> ConsulConfig:
     """Read these files and directories, using this encoding for files that are not UTF-8. Raises:
     ConfigError."""
-    config, paths = Found({}, [], []), list(paths)
+    config, paths = ConsulConfig({}, [], []), list(paths)
     for place in paths:
         files, inner = _files(place)
         config.left_out.extend(
@@ -99,7 +99,7 @@ def read_directories(paths: Iterable[Path], encoding: str = "") -> Found:
     return config
 
 
-def _add_kept_tokens(config: Found) -> None:
+def _add_kept_tokens(config: ConsulConfig) -> None:
     """Add the tokens of `consul acl set-agent-token`, which replace those in its files."""
     acl = config.settings.get("acl")
     if not isinstance(acl, dict) or str(acl.get("enable_token_persistence")).lower() != "true":

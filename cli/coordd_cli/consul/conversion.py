@@ -42,7 +42,7 @@ class Host(NamedTuple):
     """Public key of this host's server, if it gets one."""
     servers: tuple[tuple[str, str], ...] = ()
     """Address and public key of each server that exists already."""
-    read_folder: Callable[[str], str] = lambda folder: ""
+    read_directory: Callable[[str], str] = lambda folder: ""
     """Returns the concatenated contents of all files in a directory, or "" if there are none."""
 
 
@@ -253,7 +253,7 @@ def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) 
         given, "tls.https.verify_incoming", "tls.defaults.verify_incoming", "verify_incoming_https", "verify_incoming"
     ):
         tls["client_ca_file"] = of("ca_file") or _AUTHORITIES  # without one nobody gets in, as with Consul
-        if not of("ca_file") and (certificates := host.read_folder(of("ca_path"))):
+        if not of("ca_file") and (certificates := host.read_directory(of("ca_path"))):
             files[_AUTHORITIES] = certificates
 
 

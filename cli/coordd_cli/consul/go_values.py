@@ -96,7 +96,7 @@ def format_values(form: str, *values: Any) -> str:
             raise ValueError(f"printf has no value for verb {at} of {form!r}")
         return values[at - 1]
 
-    def one(match: re.Match[str]) -> str:
+    def expand(match: re.Match[str]) -> str:
         nonlocal at
         flags, first, width, precision, second, verb = match.groups()
         if verb == "%":
@@ -110,7 +110,7 @@ def format_values(form: str, *values: Any) -> str:
             raise ValueError(f"{match[0]} is too wide")
         return _formatted(take(), verb, flags, wide, exact, match[0])
 
-    return _VERB.sub(one, form)
+    return _VERB.sub(expand, form)
 
 
 def _formatted(value: Any, verb: str, flags: str, width: int, precision: int | None, written: str) -> str:

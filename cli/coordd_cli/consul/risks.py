@@ -60,15 +60,15 @@ def risks(
             yield Risk("the HTTPS API", "agent.toml", f"{path}: {problem}")
 
 
-def refused(files: Iterable[NewFile], directory: Path, faults_of: Callable[[Path], list[str]]) -> Iterator[Risk]:
+def refused(files: Iterable[NewFile], directory: Path, errors_of: Callable[[Path], list[str]]) -> Iterator[Risk]:
     """Yield the problems that the new agent would report for these files, which are meant for
-    `directory`. `faults_of` runs the agent's validation in a temporary directory."""
+    `directory`. `errors_of` runs the agent's validation in a temporary directory."""
     with TemporaryDirectory() as name:
         temporary = Path(name)
         (temporary / "services.d").mkdir()
         for new_file in files:
             (temporary / new_file.path.relative_to(directory)).write_text(new_file.content, encoding="utf-8")
-        for problem in faults_of(temporary / "agent.toml"):
+        for problem in errors_of(temporary / "agent.toml"):
             its_own, _, of_file = problem.partition(f"{temporary}/")
             file, _, reason = ("agent.toml", "", its_own) if its_own else of_file.partition(": ")
             service = "all of this host" if file == "agent.toml" else f"all of {file}"

@@ -266,7 +266,7 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
     dns, etcd = f"{host}:{place.agent.dns_port}", f"{host}:{place.etcd}" if place.etcd else None
     if render.json:
         where = {"agent": agent, "server": place.server.address, "dns": dns, "http": http, "etcd": etcd}
-        render.one({**where, "folder": place.folder})
+        render.record({**where, "folder": place.folder})
     else:
         allowed = (
             "only tokens allow anything" if exists(dev_acl.agent_token_file(place.folder)) else "everything is allowed"

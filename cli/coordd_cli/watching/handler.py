@@ -16,8 +16,8 @@ from coordd.errors import CoorddError
 from coordd.processes.children import describe_exit
 from coordd_cli.call import UsageError
 
-_FIRST_PAUSE_SECONDS = 1.0
-_LONGEST_PAUSE_SECONDS = 60.0
+_MIN_BACKOFF_SECONDS = 1.0
+_MAX_BACKOFF_SECONDS = 60.0
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _GRACE_SECONDS = 5.0
 """Time between SIGTERM and SIGKILL."""
@@ -25,10 +25,10 @@ _GRACE_SECONDS = 5.0
 
 def retry_backoff() -> Backoff:
     """Return the backoff for retries, which grows from a second to a minute."""
-    return Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
+    return Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
 
 
-def print_patiently(text: bytes, note: Callable[[str], None]) -> None:
+def print_when_possible(text: bytes, note: Callable[[str], None]) -> None:
     """Print all of the text. If the disk is full, wait until there is space for the rest."""
     sys.stdout.flush()
     pause = retry_backoff()
@@ -40,7 +40,7 @@ def print_patiently(text: bytes, note: Callable[[str], None]) -> None:
             if error.errno not in _FULL:
                 raise
             seconds = pause.next()
-            if seconds == _FIRST_PAUSE_SECONDS:
+            if seconds == _MIN_BACKOFF_SECONDS:
                 note(f"the output can't be written: {os.strerror(error.errno).lower()}; waiting for free space")
             time.sleep(seconds)
 

@@ -151,4 +151,4 @@ class Latest:
         if reached != self._reached:
             self._reached = reached
             fate = "is reachable again" if reached else "can't be reached; retrying"
-            self._note(f"{self._link.asked} {fate}")
+            self._note(f"{self._link.peer_description} {fate}")

@@ -168,7 +168,7 @@ class _Functions:
     """The functions that a Jinja2 template can call. `docs/watches.md` lists them."""
 
     def __init__(self, dependencies: _Dependencies) -> None:
-        self._asked = dependencies
+        self._dependencies = dependencies
 
     def table(self) -> dict[str, Callable[..., Any]]:
         named = (self.service, self.services, self.key, self.keys, self.node, self.nodes, self.env)
@@ -197,7 +197,7 @@ class _Functions:
             if value is None:
                 raise CoorddError(f"the value of key {name!r} is not text")
             return str(value)
-        if default is None and self._asked.whole:
+        if default is None and self._dependencies.whole:
             raise CoorddError(f"there is no key {name!r}")
         return default or ""
 
@@ -205,7 +205,7 @@ class _Functions:
         """Return all keys that begin with a prefix. `name` in each is what follows the prefix. With
         `required` it is an error if there are none."""
         pairs = self._ask(q.KvList(prefix))
-        if required and not pairs and self._asked.whole:
+        if required and not pairs and self._dependencies.whole:
             raise CoorddError(f"there are no keys that begin with {prefix!r}")
         return [pair | {"name": pair["key"].removeprefix(prefix)} for pair in pairs]
 
@@ -220,5 +220,5 @@ class _Functions:
         return os.environ.get(name, default)
 
     def _ask(self, query: AnyQuery) -> list[Document]:
-        result = self._asked.ask(query)
+        result = self._dependencies.ask(query)
         return [] if result is None else list(items_of(result).values())

@@ -30,7 +30,7 @@ class _Bootstrap(msgspec.Struct, rename="pascal"):
     bootstrap_secret: str = ""
 
 
-class _Asked(msgspec.Struct, rename="pascal"):
+class _Permission(msgspec.Struct, rename="pascal"):
     resource: str = ""
     segment: str = ""
     access: str = ""
@@ -73,7 +73,7 @@ def _replication(request: Request) -> Answer:
 
 async def _authorize(request: Request) -> Answer:
     """Return for each action in the body whether the caller's token allows it."""
-    payload = request.decoded(list[_Asked], "Bad request: Failed to decode request body")
+    payload = request.decoded(list[_Permission], "Bad request: Failed to decode request body")
     if len(payload) > _MAX_CHECKS:
         raise HttpError(400, f"Bad request: Refusing to process more than {_MAX_CHECKS} authorizations at once")
     authorizer = await request.cluster.authorizer()
@@ -86,7 +86,7 @@ async def _authorize(request: Request) -> Answer:
     return Answer(answers)
 
 
-def _allows(authorizer: Authorizer, permission: _Asked) -> bool:
+def _allows(authorizer: Authorizer, permission: _Permission) -> bool:
     """Raises: HttpError for resources and access levels that Consul does not have."""
     resource, access = permission.resource, permission.access.lower()
     if resource not in (*RESOURCES, *WHOLES, _INTENTION):
@@ -141,7 +141,7 @@ ENDPOINTS = (
         "/v1/internal/acl/authorize",
         _authorize,
         "Check the permissions of the caller's token",
-        takes=list[_Asked],
+        takes=list[_Permission],
     ),
     Endpoint(
         "GET",

@@ -32,7 +32,7 @@ from coordd.messages.command import AclDeleteToken, Failure
 from coordd.messages.durations import format_duration
 from coordd.messages.query import Tokens
 from coordd_agent.catalog.node_ids import is_id
-from coordd_agent.consul.access.shared import ACL_WRITE, NOT_FOUND, body, lookup_fault
+from coordd_agent.consul.access.shared import ACL_WRITE, NOT_FOUND, body, lookup_error
 from coordd_agent.consul.access.tokens import DAY, MINUTE, token_document
 from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Json, Parameter, Read, Request
 from coordd_agent.httpserver.errors import HttpError
@@ -194,7 +194,7 @@ async def _known_rule(request: Request, rule: str) -> BindingRuleInfo | None:
 
 def _one_rule(request: Request) -> Read:
     rule = _named(request, "id", "binding rule ID").lower()
-    if problem := lookup_fault("binding rule", rule):
+    if problem := lookup_error("binding rule", rule):
         raise HttpError(400, problem, read=True)
     return Read(ListBindingRules(rule), lambda result: _rule(result.rules[0]) if result.rules else ABSENT)
 

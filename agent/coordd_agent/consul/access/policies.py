@@ -19,7 +19,7 @@ from coordd_agent.consul.access.shared import (
     ACL_WRITE,
     body,
     grants_from,
-    lookup_fault,
+    lookup_error,
     named,
     policy_names,
     stored_policies,
@@ -84,7 +84,7 @@ def _one_policy(policy: PolicyInfo | None) -> Json:
 def _id(request: Request, what: str) -> str:
     if not (identity := request.arguments["id"].lower()):
         raise HttpError(400, f"Bad request: Missing {what} ID")
-    if problem := lookup_fault(what, identity):
+    if problem := lookup_error(what, identity):
         raise HttpError(400, problem, read=True)
     return identity
 

@@ -56,7 +56,7 @@ def body(request: Request, shape: type[T], what: str) -> T:
     return request.decoded(shape, f"Bad request: {what} decoding failed")
 
 
-def lookup_fault(what: str, identity: str) -> str | None:
+def lookup_error(what: str, identity: str) -> str | None:
     return None if is_id(identity) else f"failed acl {what} lookup: index error: UUID must be 36 characters"
 
 

@@ -27,7 +27,7 @@ from coordd_agent.consul.access.shared import (
     grants_document,
     grants_from,
     links_document,
-    lookup_fault,
+    lookup_error,
     named,
     policy_names,
     stored_roles,
@@ -133,7 +133,7 @@ async def _accessor(request: Request, complaint: str = "") -> str:
         raise HttpError(400, "Bad request: Missing token ID")
     if accessor.lower() == ANONYMOUS_ID:
         return ANONYMOUS
-    if problem := lookup_fault("token", accessor):
+    if problem := lookup_error("token", accessor):
         raise HttpError(400, complaint + problem, read=True)
     return await _spelled(request, accessor) or accessor
 
@@ -173,7 +173,7 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
 async def _create(request: Request) -> Answer[AclToken]:
     payload = body(request, GivenToken, "Token")
     ids = {"AccessorID": payload.accessor_id, "SecretID": payload.secret_id}
-    if payload.accessor_id and (problem := lookup_fault("token", payload.accessor_id)):
+    if payload.accessor_id and (problem := lookup_error("token", payload.accessor_id)):
         raise HttpError(400, _BY_ACCESSOR + problem)
     if payload.secret_id and not is_id(payload.secret_id):
         raise HttpError(400, "Invalid Token: SecretID is not a valid UUID")

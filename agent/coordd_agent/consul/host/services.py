@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import hashlib
-import logging
 from collections.abc import Callable
 from functools import partial
 
@@ -33,8 +32,6 @@ from coordd_agent.services.registrations import (
     set_maintenance,
     with_unique_ids,
 )
-
-log = logging.getLogger(__name__)
 
 SERVICE_REASON = "Maintenance mode is enabled for this service, but no reason was provided. This is a default message."
 _HTTP_STATUS = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
@@ -122,7 +119,7 @@ async def _list(request: Request) -> Answer[dict[str, AgentService]]:
     return Answer(shown, filter="service", headers=acl_filter_headers(len(shown) < len(services), request.token))
 
 
-async def _one(request: Request) -> Answer[AgentService]:
+async def _get_service(request: Request) -> Answer[AgentService]:
     """Return a service. If the request has its current `hash`, block until the service changes."""
     _, wait_s = waiting(request.parameters)
     result = await _with_hash(request)
@@ -217,7 +214,7 @@ TEXT = Parameter("format", "text: only the status")
 
 ENDPOINTS = (
     Endpoint("GET", "/v1/agent/services", _list, "Services of this host", FILTERED),
-    Endpoint("GET", "/v1/agent/service/{id*}", _one, "One service of this host", BY_SERVICE, (HASH,)),
+    Endpoint("GET", "/v1/agent/service/{id*}", _get_service, "One service of this host", BY_SERVICE, (HASH,)),
     Endpoint(
         "PUT",
         "/v1/agent/service/register",

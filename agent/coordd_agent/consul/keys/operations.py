@@ -15,7 +15,7 @@ import msgspec
 
 from coordd.messages.command import Deregister, Expect, KvDelete, KvDeleteTree, KvPut, Look, Register, Step, Thing
 from coordd_agent.consul import tenancy
-from coordd_agent.consul.services.registration import Check, Service, check_definition, described_service, uuid_fault
+from coordd_agent.consul.services.registration import Check, Service, check_definition, described_service, uuid_error
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_fields import NodeInput, read_node
 from coordd_agent.services.consul_json import JsonError, Unsigned
@@ -170,7 +170,7 @@ def _error_position(text: str) -> int:
 
 def _of_node(given: _NodeOp) -> Operation:
     node = given.node
-    problem = uuid_fault(node.node_id)
+    problem = uuid_error(node.node_id)
     if given.verb == "get" and problem:
         wrong = f"node lookup by ID failed, wrong UUID: {problem} for '{node.node_id}'"
         return Operation((_failing("node", node.node, "", wrong),), writes=False)

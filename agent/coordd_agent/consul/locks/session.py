@@ -203,11 +203,11 @@ async def _renew(request: Request) -> Answer[list[Session]]:
         if not known or known[0].ttl_ms:
             raise HttpError(404, f"Session id '{session}' not found") from error
     if known is None:
-        known = await _describe_renewed(cluster, session)
+        known = await _describe_from_legacy_server(cluster, session)
     return Answer([_session(info) for info in known])
 
 
-async def _describe_renewed(cluster: Caller, session: str) -> tuple[SessionInfo, ...]:
+async def _describe_from_legacy_server(cluster: Caller, session: str) -> tuple[SessionInfo, ...]:
     """Read a session that an older server has just renewed. A stale read comes first, because it
     does not wait for a long entry."""
     query = ListSessions(id=session)

@@ -170,7 +170,7 @@ def _cas(request: Request) -> int | None:
     return 0 if index == _SINCE_THE_BEGINNING else index
 
 
-def _one(server: ServerHealth) -> schemas.AnyServer:
+def _server_document(server: ServerHealth) -> schemas.AnyServer:
     """Return the fields of a server that both reports have."""
     since = datetime.now(UTC) - timedelta(milliseconds=server.stable_ms)
     return {
@@ -189,7 +189,7 @@ def _one(server: ServerHealth) -> schemas.AnyServer:
 async def _show_health(request: Request) -> Answer[schemas.ServersHealth]:
     result = await request.cluster.ask(HealthRequest(), ClusterHealth)
     servers: list[schemas.HealthOfServer] = [
-        {**_one(server), "SerfStatus": _status(server), "Leader": server.leader, "Voter": server.voter}
+        {**_server_document(server), "SerfStatus": _status(server), "Leader": server.leader, "Voter": server.voter}
         for server in result.servers
     ]
     document: schemas.ServersHealth = {
@@ -208,7 +208,7 @@ async def _show_state(request: Request) -> Answer[schemas.ServersState]:
     result = await request.cluster.ask(HealthRequest(), ClusterHealth)
     servers: dict[str, schemas.StateOfServer] = {
         server.id: {
-            **_one(server),
+            **_server_document(server),
             "NodeStatus": _status(server),
             "Status": "leader" if server.leader else "voter" if server.voter else "non-voter",
             "NodeType": "voter",
@@ -262,13 +262,13 @@ def _keyring(request: Request) -> Answer:
     """Reject the request, because each server and agent has its own key pair. Invalid parameters
     get Consul's errors first."""
     key = request.decoded(_Key, "Bad request: Request decode failed").key if request.method != "GET" else ""
-    if problem := _relay_fault(request.first("relay-factor")) or _local_fault(request):
+    if problem := _relay_factor_error(request.first("relay-factor")) or _local_only_error(request):
         raise HttpError(400, f"Bad request: {problem}")
     _require_base64(request, key)
     raise HttpError(500, _NO_KEYRING)
 
 
-def _relay_fault(factor: str) -> str:
+def _relay_factor_error(factor: str) -> str:
     try:
         relays = parse_int(factor or "0")
     except JsonError as error:
@@ -278,7 +278,7 @@ def _relay_fault(factor: str) -> str:
     return ""
 
 
-def _local_fault(request: Request) -> str:
+def _local_only_error(request: Request) -> str:
     try:
         local = parse_bool(request.first("local-only") or "false")
     except JsonError as error:

@@ -104,7 +104,7 @@ class Plans:
     def _release(self, size: int) -> None:
         self._bytes -= size
 
-    async def written_aside(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
+    async def written_in_thread(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
         """Like `written`, but render the reply in a thread because that is slow."""
         known = self._slow.get(key)
         if known is None or known[0] is not result:

@@ -102,7 +102,7 @@ def register_command(given: Registration) -> Register:
         raise HttpError(500, "cannot register requests with PeerName in them")
     if not given.node:
         raise HttpError(400, "Must provide node")
-    if problem := uuid_fault(given.node_id):
+    if problem := uuid_error(given.node_id):
         raise HttpError(400, f"Bad node ID: {problem}")
     if not given.address and not given.skip_node_update:
         raise HttpError(400, "Must provide address if SkipNodeUpdate is not set")
@@ -127,7 +127,7 @@ def deregister_command(given: Deregistration) -> Deregister:
     return Deregister(given.node, given.service_id, "" if given.service_id else given.check_id, external=True)
 
 
-def uuid_fault(text: str) -> str:
+def uuid_error(text: str) -> str:
     """Return why a UUID is invalid, or "". An empty string is allowed."""
     if text and len(text) != _UUID_LENGTH:
         return "uuid string is wrong length"
@@ -153,7 +153,7 @@ def described_service(given: Service) -> dict[str, Any]:
 
 def _mesh_for(given: Service, service: ServiceDefinition) -> str:
     """Return the service that this instance serves in the mesh, or "". Raises: HttpError."""
-    if problems := list(_proxy_faults(given, service.port)):
+    if problems := list(_proxy_errors(given, service.port)):
         count = "1 error" if len(problems) == 1 else f"{len(problems)} errors"
         raise HttpError(400, f"{count} occurred:\n" + "".join(f"\t* {problem}\n" for problem in problems) + "\n")
     if given.kind == _PROXY:
@@ -161,7 +161,7 @@ def _mesh_for(given: Service, service: ServiceDefinition) -> str:
     return service.name if given.connect.get("Native") else ""
 
 
-def _proxy_faults(given: Service, port: int) -> Iterator[str]:
+def _proxy_errors(given: Service, port: int) -> Iterator[str]:
     if given.kind == _PROXY:
         destination = given.proxy.get("DestinationServiceName", "")
         if not destination.strip():

@@ -32,7 +32,7 @@ from coordd_agent.consul.services.selection import instances_of
 _COALESCE_S = 0.5
 """Requests woken by a change wait for the next multiple of this interval and share one read. So an
 agent queries at most twice a second per token."""
-_MAX_FALLBACK_READS = 200
+_MAX_LEGACY_READS = 200
 """How many nodes, and how many services, are read one by one from servers of an earlier version.
 The status of further services comes from their checks alone."""
 
@@ -44,7 +44,7 @@ async def _troubles(request: Request) -> Answer:
         request.cluster.allow(REQUEST_S)  # the wait has used up the deadline
     result = (await request.cluster.find(ListServices(troubles=True), ServiceNames)).troubles
     if result is None:
-        result = await _of_older_servers(request)
+        result = await _troubles_from_legacy_server(request)
     shown: Json = {
         "Nodes": [
             {"Name": node.name, "Status": node.status, "Reason": node.reason, "Since": moment(node.since)}
@@ -67,8 +67,8 @@ async def _troubles(request: Request) -> Answer:
     )
 
 
-async def _of_older_servers(request: Request) -> Troubles:
-    """Assemble the response from individual reads, for servers of an earlier version."""
+async def _troubles_from_legacy_server(request: Request) -> Troubles:
+    """Assemble the response from individual reads, for a server that ignores `ListServices.troubles`."""
     nodes: dict[str, list[CheckInfo]] = {}
     services: dict[str, list[CheckInfo]] = {}
     for status in ("critical", "warning"):
@@ -76,9 +76,9 @@ async def _of_older_servers(request: Request) -> Troubles:
             named, name = (services, check.service_name) if check.check.service_id else (nodes, check.node)
             named.setdefault(name, []).append(check)
     out = [name for name, of in nodes.items() if any(map(_counts, of))]
-    for name in await _services_on(request, out[:_MAX_FALLBACK_READS]):
+    for name in await _services_on(request, out[:_MAX_LEGACY_READS]):
         services.setdefault(name, [])
-    instances = await instances_of(request.cluster, list(services)[:_MAX_FALLBACK_READS])
+    instances = await instances_of(request.cluster, list(services)[:_MAX_LEGACY_READS])
     return Troubles(
         tuple(Trouble(name, status_of(of), _reason(of)) for name, of in sorted(nodes.items())),
         tuple(_service(name, of, instances.get(name, ())) for name, of in sorted(services.items())),

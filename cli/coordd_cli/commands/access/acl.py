@@ -123,7 +123,7 @@ def why(
 
     split_resource(resource)  # report an invalid resource before sending a request
     reason = explain(call.link.read(ExplainTokens(accessor), ExplainedTokens), accessor, resource, verb)
-    call.render.one({"allowed": reason.allowed, "why": reason.why})
+    call.render.record({"allowed": reason.allowed, "why": reason.why})
     if not reason.allowed:
         raise typer.Exit(ExitCode.DENIED)
 
@@ -145,7 +145,7 @@ def default_policy(
         call.render.done(f"the default is {policy}", default=policy, index=done.index)
         return
     explained = call.link.read(ExplainTokens("anonymous"), ExplainedTokens)
-    call.render.one(
+    call.render.record(
         {"access_control": explained.enabled, "default": explained.default if explained.enabled else "allow"}
     )
 
@@ -384,8 +384,8 @@ def _require_new(out: Path | None) -> None:
 
 def _hand_over(call: Call, accessor: str, secret: str, out: Path | None) -> None:
     if out is None:
-        call.render.one({"accessor": accessor, "secret": secret})
+        call.render.record({"accessor": accessor, "secret": secret})
         return
     write_new(out, f"{secret}\n".encode())
     give_to_service(out)
-    call.render.one({"accessor": accessor, "file": str(out)})
+    call.render.record({"accessor": accessor, "file": str(out)})

@@ -25,7 +25,7 @@ def generate(
 
     pair = draw()
     if out is None:
-        call.render.one({"public_key": pair.public, "secret_key": pair.secret})
+        call.render.record({"public_key": pair.public, "secret_key": pair.secret})
         return
     write_key_file(out, pair)
     give_to_service(out)
@@ -54,7 +54,7 @@ def cluster(
     secret = ClusterSecret.generate()
     public = ClusterSecret(secret).pair.public
     if out is None:
-        call.render.one({"secret": secret, "cluster_key": public})
+        call.render.record({"secret": secret, "cluster_key": public})
         return
     write_secret_file(out, secret + "\n")
     give_to_service(out)

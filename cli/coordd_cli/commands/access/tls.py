@@ -32,7 +32,7 @@ def create_ca(
     from coordd_cli.commands.access.certificates import create_authority
 
     written = create_authority(folder, name, days)
-    call.render.one({"certificate": str(written.certificate), "key": str(written.key)})
+    call.render.record({"certificate": str(written.certificate), "key": str(written.key)})
 
 
 @cert.command("create")
@@ -59,4 +59,4 @@ def create_cert(
     addresses = [] if client else list(dict.fromkeys(["127.0.0.1", "::1", *(ip or ())]))
     written = create_certificate(authority, folder, name, days, names, addresses, client=client)
     give_to_service(*written)
-    call.render.one({"certificate": str(written.certificate), "key": str(written.key)})
+    call.render.record({"certificate": str(written.certificate), "key": str(written.key)})

@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-GROUPS_LEVEL = AddGroup.introduced
-"""The feature level that introduced groups."""
 STALL_TIMEOUT_SECONDS = 60.0
 """How long to wait without progress before timing out."""
 _DELETION_SECONDS = 600.0
@@ -51,10 +49,10 @@ _SILENCE_SECONDS = 3.0
 """How long to wait before reporting what the command is waiting for."""
 
 
-def wait(call: "Call", missing: Callable[[], str], patience: float | None = None) -> None:
+def wait(call: "Call", missing: Callable[[], str], stall_timeout_s: float | None = None) -> None:
     """Wait until `missing` returns "". Raises: TimedOutError if its result stays the same for too
     long."""
-    patience = STALL_TIMEOUT_SECONDS if patience is None else patience
+    stall_timeout_s = STALL_TIMEOUT_SECONDS if stall_timeout_s is None else stall_timeout_s
     progress_at = reported_at = time.monotonic()
     last = reported = error_note = ""
     retry = RetryPolicy(NoPathError)  # all commands here are idempotent
@@ -70,9 +68,10 @@ def wait(call: "Call", missing: Callable[[], str], patience: float | None = None
         now = time.monotonic()
         if status != last:
             last, progress_at = status, now
-        if now - progress_at > patience:
+        if now - progress_at > stall_timeout_s:
             raise TimedOutError(
-                f"timed out after {patience:.0f} s without progress: {last}{error_note}. Run the same command again to resume"
+                f"timed out after {stall_timeout_s:.0f} s without progress: {last}{error_note}. "
+                "Run the same command again to resume"
             )
         if now - reported_at > _SILENCE_SECONDS and last + error_note != reported:
             reported, reported_at = last + error_note, now
@@ -92,11 +91,13 @@ class Side:
         return self._call.link.client.ask(ask if self._first else request_types.forward_to_datacenter(self.name, ask))
 
     def read(self, query: Query, kind: type[T]) -> T:
-        return request_types.expect(self._patiently(request_types.read(query, timeout=_ANSWER_SECONDS)).value, kind)
+        return request_types.expect(
+            self._retry_transient(request_types.read(query, timeout=_ANSWER_SECONDS)).value, kind
+        )
 
     def write(self, command: Command) -> Done:
         ask = request_types.write(command, numbered=False, timeout=_ANSWER_SECONDS)
-        return request_types.expect(self._patiently(ask), Done)
+        return request_types.expect(self._retry_transient(ask), Done)
 
     def servers(self, timeout: float = _ANSWER_SECONDS) -> Servers:
         """Return the servers. The request is not retried, so this may raise NoPathError."""
@@ -115,7 +116,7 @@ class Side:
         """Return the progress of this cluster's mirror of the prefix, or None if it has none."""
         return next(iter(self.read(ListCopies(prefix), Mirrors).copies), None)
 
-    def _patiently(self, ask: ClientRequest[T]) -> T:
+    def _retry_transient(self, ask: ClientRequest[T]) -> T:
         deadline = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
         retry = RetryPolicy(NoPathError, MovedError)  # a write that meets an intent gets `moved`
         while True:
@@ -223,12 +224,14 @@ def _groups(call: "Call", own: Servers) -> Groups:
         return request_types.expect(call.link.client.ask(ask).value, Groups)
     except TimedOutError as error:
         levels = {
-            server_name(server.id): answers[server.public_key].figures.get("feature_level_supported", GROUPS_LEVEL)
+            server_name(server.id): answers[server.public_key].figures.get(
+                "feature_level_supported", AddGroup.introduced
+            )
             for answers in [call.link.ask_servers(own.servers)]
             for server in own.servers
             if server.public_key in answers
         }
-        old = [name for name, level in levels.items() if isinstance(level, int) and level < GROUPS_LEVEL]
+        old = [name for name, level in levels.items() if isinstance(level, int) and level < AddGroup.introduced]
         if not old:
             raise
         raise ConflictError(f"{', '.join(old)}: this version has no groups. Upgrade all servers first") from error
@@ -245,8 +248,8 @@ class GroupServers(NamedTuple):
 def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[str, Info]) -> list[GroupServers]:
     """Return the servers of all groups, or nothing if no server of the root cluster can report
     them."""
-    levels = [info.figures.get("feature_level", GROUPS_LEVEL) for info in answers.values()]
-    if all(isinstance(level, int) and level < GROUPS_LEVEL for level in levels):
+    levels = [info.figures.get("feature_level", AddGroup.introduced) for info in answers.values()]
+    if all(isinstance(level, int) and level < AddGroup.introduced for level in levels):
         return []  # servers of earlier versions would not answer
     timeout = min(SERVER_TIMEOUT_SECONDS, call.settings.timeout_s)
     groups: tuple[GroupInfo, ...] = ()

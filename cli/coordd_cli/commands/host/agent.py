@@ -15,7 +15,7 @@ from coordd_cli.commands.services.services import Note, set_maintenance
 from coordd_cli.parsing import completion
 from coordd_cli.render import escaped, visible
 from coordd_cli.signals import exit_on_sigterm
-from coordd_cli.watching.handler import print_patiently
+from coordd_cli.watching.handler import print_when_possible
 
 WAIT_SECONDS, ANSWER_SECONDS = 10, 10
 """How long the agent waits for a new log line, and how long after that its answer may take."""
@@ -96,4 +96,4 @@ def monitor(
         after = reply.index
         lines = [escaped(line) if as_json else visible(line) for line in reply.text.split("\n") if line]
         text = "".join(f"{line}\n" for line in lines)
-        print_patiently(text.encode(sys.stdout.encoding, "backslashreplace"), call.render.note)
+        print_when_possible(text.encode(sys.stdout.encoding, "backslashreplace"), call.render.note)

@@ -46,7 +46,7 @@ def validate(
 ) -> None:
     """Validate the configuration of a server or agent without starting it. Exit code 2 if it is invalid."""
     files = [file for path in paths or [Path("/etc/coordd")] for file in _files(path)]
-    by_file = {file: faults_of(file, not no_files) for file in files}
+    by_file = {file: errors_of(file, not no_files) for file in files}
     errors = [fault for faults in by_file.values() for fault in faults]
     if call.render.json:
         call.render.rows([{"file": file, "faults": faults} for file, faults in by_file.items()], ["file"])
@@ -67,7 +67,7 @@ def _files(path: Path) -> list[Path]:
     return [path / name for name in _PROGRAMS if exists(path / name)] or [path]
 
 
-def faults_of(file: Path, with_files: bool = True) -> list[str]:
+def errors_of(file: Path, with_files: bool = True) -> list[str]:
     """Return a file's errors, as the program that reads it reports them, each prefixed with the
     file name. Without `with_files`, files that the settings refer to are not read."""
     try:

@@ -50,7 +50,7 @@ def get(call: Call, key: Key) -> None:
     if not pairs:
         raise NotFoundError(f"there is no key {key!r}")
     if call.render.json:
-        call.render.one(key_document(pairs[0]))
+        call.render.record(key_document(pairs[0]))
     else:
         sys.stdout.buffer.write(pairs[0].value)
         sys.stdout.buffer.flush()

@@ -75,7 +75,7 @@ def _show(call: Call, result: Transacted) -> None:
         for _, pair in result.keys
     ]
     if call.render.json:
-        call.render.one({"index": result.index, "keys": rows})
+        call.render.record({"index": result.index, "keys": rows})
     elif rows:
         call.render.rows(rows, ["key", "value", "version", "modify_index"])
     else:

@@ -167,7 +167,7 @@ def info(call: Call, name: LockName) -> None:
     sessions = {session.id: session for session in call.link.read(ListSessions(), Sessions).sessions}
     document = lock_document(lock, sessions.get(lock.holder)) | {"past": [past_document(entry) for entry in lock.past]}
     if call.render.json:
-        call.render.one(document)
+        call.render.record(document)
         return
     for entry in (*document["holders"], *document["queue"]):
         entry["by"] = entry["by"] or described_session(sessions.get(entry["session"]))
@@ -244,7 +244,7 @@ def graph(call: Call, prefix: Prefix = "") -> None:
         for wait in wait_graph.waits
     ]
     if call.render.json:
-        call.render.one({"waits": rows, "circles": wait_graph.circles, "partial": wait_graph.partial})
+        call.render.record({"waits": rows, "circles": wait_graph.circles, "partial": wait_graph.partial})
     else:
         call.render.rows(rows, ["lock", "waiting", "for"])
     if wait_graph.partial:

@@ -170,7 +170,7 @@ def info(
     """Show the status of the agent, or with --server of a server."""
     metrics = call.link.request(InfoRequest(), Info).figures
     if not figure:
-        call.render.one(dict(sorted(metrics.items())))
+        call.render.record(dict(sorted(metrics.items())))
         return
     if figure not in metrics:
         raise typer.BadParameter(f"unknown field {figure!r}; expected one of {', '.join(sorted(metrics))}")

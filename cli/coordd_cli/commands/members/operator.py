@@ -53,7 +53,7 @@ def autopilot(call: Call) -> None:
     """Show the health of the servers and Raft groups, what autopilot is about to do, and why it has moved leaders."""
     health = call.link.request(HealthRequest(), ClusterHealth)
     if call.render.json:
-        call.render.one(as_object(health))
+        call.render.record(as_object(health))
         return
     rows = [
         {
@@ -97,7 +97,7 @@ def history(
     if switch not in ("", "on", "off"):
         raise UsageError(f"{switch!r} is neither on nor off")
     if not switch and keep is None and keep_mib is None:
-        call.render.one(as_object(current))
+        call.render.record(as_object(current))
         return
     if not switch and not current.enabled:
         raise UsageError("key history is off; enable it with `coordctl operator history on`")
@@ -304,7 +304,7 @@ def recover(
 def _show(call: Call, content: "DirectoryContent", again: str) -> None:
     """Print what this server has. `again` is how to type this command on this host."""
     voters = [member.name for member in content.configuration.members if member.voter]
-    call.render.one(
+    call.render.record(
         {
             "server": content.member.name,
             "cluster": content.configuration.cluster_name,
@@ -325,7 +325,7 @@ def _show(call: Call, content: "DirectoryContent", again: str) -> None:
 
 def _explain(call: Call, decided: "Plan", again: str) -> None:
     if call.render.json:
-        call.render.one(as_object(decided))
+        call.render.record(as_object(decided))
         return
     call.render.done(f"{decided.chosen} is the newest. Lost: {', '.join(decided.lost)}.")
     for text in decided.may_be_lost:

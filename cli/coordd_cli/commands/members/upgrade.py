@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from coordd.errors import ConflictError, TimedOutError
+from coordd.messages import levels
 from coordd.messages.client import ServerInfo, Servers, ServersRequest, UpgradeRequest
 from coordd.types import server_name
 from coordd_cli.call import Call, command
@@ -31,7 +32,7 @@ def _statuses(call: Call, servers: Sequence[ServerInfo]) -> list[Status]:
     statuses = []
     for server in servers:
         values = answers[server.public_key].figures if server.public_key in answers else {}
-        level, supported = (int(values.get(key, 1)) if values else None for key in _LEVEL_KEYS)
+        level, supported = (int(values.get(key, levels.FIRST)) if values else None for key in _LEVEL_KEYS)
         holds = bool(values["upgrade_held"]) if "upgrade_held" in values else None
         statuses.append(Status(server_name(server.id), values.get("version"), level, supported, holds))
     return statuses

@@ -45,7 +45,7 @@ def resolve(
 
     if record_type.upper() not in dns_query.record_types():
         raise UsageError(f"{record_type!r} is not a DNS record type; try A, AAAA, SRV, TXT, PTR or ANY")
-    address, domain = _dns_place(call)
+    address, domain = _dns_endpoint(call)
     host, port = split_address(address)
     full = name if "." in name else f"{name}.service.{domain}"
     if trace:
@@ -60,7 +60,7 @@ def resolve(
         reason = "no such name" if answer.status == "NXDOMAIN" else f"no {record_type.upper()} record"
         raise NotFoundError(f"{full}: {reason}")
     if call.render.json:
-        call.render.one(asdict(answer))
+        call.render.record(asdict(answer))
     else:
         rows = [asdict(record) for record in (*answer.answers, *answer.additional)]
         call.render.rows(rows, ["name", "ttl", "type", "data"])
@@ -84,7 +84,7 @@ def _trace(call: Call, question: bytes) -> None:
         if entry.service.name == trace.service and (entry.refused or entry.service.id not in seen)
     ]
     if call.render.json:
-        call.render.one(as_object(trace) | {"instances": rows})
+        call.render.record(as_object(trace) | {"instances": rows})
         return
     if rows:
         call.render.rows(rows, ["id", "node", "address", "port", "status", "answered", "reason"])
@@ -140,7 +140,7 @@ def _local_only(registered: RegisteredService) -> dict[str, object]:
     }
 
 
-def _dns_place(call: Call) -> tuple[str, str]:
+def _dns_endpoint(call: Call) -> tuple[str, str]:
     """Return the address of the agent's DNS and its domain. They come from the settings, or from
     the agent, or are the default ones: the agent's DNS may answer even if its socket does not."""
     metrics: Mapping[str, object] = {}
