@@ -472,7 +472,11 @@ class Agent:
     async def _try_fallback_servers(self) -> None:
         await asyncio.sleep(_FALLBACK_DELAY_S)
         if self._fallback_servers and not self._client.connected:
-            log.warning("no server in [[servers]] answers: those are asked that were learned before")
+            former = "no server in [[servers]] answers: those are asked that were learned before"
+            log.warning(
+                "no configured server responds; trying previously discovered servers",
+                extra={"facts": {"former_event": former}},
+            )
             self._client.also_ask(self._fallback_servers)
 
     async def _list_servers(self) -> None:
@@ -577,5 +581,5 @@ def _http_sockets(settings: HttpSettings | None, deps: Deps) -> list[socket.sock
             raise
         # The configuration may predate the HTTP API, and a Consul agent on this host may own the
         # port.
-        log.warning("no HTTP API: %s; the table [http] of the configuration can give another address", error)
+        log.warning("no HTTP API: %s; set another address in [http]", error)
         return []

@@ -129,7 +129,7 @@ class OwnToken:
             log.warning("everything is allowed: ACLs are off until `coordctl acl bootstrap`")
         elif rules.enabled and (self.acl_enabled, self.state) != was:
             if self.state == "anonymous":
-                log.warning("the agent has no token: set token_file; what the anonymous token may not do fails")
+                log.warning("the agent has no token: set token_file; until then it has only anonymous permissions")
             else:
                 log.info("the agent's token is valid")
 

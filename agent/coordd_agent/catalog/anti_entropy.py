@@ -206,7 +206,7 @@ class AntiEntropy:
     def node_lost(self) -> None:
         """Claim the node again, because a server says that it belongs to another agent."""
         if self._is_claimed:
-            log.warning("another agent has taken node %s; it is claimed again", self.node.name)
+            log.warning("another agent has taken node %s; reclaiming it", self.node.name)
             self._is_claimed = False
             self._run = msgspec.structs.replace(self._run, insists=True)
             self._copy = None

@@ -33,7 +33,7 @@ _DUPLICATE_CHECK_S = 600.0
 _MAX_DUPLICATES = 4
 SAME_ADDRESS = (
     "%s has the address %s too, so others reach only one of these hosts: "
-    "set `address` in the agents' files to what each host alone has"
+    "set `address` in the agents' files to a unique address for each host"
 )
 
 
@@ -56,7 +56,7 @@ class Host:
         address = _address_now(self.node.address, connected, listed)
         if address == self.node.address:
             return False
-        log.info("others reach this host at %s", address)
+        log.info("this host's advertised address is %s", address)
         self.node = self._described(address)
         self.check_duplicates_soon()
         return True

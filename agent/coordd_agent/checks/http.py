@@ -153,7 +153,7 @@ async def read_status(reader: asyncio.StreamReader) -> tuple[int, str]:
             raise ConnectionError("the connection was closed without an answer")
         match = _STATUS_LINE.fullmatch(line)
         if match is None:
-            raise ValueError(f"no answer of HTTP/1: {line[:100]!r}")
+            raise ValueError(f"invalid HTTP/1 response: {line[:100]!r}")
         status = int(match[1])
         if status >= 200 or status == 101:
             return status, (match[2] or b"").decode("latin-1")

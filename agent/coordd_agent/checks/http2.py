@@ -115,7 +115,7 @@ def _status(data: bytes) -> int:
     if not message:
         return 0
     if len(message) != 2 or message[0] != 0x08:
-        raise ValueError(f"no answer of the gRPC health protocol: {data[:100]!r}")
+        raise ValueError(f"invalid gRPC health response: {data[:100]!r}")
     return message[1]
 
 
@@ -153,5 +153,7 @@ def _size_of_first(data: bytes) -> int:
         return _HEADER_BYTES
     length = int.from_bytes(data[:3])
     if length > _MAX_BYTES:
-        raise ConnectionError(f"the server sent a frame of {length} bytes: it speaks no HTTP/2, or ignores our limit")
+        raise ConnectionError(
+            f"the server sent a frame of {length} bytes: it does not speak HTTP/2, or ignores the frame size limit"
+        )
     return _HEADER_BYTES + length

@@ -56,7 +56,7 @@ class Threads:
         running = self._running.get(key)
         if running is None:
             if len(self._running) >= self._maximum:
-                raise OSError(f"{self._maximum} other look-ups on this host have not ended yet")
+                raise OSError(f"{self._maximum} other DNS lookups on this host are still running")
             running = self._running[key] = asyncio.get_running_loop().create_future()
             threading.Thread(target=self._work, args=(running, key), daemon=True).start()
         result: T = (await asyncio.shield(running))()

@@ -111,7 +111,7 @@ class LastKnown:
             content = read_small(self._path)
             saved = msgspec.json.decode(content, type=_File) if content else None
         except (StorageError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            log.warning("what was last known of the cluster is not used: %s", error)
+            log.warning("the disk cache is not used: %s", error)
             return
         if saved is None:
             return

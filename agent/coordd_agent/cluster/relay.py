@@ -151,7 +151,7 @@ class Relay:
             grace_s = min(max([0.0, *(relayed.freshness.grace_s for relayed in own.values())]), _MAX_GRACE_S)
             return Ok(progress=Progress("", -1, first_request, ages, int(grace_s * 1000)))
         if not own:
-            raise NotFoundError("no subscription of this program lives here: subscribe again")
+            raise NotFoundError("this agent has no subscription of this client: subscribe again")
         if not all(relayed.freshness.is_current() for relayed in own.values()):
             raise NoLeaderError("no server with a leader has confirmed this agent's views")
         return Ok()

@@ -260,7 +260,7 @@ class Subscriptions:
         followed, self._capacity = (
             (MAX_REMOTE, MAX_REMOTE) if remote else (MAX_FOR_CALLERS, MAX_FOR_CALLERS + MAX_UNUSED)
         )
-        what = "different reads that wait for a change"
+        what = "distinct blocking queries"
         self.quota = TokenQuota("subscriptions", followed, what, self._authorizers, QUERY_BYTES)
         self._cluster = cluster
         self._start_task = start_task

@@ -269,7 +269,7 @@ class Application:
             if isinstance(outcome, Read):
                 return await self._read(endpoint, outcome, request, incoming)
             unauthorized = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
-            invariant(not unauthorized, "an endpoint has asked nobody what the caller may do", path=endpoint.path)
+            invariant(not unauthorized, "an endpoint has not authorized its caller", path=endpoint.path)
             if outcome.filter:
                 fitting = await filtering.of_request(outcome.filter, request, self._plans.aside)
                 slow = filtering.is_slow(request)

@@ -120,7 +120,7 @@ async def _over_tcp(server: tuple[str, int], packet: bytes, question: bytes) -> 
             data += chunk
     reply = data[2 : 2 + int.from_bytes(data[:2], "big")]
     if not _is_response_to(reply, packet, question):
-        raise OSError("an answer to another question")
+        raise OSError("the response does not match the query")
     return reply
 
 

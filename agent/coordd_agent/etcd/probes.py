@@ -24,7 +24,7 @@ _CHECKS: dict[str, tuple[str, ...]] = {
 }
 """The checks that each path runs."""
 _NO_CERTIFICATE = (
-    "show a certificate of http.tls.client_ca_file: without one only /health, /livez and /readyz are answered"
+    "a client certificate signed by http.tls.client_ca_file is required, except for /health, /livez and /readyz"
 )
 
 

@@ -177,7 +177,7 @@ class _Watch:
                     raise CompactedError("the keys are in another cluster now", str(page.changes.revision))
                 compacted = page.changes.compacted if compacted is None else compacted
                 if page.events and page.events[0].revision < compacted and self._replays:
-                    raise CompactedError("the watch begins before the compaction", str(compacted))
+                    raise CompactedError("the watch's start revision is compacted", str(compacted))
                 if page.changes.revision < self.query.revision:
                     continue  # a progress notification must not name a revision in the future
                 pending += self._filter(page.events)

@@ -32,7 +32,7 @@ class CrossOriginGuard:
         """Return why the request is refused, or "" if it is not."""
         host = headers.get("host", "")
         if host and not self._is_ours(host, self._present()):
-            return f"host {host[:128]!a} is not known here: the setting http.hosts can allow it"
+            return f"host {host[:128]!a} is not allowed; add it to the setting http.hosts"
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2].lower() != host.lower():
             return "cross-origin requests are not allowed"

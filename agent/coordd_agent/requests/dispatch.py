@@ -100,7 +100,7 @@ class Requests:
         """`local` handles requests about this host, and is None for a remote datacenter."""
         maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Remote) else MAX_REQUESTS
         self._open = TokenQuota("requests", maximum, "requests at once", authorizers, _REQUEST_BYTES)
-        self._waits = TokenQuota("waiting_reads", MAX_WAITING, "reads that wait for a change", authorizers, QUERY_BYTES)
+        self._waits = TokenQuota("waiting_reads", MAX_WAITING, "blocking queries", authorizers, QUERY_BYTES)
         self._check_updates = TokenQuota("check_updates", MAX_REQUESTS, "check updates", authorizers, _REQUEST_BYTES)
         self.renewals = RenewalLane(cluster, authorizers, start_task)
         self._queues = False

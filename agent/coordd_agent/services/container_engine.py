@@ -72,7 +72,7 @@ class ContainerEngine:
 
     def _log_problem(self, problem: str) -> None:
         if problem and problem != self._problem:
-            log.warning("containers can't be followed at %s: %s; what is registered stays", self._socket, problem)
+            log.warning("containers can't be followed at %s: %s; their registrations are kept", self._socket, problem)
         self._problem = problem
 
     async def _follow(self) -> None:

@@ -130,7 +130,7 @@ def read_containers(content: bytes) -> tuple[list[Container], dict[str, str]]:
     labelled = [_with_shared_network(container, running) for container in labelled]
     labelled.sort(key=lambda container: (container.created, container.name))
     if len(labelled) > MAX_CONTAINERS:
-        reason = f"{MAX_CONTAINERS} others have labels, which is the limit"
+        reason = f"{MAX_CONTAINERS} other containers have labels, which is the limit"
         errors[labelled[MAX_CONTAINERS].name] = reason + ", nor is any newer one"
     return labelled[:MAX_CONTAINERS], errors
 

@@ -100,7 +100,7 @@ class CheckRunner:
         # A host check that may not run passes, so that it does not remove all of the host's
         # services from DNS. A service check fails, so that the service is not advertised unchecked.
         not_run = Outcome("critical" if state.service_id else "passing", SCRIPTS_OFF)
-        effect = "keeps its service out of DNS" if state.service_id else "says nothing about this host"
+        effect = "keeps its service out of DNS" if state.service_id else "is ignored"
         if kind.files_only and not self._may_run_scripts(check_id):
             log.warning("check %s is not run and %s: checks.scripts is %s", check_id, effect, self._settings.scripts)
 

@@ -116,7 +116,7 @@ def _definitions(path: Path, document: Any) -> FileContent:
     if "name" in parts and not parts.keys() & _PARTS:
         raise ConfigError(f'{path}: a definition must be wrapped in its type, as in {{"service": {{"name": …}}}}')
     if others := sorted(parts.keys() - _PARTS):
-        log.warning("%s: only services and checks are read; not read are %s", path, ", ".join(others))
+        log.warning("%s: only services and checks are read; ignoring %s", path, ", ".join(others))
     services: list[ServiceWithChecks] = []
     checks: list[LocalCheck] = []
     for part, shape in _PARTS.items():

@@ -81,7 +81,7 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
             raise UsageError(f"{listed}; name one with --cluster ({error})") from error
         chosen = [cluster for cluster in chosen if cluster.may_be(own)]
         if not chosen:
-            raise UsageError(f"{listed}, and none is of {own}; name one with --cluster")
+            raise UsageError(f"{listed}, and none belongs to {own}; name one with --cluster")
     if clusters and not chosen:
-        raise NotFoundError(f"no backup is of a cluster {named}, only of {', '.join(map(str, clusters))}")
+        raise NotFoundError(f"no backup belongs to cluster {named}; they belong to {', '.join(map(str, clusters))}")
     return [backup for backup, owner in owners.items() if owner is None or owner in chosen]

@@ -67,7 +67,7 @@ class LogFollower:
             return self._wait(f"the log can't be followed for now: {error}")
         self.trouble = ""
         if piece.cluster != log.cluster:
-            return self._skip("it is another cluster now")
+            return self._skip("the cluster id has changed")
         if piece.entries:
             log.append(piece.entries, piece.lag)
         else:  # either clock may be ahead
@@ -148,7 +148,7 @@ class LogFollower:
         backup, _ = save_in(self._first, self._directory)
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
-            raise InvalidError("the servers are of a version whose log can't be followed: upgrade them first")
+            raise InvalidError("the servers' version does not support following the log: upgrade them first")
         self._own = start.index, time.monotonic() + _BETWEEN_SECONDS
         return BackupLog(log_of(backup, self._group), start)
 

@@ -40,7 +40,7 @@ def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iter
         try:
             backup = newest_before(moment, own)
         except NotFoundError as error:
-            others = "; there are others of other clusters: name one with --cluster" if len(own) < len(every) else ""
+            others = "; there are backups of other clusters: name one with --cluster" if len(own) < len(every) else ""
             raise NotFoundError(error.text + others) from error
         rebuild = _Rebuild(call, stack, own, has_marks=exists(mark_of(log_of(backup))))
         first = rebuild.root(moment, backup)
@@ -73,7 +73,7 @@ class _Rebuild:
         candidates = list(self._backups_of(group))
         base = next((backup for backup in reversed(candidates) if backup.meta.time <= time), None)
         if base is None:
-            first = f": the first is of {_format(candidates[0].saved_after + 999)}" if candidates else ""
+            first = f": the first is from {_format(candidates[0].saved_after + 999)}" if candidates else ""
             raise NotFoundError(f"there is no backup of the group {group.name} from before that moment{first}")
         log = log_of(base.file, group.name)
         last = max((entry.index for entry in read_entries(log)), default=0) if exists(log) else 0

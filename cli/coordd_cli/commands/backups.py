@@ -144,7 +144,9 @@ def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool) -
     count = put_back(call.link, changes)
     then = f"{_utc(meta.time)}, index {meta.index}"
     message = (
-        f"keys restored as they were at {then}: {count}" if count else f"nothing to restore: all is as it was at {then}"
+        f"keys restored as they were at {then}: {count}"
+        if count
+        else f"nothing to restore: no key has changed since {then}"
     )
     call.render.done(message, keys=count, index=meta.index, new=new)
     if new:

@@ -80,7 +80,7 @@ def _about_agent(call: Call, once: bool, metric: str) -> str:
             time.sleep(backoff.next())
         else:
             if metric not in metrics:
-                raise CoorddError(f"the agent's own {metric} is asked for, but a server is asked here")
+                raise CoorddError(f"the agent's own {metric} is not available from a server")
             return str(metrics[metric])
 
 

@@ -120,7 +120,7 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
     """Convert one setting, add it to its file, and yield its report rows."""
     row = setting_for(name)
     if row is None:
-        yield Remark(MISSING, name, note="Consul's documentation does not have it")
+        yield Remark(MISSING, name, note="it is not a documented Consul setting")
         return
     if name == "watches":
         yield from (Remark(MISSING, name, note=_watch(watch)) for watch in given.get(name))
@@ -131,7 +131,7 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
         try:
             value = row.convert(given.get(*row.names))
         except (ValueError, TypeError, AttributeError, ArithmeticError) as error:
-            yield Remark(MISSING, name, here, f"its value can't be taken over: {error}")
+            yield Remark(MISSING, name, here, f"its value can't be imported: {error}")
             return
         if isinstance(value, Adapted):
             value, note = value.value, f"{value.value} here: {value.reason}"
@@ -160,13 +160,15 @@ def _watch(watch: Any) -> str:
         "checks": ("check", "service", ""),
     }
     if (kind := str(watch.get("type"))) not in kinds:
-        return f"nothing watches what is of type {kind}; programs may ask the HTTP API, with `index` and `wait`"
+        return (
+            f"watches of type {kind} are not supported; use blocking queries of the HTTP API, with `index` and `wait`"
+        )
     here, name, ending = kinds[kind]
     named = [str(watch[name]) + ending] if watch.get(name) else []
     line = str(watch.get("handler") or "COMMAND")
     # Consul has a shell run the line, which matters if there is more in it than words.
     handler = watch.get("args") or (line.split() if _WORDS.fullmatch(line) else ["sh", "-c", line])
-    return f"a unit of its own with: {shlex.join(['coordctl', 'watch', here, *named, '--', *map(str, handler)])}"
+    return f"a separate systemd unit that runs: {shlex.join(['coordctl', 'watch', here, *named, '--', *map(str, handler)])}"
 
 
 # --- settings that are decided together -----------------------------------------------------------------------------------
@@ -179,7 +181,7 @@ def _complete_agent(
         try:
             return host.find_address(text)
         except ValueError as error:
-            remarks.append(Remark(MISSING, setting, note=f"{text} can't be taken over: {error}"))
+            remarks.append(Remark(MISSING, setting, note=f"{text} can't be imported: {error}"))
             return ""
 
     own = given.text("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6")
@@ -212,7 +214,7 @@ def _complete_agent(
         elif name == "http":
             put(agent, "http.address", "")
             if number > 0:
-                note = "off: Consul's API has no socket here; coordctl asks at `local_socket`"
+                note = "off: Consul's API has no socket here; coordctl connects to `local_socket`"
                 remarks.append(Remark(DIFFERS, "addresses.http", here, note))
     open_to = [agent["http"]["address"], *agent["http"].get("more_addresses", ())]
     if any(address and not address.startswith(("127.", "[::1]")) for address in open_to):

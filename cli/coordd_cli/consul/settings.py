@@ -68,7 +68,7 @@ def _number(value: Any) -> int:
 def _connections(value: Any) -> Any:
     """Convert a limit of connections. In Consul 0 means no limit."""
     maximum = 1_000_000
-    return _within(1, maximum)(value) if _number(value) else Adapted(maximum, "0 is no limit for Consul")
+    return _within(1, maximum)(value) if _number(value) else Adapted(maximum, "0 means unlimited in Consul")
 
 
 def _within(minimum: int, maximum: int) -> Callable[[Any], Any]:

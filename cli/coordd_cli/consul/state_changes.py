@@ -179,7 +179,7 @@ def _queries(old: OldState, present: Present) -> _Rows:
             continue
         targets = failover.get("Targets") or ()
         if service.get("Peer") or service.get("SamenessGroup") or not all(map(_is_datacenter, targets)):
-            yield name, "it looks for instances at a peer, and there are none", None
+            yield name, "it queries a peer, and coordd has no peering", None
             continue
         query = PreparedQuery(
             service=service["Service"],

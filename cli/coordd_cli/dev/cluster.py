@@ -269,7 +269,7 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
         render.record({**where, "folder": place.folder})
     else:
         allowed = (
-            "only tokens allow anything" if exists(dev_acl.agent_token_file(place.folder)) else "everything is allowed"
+            "every request needs a token" if exists(dev_acl.agent_token_file(place.folder)) else "everything is allowed"
         )
         print(f"A server and an agent are running, and {allowed}. In another terminal:\n")
         data = shlex.quote(str(place.server.data))

@@ -51,7 +51,7 @@ ABSENT: Mapping[str, str] = {
     "connect": "there is no service mesh",
     "intention": "there is no service mesh",
     "import etcd": "`etcdctl make-mirror` copies the keys, as docs/from-etcd.md says",
-    "keyring": "no key is shared: every server and agent has a pair of its own; see coordctl keygen generate",
+    "keyring": "no key is shared: every server and agent has its own key pair; see coordctl keygen generate",
     "partition": "there are no partitions",
     "port-forward": "programs connect to services themselves; see coordctl resolve",
     "resource": "there is no service mesh",

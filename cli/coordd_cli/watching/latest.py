@@ -117,8 +117,8 @@ class Latest:
         if query not in self._outdated:
             self._outdated.add(query)
             self._note(
-                f"the token may no longer read all of this {self._call.about_token}: what was last known is kept "
-                "until it may, or until this command is restarted"
+                f"the token may no longer read all of this {self._call.about_token}: keeping the last result "
+                "until access is restored, or this command is restarted"
             )
 
     def get(self, query: AnyQuery) -> View | None:

@@ -141,7 +141,7 @@ class GrpcCall:
         while len(buffer) >= 5:
             is_compressed, size = _PREFIX.unpack_from(buffer)
             if is_compressed:
-                raise EtcdError(UNIMPLEMENTED, "coordd: compressed messages are not taken")
+                raise EtcdError(UNIMPLEMENTED, "coordd: compressed messages are not supported")
             if size > MAX_MESSAGE_BYTES:
                 raise too_large(size)
             if len(buffer) < 5 + size:

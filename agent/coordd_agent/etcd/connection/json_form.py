@@ -170,7 +170,7 @@ def _scalar(kind: str, value: Json, name: str) -> Any:
     if kind == "bool" and not isinstance(value, bool):
         raise JsonFormError(f"{name} must be true or false")
     if kind in ("string", "bytes") and not isinstance(value, str):
-        raise JsonFormError(f"{name} must be text")
+        raise JsonFormError(f"{name} must be a string")
     if kind == "string" and _SURROGATE.search(value):
         raise JsonFormError(f"{name} has half of a surrogate pair")
     return _bytes(value, name) if kind == "bytes" else value

@@ -86,7 +86,7 @@ def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[MirrorInfo]
 
 
 def _stage(home: PrefixOwner, first: str) -> str:
-    return ("the last keys come", f"here, {first} deletes its old keys", _HERE)[min(home.stage, 2)]
+    return ("the last keys are being copied", f"here, {first} deletes its old keys", _HERE)[min(home.stage, 2)]
 
 
 @app.command("add")

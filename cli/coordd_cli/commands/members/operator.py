@@ -296,7 +296,7 @@ def recover(
     call.render.note(f"This server leaves its cluster, with {', '.join(decided.lost)}, and begins a new one.")
     call.render.note(f"Type the cluster's name, {cluster}, to continue:")
     if sys.stdin.readline().strip() != cluster:
-        raise UsageError("that is not its name: nothing was changed")
+        raise UsageError("wrong cluster name: nothing was changed")
     kept = force_new_cluster(content)
     call.render.done(f"Start the server now. Its previous files are in {kept}.", copy=kept)
 

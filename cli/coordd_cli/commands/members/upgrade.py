@@ -46,7 +46,7 @@ def summary(statuses: Sequence[Status]) -> str:
     if unreachable := _names([status for status in statuses if status.level is None]):
         return f"Unreachable: {unreachable}. The feature level does not rise without them."
     if newest <= level:
-        then = "The next upgrade will be held." if is_held else "The next upgrade will become final by itself."
+        then = "The next upgrade will be held." if is_held else "The next upgrade will be finalized automatically."
         return f"The cluster is at feature level {level}, the highest that its servers support. {then}"
     then = "It is held until you finalize it." if is_held else "It becomes final once all servers are upgraded."
     return f"The upgrade from feature level {level} to {newest} can be rolled back. {then}"

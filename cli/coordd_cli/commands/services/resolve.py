@@ -135,7 +135,7 @@ def _local_only(registered: RegisteredService) -> dict[str, object]:
         + (
             f"the catalog does not take it: {registered.refused}"
             if registered.refused
-            else "the catalog has not heard of it yet"
+            else "it has not reached the catalog yet"
         ),
     }
 
