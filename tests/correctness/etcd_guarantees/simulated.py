@@ -25,7 +25,7 @@ from tests.correctness.sim.agents.grpc import GrpcError
 from tests.correctness.sim.agents.host import Host
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.simulation import FAILOVER_S
-from tests.correctness.sim.children import in_children
+from tests.correctness.sim.parallel import in_children
 from tests.correctness.sim.randomness import Chance
 
 COMMAND = "python -m tests.correctness.etcd_guarantees.simulated"

@@ -7,7 +7,7 @@ import time
 from tests.correctness.mutation import REMOVALS, Removal
 from tests.correctness.mutation.trial import load, notices
 from tests.correctness.sim.bugs import BUGS
-from tests.correctness.sim.children import in_children
+from tests.correctness.sim.parallel import in_children
 from tests.correctness.sim.part import add_option, part_of
 
 

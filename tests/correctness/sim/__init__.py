@@ -1,4 +1,8 @@
-"""The deterministic simulator: a seed reproduces a run byte for byte.
+"""A deterministic simulator of a whole cluster: a seed reproduces a run byte for byte.
+
+Production code runs for the Raft core, the API, the leader's duties, snapshots, maintenance and storage, on real
+SQLite files. Time, the network, background threads and disk faults are simulated. The disks of a random minority may
+also flip bits, fill up or fail. Their servers may refuse to start, resync or be replaced, but no client may notice.
 
 `python -m tests.correctness.sim` takes:
 
@@ -7,33 +11,23 @@
     --seeds 1..50 --standbys       many membership changes, mostly standbys that replace voters
     --seeds 1..50 --locks          a workload of locks; it counts the grants
     --seeds 1..50 --admit          disks are wiped, and the leader lets their servers rejoin
-    --seeds 7 --paranoid           encode all messages, and recheck all 17 invariants from scratch
+    --seeds 1..50 --bootstrap      the servers bootstrap their cluster under faults
+    --seeds 7 --paranoid           encode all messages, and recheck all invariants independently
 
-`python -m tests.correctness.sim.planted [NAME]` finds a seed that catches each planted bug, and writes
-planted.tsv; `--check` verifies those seeds.
+Start reading at `simulation.py`:
 
-Production code runs for the core, node, API, proposals, reads, watches, leader duties, snapshots and
-maintenance, and on real files for the state, the log store with its high-water mark, and the snapshot
-store. Simulated are time (`clock`), links (`network`, `partitions`), the background threads (`writer`,
-`helper`), disk behaviour (`condition`), and what a power failure leaves on a disk (`disk`, `tearing`).
+    simulation     one run: faults first, then a healed quorum that must make progress
+    virtual/       a server's event loop, with its clocks, network, threads and disk
+    faults         crashes, pauses, partitions, slow disks and corruption
+    membership     the operator, who adds, removes and replaces servers
+    bootstrap, disk_wipes    the extra faults of --bootstrap and --admit
+    clients/       the workload: keys, locks, the catalog and subscriptions
+    checkers/      the 17 invariants, a reference model, and linearizability
+    agents/        a second simulation, with real agents and clients
+    stream         a third one, for the catalog's change stream
+    bugs, planted  bugs that are planted in the product, and the seeds that detect them
+    randomness     the source of all random choices
+    run, summary, trace      reports
 
-    world        one run: cluster, clients, two phases
-    virtual/     `server` is the daemon's loop, on virtual time
-    faults       fault injection
-    membership   the operator
-    clients/     `workload` has the mix of operations, `asking` retries and sequence numbers
-    checkers/    `invariants` must hold after each step, given what the `ledger` has seen
-                 `history` and `linearizability` check responses; `oracle` is a model of the same log
-                 `witness` rechecks a paranoid run, by `paranoid` after each step, and by `afterwards`,
-                 `rerun` and `hearsay` at the end
-    agents/      real agents and clients on such servers
-    summary, trace, run    reports
-    bugs         bugs to plant, by `mutation`
-    planted      the seeds that catch them
-    children     runs in child processes
-
-The disks of a fixed, randomly chosen minority may also flip bits, fill up or fail. Their servers refuse
-to start, resync or are replaced, but never lose data silently, and no client may notice.
-
-All randomness comes from `randomness`. The real clock is read only to report the speed of a run.
+The real clock is read only to report the speed of a run.
 """

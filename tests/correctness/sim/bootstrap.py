@@ -1,6 +1,6 @@
-"""The founding of the cluster under faults: servers come late, are killed at each write, and lose messages.
+"""Cluster bootstrap under faults: servers start late, are killed during writes, and lose messages.
 
-`python -m tests.correctness.sim --founding` begins its runs so. All others begin with a cluster that one server was told to found.
+Runs with `--bootstrap` begin this way. In all other runs the first server is given the initial configuration.
 """
 
 from collections.abc import Callable
@@ -13,100 +13,99 @@ from coordd.server.members.server_discovery import misses_leader
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, server_name
 from tests.correctness.sim.checkers.violation import check
-from tests.correctness.sim.randomness import Chance
-from tests.correctness.sim.virtual.server import Server
+from tests.correctness.sim.randomness import SeededRandom
+from tests.correctness.sim.virtual.server import VirtualServer
 
 if TYPE_CHECKING:
-    from tests.correctness.sim.world import World
+    from tests.correctness.sim.world import Simulation
 
 __all__ = ["Bootstrap"]
 
-EVERY = 0.5
-LATEST = 4.0
-"""Seconds after which the last server comes."""
+TICK_S = 0.5
+MAX_START_DELAY_S = 4.0
 
 
 class KilledError(Exception):
-    """A process ends in the middle of a write."""
+    """The process is killed in the middle of a write."""
 
 
 class Bootstrap:
-    """What `server/bootstrap/driver.py` is to the daemon."""
+    """Drives each server's `BootstrapParticipant`, as `server/bootstrap/driver.py` does in the daemon."""
 
-    def __init__(self, world: "World", members: tuple[Member, ...], rng: Chance) -> None:
-        self._world = world
-        self._around = world.around
+    def __init__(self, sim: "Simulation", members: tuple[Member, ...], rng: SeededRandom) -> None:
+        self._sim = sim
+        self._env = sim.env
         self._members = {member.name: member for member in members}
         self._rng = rng
         self._records = {name: BootstrapRecord() for name in self._members}
-        """On disk."""
-        self._talks: dict[tuple[str, int], BootstrapParticipant] = {}
-        """By name and life."""
+        """The record on each server's disk."""
+        self._participants: dict[tuple[str, int], BootstrapParticipant] = {}
+        """Keyed by server name and incarnation."""
         self.configuration: Configuration | None = None
-        """The first that somebody has acted on."""
+        """The first configuration that any server has stored."""
         self.calm = False
 
     def begin(self) -> None:
         for name in self._members:
-            self._around.schedule.after(self._rng.choice([0.0, self._rng.uniform(0, LATEST)]), self._turn, name)
+            self._env.schedule.after(self._rng.choice([0.0, self._rng.uniform(0, MAX_START_DELAY_S)]), self._tick, name)
 
-    def _turn(self, name: str) -> None:
-        server = self._world.servers[name]
+    def _tick(self, name: str) -> None:
+        server = self._sim.servers[name]
         if not server.up and not server.refused:
             server.start()
         elif server.up and misses_leader(server.node.raft.replica, server.now()):
-            self._guarded(server, lambda talk: talk.turn())
-        self._around.schedule.after(EVERY * self._rng.uniform(0.8, 1.2), self._turn, name)
+            self._run_step(server, lambda participant: participant.turn())
+        self._env.schedule.after(TICK_S * self._rng.uniform(0.8, 1.2), self._tick, name)
 
     def deliver(self, name: str, message: object) -> bool:
-        """Take a message for this server. False: it is none of these."""
-        server = self._world.servers.get(name)
+        """Deliver a message if it belongs to the bootstrap, and return whether it does."""
+        server = self._sim.servers.get(name)
         if isinstance(message, RequestVote):  # as in `PeerHandler`
             return server is not None and server.up and server.node.configuration is None
         if not isinstance(message, BootstrapEnvelope) or server is None:
             return False
         if server.up and not server.paused:
-            self._guarded(server, lambda talk: self._hear(talk, name, message))
+            self._run_step(server, lambda participant: self._receive(participant, name, message))
         return True
 
-    def _hear(
-        self, talk: BootstrapParticipant, name: str, note: BootstrapEnvelope
+    def _receive(
+        self, participant: BootstrapParticipant, name: str, envelope: BootstrapEnvelope
     ) -> list[tuple[str, BootstrapMessage]]:
-        sender = server_name(note.sender)
-        if not isinstance(note.message, BootstrapMessage):
-            return talk.answered(sender, note.message)
-        if (answer := talk.heard(note.message)) is not None:
-            self._say(name, sender, answer)
+        sender = server_name(envelope.sender)
+        if not isinstance(envelope.message, BootstrapMessage):
+            return participant.answered(sender, envelope.message)
+        if (reply := participant.heard(envelope.message)) is not None:
+            self._send(name, sender, reply)
         return []
 
-    def _say(self, name: str, to: str, message: BootstrapMessage | BootstrapReply) -> None:
-        self._around.network.send(name, to, BootstrapEnvelope(self._members[name].id, message))
+    def _send(self, name: str, to: str, message: BootstrapMessage | BootstrapReply) -> None:
+        self._env.network.send(name, to, BootstrapEnvelope(self._members[name].id, message))
 
-    def _guarded(
-        self, server: Server, step: Callable[[BootstrapParticipant], list[tuple[str, BootstrapMessage]]]
+    def _run_step(
+        self, server: VirtualServer, step: Callable[[BootstrapParticipant], list[tuple[str, BootstrapMessage]]]
     ) -> None:
-        talk = self._talks.setdefault((server.name, server.life), self._new_talk(server))
+        participant = self._participants.setdefault((server.name, server.incarnation), self._new_participant(server))
         try:
-            said = step(talk)
+            outgoing = step(participant)
         except KilledError:
-            self._around.counts["killed while founding"] += 1
+            self._env.counts["killed during bootstrap"] += 1
             server.crash()
             return
-        for to, message in said:
-            self._say(server.name, to, message)
-        if server.node.configuration is None and talk.configuration is not None:
-            server.found(talk.configuration)
+        for to, message in outgoing:
+            self._send(server.name, to, message)
+        if server.node.configuration is None and participant.configuration is not None:
+            server.bootstrap(participant.configuration)
 
-    def _new_talk(self, server: Server) -> BootstrapParticipant:
+    def _new_participant(self, server: VirtualServer) -> BootstrapParticipant:
         def write(record: BootstrapRecord) -> None:
             is_killed = not self.calm and self._rng.happens(0.15)
             if not is_killed or self._rng.happens(0.5):
                 self._records[server.name] = record
-                self._acted(record.configuration)
+                self._check_configuration(record.configuration)
             if is_killed:
                 raise KilledError
 
-        talk = BootstrapParticipant(
+        participant = BootstrapParticipant(
             me=self._members[server.name],
             cluster_name="sim",
             names=list(self._members),
@@ -115,13 +114,11 @@ class Bootstrap:
             cluster_id=lambda: server.node.configuration.cluster_id if server.node.configuration else "",
             draw_id=lambda: f"{self._rng.getrandbits(128):032x}",
         )
-        talk.wanted = True
-        return talk
+        participant.wanted = True
+        return participant
 
-    def _acted(self, configuration: Configuration | None) -> None:
+    def _check_configuration(self, configuration: Configuration | None) -> None:
         if configuration is not None:
             self.configuration = self.configuration or configuration
-            check(configuration == self.configuration, 0, "two clusters were founded")
-            check(
-                len(configuration.members) == len(self._members), 0, "a cluster was founded without some of its servers"
-            )
+            check(configuration == self.configuration, 0, "two clusters were bootstrapped")
+            check(len(configuration.members) == len(self._members), 0, "the initial configuration lacks a server")

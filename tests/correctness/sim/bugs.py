@@ -1,5 +1,8 @@
-"""Bugs to plant, each of which a run of the simulator must notice: `planted.py` shows which. `bugs.tsv` has them, in the form
-of `mutation.py`. What a single test notices is in `tests/correctness/mutation`."""
+"""The planted bugs of `bugs.tsv`, each of which the simulator must detect.
+
+`mutation.py` describes the table's format, and `planted.py` finds a seed for each bug. Mutations that a single unit
+test detects are in `tests/correctness/mutation`.
+"""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,14 +18,14 @@ PROGRESS = "progress"
 @dataclass(frozen=True)
 class Bug:
     rule: str
-    """The rule of the project's list that it removes, or the invariant."""
+    """The rule of docs/dev/rules.md, or the invariant, that the bug breaks."""
     edits: tuple[Edit, ...]
-    """Text is as if the function stood at the left margin."""
+    """Edits apply to the function's dedented source."""
 
 
 def _bugs() -> dict[str, Bug]:
-    found = ((*name.partition(": "), edits) for name, edits, _ in read_table(Path(__file__).with_name("bugs.tsv")))
-    return {name: Bug(rule, edits) for rule, _, name, edits in found}
+    rows = ((*name.partition(": "), edits) for name, edits, _ in read_table(Path(__file__).with_name("bugs.tsv")))
+    return {name: Bug(rule, edits) for rule, _, name, edits in rows}
 
 
 BUGS = _bugs()

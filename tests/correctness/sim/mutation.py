@@ -1,7 +1,7 @@
-"""Put a bug into the product's code while a test runs: one named function, one piece of its source exchanged.
+"""Mutation of production code at run time, by replacing a piece of one function's source.
 
-The function object stays the same and only its code is swapped, so that every reference to it, in whatever table, meets
-the bug. A piece that is no longer in the source is an error: the bug must be planted anew, not silently left out.
+Only the function's code object is swapped, so every existing reference to the function runs the mutation. An edit
+that no longer matches the source raises LookupError, so that no mutation is skipped silently.
 """
 
 import ast
@@ -22,7 +22,7 @@ _ESCAPED = re.compile(r"\\(.)")
 
 
 class Edit(NamedTuple):
-    """`where`: "package.module:function" or "package.module:Class.function"."""
+    """`where` is "package.module:function" or "package.module:Class.function"."""
 
     where: str
     old: str
@@ -30,27 +30,27 @@ class Edit(NamedTuple):
 
 
 def read_table(path: Path) -> Iterator[tuple[str, tuple[Edit, ...], tuple[str, ...]]]:
-    """The name, the edits and the tests of each fault in a table.
+    """Return the name, the edits and the tests of each mutation in a TSV file.
 
-    A line has a name, a function, the piece of its source that is exchanged, what takes its place, and tests. `\\n` is a
-    new line, `\\t` a tab and two backslashes are one. A line without a name has a further edit of the same fault.
+    The columns are name, function, old source, new source and tests. In the source, backslash escapes denote a
+    newline, a tab or a backslash. A line without a name adds an edit to the previous mutation.
     """
-    found: list[tuple[str, list[Edit], tuple[str, ...]]] = []
+    mutations: list[tuple[str, list[Edit], tuple[str, ...]]] = []
     for line in path.read_text(encoding="utf-8").splitlines()[1:]:
         name, where, old, new, *tests = line.split("\t")
         if name:
-            found.append((name, [], tuple(tests[0].split()) if tests else ()))
-        found[-1][1].append(Edit(where, *(_ESCAPED.sub(_meant, text) for text in (old, new))))
-    return ((name, tuple(edits), tests) for name, edits, tests in found)
+            mutations.append((name, [], tuple(tests[0].split()) if tests else ()))
+        mutations[-1][1].append(Edit(where, *(_ESCAPED.sub(_unescape, text) for text in (old, new))))
+    return ((name, tuple(edits), tests) for name, edits, tests in mutations)
 
 
-def _meant(escaped: re.Match[str]) -> str:
+def _unescape(escaped: re.Match[str]) -> str:
     return {"n": "\n", "t": "\t"}.get(escaped[1], escaped[1])
 
 
 @contextlib.contextmanager
 def planted(*edits: Edit) -> Iterator[None]:
-    """The code with these edits; as it was, afterwards."""
+    """Apply the edits for the duration of a `with` block."""
     with contextlib.ExitStack() as undo:
         for edit in edits:
             function = _function(edit.where)
@@ -61,21 +61,21 @@ def planted(*edits: Edit) -> Iterator[None]:
 
 def _function(where: str) -> FunctionType:
     module, _, path = where.partition(":")
-    found: object = importlib.import_module(module)
+    target: object = importlib.import_module(module)
     for name in path.split("."):
-        found = inspect.getattr_static(found, name)
-    if isinstance(found, property):
-        found = found.fget
-    if isinstance(found, classmethod | staticmethod):
-        found = found.__func__
-    if callable(found):
-        found = inspect.unwrap(found)
-    assert isinstance(found, FunctionType), where
-    return found
+        target = inspect.getattr_static(target, name)
+    if isinstance(target, property):
+        target = target.fget
+    if isinstance(target, classmethod | staticmethod):
+        target = target.__func__
+    if callable(target):
+        target = inspect.unwrap(target)
+    assert isinstance(target, FunctionType), where
+    return target
 
 
 def _edited(function: FunctionType, edit: Edit) -> CodeType:
-    # The text is read anew for each edit, so several edits of one function must be one.
+    # Each edit starts from the original source, so a function can have only one edit.
     source = textwrap.dedent(inspect.getsource(function))
     if edit.old not in source:
         raise LookupError(f"{edit.where} no longer contains {edit.old!r}")

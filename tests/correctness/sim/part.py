@@ -1,4 +1,4 @@
-"""One of several parts of a long list, for a run that has time for a sample only."""
+"""The `--part K/N` option, which selects every N-th item of a long list."""
 
 import argparse
 from collections.abc import Sequence
@@ -19,7 +19,6 @@ def part_of(items: Sequence[Item], part: tuple[int, int]) -> Sequence[Item]:
 
 
 def parse_part(text: str) -> tuple[int, int]:
-    """Read K/N."""
     number, parts = map(int, text.split("/"))
     if not 1 <= number <= parts:
         raise ValueError(text)

@@ -1,12 +1,10 @@
-"""Is every planted bug caught, and by which seed?
+"""Check that the simulator detects every planted bug.
 
-    python -m tests.correctness.sim.planted [NAME…]      look for the seed that notices each soonest, and write it down
-    python -m tests.correctness.sim.planted --check      begin with what is written down, and look on only for
-what no longer notices
+    python -m tests.correctness.sim.planted [NAME…]    find the fastest seed for each bug, and record it
+    python -m tests.correctness.sim.planted --check    start from the recorded seeds
 
-A bug that nothing notices within its time means that the simulator is blind there: the command ends with 1. Since any change
-of the product changes what a seed does, a check goes on to the next seeds before it gives up, and writes down the one that it
-finds.
+The command fails if a bug survives, because the simulator has a blind spot there. Any change to the product can
+change what a seed does, so `--check` also tries the following seeds, and records the one that detects the bug.
 """
 
 import argparse
@@ -18,8 +16,8 @@ from typing import NamedTuple
 from tests.correctness.sim.agents import simulation
 from tests.correctness.sim.agents.system import fix_hash_seed
 from tests.correctness.sim.bugs import BUGS, PROGRESS
-from tests.correctness.sim.children import in_children
 from tests.correctness.sim.mutation import planted
+from tests.correctness.sim.parallel import map_forked
 from tests.correctness.sim.part import add_option, part_of
 from tests.correctness.sim.run import run
 from tests.correctness.sim.virtual.environment import Options
@@ -27,45 +25,40 @@ from tests.correctness.sim.virtual.environment import Options
 __all__ = ["SEEDS", "Catch", "hunt", "recorded"]
 
 FILE = Path(__file__).with_name("planted.tsv")
-SECONDS = 20.0
-"""Simulated, of each run."""
-LIMIT = 300.0
-"""Seconds of one core's time for each bug."""
-PATIENCE = 4 * LIMIT
-"""Real seconds: other work may slow this one down."""
-ENOUGH = 2
-"""Seeds that notice, of which a search takes the one that does so soonest."""
-TRIED = 150
-MORE = 150
-"""Seeds that a check tries behind the one that is written down."""
+SIMULATED_S = 20.0
+CPU_LIMIT_S = 300.0
+"""The CPU time for each bug."""
+WALL_LIMIT_S = 4 * CPU_LIMIT_S
+CANDIDATE_SEEDS = 2
+"""A search picks the fastest of this many seeds that detect the bug."""
+MAX_SEEDS = 150
 
 
 class Catch(NamedTuple):
     bug: str
     by: str
-    """A seed."""
+    """Such as "seed 7"."""
     seconds: float
-    """Real ones until it noticed."""
-    told: str
-    """What it said."""
+    """The CPU time until the failure."""
+    failure: str
 
 
 def recorded() -> dict[str, Catch]:
-    """What the last search wrote down."""
+    """Return the catches in `planted.tsv`."""
     lines = FILE.read_text(encoding="utf-8").splitlines()[1:] if FILE.exists() else []
-    found = (line.split("\t") for line in lines)
-    return {bug: Catch(bug, by, float(seconds), told) for bug, by, seconds, told in found}
+    rows = (line.split("\t") for line in lines)
+    return {bug: Catch(bug, by, float(seconds), failure) for bug, by, seconds, failure in rows}
 
 
 SEEDS = recorded()
 
 
 def hunt(bug: str, seeds: range, enough: int = 1) -> Catch | None:
-    """Of the first seeds that fail with the bug planted, and not without it, the one that does so soonest."""
+    """Find up to `enough` seeds that fail only with the bug planted, and return the fastest."""
     caught: list[Catch] = []
     began = time.process_time()
     for seed in seeds:
-        limit = LIMIT / 10 if caught else LIMIT
+        limit = CPU_LIMIT_S / 10 if caught else CPU_LIMIT_S
         if len(caught) == enough or time.process_time() - began > limit:
             break
         before = time.process_time()
@@ -81,39 +74,41 @@ def _failure(bug: str, seed: int) -> str:
     """Run a seed of the simulation that can find this bug, and return its failure or ""."""
     if BUGS[bug].rule == PROGRESS:
         return simulation.run(seed).failure
-    return run(Options(seed, SECONDS)).failure
+    return run(Options(seed, SIMULATED_S)).failure
 
 
 def search(bug: str) -> Catch | None:
-    return hunt(bug, range(1, 1 + TRIED), ENOUGH)
+    return hunt(bug, range(1, 1 + MAX_SEEDS), CANDIDATE_SEEDS)
 
 
 def check(bug: str) -> Catch | None:
     first = int(SEEDS[bug].by.removeprefix("seed ")) if bug in SEEDS else 1
-    return hunt(bug, range(first, first + 1 + MORE))
+    return hunt(bug, range(first, first + 1 + MAX_SEEDS))
 
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.correctness.sim.planted", description=__doc__.split("\n")[0])
     parser.add_argument("names", nargs="*", metavar="NAME", help="only these bugs")
-    parser.add_argument("--check", action="store_true", help="begin where the last search found it")
+    parser.add_argument("--check", action="store_true", help="start from the recorded seeds")
     add_option(parser)
     parser.add_argument("--jobs", type=int, default=2, help="bugs at a time (default 2)")
     settings = parser.parse_args(arguments)
     names = settings.names or part_of(list(BUGS), settings.part)
     survivors = []
-    found = dict(SEEDS)
-    for bug, catch in in_children(check if settings.check else search, names, settings.jobs, PATIENCE):
+    catches = dict(SEEDS)
+    for bug, catch in map_forked(check if settings.check else search, names, settings.jobs, WALL_LIMIT_S):
         if catch is None:
             survivors.append(bug)
             print(f"{bug:<50} SURVIVED", flush=True)
             continue
-        found[bug] = catch
-        anew = bug in SEEDS and SEEDS[bug].by != catch.by and settings.check
-        told = f"{catch.by}{' (not the one written down)' if anew else ''}, {catch.seconds:.1f} s: {catch.told}"
-        print(f"{bug:<50} {told[:150]}", flush=True)
-        if anew or not settings.check:
-            _write([found[bug] for bug in BUGS if bug in found])
+        catches[bug] = catch
+        is_new_seed = bug in SEEDS and SEEDS[bug].by != catch.by and settings.check
+        summary = (
+            f"{catch.by}{' (not the recorded seed)' if is_new_seed else ''}, {catch.seconds:.1f} s: {catch.failure}"
+        )
+        print(f"{bug:<50} {summary[:150]}", flush=True)
+        if is_new_seed or not settings.check:
+            _write([catches[bug] for bug in BUGS if bug in catches])
     print(f"{len(names) - len(survivors)} of {len(names)} caught")
     return 1 if survivors else 0
 

@@ -1,4 +1,4 @@
-"""Run one seed and say what came of it."""
+"""Run one seed of the simulator, and report the outcome."""
 
 import contextlib
 import gc
@@ -9,15 +9,14 @@ from dataclasses import dataclass
 from typing import TextIO
 from unittest import mock
 
-from coordd.errors import CoorddError
 from coordd.server.leader import auto_join
 from tests.correctness.sim.checkers.violation import Violation
-from tests.correctness.sim.emptied import SILENT_SECONDS
+from tests.correctness.sim.disk_wipes import SILENT_SECONDS
 from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
-from tests.correctness.sim.world import World, memory_directory
+from tests.correctness.sim.world import Simulation, memory_directory
 
-__all__ = ["Outcome", "replay_line", "run", "uncollected"]
+__all__ = ["Outcome", "gc_disabled", "replay_line", "run"]
 
 
 @dataclass
@@ -25,45 +24,42 @@ class Outcome:
     options: Options
     summary: Summary
     failure: str = ""
-    """"" if every invariant held; else what did not, in one line."""
+    """The failure in one line, or empty if the run passed."""
     report: str = ""
     """The end of the trace."""
 
     @property
     def invariant(self) -> int:
-        """Number of the broken invariant; 0: none, or the servers noticed by themselves."""
+        """Return the number of the violated invariant, or 0 if the run passed or failed otherwise."""
         words = self.failure.split()
         return int(words[1].rstrip(":")) if words[:1] == ["invariant"] else 0
 
 
-def run(options: Options, trace_file: TextIO | None = None, make_world: type[World] = World) -> Outcome:
-    """Never raises for what the simulated servers do: any exception of theirs is a finding."""
+def run(options: Options, trace_file: TextIO | None = None, simulation_class: type[Simulation] = Simulation) -> Outcome:
+    """Run a seed. An exception of a simulated server is reported as a failure, not raised."""
     started = time.process_time()
     failure = report = ""
     silent = SILENT_SECONDS if options.admit else auto_join.SILENT_SECONDS
-    with memory_directory() as directory, uncollected(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
-        world = make_world(options, directory, trace_file)
+    with memory_directory() as directory, gc_disabled(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
+        sim = simulation_class(options, directory, trace_file)
         try:
-            world.run()
+            sim.run()
         except Violation as violation:
             failure = str(violation)
-        except CoorddError as error:
-            failure = f"{type(error).__name__}: {error}"
-            report = _where(error)
         except Exception as error:
             failure = f"{type(error).__name__}: {error}"
-            report = _where(error)
+            report = "".join(traceback.format_exception(error)) + "\n"
         finally:
-            world.close()
+            sim.close()
         if failure:
-            report += "\n".join(world.around.trace.newest())
-    summary = Summary(world.around.counts, 1, world.around.schedule.now, time.process_time() - started)
+            report += "\n".join(sim.env.trace.newest())
+    summary = Summary(sim.env.counts, 1, sim.env.schedule.now, time.process_time() - started)
     return Outcome(options, summary, failure, report)
 
 
 @contextlib.contextmanager
-def uncollected() -> Iterator[None]:
-    """A run makes little garbage that counting references does not free: collecting it while it goes on takes time."""
+def gc_disabled() -> Iterator[None]:
+    """Disable the garbage collector, because a run creates few cycles and collecting them is slow."""
     gc.disable()
     try:
         yield
@@ -71,15 +67,11 @@ def uncollected() -> Iterator[None]:
         gc.enable()
 
 
-def _where(error: Exception) -> str:
-    return "".join(traceback.format_exception(error)) + "\n"
-
-
 def replay_line(options: Options) -> str:
-    """The command that shows this failure again."""
+    """Return the command that reproduces this run."""
     flags = "".join(
         f" --{name}"
-        for name in ("paranoid", "standbys", "locks", "founding", "admit", "budgets")
+        for name in ("paranoid", "standbys", "locks", "bootstrap", "admit", "budgets")
         if getattr(options, name)
     )
     return (

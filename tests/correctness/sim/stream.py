@@ -3,7 +3,7 @@ the same index, with the token's permissions at that index.
 
     python -m tests.correctness.sim.stream --seeds 1..50 --seconds 30
 
-The servers and their faults are those of `world.py`. One client changes the catalog and the ACLs, and
+The servers and their faults are those of the main simulator. One client changes the catalog and the ACLs, and
 restores an archive. Subscribers use the client library's assembler; they read slowly, lose deltas and
 move between servers. Pages and the changelog are tiny, so that rare cases are common.
 """
@@ -39,11 +39,11 @@ from coordd.state.machine import Applied, Machine
 from coordd.state.stream import catalog, changelog
 from coordd.types import Index, Term
 from tests.correctness.sim.checkers.violation import Violation, check
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom, parse_seeds
 from tests.correctness.sim.run import Outcome, run
 from tests.correctness.sim.virtual.environment import Options
-from tests.correctness.sim.virtual.server import Answered, Asked
-from tests.correctness.sim.world import StateHarness
+from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
+from tests.correctness.sim.world import Simulation
 from tests.unit.server.builders import write
 from tests.unit.state.backups.exported import export_of
 from tests.unit.state.harness import StateHarness as State
@@ -64,7 +64,7 @@ def _hashed(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
 
 
-def _registration(rng: Chance) -> c.Register:
+def _registration(rng: SeededRandom) -> c.Register:
     """Return a node with some instances, each under a name and for a mesh that may be new."""
     ids = rng.sample(["a", "b", "c", "d"], rng.choice([1, 1, 1, 4]))
     services = tuple(c.ServiceDefinition(each, rng.choice(["web", "web", "Web", "db"])) for each in ids)
@@ -75,7 +75,7 @@ def _registration(rng: Chance) -> c.Register:
     return c.Register(node, address, services=services, checks=checks, service_details=details[: rng.randrange(2)])
 
 
-def _archive(rng: Chance) -> list[bytes]:
+def _archive(rng: SeededRandom) -> list[bytes]:
     state = State()
     for _ in range(5):
         state.done(_registration(rng))
@@ -87,22 +87,22 @@ def _archive(rng: Chance) -> list[bytes]:
 
 
 class _Client:
-    def __init__(self, world: "StreamWorld", name: str) -> None:
-        self.world, self.around, self.name = world, world.around, name
-        self.rng = world.around.rng.branch(name)
+    def __init__(self, sim: "StreamSimulation", name: str) -> None:
+        self.sim, self.env, self.name = sim, sim.env, name
+        self.rng = sim.env.rng.branch(name)
         self._requests = count(1)
 
     def send(self, server: str, token: str, body: Body) -> int:
         request = Request(PROTOCOL_VERSION, next(self._requests), token, 1_000, body)
-        self.around.network.send(self.name, server, Asked(self.name, request), surely=True)
+        self.env.network.send(self.name, server, ClientRequest(self.name, request), reliable=True)
         return request.id
 
 
 class Writer(_Client):
     """Sends one command after the other to the leader, and repeats each until it is applied."""
 
-    def __init__(self, world: "StreamWorld") -> None:
-        super().__init__(world, "writer")
+    def __init__(self, sim: "StreamSimulation") -> None:
+        super().__init__(sim, "writer")
         self._archive = _archive(self.rng)
         self._queue: list[c.Command] = [c.AclBootstrap("id-root", _hashed(ROOT))]
         self._request = 0
@@ -127,57 +127,57 @@ class Writer(_Client):
         return [_registration(rng)]
 
     def begin(self, unless_answered: int = 0) -> None:
-        if self.world.errors.over or (unless_answered and unless_answered != self._request):
+        if self.sim.faults.over or (unless_answered and unless_answered != self._request):
             return
         self._queue = self._queue or self._next()
-        leader = self.world.leader()
+        leader = self.sim.leader()
         body: Write = write(self._queue[0])
         token = "" if isinstance(self._queue[0], c.AclBootstrap) else ROOT
         self._request = self.send(leader.name if leader else "s1", token, body)
-        self.around.schedule.after(0.3, self.begin, self._request)
+        self.env.schedule.after(0.3, self.begin, self._request)
 
-    def deliver(self, reply: Answered) -> None:
+    def deliver(self, reply: ClientReply) -> None:
         is_refused = isinstance(reply.body, Error) and reply.body.code in ("denied", "invalid", "conflict")
         if reply.request == self._request and (isinstance(reply.body, Written) or is_refused):
             command, self._request = self._queue.pop(0), 0
             is_done = isinstance(reply.body, Written) and isinstance(reply.body.result, c.Done)
-            self.around.counts[f"stream {type(command).__name__}"] += is_done
-            self.around.schedule.after(self.rng.random() * 0.02, self.begin)
+            self.env.counts[f"stream {type(command).__name__}"] += is_done
+            self.env.schedule.after(self.rng.random() * 0.02, self.begin)
 
 
 class Subscriber(_Client):
-    def __init__(self, world: "StreamWorld", name: str) -> None:
-        super().__init__(world, name)
+    def __init__(self, sim: "StreamSimulation", name: str) -> None:
+        super().__init__(sim, name)
         self.subscription = Subscription(self.rng.choice(QUERIES), self.rng.choice(TOKENS))
         self._all = Subscriptions(count(1).__next__)
         self._all.add(self.subscription)
         self._delay = self.rng.choice([0.0, 0.05, 1.0])
         self.server = ""
-        self.servers: Callable[[], list[str]] = world._targets
+        self.servers: Callable[[], list[str]] = sim._targets
         self._request = self._incarnation = 0
         self._heard = False
 
     def begin(self) -> None:
-        is_lost = self.server not in self.servers() or self._incarnation != self.world.servers[self.server].life
-        if is_lost or not self._heard or (self.rng.happens(0.1) and not self.world.errors.over):
+        is_lost = self.server not in self.servers() or self._incarnation != self.sim.servers[self.server].incarnation
+        if is_lost or not self._heard or (self.rng.happens(0.1) and not self.sim.faults.over):
             self._subscribe()
         self._heard = False
         self.send(self.server, "", Keepalive())
-        self.around.schedule.after(KEEPALIVE_SECONDS, self.begin)
+        self.env.schedule.after(KEEPALIVE_SECONDS, self.begin)
 
     def _subscribe(self) -> None:
         if self.server:
             self.send(self.server, "", Unsubscribe(self.subscription.number))
         self.server = self.rng.choice(self.servers())
-        self._incarnation = self.world.servers[self.server].life
+        self._incarnation = self.sim.servers[self.server].incarnation
         self._all.place(self.subscription, self.server)
         self._request = self.send(self.server, self.subscription.token, self.subscription.subscribe())
 
-    def deliver(self, reply: Answered) -> None:
+    def deliver(self, reply: ClientReply) -> None:
         self._heard |= isinstance(reply.body, Ok)
         if reply.request != self._request or not isinstance(delta := reply.body, Delta):
             return
-        counts, subscription = self.around.counts, self.subscription
+        counts, subscription = self.env.counts, self.subscription
         if delta.more and self.rng.happens(0.02):  # lost, which the next delta reveals
             return
         if not self._all.follows(subscription, delta):
@@ -186,11 +186,11 @@ class Subscriber(_Client):
             return
         counts["stream resumptions"] += delta.sequence == 1 and not delta.snapshot
         counts["stream restarts"] += delta.sequence > 1 and delta.snapshot
-        self._all.to_deliver(subscription, delta, self.around.schedule.now)
+        self._all.to_deliver(subscription, delta, self.env.schedule.now)
         if not delta.more:
             counts["stream filtered views" if delta.filtered else "stream views"] += 1
-            self.world.views[delta.index].append((subscription.query, subscription.token, subscription.assembler.value))
-        self.around.schedule.after(self.rng.random() * self._delay, self._processed)
+            self.sim.views[delta.index].append((subscription.query, subscription.token, subscription.assembler.value))
+        self.env.schedule.after(self.rng.random() * self._delay, self._processed)
 
     def _processed(self) -> None:
         if credit := self._all.credit_due(self.subscription):
@@ -202,31 +202,31 @@ def _result(machine: Machine, query: Query, token: str) -> QueryResult | None:
     return None if identity is None else machine.query(query, identity[1]).value
 
 
-class StreamWorld(StateHarness):
+class StreamSimulation(Simulation):
     def __init__(self, options: Options, directory: Path, trace_file: TextIO | None = None) -> None:
         super().__init__(options, directory, trace_file)
         self.clients, self.watchers = {}, {}
-        self.attached.over = True
+        self.pinned_reader.over = True
         self.views: defaultdict[Index, list[tuple[Query, str, QueryResult | None]]] = defaultdict(list)
         self._subscribers = [Subscriber(self, f"watcher{number}") for number in range(8)]
         self._by_name: dict[str, Writer | Subscriber] = {each.name: each for each in (Writer(self), *self._subscribers)}
         self._log: dict[Index, tuple[Term, bytes]] = {}
 
     def run(self) -> None:
-        applied = self.around.oracle.applied
+        applied = self.env.oracle.applied
 
         def recorded(first: Index, entries: Sequence[tuple[Term, bytes]], results: Sequence[Applied]) -> None:
             self._log.update(enumerate(entries, first))
             applied(first, entries, results)
 
         for client in self._by_name.values():
-            self.around.schedule.after(1.0, client.begin)
-        with mock.patch.object(self.around.oracle, "applied", recorded):
+            self.env.schedule.after(1.0, client.begin)
+        with mock.patch.object(self.env.oracle, "applied", recorded):
             super().run()
         self._check_views()
 
     def _deliver(self, receiver: str, message: object) -> None:
-        if isinstance(message, Answered) and receiver in self._by_name:
+        if isinstance(message, ClientReply) and receiver in self._by_name:
             self._by_name[receiver].deliver(message)
         else:
             super()._deliver(receiver, message)
@@ -240,8 +240,8 @@ class StreamWorld(StateHarness):
         def outdated() -> list[str]:
             return [each.name for each in self._subscribers if not self._is_current(each)]
 
-        schedule = self.around.schedule
-        for _ in range(int(self.patience)):
+        schedule = self.env.schedule
+        for _ in range(int(self.liveness_timeout)):
             schedule.run(schedule.now + 1)
             if not outdated():
                 return
@@ -269,22 +269,21 @@ class StreamWorld(StateHarness):
 
 
 def run_stream(seed: int, seconds: float) -> Outcome:
-    rng = Chance(f"stream/{seed}")
+    rng = SeededRandom(f"stream/{seed}")
     with (
         mock.patch.object(catalog, "MAX_ENTRIES", rng.choice([1, 3, 128])),
         mock.patch.multiple(changelog, MAX_ENTRIES=rng.choice([8, 30, 1000]), MAX_FLOORS=rng.choice([1, 100])),
     ):
-        return run(Options(seed, seconds, servers=3), make_world=StreamWorld)
+        return run(Options(seed, seconds, servers=3), simulation_class=StreamSimulation)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Check the change stream in the simulator.")
-    parser.add_argument("--seeds", default="1..10", help="FIRST..LAST")
+    parser.add_argument("--seeds", type=parse_seeds, default="1..10", help="FIRST..LAST")
     parser.add_argument("--seconds", type=float, default=20.0, help="simulated seconds of faults in each run")
     arguments = parser.parse_args()
-    first, _, last = arguments.seeds.partition("..")
     counts, failed = Counter[str](), 0
-    for seed in range(int(first), int(last or first) + 1):
+    for seed in arguments.seeds:
         outcome = run_stream(seed, arguments.seconds)
         counts.update(outcome.summary.counts)
         failed += bool(outcome.failure)

@@ -1,4 +1,4 @@
-"""What a run amounted to, and whether that was enough: a simulator that does little proves little."""
+"""Statistics of runs, and the minimum activity that they must reach: an idle simulator proves nothing."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -11,9 +11,9 @@ FLOORS: dict[str, tuple[float, float]] = {
     "changes and snapshots": (0.05, float("inf")),
     "leader permille": (400.0, 950.0),
 }
-"""Least and most a simulated second, averaged over all runs; the last one averaged as it is."""
+"""Minimum and maximum per simulated second, over all runs. The last bounds the share of time with a leader."""
 LONG = 1000.0
-"""Simulated seconds in which every kind of what is counted beforehand with nothing must have happened."""
+"""After this many simulated seconds, no counter may still be 0."""
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Summary:
         self.real += other.real
 
     def measured(self) -> dict[str, float]:
-        """The figures that have floors."""
+        """Return the rates that `FLOORS` bounds."""
         seconds = max(self.simulated, 1e-9)
         counts = self.counts
         snapshots = counts["snapshots installed"] + counts["membership changes"]
@@ -44,7 +44,7 @@ class Summary:
         }
 
     def shortfalls(self, min_speed: float = 0.0) -> list[str]:
-        """What happened too rarely or too slowly, and in a long series what never did."""
+        """Describe the rates that are out of bounds and, in a long series, the events that never occurred."""
         never = [name for name, count in sorted(self.counts.items()) if not count and self.simulated >= LONG]
         slow = [f"speed: {self.speed:.0f} x real time is less than {min_speed:g}"] if self.speed < min_speed else []
         return [
@@ -55,11 +55,10 @@ class Summary:
 
     @property
     def speed(self) -> float:
-        """Simulated seconds in one real second of one core."""
+        """Return the simulated seconds per second of CPU time."""
         return self.simulated / max(self.real, 1e-9)
 
     def line(self) -> str:
-        """One run on one line."""
         c = self.counts
         return (
             f"{c['events']} events, {c['operations']} operations, {c['faults']} faults, {c['fact leader']} elections, "
@@ -75,6 +74,6 @@ class Summary:
         lines += [
             f"  {name:<40} {count:>12}" for name, count in sorted(self.counts.items()) if name != "leader permille"
         ]
-        lines += ["averages (a simulated second):"]
+        lines += ["averages per simulated second:"]
         lines += [f"  {name:<40} {value:>12.2f}" for name, value in self.measured().items()]
         return "\n".join(lines)

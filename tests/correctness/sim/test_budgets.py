@@ -1,4 +1,4 @@
-"""The simulator with tiny budgets: queries and entries take several turns, under all faults."""
+"""Tests the simulator with tiny budgets, so that queries and entries take several loop iterations."""
 
 from tests.correctness.sim.run import replay_line, run
 from tests.correctness.sim.virtual.environment import Options

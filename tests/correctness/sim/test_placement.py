@@ -18,20 +18,20 @@ from coordd.raft.settings import RaftSettings
 from coordd.server.leader import placement
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.network import Conditions
-from tests.correctness.sim.virtual.server import Answered, Asked, Server
-from tests.correctness.sim.world import NEVER, World, memory_directory
+from tests.correctness.sim.virtual.server import ClientReply, ClientRequest, VirtualServer
+from tests.correctness.sim.world import NEVER, Simulation, memory_directory
 
 ROUND_TRIPS = {("s1", "s2"): 0.005, ("s1", "s3"): 0.040, ("s2", "s3"): 0.080}
-LASTING = 15.0
+HOLD_S = 15.0
 
 
-class Sites:
+class ThreeSites:
     """Three servers without faults, and a client next to the leader."""
 
-    def __init__(self, world: World, round_trips: dict[tuple[str, str], float]) -> None:
-        self.world, self._around = world, world.around
-        self._around.tuning = dataclasses.replace(
-            self._around.tuning,
+    def __init__(self, sim: Simulation, round_trips: dict[tuple[str, str], float]) -> None:
+        self.sim, self._env = sim, sim.env
+        self._env.tuning = dataclasses.replace(
+            self._env.tuning,
             raft=RaftSettings(),
             floors=(1.0,),
             priorities=(0,),
@@ -41,42 +41,44 @@ class Sites:
             loop_latency=0.0,
             scrub_seconds=NEVER,
         )
-        self._around.network.heal()
-        for (one, other), seconds in round_trips.items():
-            self._around.network.change([(one, other), (other, one)], Conditions(seconds / 2, 0.0002))
-        for server in world.servers.values():
-            server.disk.condition.faulty = False
-            server.on_office = lambda server: None
-        self._replies: dict[int, Answered] = {}
+        self._env.network.heal()
+        for (first, second), seconds in round_trips.items():
+            self._env.network.change([(first, second), (second, first)], Conditions(seconds / 2, 0.0002))
+        for server in sim.servers.values():
+            server.disk.health.faulty = False
+            server.on_elected = lambda server: None
+        self._replies: dict[int, ClientReply] = {}
         self._numbers = count(1)
-        world.watchers["writer"] = self  # type: ignore[assignment]  # receives its replies
-        world._found()
+        sim.watchers["writer"] = self  # type: ignore[assignment]  # receives its replies
+        sim._start_cluster()
         self.run(3)
 
-    def deliver(self, reply: Answered) -> None:
+    def deliver(self, reply: ClientReply) -> None:
         self._replies[reply.request] = reply
 
     def run(self, seconds: float) -> None:
-        self._around.schedule.run(self._around.schedule.now + seconds)
+        self._env.schedule.run(self._env.schedule.now + seconds)
 
     @property
-    def leader(self) -> Server:
-        leader = self.world.leader()
+    def leader(self) -> VirtualServer:
+        leader = self.sim.leader()
         assert leader is not None
         return leader
 
     def lead_at(self, name: str) -> None:
         """Make a server the leader, as an election might."""
-        self.leader.act(self.leader.life, self.leader.node.transfer, self.world.servers[name].id, self.leader.now())
+        self.leader.act(
+            self.leader.incarnation, self.leader.node.transfer, self.sim.servers[name].id, self.leader.now()
+        )
         self.run(1)
         assert self.leader.name == name
 
     def write_seconds(self) -> float:
         times = []
         for _ in range(5):
-            number, began = next(self._numbers), self._around.schedule.now
+            number, began = next(self._numbers), self._env.schedule.now
             body = Write(msgspec.Raw(encode(KvPut("k", b"v"))))
-            self.leader.deliver(Asked("writer", Request(PROTOCOL_VERSION, number, "", 1000, body)))
+            self.leader.deliver(ClientRequest("writer", Request(PROTOCOL_VERSION, number, "", 1000, body)))
             self.run(0.3)
             assert isinstance(self._replies[number].body, Written)
             times.append(self._replies[number].at - began)
@@ -88,29 +90,29 @@ class Sites:
         return [(event.name, event.text) for event in timeline.rows if event.what == "chosen to lead"]
 
     def configure(self, name: str, **settings: Any) -> None:
-        replica = self.world.servers[name].node.raft.replica
+        replica = self.sim.servers[name].node.raft.replica
         replica.settings = msgspec.structs.replace(replica.settings, **settings)
 
 
 @contextlib.contextmanager
-def sites(round_trips: dict[tuple[str, str], float]) -> Iterator[Sites]:
+def sites(round_trips: dict[tuple[str, str], float]) -> Iterator[ThreeSites]:
     with (
         memory_directory() as directory,
-        contextlib.closing(World(Options(1, servers=3, reports=True), directory)) as world,
+        contextlib.closing(Simulation(Options(1, servers=3, reports=True), directory)) as sim,
     ):
-        yield Sites(world, round_trips)
+        yield ThreeSites(sim, round_trips)
 
 
 @pytest.fixture(autouse=True)
 def _short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placement, "LASTING_SECONDS", LASTING)
+    monkeypatch.setattr(placement, "LASTING_SECONDS", HOLD_S)
 
 
 def test_leader_settles_at_the_best_site_and_writes_get_faster() -> None:
     with sites(ROUND_TRIPS) as cluster:
         cluster.lead_at("s3")
         before = cluster.write_seconds()
-        cluster.run(LASTING + 15)
+        cluster.run(HOLD_S + 15)
         name, term = cluster.leader.name, cluster.leader.term
         assert name in ("s1", "s2")  # both reach a quorum in 5 ms
         assert cluster.reasons() == [(name, f"{name} reaches a quorum in 5 ms, s3 in 40 ms")]
@@ -118,7 +120,7 @@ def test_leader_settles_at_the_best_site_and_writes_get_faster() -> None:
         assert f"from s3 to {name}: {name} reaches a quorum in 5 ms" in advice
         assert 0.040 < before < 0.045
         assert 0.005 < cluster.write_seconds() < 0.010
-        cluster.run(placement.INTERVAL_SECONDS + LASTING)
+        cluster.run(placement.INTERVAL_SECONDS + HOLD_S)
         assert cluster.leader.term == term
 
 
@@ -127,7 +129,7 @@ def test_setting_turns_placement_off(mode: str) -> None:
     with sites(ROUND_TRIPS) as cluster:
         cluster.lead_at("s3")
         cluster.leader._operator.placer.mode = mode
-        cluster.run(LASTING + 15)
+        cluster.run(HOLD_S + 15)
         assert cluster.leader.name == "s3"
         cluster.configure("s2", priority=5)
         cluster.run(12)
@@ -150,10 +152,10 @@ def test_server_that_keeps_failing_loses_leadership() -> None:
     with sites({}) as cluster:
         cluster.lead_at("s1")
         for _ in range(placement.REPEATED_FAILURES):
-            cluster.world.servers["s2"].stop()
-            cluster.world.servers["s2"].start()
+            cluster.sim.servers["s2"].stop()
+            cluster.sim.servers["s2"].start()
             cluster.run(3)
         cluster.lead_at("s2")
-        cluster.run(LASTING + 3)
+        cluster.run(HOLD_S + 3)
         assert cluster.reasons() == [(cluster.leader.name, "s2 has failed 3 times in the last hour")]
         assert cluster.leader.name != "s2"

@@ -1,11 +1,10 @@
-"""The planted bugs fit the product, and each is known to be caught; `python -m tests.correctness.sim.planted
---check` shows it again."""
+"""Tests that each planted bug still applies to the source, and has a recorded seed that detects it."""
 
 import pytest
 
 from tests.correctness.sim.bugs import BUGS
 from tests.correctness.sim.mutation import planted
-from tests.correctness.sim.planted import LIMIT, hunt, recorded
+from tests.correctness.sim.planted import CPU_LIMIT_S, hunt, recorded
 
 
 def test_all_packages_have_enough_planted_bugs() -> None:
@@ -17,11 +16,11 @@ def test_all_packages_have_enough_planted_bugs() -> None:
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_a_bug_fits_and_is_known_to_be_caught(name: str) -> None:
+def test_bug_applies_and_has_a_recorded_seed(name: str) -> None:
     with planted(*BUGS[name].edits):
         pass
     catch = recorded()[name]
-    assert catch.seconds < LIMIT
+    assert catch.seconds < CPU_LIMIT_S
     assert catch.by.startswith("seed ")
 
 
@@ -29,8 +28,7 @@ def test_no_records_of_removed_bugs() -> None:
     assert set(recorded()) <= set(BUGS)
 
 
-def test_a_bug_that_does_nothing_survives() -> None:
-    """Else the hunt would catch anything."""
+def test_harmless_edit_survives() -> None:
     name = "vote not stored"
     edit = BUGS[name].edits[0]
     BUGS["harmless"] = type(BUGS[name])("1", (edit._replace(new=edit.old),))

@@ -1,4 +1,4 @@
-"""Short runs of the whole simulator: nothing breaks, one seed is one run, and the counts are real."""
+"""Short runs of the simulator in each of its modes, and tests that a seed is reproducible."""
 
 import os
 import subprocess
@@ -13,20 +13,20 @@ from tests.correctness.sim.virtual.environment import Options
 
 ROOT = Path(__file__).parents[3]
 
-pytestmark = pytest.mark.timeout(900)  # they calculate all the time, beside others that do
+pytestmark = pytest.mark.timeout(900)  # CPU-bound, and run in parallel with other such tests
 
 
-def test_a_handful_of_seeds_keeps_every_invariant() -> None:
+def test_invariants_hold_for_a_few_seeds() -> None:
     total = Summary()
     for seed in range(1, 4):
         outcome = run(Options(seed, seconds=10))
         assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
         total.add(outcome.summary)
-    assert total.counts["operations"] > 10 * total.simulated, total.table()  # shorter runs do less than the floors ask
+    assert total.counts["operations"] > 10 * total.simulated, total.table()  # short runs stay below the usual minimum
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3])
-def test_small_clusters_work_too(servers: int) -> None:
+def test_invariants_hold_in_small_clusters(servers: int) -> None:
     outcome = run(Options(5, seconds=6, servers=servers))
     assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
 
@@ -34,11 +34,11 @@ def test_small_clusters_work_too(servers: int) -> None:
 @pytest.mark.parametrize("servers", [2, 3, 5])
 def test_rule_77_servers_bootstrap_their_cluster_under_faults(servers: int) -> None:
     for seed in range(1, 5):
-        outcome = run(Options(seed, seconds=5, servers=servers, founding=True))
+        outcome = run(Options(seed, seconds=5, servers=servers, bootstrap=True))
         assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
 
 
-def test_rule_75_servers_with_emptied_disks_are_taken_in_and_nothing_is_lost() -> None:
+def test_rule_75_wiped_servers_rejoin_without_data_loss() -> None:
     replaced = 0
     for seed in range(4, 7):
         outcome = run(Options(seed, seconds=15, admit=True))
@@ -47,14 +47,14 @@ def test_rule_75_servers_with_emptied_disks_are_taken_in_and_nothing_is_lost() -
     assert replaced
 
 
-def test_a_paranoid_run_agrees() -> None:
+def test_paranoid_run_equals_the_normal_run() -> None:
     fast = run(Options(8, seconds=5))
     paranoid = run(Options(8, seconds=5, paranoid=True))
     assert (fast.failure, paranoid.failure) == ("", "")
     assert fast.summary.counts == paranoid.summary.counts
 
 
-def test_one_seed_is_one_run_in_every_process(tmp_path: Path) -> None:
+def test_seed_gives_the_same_trace_under_any_hash_seed(tmp_path: Path) -> None:
     traces = []
     for hash_seed in ("1", "2"):
         trace = tmp_path / hash_seed
@@ -63,13 +63,10 @@ def test_one_seed_is_one_run_in_every_process(tmp_path: Path) -> None:
                 sys.executable,
                 "-m",
                 "tests.correctness.sim",
-                "--seeds",
-                "8",
-                "--seconds",
-                "5",
+                "--seeds=8",
+                "--seconds=5",
                 "--no-floors",
-                "--trace",
-                str(trace),
+                f"--trace={trace}",
             ],
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},

@@ -1,7 +1,7 @@
-"""What happened, in words: the newest part is kept for a failure's report, all of it is written if a file is given.
+"""The trace of a run. The last lines are kept for a failure report, and all lines can be written to a file.
 
-Lines are made only when somebody reads them. A line shows virtual times, names, numbers and lengths, never a memory
-address or a set, so that one seed gives the same bytes in every process.
+Lines are formatted lazily. They contain no memory addresses or sets, so a seed gives the same bytes in every
+process.
 """
 
 from collections import deque
@@ -15,19 +15,19 @@ from coordd.types import Base, Configuration, LogSlice, ServerId, SnapshotMeta, 
 __all__ = ["Trace", "describe"]
 
 KEPT = 60
-"""Lines that a failure's report goes back."""
+"""The number of lines in a failure report."""
 
 
 class Trace:
-    """`say` costs next to nothing while no file is written."""
+    """Recording an event is cheap unless a file is written."""
 
     def __init__(self, file: TextIO | None = None, directory: str = "") -> None:
-        """`directory`: is not shown, as it has another name each time."""
+        """`directory` is removed from all lines, because its name differs between runs."""
         self._file = file
         self._directory = directory
         self._kept: deque[tuple[float, str, str, object]] = deque(maxlen=KEPT)
 
-    def say(self, time: float, who: str, what: str, subject: object = None) -> None:
+    def record(self, time: float, who: str, what: str, subject: object = None) -> None:
         moment = (time, who, what, subject)
         self._kept.append(moment)
         if self._file is not None:
@@ -47,7 +47,7 @@ def _line(moment: tuple[float, str, str, object]) -> str:
 
 
 def describe(subject: object) -> str:
-    """One line for any fact, message or value; what is long or holds bytes is told by its size."""
+    """Format an event, message or value on one line, with only the size of binary data."""
     match subject:
         case LogSlice():
             runs = " ".join(f"{first}@{term}" for first, term in subject.runs)

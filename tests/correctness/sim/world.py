@@ -1,7 +1,8 @@
-"""One run: a cluster, its clients and everything that goes wrong, from one seed.
+"""One run of the simulator: a cluster, its clients and its faults, all derived from one seed.
 
-Phase one: anything may be down. Phase two: a core of servers that can decide is healed, the rest stays broken or alone;
-then the cluster must have one leader, finish all that clients asked and take a new write, within bounded time.
+The first phase checks safety: anything may fail. The second checks liveness: a quorum of servers, the "core", is
+healed, while the others stay down or partitioned. Within a bounded time the core must elect a leader, complete all
+pending requests, accept new writes and converge.
 """
 
 import contextlib
@@ -22,40 +23,40 @@ from coordd.types import Configuration
 from tests.correctness.sim.bootstrap import Bootstrap
 from tests.correctness.sim.checkers.history import History
 from tests.correctness.sim.checkers.invariants import Invariants
-from tests.correctness.sim.checkers.ledger import majorities
+from tests.correctness.sim.checkers.ledger import is_quorum
 from tests.correctness.sim.checkers.oracle import Oracle
+from tests.correctness.sim.checkers.paranoid import ParanoidChecker
 from tests.correctness.sim.checkers.violation import Violation
-from tests.correctness.sim.checkers.witness import Witness
-from tests.correctness.sim.clients.attached import Attached
+from tests.correctness.sim.clients.pinned_reader import PinnedReader
 from tests.correctness.sim.clients.watcher import Watcher
 from tests.correctness.sim.clients.workload import Client, Mix
-from tests.correctness.sim.emptied import Emptied
+from tests.correctness.sim.disk_wipes import DiskWipes
 from tests.correctness.sim.faults import Faults
 from tests.correctness.sim.membership import Operator, member
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.trace import Trace
 from tests.correctness.sim.virtual.clock import Schedule
-from tests.correctness.sim.virtual.environment import Options, Surroundings, Tuning
+from tests.correctness.sim.virtual.environment import Environment, Options, Tuning
 from tests.correctness.sim.virtual.network import Conditions, Network
 from tests.correctness.sim.virtual.partitions import between
-from tests.correctness.sim.virtual.server import Answered, Server
+from tests.correctness.sim.virtual.server import ClientReply, VirtualServer
 
-__all__ = ["World", "memory_directory"]
+__all__ = ["Simulation", "memory_directory"]
 
 NEVER = 3600
-"""Seconds between two scrubs that no run comes to."""
-PATIENCE = 20.0
-"""Seconds within which a healed cluster must have finished everything (invariant 17), beside those until somebody stands."""
-LONGEST_TIMER = 4
-"""Election timeouts: up to two, and two more for servers of low priority."""
+"""A scrub interval in seconds that no run reaches."""
+LIVENESS_TIMEOUT_S = 20.0
+"""The time in which a healed cluster must finish all requests (invariant 17), not counting the election timer."""
+MAX_TIMER_FACTOR = 4
+"""An election timer lasts up to two election timeouts, and two more on a server of low priority."""
 EVERYTHING = Authorizer(management=True)
-SAMPLE = 0.05
-"""Seconds between two looks at whether there is a leader."""
+SAMPLE_S = 0.05
+"""The interval at which the run samples whether there is a leader."""
 
 
 @contextlib.contextmanager
 def memory_directory() -> Iterator[Path]:
-    """A folder in memory-backed storage, or the usual temporary one; gone afterwards."""
+    """Create a temporary directory, in /dev/shm if that exists."""
     shared = Path("/dev/shm")
     directory = Path(tempfile.mkdtemp(prefix="coordd-sim-", dir=shared if shared.is_dir() else None))
     try:
@@ -64,90 +65,92 @@ def memory_directory() -> Iterator[Path]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-class World:
-    """Everything of one run. `run` raises Violation, or the servers' own InvariantError."""
+class Simulation:
+    """`run` raises Violation, or an InvariantError of the servers."""
 
     def __init__(self, options: Options, directory: Path, trace_file: TextIO | None = None) -> None:
-        rng = Chance(f"coordd/{options.seed}")
+        rng = SeededRandom(f"coordd/{options.seed}")
         schedule = Schedule()
         network = Network(schedule, rng.branch("network"), self._deliver, _conditions(rng.branch("links")))
-        self.servers: dict[str, Server] = {}
-        self._witness = Witness(schedule, self.servers) if options.paranoid else None
-        judge = self._witness or Invariants()
-        self.around = Surroundings(
+        self.servers: dict[str, VirtualServer] = {}
+        self._paranoid = ParanoidChecker(schedule, self.servers) if options.paranoid else None
+        checker = self._paranoid or Invariants()
+        self.env = Environment(
             options,
             _tuning(rng.branch("tuning")),
             rng,
             schedule,
             network,
-            judge,
-            Oracle(judge.ledger, lambda: schedule.now),
+            checker,
+            Oracle(checker.ledger, lambda: schedule.now),
             Trace(trace_file, str(directory)),
             directory,
         )
         names = [f"s{number}" for number in range(1, options.servers + 3)]
-        self.servers.update({name: Server(self.around, name, rng.branch(name)) for name in names})
-        self._founders = names[: options.servers]
+        self.servers.update({name: VirtualServer(self.env, name, rng.branch(name)) for name in names})
+        self._initial_voters = names[: options.servers]
         self.history = History()
-        mix = Mix.drawn(rng.branch("mix"), locks=options.locks)
+        mix = Mix.draw(rng.branch("mix"), locks=options.locks)
         count = rng.branch("clients").randint(5, 10)
         self.clients = {
             f"c{n}": Client(
-                self.around, f"c{n}", self._targets, mix, self.history, self.around.oracle, options.locks or n % 2 == 0
+                self.env, f"c{n}", self._targets, mix, self.history, self.env.oracle, options.locks or n % 2 == 0
             )
             for n in range(count)
         }
         watchers = rng.branch("watchers").choice([0, 1])
         self.watchers = {
-            f"w{n}": Watcher(self.around, f"w{n}", self._targets, lambda name: self.servers[name].life, self.history)
+            f"w{n}": Watcher(
+                self.env, f"w{n}", self._targets, lambda name: self.servers[name].incarnation, self.history
+            )
             for n in range(watchers)
         }
-        self.attached = Attached(self.around)
-        if self._witness is not None:
-            network.overhear = self._witness.hearsay.overhear
+        self.pinned_reader = PinnedReader(self.env)
+        if self._paranoid is not None:
+            network.on_send = self._paranoid.response_checker.on_send
         self.operator = Operator(self, rng.branch("operator"))
-        self.errors = Faults(self, rng.branch("faults"))
-        self.emptied = Emptied(self, rng.branch("emptied"))
-        self._choose_minority(rng.branch("minority"))
-        self.patience = PATIENCE + LONGEST_TIMER * self.around.tuning.raft.max_election_timeout
-        self._bootstrapped: Bootstrap | None = None
-        self._run_if_leader = self._sampled = 0
+        self.faults = Faults(self, rng.branch("faults"))
+        self.disk_wipes = DiskWipes(self, rng.branch("emptied"))
+        self._choose_faulty_disks(rng.branch("minority"))
+        self.liveness_timeout = LIVENESS_TIMEOUT_S + MAX_TIMER_FACTOR * self.env.tuning.raft.max_election_timeout
+        self._bootstrap: Bootstrap | None = None
+        self._samples_with_leader = self._samples = 0
         self._core: set[str] = set()
 
-    def _choose_minority(self, rng: Chance) -> None:
-        """Whose disks may fail and forget: so few that every configuration has a majority without them."""
-        if self.around.options.founding:
-            return  # that needs all
-        voters = len(self._founders)
+    def _choose_faulty_disks(self, rng: SeededRandom) -> None:
+        """Choose the disks that may fail and lose data. Every configuration keeps a quorum without them."""
+        if self.env.options.bootstrap:
+            return  # bootstrap needs every server
+        voters = len(self._initial_voters)
         maximum = (voters - 1) // 2
-        hosts = self._founders
+        hosts = self._initial_voters
         if self.operator.changes:
             maximum, hosts = min(1, maximum), list(self.servers)
-        if self.around.options.admit:
-            maximum = 0  # emptied disks are enough
+        if self.env.options.admit:
+            maximum = 0  # wipes already use up the minority
         for name in rng.sample(hosts, min(maximum, rng.choice([0, 1, 2, 2]))):
-            self.servers[name].disk.condition.faulty = True
+            self.servers[name].disk.health.faulty = True
         for server in self.servers.values():
-            server.on_death, server.on_office = self.errors.died, self._elected
+            server.on_exit, server.on_elected = self.faults.died, self._elected
             server.is_up = lambda name: self.servers[name].up
 
-    def _elected(self, server: Server) -> None:
+    def _elected(self, server: VirtualServer) -> None:
         self.operator.elected(server)
         for other in self.servers.values():
             if other is not server and other.leads and other.node.raft.lease_valid(other.now()):
-                self.around.invariants.lease_holds(other.id, other.term, server.id, server.term)
+                self.env.invariants.lease_holds(other.id, other.term, server.id, server.term)
 
-    # --- who is who --------------------------------------------------------------------------------------------------
+    # --- membership ---
 
     def configuration(self) -> Configuration:
-        """The newest committed one."""
-        ledger = self.around.invariants.ledger
-        found = [(index, c) for (index, term), c in ledger.configurations.items() if self._committed(index, term)]
-        return max(found, key=lambda pair: pair[0])[1] if found else self._bootstrap
+        """Return the newest committed configuration."""
+        ledger = self.env.invariants.ledger
+        committed = [(index, c) for (index, term), c in ledger.configurations.items() if self._committed(index, term)]
+        return max(committed, key=lambda pair: pair[0])[1] if committed else self._initial_configuration
 
     def configurations(self) -> list[Configuration]:
-        """The newest committed one, and all behind it that some server still holds."""
-        ledger = self.around.invariants.ledger
+        """Return the newest committed configuration, and all later ones that some server still has."""
+        ledger = self.env.invariants.ledger
         committed = max((i for (i, t) in ledger.configurations if self._committed(i, t)), default=1)
         logs = [log for record in ledger.records.values() for log in (record.durable, record.submitted)]
         return [
@@ -158,53 +161,53 @@ class World:
         ]
 
     def _committed(self, index: int, term: int) -> bool:
-        ledger = self.around.invariants.ledger
+        ledger = self.env.invariants.ledger
         return index == 1 or (index <= ledger.commit and ledger.committed[index] == term)
 
-    def members(self) -> list[Server]:
+    def members(self) -> list[VirtualServer]:
         ids = {m.id for m in self.configuration().members}
         return [server for server in self.servers.values() if server.id in ids]
 
-    def bootstrap(self, server: Server) -> bool:
-        return server.name in self._founders and self.around.invariants.ledger.commit == 0
+    def is_bootstrapping(self, server: VirtualServer) -> bool:
+        return server.name in self._initial_voters and self.env.invariants.ledger.commit == 0
 
     def _targets(self) -> list[str]:
         return [server.name for server in self.members()]
 
-    def leader(self) -> Server | None:
+    def leader(self) -> VirtualServer | None:
         leaders = [server for server in self.servers.values() if server.leads]
         return max(leaders, key=lambda server: server.term, default=None)
 
     # --- the run -----------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        self._found()
-        schedule = self.around.schedule
+        self._start_cluster()
+        schedule = self.env.schedule
         for client in self.clients.values():
             client.begin()
         for watcher in self.watchers.values():
             watcher.begin()
-        self.errors.begin()
+        self.faults.begin()
         self.operator.begin()
-        if self.around.options.admit:
-            self.emptied.begin()
-        schedule.after(SAMPLE, self._sample)
-        schedule.run(self.around.options.seconds)
-        self.around.counts["leader permille"] = 1000 * self._run_if_leader // max(1, self._sampled)
+        if self.env.options.admit:
+            self.disk_wipes.begin()
+        schedule.after(SAMPLE_S, self._sample)
+        schedule.run(self.env.options.seconds)
+        self.env.counts["leader permille"] = 1000 * self._samples_with_leader // max(1, self._samples)
         self._heal()
-        if not schedule.run(schedule.now + self.patience, self._finished):
-            raise Violation(17, "not everything was finished after healing", open=self._unfinished())
+        if not schedule.run(schedule.now + self.liveness_timeout, self._finished):
+            raise Violation(17, "requests are still pending after healing", open=self._unfinished())
         self._converge()
-        self.history.update(self.around.oracle.written_at)
-        if self._witness is not None:
-            self._witness.conclude(list(self.clients), self.around.options.seconds, self.patience)
-        self.around.counts["histories judged"] += len(self.history.operations) - self.history.undecided
+        self.history.verify(self.env.oracle.written_at)
+        if self._paranoid is not None:
+            self._paranoid.conclude(list(self.clients), self.env.options.seconds, self.liveness_timeout)
+        self.env.counts["histories checked"] += len(self.history.operations) - self.history.undecided
         if self.history.undecided:
-            self.around.counts["histories undecided"] += self.history.undecided
-        self.around.counts["events"] = schedule.events
-        self.around.counts["lock grants"] = sum(map(len, self.history.tokens.values()))
-        for fate, count in self.around.network.fates.items():
-            self.around.counts[f"messages {fate}"] += count
+            self.env.counts["histories undecided"] += self.history.undecided
+        self.env.counts["events"] = schedule.events
+        self.env.counts["lock grants"] = sum(map(len, self.history.tokens.values()))
+        for fate, count in self.env.network.fates.items():
+            self.env.counts[f"messages {fate}"] += count
 
     def close(self) -> None:
         for server in self.servers.values():
@@ -212,53 +215,53 @@ class World:
                 with contextlib.suppress(CoorddError):
                     server.discard()
 
-    def _found(self) -> None:
+    def _start_cluster(self) -> None:
         ids = {name: server.format() for name, server in self.servers.items()}
-        members = [member(ids[name], name, voter=True) for name in self._founders]
+        members = [member(ids[name], name, voter=True) for name in self._initial_voters]
         members.sort(key=lambda m: m.id)
-        self._bootstrap = Configuration("c" * 32, "sim", tuple(members))
-        if self.around.options.founding:
-            self._bootstrapped = Bootstrap(self, self._bootstrap.members, self.around.rng.branch("founding"))
-            self._bootstrapped.begin()
+        self._initial_configuration = Configuration("c" * 32, "sim", tuple(members))
+        if self.env.options.bootstrap:
+            self._bootstrap = Bootstrap(self, self._initial_configuration.members, self.env.rng.branch("founding"))
+            self._bootstrap.begin()
             return
-        for name in self._founders:
+        for name in self._initial_voters:
             self.servers[name].start()
-        self.servers[self._founders[0]].found(self._bootstrap)
+        self.servers[self._initial_voters[0]].bootstrap(self._initial_configuration)
 
     def _deliver(self, receiver: str, message: object) -> None:
-        if self._bootstrapped is not None and self._bootstrapped.deliver(receiver, message):
+        if self._bootstrap is not None and self._bootstrap.deliver(receiver, message):
             return
         server = self.servers.get(receiver)
         if server is not None:
             server.deliver(message)
         else:
-            assert isinstance(message, Answered)
-            (self.clients.get(receiver) or self.watchers.get(receiver) or self.attached).deliver(message)
+            assert isinstance(message, ClientReply)
+            (self.clients.get(receiver) or self.watchers.get(receiver) or self.pinned_reader).deliver(message)
 
     def _sample(self) -> None:
-        self._sampled += 1
+        self._samples += 1
         leader = self.leader()
         terms = [server.term for server in self.servers.values() if server.up]
         if leader is not None and not leader.paused and leader.term >= max(terms):
-            self._run_if_leader += 1
-        self.around.schedule.after(SAMPLE, self._sample)
+            self._samples_with_leader += 1
+        self.env.schedule.after(SAMPLE_S, self._sample)
 
     # --- phase two ---------------------------------------------------------------------------------------------------
 
     def _heal(self) -> None:
-        """Mend a set of servers that can decide; the others stay cut off from everybody, or down."""
-        self.errors.over = self.operator.over = self.attached.over = self.emptied.over = True
-        rng = self.around.rng.branch("heal")
+        """Heal a quorum of servers. The others stay partitioned or down."""
+        self.faults.over = self.operator.over = self.pinned_reader.over = self.disk_wipes.over = True
+        rng = self.env.rng.branch("heal")
         self._core = self._choose_core(rng)
         names = list(self.servers)
         outside = [name for name in names if name not in self._core]
-        network = self.around.network
+        network = self.env.network
         network.heal()
         network.cut(between(outside, names))
-        self.around.say("all", "heal", sorted(self._core))
+        self.env.record("all", "heal", sorted(self._core))
         for server in self.servers.values():
             if server.name in self._core:
-                server.disk.condition.heal()
+                server.disk.health.heal()
                 server.set_full(False)
                 if not server.up:
                     server.start()
@@ -270,25 +273,25 @@ class World:
         for watcher in self.watchers.values():
             watcher.finish(sorted(self._core))
 
-    def _choose_core(self, rng: Chance) -> set[str]:
-        """Who may be in force keeps a majority of sound disks: leave out one after the other while that holds."""
-        if self._bootstrapped is not None:
-            self._bootstrapped.calm = True
-            if self.around.invariants.ledger.commit == 0:
-                return set(self._founders)
+    def _choose_core(self, rng: SeededRandom) -> set[str]:
+        """Choose random servers whose healthy disks form a quorum in every configuration that may be in force."""
+        if self._bootstrap is not None:
+            self._bootstrap.calm = True
+            if self.env.invariants.ledger.commit == 0:
+                return set(self._initial_voters)
         configurations = self.possible_configurations()
         core = {m.id for configuration in configurations for m in configuration.members}
         core &= {server.id for server in self.servers.values()}
-        faulty = {server.id for server in self.servers.values() if server.disk.condition.faulty}
+        faulty = {server.id for server in self.servers.values() if server.disk.health.faulty}
         core -= {server.id for server in self.servers.values() if server.refused}
         for server in rng.sample(sorted(core), len(core)):
             rest = core - {server}
-            if rng.happens(0.7) and all(majorities(configuration, rest - faulty) for configuration in configurations):
+            if rng.happens(0.7) and all(is_quorum(configuration, rest - faulty) for configuration in configurations):
                 core = rest
         return {server.name for server in self.servers.values() if server.id in core}
 
     def possible_configurations(self) -> list[Configuration]:
-        """Those that may be in force, now or after learners were promoted."""
+        """Return the configurations that may be in force, now or after automatic promotions."""
         return [after for configuration in self.configurations() for after in _promoted(configuration)]
 
     def _finished(self) -> bool:
@@ -298,26 +301,28 @@ class World:
         return [client.name for client in self.clients.values() if not client.idle]
 
     def _converge(self) -> None:
-        """All of the core that belong to the cluster apply everything, and agree."""
-        ledger = self.around.invariants.ledger
+        """Check that the core's members catch up and have a leader, and that watchers see the final state."""
+        ledger = self.env.invariants.ledger
         wanted = ledger.commit
-        schedule = self.around.schedule
+        schedule = self.env.schedule
 
         def behind() -> list[str]:
             core = [s for s in self.members() if s.name in self._core and not s.refused]
             return [s.name for s in core if not s.up or s.node.machine.applied < wanted]
 
-        if not schedule.run(schedule.now + self.patience, lambda: not behind()):
+        if not schedule.run(schedule.now + self.liveness_timeout, lambda: not behind()):
             raise Violation(17, "a healed server does not catch up", behind=behind(), wanted=wanted)
-        if not schedule.run(schedule.now + self.patience, lambda: self.leader() is not None):
+        if not schedule.run(schedule.now + self.liveness_timeout, lambda: self.leader() is not None):
             raise Violation(17, "a healed cluster has no leader")
-        if not schedule.run(schedule.now + self.patience, lambda: all(map(self._shows, self.watchers.values()))):
+        if not schedule.run(
+            schedule.now + self.liveness_timeout, lambda: all(map(self._shows, self.watchers.values()))
+        ):
             raise Violation(15, "a watcher does not see the state", index=[w.index for w in self.watchers.values()])
         self._scrub()
 
     def _scrub(self) -> None:
-        """What is wrong with a state in use is found in time."""
-        schedule, interval = self.around.schedule, self.around.tuning.scrub_seconds
+        """Check that scrubbing detects corruption in a running server before the deadline."""
+        schedule, interval = self.env.schedule, self.env.tuning.scrub_seconds
         core = [server for server in self.servers.values() if server.name in self._core]
         if interval >= NEVER or not any(server.damage() for server in core):
             return
@@ -330,7 +335,7 @@ class World:
             raise Violation(4, "a damaged state stays in use", servers=damaged())
 
     def _shows(self, watcher: Watcher) -> bool:
-        """What the watcher was shown last is what there is."""
+        """Return whether the watcher's last view shows its server's current state."""
         server = self.servers[watcher.server]
         if not server.up or not watcher.index:
             return False
@@ -338,16 +343,16 @@ class World:
 
 
 def _promoted(configuration: Configuration) -> list[Configuration]:
-    """This one, and all that follow from it when learners are promoted, which a leader does by itself."""
-    found = [configuration]
+    """Return this configuration, and all that a leader can derive from it by promoting learners."""
+    reachable = [configuration]
     for learner in configuration.members:
         if learner.promote:
-            found += [begin_promotion(before, [learner.id]) for before in found]
-    return found
+            reachable += [begin_promotion(before, [learner.id]) for before in reachable]
+    return reachable
 
 
-def _conditions(rng: Chance) -> Conditions:
-    """The usual network of this run."""
+def _conditions(rng: SeededRandom) -> Conditions:
+    """Draw the default link conditions of a run."""
     if rng.happens(0.3):
         return Conditions()
     return Conditions(
@@ -359,7 +364,7 @@ def _conditions(rng: Chance) -> Conditions:
     )
 
 
-def _tuning(rng: Chance) -> Tuning:
+def _tuning(rng: SeededRandom) -> Tuning:
     election = rng.choice([0.3, 0.5, 1.0])
     raft = RaftSettings(
         heartbeat_interval=election / rng.choice([3, 5]),

@@ -9,9 +9,9 @@ A test that waits costs only the CPU time of the heartbeats in between. `fixture
 the harness from pytest.
 
 `python -m tests.correctness.sim.agents --seeds 1..20` runs the simulation that is built on it.
-With `--trace FILE` it writes down every message, fault and value of a run.
+With `--trace FILE` it records every message, fault and value of a run.
 
-    simulation     the two phases of a run, and the contract that readers are held to
+    simulation     the two phases of a run, and the deadlines that readers must meet
     views          what readers follow, and the oracle
     readers        DNS, `?cached`, blocking queries, subscribers, etcd's watches and ranges
     workload       writes, and what operators do
@@ -19,7 +19,7 @@ With `--trace FILE` it writes down every message, fault and value of a run.
 
     cluster        servers, agents and clients, and the controls for faults
     host           one agent's process, and requests to its four listeners
-    server         a server that takes its requests from a socket, as the daemon does
+    server         a server that reads its requests from a socket, as the daemon does
     loop           an asyncio event loop for each process, all on one schedule
     system         replaces the process's clocks and sources of randomness
     connections    ZeroMQ's connections between clients, agents and servers

@@ -7,19 +7,19 @@ from pathlib import Path
 
 from tests.correctness.sim.agents.simulation import Outcome, run
 from tests.correctness.sim.agents.system import fix_hash_seed
-from tests.correctness.sim.children import in_children
+from tests.correctness.sim.parallel import map_forked
+from tests.correctness.sim.randomness import parse_seeds
 
 COMMAND = "python -m tests.correctness.sim.agents"
 
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
-    parser.add_argument("--seeds", default="1..10", help="A..B, or one seed")
-    parser.add_argument("--jobs", type=int, default=1, help="runs at once (default 1)")
+    parser.add_argument("--seeds", type=parse_seeds, default="1..10", help="A..B, or one seed")
+    parser.add_argument("--jobs", type=int, default=1, help="parallel runs (default 1)")
     parser.add_argument("--trace", type=Path, help="write the trace of the last run to this file")
     settings = parser.parse_args(arguments)
-    first, _, last = settings.seeds.partition("..")
-    seeds = range(int(first), int(last or first) + 1)
+    seeds = settings.seeds
 
     def run_seed(seed: int) -> Outcome:
         if settings.trace is None or seed != seeds[-1]:
@@ -28,12 +28,12 @@ def main(arguments: list[str] | None = None) -> int:
             return run(seed, file)
 
     failed, counts, cpu_s = [], Counter[str](), 0.0
-    for seed, result in in_children(run_seed, seeds, settings.jobs):
-        outcome = result or Outcome({"the run": "ended its process"})
+    for seed, result in map_forked(run_seed, seeds, settings.jobs):
+        outcome = result or Outcome({"the run": "killed its process"})
         counts.update(outcome.counts)
         cpu_s += outcome.cpu_s
-        for who, what in outcome.violations.items():
-            print(f"seed {seed} FAILED: {who} {what}", flush=True)
+        for subject, violation in outcome.violations.items():
+            print(f"seed {seed} FAILED: {subject} {violation}", flush=True)
         if outcome.violations:
             failed.append(seed)
     for name, count in sorted(counts.items()):

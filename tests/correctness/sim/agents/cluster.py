@@ -25,9 +25,9 @@ from tests.correctness.sim.agents.server import ServerOptions, SocketServer
 from tests.correctness.sim.agents.system import virtual_system
 from tests.correctness.sim.checkers.invariants import Invariants
 from tests.correctness.sim.checkers.oracle import Oracle
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.trace import Trace
-from tests.correctness.sim.virtual.environment import Options, Surroundings, Tuning
+from tests.correctness.sim.virtual.environment import Environment, Options, Tuning
 from tests.correctness.sim.virtual.network import Link, Network
 from tests.correctness.sim.virtual.partitions import between
 from tests.correctness.sim.world import NEVER, memory_directory
@@ -98,8 +98,8 @@ class Cluster:
         self.errors: list[BaseException] = []
         self.bootstraps = 0
         self.on_applied: Callable[[Machine], None] = lambda machine: None
-        """Called with a server's state whenever that has advanced."""
-        self.rng = Chance(f"agents/{seed}")
+        """Called with a server's state whenever the server has applied entries."""
+        self.rng = SeededRandom(f"agents/{seed}")
         self.schedule = running_loop().schedule
         self.network = Network(self.schedule, self.rng.branch("network"), self._deliver)
         self.switch = Switch(self.schedule, self.network, self.rng.branch("switch"))
@@ -134,19 +134,18 @@ class Cluster:
         for host in self.hosts.values():
             await host.close()
 
-    def say(self, who: str, what: str, subject: object = None) -> None:
+    def record(self, who: str, what: str, subject: object = None) -> None:
         """Add a line to the trace."""
-        self.trace.say(self.schedule.now, who, what, subject)
+        self.trace.record(self.schedule.now, who, what, subject)
 
     # --- servers ------------------------------------------------------------------------------------------------------
 
     async def bootstrap(self) -> None:
-        """Replace all servers by empty ones with the same addresses and keys, and wait until they
-        have formed a new cluster. It has no ACLs."""
+        """Replace all servers by empty ones with the same addresses and keys, and wait for a new cluster without ACLs."""
         self._discard_servers()
         self.bootstraps += 1
         rng, invariants = self.rng.branch(f"cluster-{self.bootstraps}"), Invariants()
-        around = Surroundings(
+        env = Environment(
             Options(self._seed, servers=len(self._addresses), reports=True),
             self._tuning,
             rng,
@@ -157,19 +156,17 @@ class Cluster:
             self.trace,
             self.directory / f"cluster-{self.bootstraps}",
         )
-        around.folder.mkdir()
+        env.directory.mkdir()
         members = []
         for name, address in self._addresses.items():
-            server = self.servers[name] = SocketServer(
-                around, name, rng.branch(name), self.switch, address, self._options
-            )
+            server = self.servers[name] = SocketServer(env, name, rng.branch(name), self.switch, address, self._options)
             server.is_up = lambda peer: self.servers[peer].up
             server.on_applied = lambda machine: self.on_applied(machine)
             server.start()
             members.append(Member(server.id, address.replace(":8311", ":8310"), address, _PUBLIC_KEY, voter=True))
         configuration = Configuration(f"{rng.getrandbits(128):032x}", "dc1", tuple(members))
         for server in self.servers.values():
-            server.found(configuration)
+            server.bootstrap(configuration)
         await eventually(lambda: self.has_leader and self.leader.machine.feature_level >= self._options.level)
 
     def _discard_servers(self) -> None:
@@ -186,7 +183,7 @@ class Cluster:
 
     @property
     def leader(self) -> SocketServer:
-        """The leader with the highest term. Raises: ValueError if there is none."""
+        """Return the leader with the highest term, or raise ValueError if there is none."""
         return max((server for server in self.servers.values() if server.leads), key=lambda server: server.term)
 
     @property
@@ -194,8 +191,10 @@ class Cluster:
         return [server for server in self.servers.values() if server is not self.leader]
 
     def partition(self, names: Iterable[str], others: Iterable[str] | None = None) -> list[Link]:
-        """Cut servers or hosts off from `others`, by default from everything else. Return the links
-        for `network.reconnect`; `network.heal` ends all partitions."""
+        """Partition servers or hosts from `others`, by default from everything else.
+
+        Return the links for `network.reconnect`. `network.heal` ends all partitions.
+        """
         names, everything = list(names), [*self.servers, *self.hosts, CLIENT_HOST]
         links = between(names, [name for name in (everything if others is None else others) if name not in names])
         self.network.cut(links)
@@ -211,8 +210,10 @@ class Cluster:
         return self._clients[-1]
 
     def add_host(self, name: str, token: str | None = None, **settings: Any) -> Host:
-        """Return a new host whose agent is not started yet. `token` is the agent's own, and
-        `settings` are fields of `AgentSettings`. The HTTP API and etcd's API are on."""
+        """Return a new host whose agent is not started yet, with the HTTP API and etcd's API enabled.
+
+        `token` is the agent's own token, and `settings` are fields of `AgentSettings`.
+        """
         directory = self.directory / name
         directory.mkdir()
         token_file = None
@@ -257,8 +258,7 @@ class Cluster:
         self.token = MANAGEMENT_TOKEN
 
     async def put_token(self, secret: str, rules: Mapping[str, object]) -> None:
-        """Create a token with a policy of the same name, or change its rules, such as
-        `{"key_prefix": {"app/": "write"}}`."""
+        """Create or update a token and a policy of the same name, with rules like `{"key_prefix": {"app/": "write"}}`."""
         client = self.client()
         await client.write(AclPutPolicy(secret, json.dumps(rules)))
         await client.write(AclPutToken(accessor_of(secret), _hash(secret), (secret,)))

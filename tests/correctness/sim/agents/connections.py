@@ -13,7 +13,7 @@ from typing import cast
 from coordd.transport.clients import ClientSocket, Connection, Context
 from coordd.transport.security import KeyPair
 from tests.correctness.sim.agents.loop import running_loop
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.clock import Schedule
 from tests.correctness.sim.virtual.network import Network
 
@@ -24,20 +24,20 @@ KEEPALIVE_S = 60.0
 RETRANSMIT_S = 0.2
 MIN_RECONNECT_S, MAX_RECONNECT_S = 0.05, 0.5
 MAX_UNREAD = 2048
-"""Messages in the queues of both sides, from which `send` fails."""
+"""`send` fails once the queues of both sides hold this many messages."""
 
 
 class Switch:
     """Connects clients to the listeners of all hosts, as far as `network` allows."""
 
-    def __init__(self, schedule: Schedule, network: Network, rng: Chance) -> None:
+    def __init__(self, schedule: Schedule, network: Network, rng: SeededRandom) -> None:
         self.schedule = schedule
         self.network = network
         self.rng = rng
         self.listeners: dict[str, VirtualClientSocket] = {}
         self.opened = 0
         """How many connections were opened."""
-        self.overhear: Callable[[str, str, bytes, bool], None] = lambda sender, receiver, frame, is_request: None
+        self.on_send: Callable[[str, str, bytes, bool], None] = lambda sender, receiver, frame, is_request: None
         """Called for each message that is sent, with the names of both hosts."""
 
 
@@ -47,9 +47,9 @@ class _Endpoint:
     peer: "_Endpoint"
 
     def __init__(
-        self, switch: Switch, host: str, rng: Chance, on_frame: Callable[[bytes | None], None], *, is_client: bool
+        self, switch: Switch, host: str, rng: SeededRandom, on_frame: Callable[[bytes | None], None], *, is_client: bool
     ) -> None:
-        """`on_frame` gets each message, and None when the connection is lost."""
+        """`on_frame` receives each message, and None when the connection is lost."""
         self.host = host
         self.is_open = True
         self.unread = 0
@@ -64,7 +64,7 @@ class _Endpoint:
     def send(self, frame: bytes) -> bool:
         if not self.is_open or len(self._in_flight) + self.peer.unread >= MAX_UNREAD:
             return False
-        self._switch.overhear(self.host, self.peer.host, frame, self._is_client)
+        self._switch.on_send(self.host, self.peer.host, frame, self._is_client)
         self._transmit(frame)
         return True
 
@@ -134,10 +134,10 @@ class VirtualClientSocket:
 
     @property
     def clients(self) -> list[str]:
-        """The host of each open connection."""
+        """Return the client's host for each open connection."""
         return [endpoint.peer.host for endpoint in self._endpoints.values() if endpoint.is_open]
 
-    def accept(self, connection: bytes, rng: Chance) -> _Endpoint:
+    def accept(self, connection: bytes, rng: SeededRandom) -> _Endpoint:
         def on_frame(frame: bytes | None) -> None:
             if frame is not None:
                 self.buffered.append((connection, frame))
@@ -190,7 +190,7 @@ class VirtualClientSocket:
 class VirtualConnection:
     """A `Connection` of a client on the running loop."""
 
-    def __init__(self, switch: Switch, host: str, address: str, rng: Chance) -> None:
+    def __init__(self, switch: Switch, host: str, address: str, rng: SeededRandom) -> None:
         self.lost = self.rejected = False
         self._switch = switch
         self._host = host

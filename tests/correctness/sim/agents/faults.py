@@ -1,6 +1,6 @@
 """Random faults of servers, agents and the network, for the two phases of a run.
 
-    faults = Faults(cluster, chance)
+    faults = Faults(cluster, rng)
     await faults.run(seconds)        # anything may be down; at the end everything is up again
     healthy = await faults.heal()    # a majority and these hosts stay healthy, the rest may not
 
@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from tests.correctness.sim.agents.cluster import Cluster
 from tests.correctness.sim.agents.host import Host
 from tests.correctness.sim.agents.server import SocketServer
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 
 HEALTHY_HOSTS = 2
 """The first hosts are healthy in the second phase. Any others are cut off from the servers."""
@@ -25,7 +25,7 @@ Undo = Callable[[], object]
 
 
 class Faults:
-    def __init__(self, cluster: Cluster, rng: Chance) -> None:
+    def __init__(self, cluster: Cluster, rng: SeededRandom) -> None:
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
         self._rng = rng
@@ -84,7 +84,7 @@ class Faults:
             undo = self._server_faults[kind](server)
             await self._wait_a_while()
             undo()
-        self._cluster.say(name, "recovered")
+        self._cluster.record(name, "recovered")
         self._affected.remove(name)
 
     def _crash(self, server: SocketServer) -> Undo:
@@ -119,7 +119,7 @@ class Faults:
         await self._sleep(self._rng.choice(_DURATIONS_S) * self._rng.uniform(0.5, 1.5))
 
     async def _sleep(self, seconds: float) -> bool:
-        """Sleep, at most until the first phase is over. Return whether it is."""
+        """Sleep, but not beyond the first phase. Return whether that phase is over."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._is_over.wait()
@@ -127,4 +127,4 @@ class Faults:
 
     def _record(self, name: str, kind: str) -> None:
         self.counts[f"fault: {kind}"] += 1
-        self._cluster.say(name, f"fault: {kind}")
+        self._cluster.record(name, f"fault: {kind}")

@@ -57,8 +57,10 @@ class Call:
             self._stream.write(frame(_DATA, END_STREAM if last and end >= len(data) else 0, 1, data[start:end]))
 
     async def receive(self) -> bytes | None:
-        """Return the next message, or None if the call has ended without an error. It is safe to
-        cancel. Raises: GrpcError, ConnectionResetError."""
+        """Return the next message, or None if the call has ended without an error. This is safe to cancel.
+
+        Raises: GrpcError, ConnectionResetError.
+        """
         while len(self._messages) < (end := 5 + int.from_bytes(self._messages[1:5])):
             kind, payload = await self._next_frame()
             if kind == _DATA:

@@ -21,7 +21,7 @@ from tests.correctness.sim.agents.connections import Switch, VirtualClientSocket
 from tests.correctness.sim.agents.grpc import Call
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.sockets import LOOPBACK, DatagramSocket, Listener
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 
 DNS_TIMEOUT_S = 5.0
 _POLL_S = 0.005
@@ -32,7 +32,7 @@ class Host:
     """Requests to the agent raise ConnectionError while it is down, and wait while it is paused."""
 
     def __init__(
-        self, settings: AgentSettings, switch: Switch, chance: Chance, on_error: Callable[[BaseException], None]
+        self, settings: AgentSettings, switch: Switch, rng: SeededRandom, on_error: Callable[[BaseException], None]
     ) -> None:
         """`on_error` gets the exceptions that the agent does not handle."""
         self.name = settings.node
@@ -47,7 +47,7 @@ class Host:
         """The TCP listeners, by address."""
         self.udp: DatagramSocket
         self._switch = switch
-        self._chance = chance
+        self._rng = rng
         self._on_error = on_error
         self._clients: list[AsyncClient] = []
 
@@ -73,7 +73,7 @@ class Host:
             bind_http=self._listen,
             bind_etcd=lambda etcd: self._listen(etcd.address) if etcd.address else None,
             bind_local=partial(VirtualClientSocket.on_path, self._switch, self.name),
-            rng=self._chance.branch(self.starts),
+            rng=self._rng.branch(self.starts),
         )
         try:
             self.agent = Agent(self.settings, lambda: self.settings, deps)
@@ -105,7 +105,7 @@ class Host:
         await self._wait_for_exit()
 
     async def kill(self) -> None:
-        """End the agent at once. Its data directory stays as it is now."""
+        """Kill the agent, as SIGKILL does: its data directory stays as it is now."""
         data_dir = self.settings.data_dir
         saved = shutil.copytree(data_dir, data_dir.with_name("saved"))
         self.resume()

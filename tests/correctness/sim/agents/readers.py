@@ -1,8 +1,8 @@
-"""Programs that follow a view through an agent, one class for each way to do so.
+"""Clients that follow a view through an agent, with one class for each API.
 
-A reader behaves as a real client does: it retries after an error, and lists again after a watch was
-cancelled. `current_at` says how fresh its knowledge is, and the simulation holds that against the
-contract. Readers themselves check what must hold even during faults.
+A reader behaves as a real client does: it retries after an error, and lists again after a watch was cancelled.
+`current_at` is the last time at which its value was current, and the simulation compares that with the deadlines.
+The readers themselves check the guarantees that hold even during faults.
 """
 
 import asyncio
@@ -23,19 +23,19 @@ from tests.correctness.sim.agents.grpc import GrpcError
 from tests.correctness.sim.agents.host import Host
 from tests.correctness.sim.agents.http import Response
 from tests.correctness.sim.agents.views import ETCD_END, ETCD_PREFIX, REFUSED, View
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 
 RETRY_S = 0.2
 POLL_S = 0.4
 AGE_TOLERANCE_S, SOCKET_AGE_TOLERANCE_S = 3.5, 6.5
-"""By how much a view may be older than its age says, at the agent and in a program on its socket:
-an age is 0 until a confirmation is overdue."""
+"""How much older than its reported age a view may be, at the agent and in a client of its socket.
+The reported age is 0 until a confirmation is overdue."""
 _RANGE = {"key": ETCD_PREFIX.encode(), "range_end": ETCD_END.encode()}
 _DELETE = 1
 
 
 class UnavailableError(Exception):
-    """The agent has responded with an error that a retry may end."""
+    """The agent has responded with a transient error."""
 
 
 class Reader(ABC):
@@ -44,7 +44,12 @@ class Reader(ABC):
     """How much later than the agent this reader may learn of a change."""
 
     def __init__(
-        self, cluster: Cluster, hosts: Sequence[Host], view: View, rng: Chance, fail: Callable[["Reader", str], None]
+        self,
+        cluster: Cluster,
+        hosts: Sequence[Host],
+        view: View,
+        rng: SeededRandom,
+        fail: Callable[["Reader", str], None],
     ) -> None:
         self.hosts = hosts
         self.view = view
@@ -53,7 +58,7 @@ class Reader(ABC):
         self._cluster = cluster
         self._rng = rng
         self._fail = fail
-        self._shown: Hashable = None
+        self._observed: Hashable = None
         self._excused_until = time.monotonic()
 
     def __str__(self) -> str:
@@ -61,13 +66,13 @@ class Reader(ABC):
 
     @property
     def current_at(self) -> float:
-        """The last time at which the reader knew the current value."""
-        until = None if self._shown is None else self.view.current_until(self._shown)
+        """Return the last time at which the reader had the current value."""
+        until = None if self._observed is None else self.view.current_until(self._observed)
         return max(self._excused_until, min(time.monotonic(), until or 0.0))
 
     @property
     def behind_since(self) -> float:
-        """The time from which the contract counts."""
+        """Return the time from which the reader's deadline is counted."""
         return self.current_at
 
     async def run(self) -> None:
@@ -76,37 +81,39 @@ class Reader(ABC):
                 await self._read()
             except (UnavailableError, CoorddError, GrpcError, ConnectionError, TimeoutError) as error:
                 self.last_error = repr(error)
-                self._cluster.say("read", f"{self}: {self.last_error}")
-                self._excused_until, self._shown = self.current_at, None
+                self._cluster.record("read", f"{self}: {self.last_error}")
+                self._excused_until, self._observed = self.current_at, None
             await asyncio.sleep(self.delay_s or RETRY_S)
 
     def check_age(self) -> None:  # noqa: B027  most readers learn an age only with a response
-        """Check that the reader knows how old its view is."""
+        """Check that the age which the reader was given is not too low."""
 
     @abstractmethod
     async def _read(self) -> None:
         """Poll once, or follow the view for as long as possible."""
 
-    def _show(self, value: Hashable, not_before: float = 0.0) -> None:
-        """Accept a value, which must have been current at `not_before` or later."""
+    def _observe(self, value: Hashable, not_before: float = 0.0) -> None:
+        """Record a received value, which must have been current at `not_before` or later."""
         until = self.view.current_until(value)
         if until is None:
             self._fail(self, f"shows a value that never existed: {describe(value)}")
         elif until < not_before:
             self._fail(self, f"shows a value that is {not_before - until:.1f} s older than it claims")
-        if value != self._shown:
+        if value != self._observed:
             self.updates += 1
-            self._cluster.say("read", f"{self}: {describe(value)}")
-        self._excused_until, self._shown, self.last_error = self.current_at, value, ""
+            self._cluster.record("read", f"{self}: {describe(value)}")
+        self._excused_until, self._observed, self.last_error = self.current_at, value, ""
 
     def _predates_agent(self, value: Hashable) -> bool:
-        """Return whether a value was outdated when the agent started. The agent may have got it from
-        a server without a leader, which does not know how far it lags. The age then counts from the
-        agent's request."""
+        """Return whether a value was already outdated when the agent started.
+
+        The agent may have received it from a server without a leader, which does not know how far it lags. The age
+        then counts from the agent's request.
+        """
         return (self.view.current_until(value) or 0.0) < self.hosts[0].started_at
 
     def _value_of(self, response: Response) -> Hashable:
-        """Raises: UnavailableError."""
+        """Return the view's value in an HTTP response, or raise UnavailableError."""
         if response.status == 403:
             return REFUSED
         if response.status not in (200, 404):
@@ -114,17 +121,17 @@ class Reader(ABC):
         return self.view.subject.from_json(response.json if response.status == 200 else ())
 
     async def _list(self) -> tuple[dict[str, bytes], int] | None:
-        """Show and return etcd's keys with their revision, or None if the agent refuses."""
+        """Record and return etcd's keys with their revision, or None if the agent refuses."""
         began = time.monotonic()
         try:
             listed = await self.hosts[0].etcd("etcdserverpb.KV/Range", self.view.token, **_RANGE)
         except GrpcError as error:
             if error.code not in (DENIED, PRECONDITION, UNAUTHENTICATED) and "no history" not in error.text:
                 raise
-            self._show(REFUSED)
+            self._observe(REFUSED)
             return None
         pairs = {pair.key.decode(): pair.value for pair in listed.kvs}
-        self._show(frozenset(pairs.items()), began)
+        self._observe(frozenset(pairs.items()), began)
         return pairs, listed.header.revision
 
 
@@ -135,7 +142,7 @@ class DnsReader(Reader):
 
     @property
     def behind_since(self) -> float:
-        """An agent keeps its answers while its token is refused."""
+        """Excuse the time in which the token was refused, because an agent then keeps its answers."""
         return max(self.current_at, min(time.monotonic(), self.view.current_until(REFUSED) or 0.0))
 
     async def run(self) -> None:
@@ -144,7 +151,7 @@ class DnsReader(Reader):
 
     async def _read(self) -> None:
         not_before, began = 0.0, time.monotonic()
-        if self._shown is not None and self.current_at < began - AGE_TOLERANCE_S:
+        if self._observed is not None and self.current_at < began - AGE_TOLERANCE_S:
             with contextlib.suppress(DeniedError):
                 oldest_ms = int((await self._client.info()).figures["views_oldest_ms"])
                 not_before = began - oldest_ms / 1000 - AGE_TOLERANCE_S
@@ -152,7 +159,7 @@ class DnsReader(Reader):
         if reply.header.rcode not in (dnslib.RCODE.NOERROR, dnslib.RCODE.NXDOMAIN):
             raise UnavailableError(dnslib.RCODE[reply.header.rcode])
         instances = frozenset((str(record.rdata.target).partition(".")[0], record.rdata.port) for record in reply.rr)
-        self._show(instances, 0.0 if self._predates_agent(instances) else not_before)
+        self._observe(instances, 0.0 if self._predates_agent(instances) else not_before)
 
 
 class CachedReader(Reader):
@@ -163,7 +170,7 @@ class CachedReader(Reader):
         response = await self.hosts[0].http("GET", f"{self.view.subject.path}cached", token=self.view.token)
         value, age_s = self._value_of(response), int(response.headers.get("age", 0))
         is_excused = response.headers.get("x-consul-knownleader") == "false" and self._predates_agent(value)
-        self._show(value, 0.0 if value is REFUSED or is_excused else began - age_s - AGE_TOLERANCE_S)
+        self._observe(value, 0.0 if value is REFUSED or is_excused else began - age_s - AGE_TOLERANCE_S)
 
 
 class BlockingReader(Reader):
@@ -178,7 +185,7 @@ class BlockingReader(Reader):
 
     async def _read(self) -> None:
         break_probability = self._rng.choice([0.0, 0.0, 0.2])
-        self._shown = self._value
+        self._observed = self._value
         for host in itertools.cycle(self._rng.sample(self.hosts, len(self.hosts))):
             await self._request(host)
             pause_s = 0.05 if self._index else RETRY_S
@@ -191,9 +198,9 @@ class BlockingReader(Reader):
         began, path = time.monotonic(), f"{self.view.subject.path}{self._consistency}index={self._index}"
         response = await host.http("GET", path, token=self.view.token)
         value = self._value_of(response)
-        self._show(value, 0.0 if self._consistency or value is REFUSED else began)
+        self._observe(value, 0.0 if self._consistency or value is REFUSED else began)
         index = 0 if value is REFUSED else response.index
-        self._cluster.say("read", f"{self}: index {self._index} -> {index} from {host.name}")
+        self._cluster.record("read", f"{self}: index {self._index} -> {index} from {host.name}")
         if (
             value != self._value
             and 0 < index <= self._index
@@ -219,7 +226,7 @@ class Subscriber(Reader):
         await super().run()
 
     def check_age(self) -> None:
-        if self._shown not in (None, REFUSED):
+        if self._observed not in (None, REFUSED):
             hidden_s = time.monotonic() - self.current_at - self._freshness.age()
             if hidden_s > SOCKET_AGE_TOLERANCE_S:
                 self._fail(self, f"has a view that is {hidden_s:.1f} s older than it claims")
@@ -230,9 +237,9 @@ class Subscriber(Reader):
         try:
             async with contextlib.aclosing(results):
                 async for result in results:
-                    self._show(self.view.subject.from_result(result.value))
+                    self._observe(self.view.subject.from_result(result.value))
         except DeniedError:
-            self._show(REFUSED)
+            self._observe(REFUSED)
 
 
 class Watcher(Reader):
@@ -256,7 +263,7 @@ class Watcher(Reader):
                     else:
                         pairs[event.kv.key.decode()] = event.kv.value
                 if response.events:
-                    self._show(frozenset(pairs.items()))
+                    self._observe(frozenset(pairs.items()))
 
 
 class RangeReader(Reader):

@@ -24,10 +24,10 @@ from coordd.types import server_name
 from tests.correctness.sim.agents.connections import Switch, VirtualClientSocket
 from tests.correctness.sim.agents.loop import START
 from tests.correctness.sim.agents.system import EPOCH
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.clock import Clock
-from tests.correctness.sim.virtual.environment import Surroundings
-from tests.correctness.sim.virtual.server import Server
+from tests.correctness.sim.virtual.environment import Environment
+from tests.correctness.sim.virtual.server import VirtualServer
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,14 +41,14 @@ class ServerOptions:
     """The interval of periodic work, which is most of an idle server's CPU time."""
 
 
-class SocketServer(Server):
+class SocketServer(VirtualServer):
     """Faults: `crash` and `start`, `pause` and `resume`, and `socket.disconnect`."""
 
     def __init__(
-        self, around: Surroundings, name: str, rng: Chance, switch: Switch, address: str, options: ServerOptions
+        self, env: Environment, name: str, rng: SeededRandom, switch: Switch, address: str, options: ServerOptions
     ) -> None:
-        super().__init__(around, name, rng)
-        self.clock = Clock(around.schedule, START, 1.0, EPOCH + START)
+        super().__init__(env, name, rng)
+        self.clock = Clock(env.schedule, START, 1.0, EPOCH + START)
         self.address = address
         self.options = options
         self.socket: VirtualClientSocket
@@ -79,8 +79,8 @@ class SocketServer(Server):
         self.parts.levels.supported_by = lambda member: self.options.level  # type: ignore[method-assign]
         self.node.on_configuration = self._configuration_changed
 
-    def _ports(self) -> Deps:
-        deps, socket = super()._ports(), cast(ClientSocket, self.socket)
+    def _deps(self) -> Deps:
+        deps, socket = super()._deps(), cast(ClientSocket, self.socket)
         answers = ClientAnswers(socket, deps.server_metrics, deps.answer_cache)
         return dataclasses.replace(deps, requests=socket, answers=answers)
 
@@ -112,7 +112,7 @@ class SocketServer(Server):
         super()._machine_replaced()
         self.parts.clients.machine_replaced()
 
-    def _turn(self) -> None:
+    def _run_once(self) -> None:
         now, clients, node = self.now(), self.parts.clients, self.node
         inbox, self._inbox = self._inbox, []
         for action, arguments in inbox:
@@ -131,7 +131,7 @@ class SocketServer(Server):
             self._pass_snapshots(now)
         if now >= self.care.scrubbing.next_at:
             self.care.turn(now)
-        if now >= self._often_at:
+        if now >= self._next_tick_at:
             self._tick(now)
         is_behind = node.machine.applied < node.committed and node.behind
         if clients.awake or is_behind or clients.has_backlog or (self.socket.buffered and clients.accepts_input):
@@ -139,14 +139,14 @@ class SocketServer(Server):
         self._set_timer()
 
     def _apply(self, now: float) -> None:
-        batch = self.node.apply_some(self.care.entries_at_once(self.around.tuning.apply_entries), now)
+        batch = self.node.apply_some(self.care.entries_at_once(self.env.tuning.apply_entries), now)
         if batch is not None:
             self.on_applied(self.machine)
             self.parts.clients.applied(batch, self.now)
             self.care.applied(batch, now)
 
     def _tick(self, now: float) -> None:
-        self._often_at = now + self.options.tick_s
+        self._next_tick_at = now + self.options.tick_s
         self.parts.clients.tick(now)
         self._pass_snapshots(now)
         peers = [member.id for member in self.node.members if member.id != self.id]
@@ -168,5 +168,5 @@ class SocketServer(Server):
     def send(self, message: PeerMessage) -> bool:
         if isinstance(message, AgentHeartbeats):
             receiver = message.receiver
-            return self.reaches(receiver) and self.around.network.send(self.name, server_name(receiver), message)
+            return self.reaches(receiver) and self.env.network.send(self.name, server_name(receiver), message)
         return super().send(message)

@@ -32,11 +32,11 @@ from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.readers import Reader
 from tests.correctness.sim.agents.server import ServerOptions
 from tests.correctness.sim.agents.workload import TEAM, Workload
-from tests.correctness.sim.randomness import Chance
-from tests.correctness.sim.run import uncollected
+from tests.correctness.sim.randomness import SeededRandom
+from tests.correctness.sim.run import gc_disabled
 
 HEALTHY_S, FAILOVER_S, BOOTSTRAP_S = 2.0, 10.0, 20.0
-"""The contract: within what time a view shows a change in a healthy cluster, after the failure of a
+"""The deadlines for a view to show a change: in a healthy cluster, after the failure of a
 server, and after a new bootstrap."""
 FAULTS_S, STEADY_S = 6.0, 7.0
 """How long the first phase lasts, and how long the second one continues once all views must be current."""
@@ -65,7 +65,7 @@ class Outcome:
 
     @property
     def failure(self) -> str:
-        return "; ".join(f"{who} {what}" for who, what in self.violations.items())
+        return "; ".join(f"{subject} {violation}" for subject, violation in self.violations.items())
 
 
 @dataclass(frozen=True)
@@ -82,8 +82,8 @@ class _Plan:
     bootstraps_again: bool
 
     @classmethod
-    def draw(cls, rng: Chance) -> "_Plan":
-        """A heavy deployment needs several parameters at once, so they are drawn together."""
+    def draw(cls, rng: SeededRandom) -> "_Plan":
+        """Draw the parameters together, because a heavy deployment needs several of them at once."""
         is_heavy = rng.happens(0.25)
         return cls(
             instances=16 if is_heavy else rng.choice([4, 8]),
@@ -99,19 +99,19 @@ class _Plan:
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     """Run a seed. An exception of a server or an agent counts as a violation."""
-    began, outcome, rng = time.process_time(), Outcome(), Chance(f"progress/{seed}")
+    began, outcome, rng = time.process_time(), Outcome(), SeededRandom(f"progress/{seed}")
     plan = _Plan.draw(rng.branch("plan"))
 
     async def simulate() -> None:
         options = ServerOptions(budget=Budget(query=plan.query_budget, slice=200))
         tuning = _COMPACTING if plan.compacts_often else TUNING
         async with Cluster(3, seed=seed, options=options, tuning=tuning, trace_file=trace_file) as cluster:
-            cluster.say("", str(plan))
+            cluster.record("", str(plan))
             with _tracing(cluster, frames=trace_file is not None):
                 await _Simulation(cluster, plan, rng, outcome).run()
 
     with (
-        uncollected(),
+        gc_disabled(),
         mock.patch.object(catalog, "MAX_ENTRIES", plan.page_entries),
         mock.patch.object(changelog, "MAX_ENTRIES", plan.changelog_entries),
         mock.patch.object(key_log, "MAX_BYTES", plan.key_log_bytes),
@@ -127,15 +127,15 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
 
 
 class _Simulation:
-    def __init__(self, cluster: Cluster, plan: _Plan, rng: Chance, outcome: Outcome) -> None:
+    def __init__(self, cluster: Cluster, plan: _Plan, rng: SeededRandom, outcome: Outcome) -> None:
         self._cluster = cluster
         self._rng = rng
         self._plan = plan
         self._outcome = outcome
         self._workload = Workload(cluster, rng.branch("workload"), instances=plan.instances, rate=plan.rate)
         self._faults = Faults(cluster, rng.branch("faults"))
-        self._oracle = views.Oracle(
-            time.monotonic, lambda view: cluster.say("true", f"{view}: {readers.describe(view.value)}")
+        self._oracle = views.ViewOracle(
+            time.monotonic, lambda view: cluster.record("true", f"{view}: {readers.describe(view.value)}")
         )
         self._readers: list[Reader] = []
         self._replica_reads: dict[str, int] = {}
@@ -197,7 +197,7 @@ class _Simulation:
     async def _second_phase(self) -> None:
         rng, current_from = self._rng.branch("second phase"), 0.0
         if self._plan.bootstraps_again:
-            self._cluster.say("user", "new bootstrap")
+            self._cluster.record("user", "new bootstrap")
             self._outcome.counts["new bootstrap"] += 1
             self._oracle.forget_indexes()
             await self._cluster.bootstrap()
@@ -209,7 +209,7 @@ class _Simulation:
         await asyncio.sleep(current_from - time.monotonic())
         if rng.happens(0.3):
             host = rng.choice(healthy)
-            self._cluster.say(host.name, "fault: pause")
+            self._cluster.record(host.name, "fault: pause")
             self._current_from[host.name] = time.monotonic() + _PAUSE_S + HEALTHY_S
             host.pause()
             asyncio.get_running_loop().call_later(_PAUSE_S, host.resume)
@@ -236,10 +236,10 @@ class _Simulation:
                 if metrics["view_restarts"]:
                     self._fail(f"the watchdog of {host.name}", "has restarted a view")
 
-    def _fail(self, who: object, what: str) -> None:
-        if str(who) not in self._outcome.violations:
-            self._outcome.violations[str(who)] = f"{what} (at {self._cluster.schedule.now:.1f} s)"
-            self._cluster.say("FAIL", f"{who} {what}")
+    def _fail(self, subject: object, violation: str) -> None:
+        if str(subject) not in self._outcome.violations:
+            self._outcome.violations[str(subject)] = f"{violation} (at {self._cluster.schedule.now:.1f} s)"
+            self._cluster.record("FAIL", f"{subject} {violation}")
 
 
 class _LogTracer(logging.Handler):
@@ -250,20 +250,20 @@ class _LogTracer(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         loop = asyncio._get_running_loop()
         host = next((name for name, host in self._cluster.hosts.items() if host.up and host.loop is loop), "")
-        self._cluster.say(host, f"log: {record.getMessage()} {getattr(record, 'facts', '')}")
+        self._cluster.record(host, f"log: {record.getMessage()} {getattr(record, 'facts', '')}")
 
 
 @contextlib.contextmanager
 def _tracing(cluster: Cluster, *, frames: bool) -> Iterator[None]:
     """Add the agents' logs to the trace, and with `frames` all messages from and to clients."""
 
-    def overhear(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:
+    def on_send(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:
         message = decode_local_request(frame) if is_request else decode_reply(frame)
         if type(message.body).__name__ != "Info":  # it has the process's memory usage
-            cluster.say(sender, f"to {receiver}", message)
+            cluster.record(sender, f"to {receiver}", message)
 
     if frames:
-        cluster.switch.overhear = overhear
+        cluster.switch.on_send = on_send
     handler = _LogTracer(cluster)
     logging.getLogger().addHandler(handler)
     try:

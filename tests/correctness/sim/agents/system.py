@@ -13,21 +13,23 @@ from collections.abc import Iterator
 from unittest import mock
 
 from tests.correctness.sim.agents.loop import VirtualLoop
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 
 EPOCH = 1_800_000_000.0
 """The Unix time at which the monotonic clock shows 0."""
 
 
 def fix_hash_seed() -> None:
-    """Start this program again with PYTHONHASHSEED=0, unless it has that. Agents and clients iterate
-    over sets of strings, whose order depends on it."""
+    """Re-execute this program with PYTHONHASHSEED=0, unless that is set.
+
+    Agents and clients iterate over sets of strings, whose order depends on the hash seed.
+    """
     if sys.flags.hash_randomization:
         os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
 
 
 @contextlib.contextmanager
-def virtual_system(loop: VirtualLoop, rng: Chance) -> Iterator[None]:
+def virtual_system(loop: VirtualLoop, rng: SeededRandom) -> Iterator[None]:
     """Make `time` follow the loop's clock, and derive `random`, `secrets` and `uuid` from `rng`."""
     entropy, state = rng.branch("entropy"), random.getstate()
     random.seed(rng.branch("random").getrandbits(64))

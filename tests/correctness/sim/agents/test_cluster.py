@@ -1,4 +1,4 @@
-"""The harness itself: each listener answers, and each fault has its effect."""
+"""Tests of the harness itself: each listener answers, and each fault has its effect."""
 
 import asyncio
 import time

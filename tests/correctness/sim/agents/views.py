@@ -118,7 +118,7 @@ class View:
         return math.inf if value == self.value else self.replaced_at.get(value)
 
 
-class Oracle:
+class ViewOracle:
     def __init__(self, clock: Callable[[], float], on_change: Callable[[View], None]) -> None:
         self._clock = clock
         self._on_change = on_change

@@ -31,7 +31,7 @@ from coordd.messages.groups import AddGroup, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from tests.correctness.sim.agents.cluster import Cluster, accessor_of
 from tests.correctness.sim.agents.views import ETCD_PREFIX
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 
 TEAM = "team"
 _TEAM_RULES = {
@@ -51,7 +51,7 @@ _OUTAGE_S = 3.5
 
 
 class Workload:
-    def __init__(self, cluster: Cluster, rng: Chance, *, instances: int, rate: float) -> None:
+    def __init__(self, cluster: Cluster, rng: SeededRandom, *, instances: int, rate: float) -> None:
         """`web` has this many instances, of which `rate` change each second."""
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
@@ -72,8 +72,10 @@ class Workload:
         self._backup = writer.unpacked(await self._client.follow(archives.save(writer)))
 
     async def raise_index(self) -> None:
-        """Write more entries than a new cluster will. A reader that waits for the lost cluster's
-        index would otherwise recover anyway."""
+        """Write more entries than a new cluster will.
+
+        Otherwise a reader that waits for the lost cluster's index would recover by accident.
+        """
         await asyncio.gather(*(self._client.write(KvPut("filler", b""), numbered=False) for _ in range(250)))
 
     def writers(self) -> list[Coroutine[None, None, None]]:
@@ -139,7 +141,7 @@ class Workload:
         while True:
             await asyncio.sleep(rng.uniform(0.5, 5.0))
             name = rng.choice(names)
-            self._cluster.say("user", name)
+            self._cluster.record("user", name)
             with contextlib.suppress(CoorddError):
                 await operations[name]()
                 self.counts[name] += 1
@@ -155,8 +157,10 @@ class Workload:
         await self._write(SetHistory())
 
     async def _move_keys(self) -> None:
-        """Move a part of the watched keys to a group, and take them back. The group has no servers,
-        so the leader is made to propose the commands without asking it."""
+        """Move some of the watched keys to a Raft group, and back.
+
+        The group has no servers, so the commands are proposed directly at the leader.
+        """
         self._propose(AddGroup("logs", "dc1", "secret"), MoveKeys(f"{ETCD_PREFIX}logs/", "logs"))
         await asyncio.sleep(_OUTAGE_S)
         self._propose(RemoveGroup("logs", lost=True))
@@ -165,7 +169,7 @@ class Workload:
         if self._cluster.has_leader:
             leader = self._cluster.leader
             for command in commands:
-                leader.act(leader.life, leader.parts.clients.writes.propose, command, leader.now())
+                leader.act(leader.incarnation, leader.parts.clients.writes.propose, command, leader.now())
 
 
 def _instance(service: str, node: str, port: int, *tags: str) -> Register:

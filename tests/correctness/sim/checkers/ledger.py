@@ -1,8 +1,7 @@
-"""What an all-seeing observer knows: every entry that ever existed, what was committed, what each disk holds.
+"""The checkers' global view: every entry that ever existed, the committed log, and the contents of each disk.
 
-Nothing here comes from asking a server what it believes; it is built from what the servers handed to their disks and what
-the disks finished. Logs are kept as terms, because (index, term) names an entry for good (log matching), and `entries`
-proves that it does.
+The ledger is built from the writes that servers submit and disks complete, never from what a server believes. A log
+is stored as a list of terms, because (index, term) identifies an entry (Log Matching), which `entries` verifies.
 """
 
 import bisect
@@ -12,13 +11,13 @@ from dataclasses import dataclass, field
 from coordd.messages.entry import CONFIGURATION, decode_configuration
 from coordd.types import Base, Configuration, HardState, Index, LogSlice, LogWrite, ServerId, Term
 
-__all__ = ["Ledger", "Position", "Record", "TermLog", "majorities"]
+__all__ = ["Ledger", "Position", "Record", "TermLog", "is_quorum"]
 
 Position = tuple[Index, Term]
 
 
 class TermLog:
-    """A log reduced to the term of each entry behind its base."""
+    """A log reduced to the term of each entry after its base."""
 
     __slots__ = ("base", "base_term", "terms")
 
@@ -36,16 +35,16 @@ class TermLog:
         return self.terms[-1] if self.terms else self.base_term
 
     def term(self, index: Index) -> Term | None:
-        """None: compacted, or not there yet."""
+        """Return the term at `index`, or None if the entry is compacted or does not exist."""
         if index == self.base:
             return self.base_term
         offset = index - self.base - 1
         return self.terms[offset] if 0 <= offset < len(self.terms) else None
 
-    def put(self, piece: LogSlice) -> None:
-        """As a disk does: what stood at or behind the first entry is replaced."""
-        del self.terms[piece.first - self.base - 1 :]
-        self.terms.extend(piece.terms())
+    def put(self, log_slice: LogSlice) -> None:
+        """Append entries, replacing any from their first index on."""
+        del self.terms[log_slice.first - self.base - 1 :]
+        self.terms.extend(log_slice.terms())
 
     def compact(self, index: Index) -> None:
         term = self.term(index)
@@ -66,66 +65,66 @@ class TermLog:
 
 @dataclass
 class Record:
-    """One server identity over all its lives."""
+    """The ledger's record of one server ID, across restarts."""
 
     id: ServerId
     boot: int = 0
     submitted: TermLog = field(default_factory=TermLog)
-    """The log as the core has it: everything handed to the disk."""
+    """The core's view of the log: everything that it submitted to the disk."""
     durable: TermLog = field(default_factory=TermLog)
     hard: HardState = field(default_factory=HardState)
-    """Term and vote on the disk; its commit index is only a hint and not looked at."""
+    """The durable term and vote. The commit index in it is only a hint, and is ignored."""
     in_flight: deque[LogWrite] = field(default_factory=deque)
-    owes: Index = 0
-    """It has acknowledged entries up to here, beyond what it has now; 0: it has all that it promised."""
-    owes_term: Term = 0
-    """Of the entry there."""
-    doubt: Base | None = None
-    """A base that was being written when the power went."""
+    lost_index: Index = 0
+    """The last index that the server acknowledged before its disk lost entries, or 0 if none are missing."""
+    lost_term: Term = 0
+    """The term of that entry."""
+    pending_base: Base | None = None
+    """A base that was being written when the power failed."""
     up: bool = False
     role: str = ""
     term: Term = 0
     commit: Index = 0
     applied: Index = 0
     restored: Index = 0
-    """How far its state went when it was opened; committed, though a log that has forgotten its end may not reach it."""
+    """The state's applied index when it was opened. A log that lost its tail may end before it."""
     stateless: bool = False
-    """There is no state: it may vote and take entries, but neither lead nor answer."""
+    """Without a state, a server may vote and append entries, but neither lead nor serve reads."""
     dropped: Index = 0
-    """How far the state went that is lost now: what was durable in it the log may still be cut to."""
-    doubtful: bool = False
-    """Its state's digest was damaged in memory, and the state not given up yet."""
-    shown: tuple[Index, bytes] = (0, b"")
-    """The digest that it told the others last, while doubtful."""
+    """The applied index of a discarded state. The log may still be compacted up to it."""
+    corrupt: bool = False
+    """The state's digest was corrupted in memory, and the server has not discarded the state yet."""
+    last_digest: tuple[Index, bytes] = (0, b"")
+    """The last digest that the server sent while it was corrupt."""
     contradicted: set[ServerId] = field(default_factory=set)
-    """Who told it the right one since."""
+    """The peers that have since sent it the correct digest."""
     reads: dict[int, Index] = field(default_factory=dict)
-    """Linearizable reads that wait: what was committed when they were asked for."""
+    """For each pending linearizable read, the commit index when it was requested."""
 
     @property
     def promised(self) -> Index:
-        """The last entry that it may have acknowledged."""
-        return self.owes or self.durable.last
+        """Return the last index that the server may have acknowledged."""
+        return self.lost_index or self.durable.last
 
     def finish_resync_if_complete(self) -> None:
-        if (self.durable.last_term, self.durable.last) >= (self.owes_term, self.owes):
-            self.owes = self.owes_term = 0
+        if (self.durable.last_term, self.durable.last) >= (self.lost_term, self.lost_index):
+            self.lost_index = self.lost_term = 0
 
 
 @dataclass
 class Ledger:
     entries: dict[Position, tuple[Term, bytes]] = field(default_factory=dict)
-    """Every entry that was ever made: its predecessor's term and its bytes."""
+    """Every entry that was ever created: its predecessor's term and its bytes."""
     configurations: dict[Position, Configuration] = field(default_factory=dict)
     committed: list[Term] = field(default_factory=lambda: [0])
     """The term of each committed entry, from index 0."""
     committed_in: list[Term] = field(default_factory=lambda: [0])
-    """The term of the leader who committed it. Never falls along the log."""
+    """For each index, the term of the leader that committed it. The values never decrease."""
     records: dict[ServerId, Record] = field(default_factory=dict)
     leaders: dict[Term, tuple[ServerId, int]] = field(default_factory=dict)
-    """Who led each term, and in which life."""
+    """The leader of each term, with its boot number."""
     digests: dict[Index, object] = field(default_factory=dict)
-    """The state's digest after each index at which some server had one."""
+    """The state's digest at each index for which some server reported one."""
     votes: dict[tuple[ServerId, Term], ServerId] = field(default_factory=dict)
     """Every vote that became durable."""
 
@@ -134,17 +133,17 @@ class Ledger:
         return len(self.committed) - 1
 
     def committed_before(self, term: Term) -> Index:
-        """The last entry that a leader of an earlier term committed."""
+        """Return the last index that a leader of an earlier term committed."""
         return bisect.bisect_left(self.committed_in, term) - 1 if term > 0 else 0
 
     def record(self, server: ServerId) -> Record:
-        found = self.records.get(server)
-        if found is None:
-            found = self.records[server] = Record(server)
-        return found
+        record = self.records.get(server)
+        if record is None:
+            record = self.records[server] = Record(server)
+        return record
 
     def note(self, index: Index, term: Term, previous_term: Term, entry: bytes) -> bool:
-        """Remember a new entry; False if (index, term) names another one already."""
+        """Record an entry. Return False if a different entry has the same index and term."""
         known = self.entries.get((index, term))
         if known is None:
             self.entries[index, term] = (previous_term, entry)
@@ -154,17 +153,17 @@ class Ledger:
         return known[0] == previous_term and (known[1] is entry or known[1] == entry)
 
     def holds(self, log: TermLog, index: Index) -> bool:
-        """Whether the log holds the committed entry at `index`, and so (log matching) all before it."""
+        """Return whether the log has the committed entry at `index`, and hence all earlier ones."""
         return log.base >= index or log.term(index) == self.committed[index]
 
     def configuration(self, log: TermLog, up_to: Index | None = None) -> tuple[Index, Configuration | None]:
-        """The newest configuration in a log, by append (thesis 4.1)."""
+        """Return the newest configuration in a log, committed or not (thesis 4.1), with its index."""
         limit = log.last if up_to is None else up_to
-        found: tuple[Index, Configuration | None] = (0, None)
+        newest: tuple[Index, Configuration | None] = (0, None)
         for (index, term), configuration in self.configurations.items():
-            if found[0] < index <= limit and self._has(log, index, term):
-                found = (index, configuration)
-        return found
+            if newest[0] < index <= limit and self._has(log, index, term):
+                newest = (index, configuration)
+        return newest
 
     def _has(self, log: TermLog, index: Index, term: Term) -> bool:
         if index > log.base:
@@ -172,7 +171,7 @@ class Ledger:
         return index <= self.commit and self.committed[index] == term
 
 
-def majorities(configuration: Configuration, having: set[ServerId]) -> bool:
-    """Whether these servers decide: a majority of the voters, and of the outgoing ones while the change is joint."""
+def is_quorum(configuration: Configuration, servers: set[ServerId]) -> bool:
+    """Return whether `servers` has a majority of the voters, and in a joint configuration of the outgoing voters too."""
     groups = [configuration.voters, *([configuration.outgoing] if configuration.outgoing else [])]
-    return all(sum(voter in having for voter in group) * 2 > len(group) for group in groups)
+    return all(sum(voter in servers for voter in group) * 2 > len(group) for group in groups)

@@ -1,8 +1,8 @@
-"""Is there one order of all operations that explains every answer? (Wing and Gong's search with Lowe's memory.)
+"""A linearizability checker: Wing and Gong's search with Lowe's memoization, and the sequential models.
 
-An operation takes effect at one moment between its call and its reply. One without a reply (its outcome is unknown)
-takes effect at some moment after its call, or never. The search tries orders that respect this and forgets none it has
-refuted: a set of operations already placed together with the state they led to is tried once.
+An operation takes effect at one moment between its call and its reply. An operation without a reply takes effect at
+any moment after its call, or never. The search backtracks over the orders that respect this, and visits each pair of
+(operations linearized, resulting state) only once.
 """
 
 import itertools
@@ -18,7 +18,7 @@ __all__ = [
     "RegisterModel",
     "SetModel",
     "UndecidedError",
-    "by_force",
+    "brute_force",
     "linearizable",
 ]
 
@@ -32,7 +32,7 @@ class Operation(NamedTuple):
 
     call: float
     reply: float
-    """FOREVER: the outcome is unknown; then `answer` means nothing."""
+    """FOREVER if the outcome is unknown, in which case `answer` is meaningless."""
     request: tuple[object, ...]
     answer: object = None
 
@@ -42,20 +42,21 @@ class Operation(NamedTuple):
 
 
 class Model(Protocol[State]):
-    """The object as it would behave if one operation came after the other."""
+    """The sequential specification of an object."""
 
     initial: State
 
     def step(self, state: State, operation: Operation) -> State | None:
-        """The state after the operation, hashable; None if the operation could not have got this answer."""
+        """Return the state after the operation, or None if the operation could not have had this answer."""
         ...
 
 
 class RegisterModel:
-    """One key: ("put", value), ("get",) with the value as answer, ("cas", expected, value) and ("delete", expected)
-    with True or False. The state is a tuple that holds the value, or the empty tuple while the key does not exist;
-    `expected` is written the same way, so that a compare-and-set can demand absence. Deleting what does not exist
-    is answered with True, whatever was expected."""
+    """One key. The state is `(value,)`, or `()` while the key does not exist.
+
+    The operations are ("put", value), ("get",), ("cas", expected, value) and ("delete", expected), where `expected`
+    is a state. The last two answer True or False. Deleting a missing key answers True, whatever was expected.
+    """
 
     initial: tuple[object, ...] = ()
 
@@ -66,10 +67,10 @@ class RegisterModel:
         if kind == "put":
             return (arguments[0],)
         expected, after = (arguments[0], (arguments[1],)) if kind == "cas" else (arguments[0], ())
-        took = state == expected or (kind == "delete" and not state)
-        if operation.known and operation.answer is not took:
+        succeeds = state == expected or (kind == "delete" and not state)
+        if operation.known and operation.answer is not succeeds:
             return None
-        return after if took else state
+        return after if succeeds else state
 
 
 class SetModel:
@@ -85,7 +86,7 @@ class SetModel:
 
 
 class LockState(NamedTuple):
-    """`token` is the present grant's, `highest` the highest ever granted."""
+    """`token` is the current fencing token, and `highest` the highest ever granted."""
 
     holder: object = None
     token: int = 0
@@ -93,10 +94,11 @@ class LockState(NamedTuple):
 
 
 class LockModel:
-    """One lock that nobody queues for: ("acquire", session) with the token of the grant, or 0 while another holds it;
-    ("release", token) and ("fenced", token) with True or False; ("end", session), after which it holds nothing.
+    """One lock without a wait queue.
 
-    An acquisition whose outcome is unknown must name the token it would have got: ("acquire", session, token).
+    ("acquire", session) answers the fencing token, or 0 while another session holds the lock. If its outcome is
+    unknown, it must name the token that it would get: ("acquire", session, token). ("release", token) and ("fenced",
+    token) answer True or False. ("end", session) releases the session's lock.
     """
 
     initial = LockState()
@@ -108,7 +110,7 @@ class LockModel:
         if kind == "end":
             if state.holder == subject:
                 return state._replace(holder=None, token=0)
-            return state if operation.known else None  # one that may never come need not come without effect
+            return state if operation.known else None  # a possible expiry is only tried where it has an effect
         held = state.holder is not None and state.token == subject
         if operation.known and operation.answer is not held:
             return None
@@ -127,47 +129,51 @@ class LockModel:
 class _Event(Generic[State]):
     """A call or a reply in a doubly linked list, ordered by time."""
 
-    __slots__ = ("ahead", "back", "number", "operation", "reply")
+    __slots__ = ("next", "number", "operation", "previous", "reply")
 
     def __init__(self, operation: Operation | None, number: int) -> None:
         self.operation = operation
         """None in a reply and at the list's head."""
         self.number = number
         self.reply: _Event[State] | None = None
-        """A call's reply, if it came."""
-        self.back: _Event[State]
-        self.ahead: _Event[State] | None = None
+        """The reply of a call that has one."""
+        self.previous: _Event[State]
+        self.next: _Event[State] | None = None
 
     def unlink(self) -> None:
-        self.back.ahead = self.ahead
-        if self.ahead is not None:
-            self.ahead.back = self.back
+        self.previous.next = self.next
+        if self.next is not None:
+            self.next.previous = self.previous
 
     def relink(self) -> None:
-        self.back.ahead = self
-        if self.ahead is not None:
-            self.ahead.back = self
+        self.previous.next = self
+        if self.next is not None:
+            self.next.previous = self
 
 
 class UndecidedError(Exception):
-    """The search was given up."""
+    """The search exceeded its limit."""
 
 
 def linearizable(operations: Sequence[Operation], model: Model[State], maximum: int = 1_000_000) -> bool:
-    """Whether the history of one object has an explanation. Cost: exponential only in what overlaps.
+    """Return whether the history of one object is linearizable.
 
-    Raises: UndecidedError after `maximum` states; many operations whose outcome is unknown overlap with all that follow.
+    The cost is exponential in the number of concurrent operations. An operation of unknown outcome is concurrent
+    with all later ones.
+
+    Raises:
+        UndecidedError: after `maximum` states.
     """
-    head = _listed(operations, model)
+    head = _event_list(operations, model)
     open_replies = sum(1 for operation in operations if operation.known)
     placed: list[tuple[_Event[State], State]] = []
     refuted: set[tuple[int, State]] = set()
     state, done = model.initial, 0
-    event = head.ahead
+    event = head.next
     while open_replies:
         assert event is not None, "an open reply is still listed"
         operation = event.operation
-        if operation is None:  # a reply whose call could not be placed: the last choice was wrong
+        if operation is None:  # a reply whose call could not be linearized: backtrack
             if not placed:
                 return False
             event, state = placed.pop()
@@ -176,11 +182,11 @@ def linearizable(operations: Sequence[Operation], model: Model[State], maximum: 
                 event.reply.relink()
                 open_replies += 1
             event.relink()
-            event = event.ahead
+            event = event.next
             continue
         after = model.step(state, operation)
         if after is None or (done | 1 << event.number, after) in refuted:
-            event = event.ahead
+            event = event.next
             continue
         refuted.add((done | 1 << event.number, after))
         if len(refuted) > maximum:
@@ -191,12 +197,12 @@ def linearizable(operations: Sequence[Operation], model: Model[State], maximum: 
         if event.reply is not None:
             event.reply.unlink()
             open_replies -= 1
-        event = head.ahead
+        event = head.next
     return True
 
 
-def _listed(operations: Sequence[Operation], model: Model[State]) -> _Event[State]:
-    """The list's head. At one moment calls come before replies: what touches, overlaps."""
+def _event_list(operations: Sequence[Operation], model: Model[State]) -> _Event[State]:
+    """Link all calls and replies by time, and return the head. At equal times, calls come first."""
     moments: list[tuple[float, int, int, _Event[State]]] = []
     for number, operation in enumerate(operations):
         call: _Event[State] = _Event(operation, number)
@@ -207,24 +213,24 @@ def _listed(operations: Sequence[Operation], model: Model[State]) -> _Event[Stat
     head: _Event[State] = _Event(None, -1)
     last = head
     for *_, event in sorted(moments, key=lambda moment: moment[:3]):
-        last.ahead, event.back = event, last
+        last.next, event.previous = event, last
         last = event
     return head
 
 
-def by_force(operations: Sequence[Operation], model: Model[State]) -> bool:
-    """The definition itself, for a handful of operations: the checker is checked against it."""
+def brute_force(operations: Sequence[Operation], model: Model[State]) -> bool:
+    """Decide linearizability by trying all orders. Tests compare `linearizable` with this on small histories."""
     known = [operation for operation in operations if operation.known]
     unknown = [operation for operation in operations if not operation.known]
     return any(
-        _explains(order, model)
+        _is_valid_order(order, model)
         for count in range(len(unknown) + 1)
         for chosen in itertools.combinations(unknown, count)
         for order in itertools.permutations([*known, *chosen])
     )
 
 
-def _explains(order: Iterable[Operation], model: Model[State]) -> bool:
+def _is_valid_order(order: Iterable[Operation], model: Model[State]) -> bool:
     state, latest_call = model.initial, -FOREVER
     for operation in order:
         if operation.reply < latest_call:

@@ -1,9 +1,10 @@
-"""What every answer must have been: the committed log, applied a second time by a plain model, with the times.
+"""The oracle applies the committed log to a reference model, and checks results, reads and session expiry against
+it.
 
-The model (`tests/unit/state/model.py`) is dicts and lists. Each result that a state gives, and each that a client is told, must
-be the model's; so a numbered write that takes effect twice (invariant 13), a lock granted out of turn, twice or under a
-token that does not rise (14) end the run at once. A read must show what was there at some index between what was committed
-when it was asked and what is applied now; a view, what was there at its very index (12, 15).
+The model (`tests/unit/state/model.py`) uses plain dicts and lists. Every result of a state machine, and every result
+that a client receives, must equal the model's. That detects a deduplicated write that takes effect twice (invariant
+13), and a lock that is granted twice, out of order or without a higher fencing token (14). A read must return a
+value that was current between its request and its response (12), and a view the value at its index (15).
 """
 
 from bisect import bisect_right
@@ -27,21 +28,21 @@ from coordd.messages.query import Health, KvPairs, Locks, QueryResult
 from coordd.state.machine import Applied
 from coordd.types import Index, Term
 from tests.correctness.sim.checkers.ledger import Ledger
-from tests.correctness.sim.checkers.reliance import Believed
+from tests.correctness.sim.checkers.lock_holders import LockHolders
 from tests.correctness.sim.checkers.violation import Violation, check
 from tests.unit.state.model import MODELLED, Model, Result, plain
 
-__all__ = ["Oracle", "Subject", "shown"]
+__all__ = ["Oracle", "Subject", "model_value"]
 
 Subject = tuple[str, str]
 """("kv", key), ("tree", prefix), ("lock", name) or ("service", name)."""
 TREES = ("k", "set0/", "set1/")
 """Prefixes that clients list or watch."""
-UNJUDGED: Result = ("unjudged",)
+UNMODELLED: Result = ("unmodelled",)
 
 
-def shown(value: QueryResult) -> object:
-    """What a query showed, in the words of the model."""
+def model_value(value: QueryResult) -> object:
+    """Convert a query result to the model's representation."""
     match value:
         case KvPairs(pairs):
             return tuple((pair.key, pair.value, pair.modify_index) for pair in pairs)
@@ -53,14 +54,14 @@ def shown(value: QueryResult) -> object:
 
 
 class Reference(Model):
-    """The model, with what stands beside keys and locks in the log of a run."""
+    """The state model, extended by clients, session expiry and the catalog."""
 
     def __init__(self, on_expiry: Callable[[str], None]) -> None:
         super().__init__()
         self.term: Term = 0
         self.nodes: dict[str, dict[str, tuple[str, int]]] = {}
         """Node, service id: (service, port)."""
-        self._born: dict[str, Index] = {}
+        self._created_at: dict[str, Index] = {}
         self._on_expiry = on_expiry
 
     def run(self, command: Command) -> Result:
@@ -73,8 +74,8 @@ class Reference(Model):
                     self.clients.pop(client, None)
                 return self.done(ok=term == self.term)
             case ExpireSessions(term, sessions):
-                for name, born in sessions if term == self.term else ():
-                    if self._born.get(name) == born and name in self.sessions:
+                for name, created_at in sessions if term == self.term else ():
+                    if self._created_at.get(name) == created_at and name in self.sessions:
                         self.end(name)
                         self._on_expiry(name)
                 return self.done(ok=term == self.term)
@@ -85,9 +86,9 @@ class Reference(Model):
                 self._deregister(command)
                 return self.done()
             case CreateSession():
-                self._born.setdefault(command.id, self.index)
+                self._created_at.setdefault(command.id, self.index)
                 return super().run(command)
-        return super().run(command) if isinstance(command, MODELLED) else UNJUDGED
+        return super().run(command) if isinstance(command, MODELLED) else UNMODELLED
 
     def _deregister(self, command: Deregister) -> None:
         if command.service_id:
@@ -105,36 +106,36 @@ class Reference(Model):
 
 
 class Oracle:
-    """Told of what is committed and applied, and by clients of what they are told."""
+    """Servers report committed and applied entries to the oracle, and clients report their responses."""
 
     def __init__(self, ledger: Ledger, clock: Callable[[], float]) -> None:
         self._ledger = ledger
         self._clock = clock
         self.index: Index = 0
-        """The highest that some server has applied."""
+        """The highest index that any server has applied."""
         self._model = Reference(self._expired)
         self.locks = self._model.many
-        self.believed = Believed(clock)
+        self.lock_holders = LockHolders(clock)
         self._results: dict[Index, Result] = {}
         self._states: dict[Subject, tuple[list[Index], list[object]]] = defaultdict(lambda: ([0], [()]))
-        """When each subject changed, and what it was then."""
+        """For each subject, the indexes at which it changed and its values."""
         self._committed_at: list[float] = [0.0]
         self._written: dict[tuple[str, bytes], Index] = {}
-        """Each value of a key, and where it was first written."""
+        """The index at which each value of a key was first written."""
         self._promised: dict[str, float] = {}
-        """Each session, and until when it was promised to live."""
+        """The time until which each session is guaranteed to live."""
         self._expired_at: dict[str, float] = {}
 
     # --- the log -----------------------------------------------------------------------------------------------------
 
     def committed(self) -> None:
-        """After each step: note when what is committed became so."""
+        """Record the commit time of newly committed entries. Called after each step."""
         new = self._ledger.commit + 1 - len(self._committed_at)
         if new:
             self._committed_at += [self._clock()] * new
 
     def applied(self, first: Index, entries: Sequence[tuple[Term, bytes]], results: Sequence[Applied]) -> None:
-        """Some server applied these. What the model has not seen, it applies; all results must be the model's."""
+        """Compare a server's results with the model's, after applying any entries that are new to the model."""
         for index, ((term, entry), applied) in enumerate(zip(entries, results, strict=True), first):
             if index == self.index + 1:
                 self._apply(index, term, entry)
@@ -143,9 +144,9 @@ class Oracle:
                 check(
                     plain(applied.result) == expected,
                     13 if applied.number else 14,
-                    "a command had another result than it should",
+                    "a result differs from the model's",
                     index=index,
-                    found=applied.result,
+                    actual=applied.result,
                     expected=expected,
                 )
 
@@ -159,13 +160,13 @@ class Oracle:
         model.term = term
         now = max(model.now, header.state_time)
         result = model.apply(index, now, command, header.client, header.number, header.lowest)
-        if result != UNJUDGED:
+        if result != UNMODELLED:
             self._results[index] = result
         if isinstance(command, KvPut) and result[0] == "done" and result[2]:
             self._written.setdefault((command.key, command.value), index)
-        self._note(index)
+        self._record_states(index)
 
-    def _note(self, index: Index) -> None:
+    def _record_states(self, index: Index) -> None:
         model = self._model
         keys = {key for kind, key in self._states if kind == "kv"} | model.pairs.keys()
         changed = [key for key in sorted(keys) if self._put(index, ("kv", key), self._pair(key))]
@@ -177,7 +178,7 @@ class Oracle:
         for name in sorted(names):
             self._put(index, ("lock", name), self._lock(name))
         self._put(index, ("service", "web"), model.instances("web"))
-        self.believed.update(self.locks)
+        self.lock_holders.verify(self.locks)
 
     def _pair(self, key: str) -> tuple[object, ...]:
         pair = self._model.pairs.get(key)
@@ -195,51 +196,53 @@ class Oracle:
         values.append(value)
         return True
 
-    # --- answers -----------------------------------------------------------------------------------------------------
+    # --- responses ---
 
-    def told(self, client: int, number: int, result: CommandResult) -> None:
-        """A client hears the result of its write: of its numbered one, or of the one at that index."""
-        found = plain(result)
+    def check_result(self, client: int, number: int, result: CommandResult) -> None:
+        """Check the result that a client received, by its sequence number or else by its index."""
+        actual = plain(result)
         expected = self._model.clients.get(client, {}).get(number) if client else self._results.get(result.index)
-        if expected is not None and found != expected:
-            told = {"client": client, "write": number, "result": result, "expected": expected}
-            raise Violation(13, "a client heard of another result", **told)
+        if expected is not None and actual != expected:
+            details = {"client": client, "write": number, "result": result, "expected": expected}
+            raise Violation(13, "a client received a wrong result", **details)
 
     def observe_revision(self, subject: Subject, value: object, lowest: Index, highest: Index | None = None) -> None:
-        """A read showed this, and had to show the state at some index from `lowest` on."""
+        """Check that `subject` had this value at some index from `lowest` to `highest`."""
         indexes, values = self._states[subject]
         last = self.index if highest is None else highest
-        place = bisect_right(indexes, last) - 1
-        while place >= 0:
-            if values[place] == value:
+        position = bisect_right(indexes, last) - 1
+        while position >= 0:
+            if values[position] == value:
                 return
-            if indexes[place] <= lowest:
+            if indexes[position] <= lowest:
                 break
-            place -= 1
+            position -= 1
         at = [index for index, known in zip(indexes, values, strict=True) if known == value]
-        raise Violation(12, "a read of what was not there", subject=subject, value=value, lowest=lowest, was_at=at)
+        raise Violation(
+            12, "a read returned a value that was not current", subject=subject, value=value, lowest=lowest, was_at=at
+        )
 
     def written_at(self, key: str, value: bytes) -> float | None:
-        """When this value was committed under this key; None: it never was."""
+        """Return the commit time of a key's value, or None if it was never committed."""
         index = self._written.get((key, value))
         return None if index is None else self._committed_at[index]
 
     def commit_at(self, time: float) -> Index:
-        """What was committed at that time."""
+        """Return the commit index at a given time."""
         return bisect_right(self._committed_at, time) - 1 if time > 0 else 0
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
     def promised(self, session: str, until: float) -> None:
-        """A client was told that its session lives until then."""
+        """Record that a client was guaranteed its session until the given time."""
         self._promised[session] = max(until, self._promised.get(session, 0.0))
-        self._decide(session)
+        self._check_expiry(session)
 
     def _expired(self, session: str) -> None:
         self._expired_at[session] = self._committed_at[self.index]
-        self._decide(session)
+        self._check_expiry(session)
 
-    def _decide(self, session: str) -> None:
+    def _check_expiry(self, session: str) -> None:
         ended, until = self._expired_at.get(session), self._promised.get(session, 0.0)
         if ended is not None and ended < until:
-            raise Violation(14, "a session was ended before its time", session=session, ended=ended, promised=until)
+            raise Violation(14, "a session expired early", session=session, ended=ended, promised=until)

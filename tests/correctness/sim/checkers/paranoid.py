@@ -1,129 +1,127 @@
-"""The same invariants from scratch: everything compared with everything after each step, believing no induction.
+"""The checker of a paranoid run, which repeats the incremental checks by independent means.
 
-Slow; a run that passes `invariants.py` must pass here too. What is compared are whole logs, on disk and in memory, and what
-every leader believes of every other server, whoever has just taken a step.
+After each step it runs `global_invariants` on the whole cluster. It also records transient facts, such as disk
+states, votes and responses. `post_run`, `replay` and `responses` check those when the committed log is complete.
 """
 
-from collections.abc import Mapping
-from itertools import combinations
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
-from coordd.raft.progress import Progress
-from coordd.types import ServerId
-from tests.correctness.sim.checkers.ledger import Ledger, Record, TermLog, majorities
-from tests.correctness.sim.checkers.look import Look
-from tests.correctness.sim.checkers.violation import check
+from coordd.messages.peer import AppendResponse, PeerMessage, RequestVote, VoteResponse
+from coordd.raft.output import Output
+from coordd.state.file.tables import MODULUS
+from coordd.types import Base, Index, LogWrite, ServerId, Term, server_name
+from tests.correctness.sim.checkers.core_view import CoreView
+from tests.correctness.sim.checkers.global_invariants import check_followers, check_logs
+from tests.correctness.sim.checkers.invariants import Invariants
+from tests.correctness.sim.checkers.ledger import TermLog
+from tests.correctness.sim.checkers.post_run import Claim, Facts, OnDisk, check_facts, check_quorum_caught_up
+from tests.correctness.sim.checkers.replay import Replay
+from tests.correctness.sim.checkers.responses import ResponseChecker
+from tests.correctness.sim.virtual.clock import Schedule
 
-__all__ = ["followers", "from_scratch"]
+if TYPE_CHECKING:
+    from tests.correctness.sim.virtual.server import VirtualServer
 
-
-def from_scratch(ledger: Ledger) -> None:
-    """Raises: Violation."""
-    logs = [(record.id, log) for record in ledger.records.values() for log in (record.submitted, record.durable)]
-    for (one, log), (other, another) in combinations(logs, 2):
-        place = _disagreement(log, another)
-        check(place == 0, 2, "logs agree on an entry but not on what is before it", one=one, other=other, index=place)
-    for record in ledger.records.values():
-        if not record.up:
-            continue
-        check(record.commit <= ledger.commit, 6, "a commit index that nobody reached", server=record.id)
-        # A state may be ahead of a log that has forgotten its end, and nothing behind that end is called committed there.
-        known = max(record.commit, record.durable.base, record.restored)
-        check(record.applied <= min(known, ledger.commit), 8, "applied beyond commit", server=record.id)
-        check(record.applied <= record.promised, 8, "applied beyond the own durable log", server=record.id)
-        held = record.submitted
-        for index in range(held.base, min(record.commit, held.last) + 1):
-            check(
-                held.term(index) == ledger.committed[index],
-                6,
-                "a committed entry is another",
-                server=record.id,
-                index=index,
-            )
-        if record.role == "leader":
-            _complete(ledger, record.submitted, record.term)
-    leading = [(record.term, record.id) for record in ledger.records.values() if record.up and record.role == "leader"]
-    check(len({term for term, _ in leading}) == len(leading), 1, "two leaders in one term", leading=leading)
-    _durable(ledger)
-    for _, log in logs:
-        _one_change(ledger, log)
+__all__ = ["ParanoidChecker"]
 
 
-def followers(ledger: Ledger, looks: Mapping[ServerId, Look]) -> None:
-    """What the cores believe of the disks, their own and others', is true. `looks`: at all that run. Raises: Violation."""
-    for server, look in looks.items():
-        own = ledger.records[server]
-        there = look.durable <= own.durable.last or look.installing
-        check(there, 9, "believed durable before it is", server=server, durable=look.durable)
-        for progress in look.peers:
-            check(0 <= progress.match < progress.next, 16, "match and next", server=server, peer=progress.peer)
-            peer = ledger.records.get(progress.peer)
-            if peer is None:
-                check(progress.match == 0, 16, "match of nobody", server=server, peer=progress.peer)
-            elif peer.hard.term <= look.term:  # else a newer leader may have replaced it
-                _matches(own, peer, progress)
+class ParanoidChecker(Invariants):
+    def __init__(self, schedule: Schedule, servers: Mapping[str, "VirtualServer"]) -> None:
+        """`servers` has all servers by name, so that their rows can be read."""
+        super().__init__()
+        self._schedule = schedule
+        self._servers = servers
+        self._views: dict[ServerId, CoreView] = {}
+        """The core of each running server, after its last step."""
+        self._committed_at = [0.0]
+        self.facts = Facts()
+        self.response_checker = ResponseChecker(lambda: schedule.now, lambda: self.ledger.commit)
 
+    # --- after each step ---------------------------------------------------------------------------------------------
 
-def _matches(leader: Record, peer: Record, progress: Progress) -> None:
-    """The peer's disk has what it is believed to have, or knows that it lost it."""
-    match = progress.match
-    check(match <= peer.promised, 16, "match beyond a disk", server=leader.id, peer=peer.id, match=match)
-    one, other = leader.submitted.term(match), peer.durable.term(match)
-    same = one == other or None in (one, other)
-    check(same, 16, "match of another entry", server=leader.id, peer=peer.id, match=match, own=one, theirs=other)
+    def stepped(self, server: ServerId, output: Output, view: CoreView) -> None:
+        super().stepped(server, output, view)
+        self._views[server] = view
+        self._committed_at += [self._schedule.now] * (self.ledger.commit + 1 - len(self._committed_at))
+        incarnation = self.facts.incarnations[server][-1]
+        if not incarnation or incarnation[-1] != (view.term, view.commit):
+            incarnation.append((view.term, view.commit))
+        check_logs(self.ledger)
+        check_followers(self.ledger, self._views)
 
+    def stopped(self, server: ServerId) -> None:
+        super().stopped(server)
+        self._views.pop(server, None)
 
-def _one_change(ledger: Ledger, log: TermLog) -> None:
-    """No log has two configurations that are not committed."""
-    positions = [(index, term) for index, term in ledger.configurations if index > log.base and log.term(index) == term]
-    pending = [p for p in positions if p[0] > ledger.commit or ledger.committed[p[0]] != p[1]]
-    check(len(pending) <= 1, 10, "two uncommitted configurations", pending=pending)
+    # --- recording ---
 
+    def booted(
+        self,
+        server: ServerId,
+        boot: int,
+        log: TermLog,
+        term: Term,
+        vote: ServerId | None,
+        promised: Index = 0,
+        faulty: bool = False,
+    ) -> bool:
+        forgot = super().booted(server, boot, log, term, vote, promised, faulty)
+        self.facts.disks[server].append(OnDisk(term, vote, (log.last_term, log.last)))
+        self.facts.incarnations[server].append([])
+        return forgot
 
-def _disagreement(one: TermLog, other: TermLog) -> int:
-    """The first index that differs although a later entry is the same; 0: the logs match."""
-    first, last = max(one.base, other.base) + 1, min(one.last, other.last)
-    mine, theirs = (log.terms[first - log.base - 1 : max(first, last + 1) - log.base - 1] for log in (one, other))
-    if mine == theirs:
-        return 0
-    same = [term == another for term, another in zip(mine, theirs, strict=True)]
-    agreed = max((place for place, equal in enumerate(same) if equal), default=-1)
-    return next((first + place for place, equal in enumerate(same[: agreed + 1]) if not equal), 0)
+    def durable(self, server: ServerId, write: LogWrite) -> None:
+        super().durable(server, write)
+        disk, log_slice = self.facts.disks[server], write.slice
+        end = (log_slice.runs[-1][1], log_slice.last) if log_slice is not None and log_slice.entries else disk[-1].end
+        disk.append(OnDisk(write.hard_state.term, write.hard_state.vote, end))
 
+    def installed(self, server: ServerId, snapshot: Base) -> None:
+        super().installed(server, snapshot)
+        disk = self.facts.disks[server]
+        disk.append(disk[-1]._replace(end=(snapshot.term, snapshot.index)))
 
-def _complete(ledger: Ledger, log: TermLog, term: int) -> None:
-    """A leader has every entry that was committed in the terms before its own."""
-    for index in range(log.base, ledger.commit + 1):
-        if ledger.committed_in[index] < term:
-            check(
-                log.term(index) == ledger.committed[index],
-                3,
-                "a leader misses a committed entry",
-                index=index,
-                term=term,
-            )
+    def sending(self, server: ServerId, message: PeerMessage) -> None:
+        super().sending(server, message)
+        seen, claims = len(self.facts.disks[server]), self.facts.claims[server]
+        match message:
+            case RequestVote(pre=False):
+                claims.append(Claim(seen, message.term, vote=server))
+                campaign = (server, message.term, message.receiver)
+                self.facts.campaigns[campaign].append((message.last_term, message.last_index))
+            case VoteResponse(pre=False, granted=True):
+                claims.append(Claim(seen, message.term, vote=message.receiver))
+            case AppendResponse(rejected=None):
+                claims.append(Claim(seen, message.term, last=message.index))
 
+    def restored(self, server: ServerId, applied: Index) -> None:
+        super().restored(server, applied)
+        self.facts.states[server].append([applied])
 
-def _durable(ledger: Ledger) -> None:
-    """The newest committed entry is on a deciding set of disks, by the newest committed configuration or a later one."""
-    commit = ledger.commit
-    if not commit:
-        return
-    term = ledger.committed[commit]
-    having = {
-        r.id
-        for r in ledger.records.values()
-        if r.durable.base >= commit
-        or r.durable.term(commit) == term
-        or r.owes >= commit  # who owes votes for nobody without it
-    }
-    committed = max((i for (i, t) in ledger.configurations if i <= commit and ledger.committed[i] == t), default=0)
-    later = [
-        c for (i, t), c in ledger.configurations.items() if i > commit or (i == committed and ledger.committed[i] == t)
-    ]
-    check(
-        any(majorities(c, having) for c in later),
-        5,
-        "a committed entry left its quorum",
-        index=commit,
-        having=sorted(having),
-    )
+    def state_discarded(self, server: ServerId) -> None:
+        super().state_discarded(server)
+        self.facts.states[server].append([0])
+
+    def applied(self, server: ServerId, first: Index, entries: Sequence[tuple[Term, bytes]], digest: object) -> None:
+        super().applied(server, first, entries, digest)
+        self.facts.states[server][-1].append(first + len(entries) - 1)
+        host = self._servers[server_name(server)]
+        if not host.disk.health.faulty:
+            machine = host.node.machine
+            # Rows that are not yet in the transaction exist only in memory.
+            digest = machine.digest + sum(table.recompute() - table.digest for table in machine._rows.tables)
+            self.facts.rows.append((server, machine.applied, digest % MODULUS))
+
+    # --- after the run ---
+
+    def conclude(self, clients: Sequence[str], healed: float, timeout: float) -> None:
+        """Run the post-run checks. `healed` is the time at which the faults ended."""
+        ledger = self.ledger
+        log = [(term, ledger.entries[index, term][1]) for index, term in enumerate(ledger.committed) if index]
+        replay = Replay(log, self.response_checker.queries)
+        check_facts(self.facts, ledger, replay)
+        replay.verify()
+        self.response_checker.verify(replay, self._committed_at)
+        self.response_checker.check_last_views(replay)
+        check_quorum_caught_up(self.facts, ledger, self.response_checker.check_liveness(clients, healed, timeout))

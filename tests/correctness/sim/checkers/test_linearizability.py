@@ -1,4 +1,4 @@
-"""The checker agrees with the definition on random small histories, good and bad, and finds the classical faults."""
+"""Tests of the linearizability checker, against brute force and on the classic anomalies."""
 
 import random
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from tests.correctness.sim.checkers.linearizability import (
     RegisterModel,
     SetModel,
     UndecidedError,
-    by_force,
+    brute_force,
     linearizable,
 )
 
@@ -57,7 +57,7 @@ OBJECTS: list[tuple[Model[Any], Callable[..., Any]]] = [
 def history(
     rng: random.Random, model: Model[Any], draw: Callable[[random.Random], tuple[tuple[object, ...], object]]
 ) -> list[Operation]:
-    """A random history: mostly answers that some order explains, so that both verdicts are common."""
+    """Return a random history whose answers are mostly plausible, so that both verdicts are common."""
     operations: list[Operation] = []
     state = model.initial
     for moment in range(rng.randint(1, 6)):
@@ -75,30 +75,30 @@ def history(
 
 
 @pytest.mark.parametrize(("model", "draw"), OBJECTS)
-def test_the_checker_agrees_with_the_definition(model: Model[Any], draw: Callable[..., Any]) -> None:
+def test_checker_agrees_with_brute_force(model: Model[Any], draw: Callable[..., Any]) -> None:
     verdicts = []
     for seed in range(1500):
         operations = history(random.Random(seed), model, draw)
-        expected = by_force(operations, model)
+        expected = brute_force(operations, model)
         assert linearizable(operations, model) is expected, f"seed {seed}: {operations}"
         verdicts.append(expected)
     assert min(verdicts.count(True), verdicts.count(False)) > 50, "both verdicts must be common"
 
 
-def test_a_stale_read_is_found() -> None:
+def test_stale_read_is_detected() -> None:
     put = [Operation(0, 1, ("put", 1)), Operation(2, 3, ("put", 2))]
     assert linearizable([*put, Operation(4, 5, ("get",), (2,))], RegisterModel())
     assert not linearizable([*put, Operation(4, 5, ("get",), (1,))], RegisterModel())
 
 
-def test_a_write_without_reply_may_appear_late_or_never_but_not_vanish() -> None:
+def test_write_without_reply_may_appear_late_but_not_vanish() -> None:
     lost = Operation(0, FOREVER, ("put", 1))
     late = [Operation(1, 2, ("get",), ()), Operation(3, 4, ("get",), (1,))]
     assert linearizable([lost, *late], RegisterModel())
     assert not linearizable([lost, *late, Operation(5, 6, ("get",), ())], RegisterModel())
 
 
-def test_two_holders_of_one_lock_are_found() -> None:
+def test_two_lock_holders_are_detected() -> None:
     first = Operation(0, 1, ("acquire", "a"), 5)
     assert not linearizable([first, Operation(2, 3, ("acquire", "b"), 6)], LockModel())
     ended = Operation(1, 3, ("end", "a"))
@@ -106,7 +106,7 @@ def test_two_holders_of_one_lock_are_found() -> None:
     assert not linearizable([first, ended, Operation(4, 5, ("acquire", "b"), 5)], LockModel()), "a token came twice"
 
 
-def test_a_set_that_forgets_a_member_or_shows_half_a_change_is_found() -> None:
+def test_missing_set_member_is_detected() -> None:
     added = [Operation(0, 1, ("add", "a")), Operation(2, 3, ("add", "b"))]
     assert linearizable([*added, Operation(4, 5, ("list",), ("a", "b"))], SetModel())
     assert linearizable([*added, Operation(2, 5, ("list",), ("a",))], SetModel())
@@ -114,7 +114,7 @@ def test_a_set_that_forgets_a_member_or_shows_half_a_change_is_found() -> None:
     assert not linearizable([*added, Operation(2, 5, ("list",), ("b",))], SetModel()), "a was there before b"
 
 
-def test_a_search_that_takes_too_long_is_given_up() -> None:
+def test_search_stops_at_its_limit() -> None:
     lost = [Operation(0, FOREVER, ("put", number)) for number in range(20)]
     gets = [Operation(number, number + 0.5, ("get",), (99,)) for number in range(1, 3)]
     with pytest.raises(UndecidedError):

@@ -1,4 +1,4 @@
-"""The judge of a paranoid run notices each broken fact by itself, and is told of what it judges."""
+"""Tests that each check of a paranoid run detects its violation, and that a run feeds all of the checks."""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -41,16 +41,16 @@ from coordd.raft.progress import Progress
 from coordd.state.dedup import Clients
 from coordd.state.keys import kv
 from coordd.types import Configuration, HardState, Member, ServerId
-from tests.correctness.sim.checkers.afterwards import Claim, Facts, OnDisk, judge, judge_end
-from tests.correctness.sim.checkers.hearsay import Hearsay
+from tests.correctness.sim.checkers.core_view import CoreView
+from tests.correctness.sim.checkers.global_invariants import check_followers, check_logs
 from tests.correctness.sim.checkers.ledger import Ledger, Record, TermLog
-from tests.correctness.sim.checkers.look import Look
-from tests.correctness.sim.checkers.paranoid import followers, from_scratch
-from tests.correctness.sim.checkers.rerun import ALL_LOCKS, Rerun
+from tests.correctness.sim.checkers.post_run import Claim, Facts, OnDisk, check_facts, check_quorum_caught_up
+from tests.correctness.sim.checkers.replay import ALL_LOCKS, Replay
+from tests.correctness.sim.checkers.responses import ResponseChecker
 from tests.correctness.sim.checkers.violation import Violation
 from tests.correctness.sim.virtual.environment import Options
-from tests.correctness.sim.virtual.server import Answered, Asked
-from tests.correctness.sim.world import World, memory_directory
+from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
+from tests.correctness.sim.world import Simulation, memory_directory
 
 NAMES = A, B, C, D = [ServerId(name) for name in ("a", "b", "c", "d")]
 
@@ -61,7 +61,7 @@ def configuration(*voters: ServerId) -> Configuration:
 
 @pytest.fixture
 def ledger() -> Ledger:
-    """Three servers with entries 1 and 2 of term 1, both committed."""
+    """Return a ledger of three servers that have committed entries 1 and 2 of term 1."""
     ledger = Ledger(committed=[0, 1, 1], committed_in=[0, 1, 1])
     ledger.entries = {(1, 1): (0, b"\2"), (2, 1): (1, b"\0"), (3, 1): (1, b"\2"), (4, 1): (1, b"\2")}
     ledger.configurations[1, 1] = configuration(A, B, C)
@@ -74,93 +74,93 @@ def ledger() -> Ledger:
 # --- after each step ------------------------------------------------------------------------------------------------------
 
 
-def leader(match: int, following: int) -> dict[ServerId, Look]:
+def leader(match: int, following: int) -> dict[ServerId, CoreView]:
     peer = Progress(B, session=1, next=following, contact=0.0, window=Window(2, 64, 1 << 20, 1 << 10), match=match)
-    return {A: Look(Role.LEADER, 1, A, 2, 2, 2, [peer])}
+    return {A: CoreView(Role.LEADER, 1, A, 2, 2, 2, [peer])}
 
 
-def test_a_leader_believes_what_is_true_of_every_disk(ledger: Ledger) -> None:
-    followers(ledger, leader(2, 3))
-    with pytest.raises(Violation, match="16: match and next"):
-        followers(ledger, leader(2, 2))
+def test_match_index_must_agree_with_the_followers_disk(ledger: Ledger) -> None:
+    check_followers(ledger, leader(2, 3))
+    with pytest.raises(Violation, match="16: match is not below next"):
+        check_followers(ledger, leader(2, 2))
     ledger.records[B].durable = TermLog(0, 0, [1, 9])
     with pytest.raises(Violation, match="16: match of another entry"):
-        followers(ledger, leader(2, 3))
+        check_followers(ledger, leader(2, 3))
     ledger.records[B].durable = TermLog(0, 0, [1])
     with pytest.raises(Violation, match="16: match beyond a disk"):
-        followers(ledger, leader(2, 3))
+        check_followers(ledger, leader(2, 3))
     ledger.records[B].hard = HardState(2)
-    followers(ledger, leader(2, 3))
+    check_followers(ledger, leader(2, 3))
 
 
-def test_no_server_believes_its_disk_has_more_than_it_has(ledger: Ledger) -> None:
+def test_durable_index_must_not_exceed_the_disk(ledger: Ledger) -> None:
     ledger.records[A].durable = TermLog(0, 0, [1])
     with pytest.raises(Violation, match="invariant 9"):
-        followers(ledger, leader(1, 2))
+        check_followers(ledger, leader(1, 2))
 
 
 def test_no_log_has_two_uncommitted_configurations(ledger: Ledger) -> None:
     ledger.configurations[3, 1] = ledger.configurations[4, 1] = configuration(A, B, C, D)
     ledger.records[A].submitted = TermLog(0, 0, [1, 1, 1])
-    from_scratch(ledger)
+    check_logs(ledger)
     ledger.records[A].submitted = TermLog(0, 0, [1, 1, 1, 1])
     with pytest.raises(Violation, match="10: two uncommitted"):
-        from_scratch(ledger)
+        check_logs(ledger)
 
 
-# --- of the servers, afterwards -------------------------------------------------------------------------------------------
+# --- servers, after the run ---
 
 
 @pytest.fixture
-def rerun() -> Rerun:
-    return Rerun([], [])
+def replay() -> Replay:
+    return Replay([], [])
 
 
-def test_adjacent_configurations_share_a_server_in_all_their_quorums(ledger: Ledger, rerun: Rerun) -> None:
+def test_adjacent_configurations_must_have_intersecting_quorums(ledger: Ledger, replay: Replay) -> None:
     ledger.configurations[3, 1] = configuration(A, B, C, D)
-    judge(Facts(), ledger, rerun)
+    check_facts(Facts(), ledger, replay)
     ledger.configurations[4, 1] = msgspec.structs.replace(configuration(D), outgoing=(A, B, C))
-    judge(Facts(), ledger, rerun)
+    check_facts(Facts(), ledger, replay)
     ledger.configurations[4, 1] = configuration(C, D)
-    judge(Facts(), ledger, rerun)
+    check_facts(Facts(), ledger, replay)
     ledger.configurations[4, 1] = configuration(D)
     with pytest.raises(Violation, match="10: quorums"):
-        judge(Facts(), ledger, rerun)
+        check_facts(Facts(), ledger, replay)
     ledger.configurations[4, 1] = configuration()
     with pytest.raises(Violation, match="10: a configuration without voters"):
-        judge(Facts(), ledger, rerun)
+        check_facts(Facts(), ledger, replay)
 
 
 @pytest.mark.parametrize(
-    ("held", "broken"),
+    ("held", "violation"),
     [
         ([(1, B), (2, None), (2, C)], ""),
-        ([(2, B), (1, B)], "7: a durable term fell"),
+        ([(2, B), (1, B)], "7: a durable term decreased"),
         ([(2, B), (2, C)], "7: a durable vote was changed"),
         ([(2, B), (2, None)], "7: a durable vote was changed"),
     ],
 )
-def test_terms_rise_on_a_disk_and_each_has_one_vote(
-    held: list[tuple[int, ServerId | None]], broken: str, ledger: Ledger, rerun: Rerun
+def test_durable_term_never_decreases_and_has_one_vote(
+    held: list[tuple[int, ServerId | None]], violation: str, ledger: Ledger, replay: Replay
 ) -> None:
     facts = Facts()
     facts.disks[A] = [OnDisk(0, None, (0, 0)), *(OnDisk(term, vote, (1, 2)) for term, vote in held)]
     for term, vote in held:
         facts.campaigns[vote or A, term, A] = [(1, 2)]
-    expect(broken, lambda: judge(facts, ledger, rerun))
+    expect(violation, lambda: check_facts(facts, ledger, replay))
 
 
 @pytest.mark.parametrize(
-    ("asked", "broken"),
+    ("requests", "violation"),
     [([(1, 2)], ""), ([(2, 1)], ""), ([(1, 1)], "11: a vote for an older log"), ([], "11: a vote for an older log")],
 )
 def test_votes_go_only_to_candidates_with_an_up_to_date_log(
-    asked: list[tuple[int, int]], broken: str, ledger: Ledger, rerun: Rerun
+    requests: list[tuple[int, int]], violation: str, ledger: Ledger, replay: Replay
 ) -> None:
     facts = Facts()
     facts.disks[A] = [OnDisk(1, None, (1, 2)), OnDisk(2, B, (1, 2)), OnDisk(2, B, (2, 3))]
-    facts.campaigns[B, 2, A] = asked
-    expect(broken, lambda: judge(facts, ledger, rerun))
+    facts.campaigns[B, 2, A] = requests
+    expect(violation, lambda: check_facts(facts, ledger, replay))
 
 
 @pytest.mark.parametrize(
@@ -174,109 +174,109 @@ def test_votes_go_only_to_candidates_with_an_up_to_date_log(
         (Claim(3, 3, last=3), False),
     ],
 )
-def test_messages_say_what_was_on_the_disk_when_they_left(
-    claim: Claim, true: bool, ledger: Ledger, rerun: Rerun
-) -> None:
+def test_message_must_claim_only_durable_state(claim: Claim, true: bool, ledger: Ledger, replay: Replay) -> None:
     facts = Facts(claims=defaultdict(list, {A: [claim]}))
     facts.disks[A] = [OnDisk(1, None, (1, 2)), OnDisk(2, B, (1, 2)), OnDisk(2, B, (2, 3))]
     facts.campaigns[B, 2, A] = [(1, 2)]
-    expect("" if true else "9: a message says", lambda: judge(facts, ledger, rerun))
+    expect("" if true else "9: a message claims", lambda: check_facts(facts, ledger, replay))
 
 
-def test_term_commit_index_and_state_do_not_go_back(ledger: Ledger, rerun: Rerun) -> None:
-    judge(Facts(lives={A: [[(1, 0), (1, 2), (2, 2)], [(2, 0)]]}, states={A: [[0, 1, 2], [1, 2]]}), ledger, rerun)
-    for life in [(2, 0), (1, 0)], [(1, 2), (2, 1)]:
+def test_term_commit_and_applied_index_never_decrease(ledger: Ledger, replay: Replay) -> None:
+    check_facts(
+        Facts(incarnations={A: [[(1, 0), (1, 2), (2, 2)], [(2, 0)]]}, states={A: [[0, 1, 2], [1, 2]]}), ledger, replay
+    )
+    for incarnation in [(2, 0), (1, 0)], [(1, 2), (2, 1)]:
         with pytest.raises(Violation, match="invariant 7"):
-            judge(Facts(lives={A: [life]}), ledger, rerun)
-    with pytest.raises(Violation, match="7: a state went back"):
-        judge(Facts(states={A: [[0, 2, 1]]}), ledger, rerun)
+            check_facts(Facts(incarnations={A: [incarnation]}), ledger, replay)
+    with pytest.raises(Violation, match="7: an applied index decreased"):
+        check_facts(Facts(states={A: [[0, 2, 1]]}), ledger, replay)
 
 
-def test_rows_are_what_the_log_makes_of_them(ledger: Ledger) -> None:
-    rerun = Rerun([written(KvPut("k", b"1"))], [])
-    judge(Facts(rows=[(A, 1, rerun.digest(1))]), ledger, rerun)
+def test_rows_must_match_the_replay(ledger: Ledger) -> None:
+    replay = Replay([log_entry(KvPut("k", b"1"))], [])
+    check_facts(Facts(rows=[(A, 1, replay.digest(1))]), ledger, replay)
     with pytest.raises(Violation, match="invariant 4"):
-        judge(Facts(rows=[(A, 1, rerun.digest(1) + 1)]), ledger, rerun)
+        check_facts(Facts(rows=[(A, 1, replay.digest(1) + 1)]), ledger, replay)
 
 
-def test_in_the_end_most_voters_have_what_was_written_last(ledger: Ledger) -> None:
+def test_quorum_must_apply_the_last_write(ledger: Ledger) -> None:
     facts = Facts(states={A: [[0, 2]], B: [[0, 1, 2]], C: [[0, 1]]})
-    judge_end(facts, ledger, 2)
+    check_quorum_caught_up(facts, ledger, 2)
     facts.states[B].append([0])
     with pytest.raises(Violation, match="17: most voters"):
-        judge_end(facts, ledger, 2)
+        check_quorum_caught_up(facts, ledger, 2)
 
 
-# --- of the log alone -----------------------------------------------------------------------------------------------------
+# --- the replayed log ---
 
 
-def written(command: Command, client: int = 0, number: int = 0) -> tuple[int, bytes]:
+def log_entry(command: Command, client: int = 0, number: int = 0) -> tuple[int, bytes]:
     return 1, encode_command(CommandHeader(1, client, number, number and 1), encode(command))
 
 
 def test_deduplicated_write_takes_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    put = written(KvPut("k", b"1"), client=1, number=1)
-    log = [written(RegisterClient("c")), put, put]
-    Rerun(log, []).update()
+    put = log_entry(KvPut("k", b"1"), client=1, number=1)
+    log = [log_entry(RegisterClient("c")), put, put]
+    Replay(log, []).verify()
     monkeypatch.setattr(Clients, "known_result", lambda self, header: None)
     with pytest.raises(Violation, match="13: a write took effect twice"):
-        Rerun(log, []).update()
+        Replay(log, []).verify()
 
 
 LOCKED = [
-    written(CreateSession("s", "", ttl_ms=10_000, lock_delay_ms=0, node_checks=())),
-    written(LockAcquire("l", "s", 0)),
-    written(KvPut("k", b"1", fence=Fence("l", 2))),
-    written(KvPut("k", b"2", fence=Fence("l", 1))),
+    log_entry(CreateSession("s", "", ttl_ms=10_000, lock_delay_ms=0, node_checks=())),
+    log_entry(LockAcquire("l", "s", 0)),
+    log_entry(KvPut("k", b"1", fence=Fence("l", 2))),
+    log_entry(KvPut("k", b"2", fence=Fence("l", 1))),
 ]
 
 
 @pytest.mark.parametrize(("holder", "token"), [("s", 1), ("other", 2)])
-def test_a_grant_has_a_token_of_its_own_and_a_newer_one(holder: str, token: int) -> None:
-    rerun = Rerun(LOCKED, [])
-    rerun.update()
-    value = rerun.answers[ALL_LOCKS][4].value
+def test_grant_must_have_a_higher_token(holder: str, token: int) -> None:
+    replay = Replay(LOCKED, [])
+    replay.verify()
+    value = replay.answers[ALL_LOCKS][4].value
     assert isinstance(value, Locks)
     again = msgspec.structs.replace(value.locks[0], holder=holder, token=token)
-    rerun.answers[ALL_LOCKS].append(rerun.answers[ALL_LOCKS][4]._replace(value=Locks((again,))))
+    replay.answers[ALL_LOCKS].append(replay.answers[ALL_LOCKS][4]._replace(value=Locks((again,))))
     with pytest.raises(Violation, match="14: a grant without a newer token"):
-        rerun.update()
+        replay.verify()
 
 
-def test_every_result_is_the_plain_models(monkeypatch: pytest.MonkeyPatch) -> None:
-    log = [*LOCKED, written(KvPut("k", b"3", cas=3))]
-    Rerun(log, []).update()
+def test_replayed_results_must_equal_the_models(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = [*LOCKED, log_entry(KvPut("k", b"3", cas=3))]
+    Replay(log, []).verify()
     monkeypatch.setattr(kv, "_lock_terms", lambda rows, command, old: None)
-    with pytest.raises(Violation, match="14: another result than the model's"):
-        Rerun(log, []).update()
+    with pytest.raises(Violation, match="14: a result differs from the model's"):
+        Replay(log, []).verify()
 
 
-def test_nothing_is_written_under_a_token_that_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fenced_write_must_have_the_current_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv, "_check_fence", lambda rows, fence: None)
-    with pytest.raises(Violation, match="14: written under a token"):
-        Rerun(LOCKED, []).update()
+    with pytest.raises(Violation, match="14: a fenced write with a stale token"):
+        Replay(LOCKED, []).verify()
 
 
-# --- of what clients were told --------------------------------------------------------------------------------------------
+# --- responses ---
 
 ONE, TWO = KvPut("k", b"1"), KvPut("k", b"2")
 
 
-def heard(asked: Body, *replies: ReplyBody) -> Hearsay:
-    """Asked after 10 seconds, when two entries were committed, and answered one second later, two seconds later, …"""
+def record_exchange(body: Body, *replies: ReplyBody) -> ResponseChecker:
+    """Record a request at 10 s and commit index 2, and its replies at intervals of one second."""
     time = count(10.0)
-    hearsay = Hearsay(lambda: next(time), lambda: 2)
-    hearsay.overhear("c", "s", Asked("c", Request(PROTOCOL_VERSION, 1, "", 0, asked)))
+    response_checker = ResponseChecker(lambda: next(time), lambda: 2)
+    response_checker.on_send("c", "s", ClientRequest("c", Request(PROTOCOL_VERSION, 1, "", 0, body)))
     for reply in replies:
-        hearsay.overhear("s", "c", Answered(1, reply, "s", 0.0))
-    return hearsay
+        response_checker.on_send("s", "c", ClientReply(1, reply, "s", 0.0))
+    return response_checker
 
 
-def told(asked: Body, *replies: ReplyBody) -> Callable[[], None]:
-    """Judge these answers; the two entries were committed after one and after two seconds."""
-    hearsay = heard(asked, *replies)
-    rerun = Rerun([written(ONE), written(TWO)], hearsay.queries)
-    return lambda: hearsay.update(rerun, [0.0, 1.0, 2.0])
+def check_of_exchange(body: Body, *replies: ReplyBody) -> Callable[[], None]:
+    """Return a check of the replies against a log whose entries were committed at 1 s and 2 s."""
+    response_checker = record_exchange(body, *replies)
+    replay = Replay([log_entry(ONE), log_entry(TWO)], response_checker.queries)
+    return lambda: response_checker.verify(replay, [0.0, 1.0, 2.0])
 
 
 def pairs(index: int) -> KvPairs:
@@ -284,102 +284,103 @@ def pairs(index: int) -> KvPairs:
 
 
 @pytest.mark.parametrize(
-    ("result", "broken"),
+    ("result", "violation"),
     [
         (Done(2, version=2), ""),
-        (Done(2, version=1), "13: a client heard of another result"),
-        (Done(1, version=1), "13: a client heard of another's write"),
+        (Done(2, version=1), "13: a client received a wrong result"),
+        (Done(1, version=1), "13: a client received the result of another write"),
     ],
 )
-def test_client_gets_the_result_of_its_own_write(result: Done, broken: str) -> None:
-    expect(broken, told(Write(msgspec.Raw(encode(TWO))), Written(result)))
+def test_client_gets_the_result_of_its_own_write(result: Done, violation: str) -> None:
+    expect(violation, check_of_exchange(Write(msgspec.Raw(encode(TWO))), Written(result)))
 
 
 @pytest.mark.parametrize(
-    ("read", "shown", "age_ms", "broken"),
+    ("read", "shown", "age_ms", "violation"),
     [
         (Read(KvGet("k")), 2, 0, ""),
-        (Read(KvGet("k")), 1, 0, "12: a read of what was not there"),
+        (Read(KvGet("k")), 1, 0, "12: a read returned a value that was not current"),
         (Read(KvGet("k"), "stale"), 1, -1, ""),
         (Read(KvGet("k"), "stale"), 1, 9500, ""),
-        (Read(KvGet("k"), "stale"), 1, 5000, "12: a read of what was not there"),
+        (Read(KvGet("k"), "stale"), 1, 5000, "12: a read returned a value that was not current"),
     ],
 )
-def test_a_read_shows_what_was_there_since_it_was_asked(read: Read, shown: int, age_ms: int, broken: str) -> None:
-    expect(broken, told(read, ReadResult(shown, pairs(shown), age_ms)))
+def test_read_must_respect_its_consistency_level(read: Read, shown: int, age_ms: int, violation: str) -> None:
+    expect(violation, check_of_exchange(read, ReadResult(shown, pairs(shown), age_ms)))
 
 
 @pytest.mark.parametrize(
-    ("views", "broken"),
+    ("views", "violation"),
     [
         ([(1, 0, 1), (2, 1, 2)], ""),
         ([(1, 0, 1), (2, 0, 2)], "15: a gap between views"),
         ([(2, 0, 2), (1, 2, 1)], "15: a view that is not newer"),
-        ([(2, 0, 1)], "15: a view of what was not there"),
+        ([(2, 0, 1)], "15: a view differs from the state"),
     ],
 )
-def test_views_follow_one_another_and_show_the_state_at_their_index(
-    views: list[tuple[int, int, int]], broken: str
-) -> None:
-    said = [View(1, index, previous, pairs(shown)) for index, previous, shown in views]
-    expect(broken, told(Subscribe(1, KvList("k"), 8), *said))
+def test_views_must_be_consecutive_and_match_their_index(views: list[tuple[int, int, int]], violation: str) -> None:
+    replies = [View(1, index, previous, pairs(shown)) for index, previous, shown in views]
+    expect(violation, check_of_exchange(Subscribe(1, KvList("k"), 8), *replies))
 
 
-def test_the_last_view_is_what_there_is() -> None:
+def test_last_view_must_show_the_final_state() -> None:
     for shown in (1, 2):
-        hearsay = heard(Subscribe(1, KvList("k"), 8), View(1, shown, 0, pairs(shown)))
-        rerun = Rerun([written(ONE), written(TWO)], hearsay.queries)
-        expect("15: a change that nobody was shown" if shown == 1 else "", partial(hearsay.judge_last_views, rerun))
+        response_checker = record_exchange(Subscribe(1, KvList("k"), 8), View(1, shown, 0, pairs(shown)))
+        replay = Replay([log_entry(ONE), log_entry(TWO)], response_checker.queries)
+        expect(
+            "15: the last view is outdated" if shown == 1 else "", partial(response_checker.check_last_views, replay)
+        )
 
 
 @pytest.mark.parametrize(("renewed", "until"), [((), 11.0), ((Renewed(10_000),), 20.0)])
-def test_a_session_lives_for_its_time(renewed: tuple[Renewed, ...], until: float) -> None:
-    """It is renewed after ten seconds. Found by seeds 47 and 50: who repeats the write that created it does not renew it."""
-    create = written(CreateSession("s", "", ttl_ms=10_000, lock_delay_ms=0, node_checks=()), client=1, number=1)
-    log = [written(RegisterClient("c")), create, create, written(ExpireSessions(1, (("s", 2),)))]
-    rerun = Rerun(log, [])
-    rerun.update()
-    hearsay = heard(RenewSession("s"), *renewed)
-    hearsay.update(rerun, [0.0, 1.0, 1.0, 9.0, until])
-    with pytest.raises(Violation, match="14: a session was ended before its time"):
-        hearsay.update(rerun, [0.0, 1.0, 1.0, 9.0, until - 1.0])
+def test_session_lives_for_its_ttl_after_creation_or_renewal(renewed: tuple[Renewed, ...], until: float) -> None:
+    """In seeds 47 and 50, a duplicate of the creating write wrongly counted as a renewal."""
+    create = log_entry(CreateSession("s", "", ttl_ms=10_000, lock_delay_ms=0, node_checks=()), client=1, number=1)
+    log = [log_entry(RegisterClient("c")), create, create, log_entry(ExpireSessions(1, (("s", 2),)))]
+    replay = Replay(log, [])
+    replay.verify()
+    response_checker = record_exchange(RenewSession("s"), *renewed)
+    response_checker.verify(replay, [0.0, 1.0, 1.0, 9.0, until])
+    with pytest.raises(Violation, match="14: a session expired early"):
+        response_checker.verify(replay, [0.0, 1.0, 1.0, 9.0, until - 1.0])
 
 
 def test_all_requests_are_answered_in_time_after_healing() -> None:
     time = count(10.0)
-    hearsay = Hearsay(lambda: next(time), lambda: 2)
-    with pytest.raises(Violation, match="17: nothing is written"):
-        hearsay.judge_end(["c"], 10.0, 20.0)
-    hearsay.overhear("c", "s", Asked("c", Request(PROTOCOL_VERSION, 1, "", 0, Write(msgspec.Raw(encode(TWO))))))
-    hearsay.overhear("s", "c", Answered(1, Written(Done(2)), "s", 0.0))
-    with pytest.raises(Violation, match="17: not everybody can read"):
-        hearsay.judge_end(["c"], 10.0, 20.0)
-    hearsay.overhear("c", "s", Asked("c", Request(PROTOCOL_VERSION, 2, "", 0, Read(KvGet("k")))))
-    hearsay.overhear("s", "c", Answered(2, ReadResult(2, pairs(2)), "s", 0.0))
-    assert hearsay.judge_end(["c"], 10.0, 20.0) == 2
-    with pytest.raises(Violation, match="17: not everybody can read"):
-        hearsay.judge_end(["c"], 10.0, 2.0)
+    response_checker = ResponseChecker(lambda: next(time), lambda: 2)
+    with pytest.raises(Violation, match="17: no write succeeds"):
+        response_checker.check_liveness(["c"], 10.0, 20.0)
+    response_checker.on_send(
+        "c", "s", ClientRequest("c", Request(PROTOCOL_VERSION, 1, "", 0, Write(msgspec.Raw(encode(TWO)))))
+    )
+    response_checker.on_send("s", "c", ClientReply(1, Written(Done(2)), "s", 0.0))
+    with pytest.raises(Violation, match="17: a client cannot read"):
+        response_checker.check_liveness(["c"], 10.0, 20.0)
+    response_checker.on_send("c", "s", ClientRequest("c", Request(PROTOCOL_VERSION, 2, "", 0, Read(KvGet("k")))))
+    response_checker.on_send("s", "c", ClientReply(2, ReadResult(2, pairs(2)), "s", 0.0))
+    assert response_checker.check_liveness(["c"], 10.0, 20.0) == 2
+    with pytest.raises(Violation, match="17: a client cannot read"):
+        response_checker.check_liveness(["c"], 10.0, 2.0)
 
 
 # --- in a run -------------------------------------------------------------------------------------------------------------
 
 
 def test_run_reports_everything_to_its_checker() -> None:
-    """A judge that hears nothing finds nothing wrong."""
     with memory_directory() as directory:
-        world = World(Options(8, seconds=5, paranoid=True), directory)  # a seed with a watcher
-        world.run()
-        world.close()
-    witness = world._witness
-    assert witness is not None
-    facts = witness.facts
-    assert all((facts.disks, facts.campaigns, facts.lives, facts.states, facts.rows))
-    assert {Written, ReadResult, View} <= {type(told.body) for told in witness.hearsay.told}
+        sim = Simulation(Options(8, seconds=5, paranoid=True), directory)  # a seed with a watcher
+        sim.run()
+        sim.close()
+    checker = sim._paranoid
+    assert checker is not None
+    facts = checker.facts
+    assert all((facts.disks, facts.campaigns, facts.incarnations, facts.states, facts.rows))
+    assert {Written, ReadResult, View} <= {type(sent.body) for sent in checker.response_checker.responses}
 
 
-def expect(broken: str, judgement: Callable[[], None]) -> None:
-    if not broken:
-        judgement()
+def expect(violation: str, run_check: Callable[[], None]) -> None:
+    if not violation:
+        run_check()
         return
-    with pytest.raises(Violation, match=broken):
-        judgement()
+    with pytest.raises(Violation, match=violation):
+        run_check()

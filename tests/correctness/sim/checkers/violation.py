@@ -1,11 +1,13 @@
-"""What ends a run: one of the numbered invariants does not hold."""
+"""The exception that ends a run when an invariant does not hold."""
 
 __all__ = ["Violation", "check"]
 
 
 class Violation(BaseException):
-    """`number` is that of the project's list of 17; 0: none of those. No `Exception`: a server answers those as faults of one
-    request."""
+    """`number` is the invariant's number in this package's docstring, or 0 for any other failure.
+
+    The class is not an `Exception`, because a server would catch that and fail only the current request.
+    """
 
     def __init__(self, number: int, text: str, **facts: object) -> None:
         self.number = number

@@ -1,7 +1,7 @@
-"""What clients do with sessions and locks, as users do it: one session, renewed or not, and what it holds and waits for.
+"""The lock workload: a client keeps one session at a time, and acquires, waits for and releases locks in it.
 
-Locks named l are tried without waiting, by sessions without lock delay, and judged from the answers alone. Those named q
-have queues; their clients' sessions may have a lock delay. The oracle judges both.
+Locks named `l…` are acquired without waiting and without lock delay, so their histories can be checked for
+linearizability. Locks named `q…` have wait queues and may have a lock delay. The oracle checks both kinds.
 """
 
 from collections.abc import Callable
@@ -25,8 +25,8 @@ from coordd.messages.command import (
 from coordd.messages.query import ListLocks, Locks
 from tests.correctness.sim.checkers.linearizability import Operation
 from tests.correctness.sim.checkers.violation import check
-from tests.correctness.sim.clients.asking import Answer
-from tests.correctness.sim.clients.keys import judge_read
+from tests.correctness.sim.clients.keys import check_read
+from tests.correctness.sim.clients.requester import Answer
 from tests.correctness.sim.clients.shared_locking import SharedLockWork
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 __all__ = ["LockWork"]
 
-SLOWEST = 0.98
-"""Part of a TTL that has certainly passed on every host's clock when it has passed on one's."""
-FOR_GOOD = 1000.0
-"""Sessions of a longer TTL than this are never left alone: nothing would free what they hold."""
+MIN_TTL_FRACTION = 0.98
+"""The fraction of a TTL that has passed on every clock once the TTL has passed on the fastest."""
+MAX_ABANDONED_TTL_S = 1000.0
+"""Sessions with a longer TTL are never abandoned, because their locks would never be released."""
 
 
 class LockWork:
@@ -45,7 +45,7 @@ class LockWork:
         self._client = client
         self._rng = client.rng
         self._queues = self._rng.happens(0.6)
-        """This client's sessions queue."""
+        """Whether this client waits for locks."""
         self._sessions = 0
         self.session = ""
         self._holding: dict[str, int] = {}
@@ -59,14 +59,14 @@ class LockWork:
             "renew": self._renew,
             "destroy": self._destroy,
         }
-        if client.mix.session_ttl < FOR_GOOD:
-            self.kinds["vanish"] = self._vanish
+        if client.mix.session_ttl < MAX_ABANDONED_TTL_S:
+            self.kinds["abandon"] = self._abandon_session
         if self._queues:
-            self.kinds |= {"wait": self._wait, "cancel": self._cancel, "look": self._look}
+            self.kinds |= {"wait": self._wait, "cancel": self._cancel, "poll": self._poll}
 
     @property
     def _now(self) -> float:
-        return self._client.around.schedule.now
+        return self._client.env.schedule.now
 
     def _lock(self) -> str:
         return f"{'q' if self._queues else 'l'}{self._rng.randrange(self._client.mix.locks)}"
@@ -91,29 +91,28 @@ class LockWork:
         self._write(CreateSession(session, "", ttl_ms=ttl, lock_delay_ms=delay_ms, node_checks=()), opened)
 
     def _promised(self, session: str, since: float) -> None:
-        """The session lives for a full TTL after `since`, by a leader's clock that may be fast."""
-        until = since + self._client.mix.session_ttl * SLOWEST
+        """Record that the session must live for a TTL after `since`, less the drift of the leader's clock."""
+        until = since + self._client.mix.session_ttl * MIN_TTL_FRACTION
         self._client.history.lifetimes[session] = until
         self._client.oracle.promised(session, until)
 
     def _renew(self) -> None:
-        session, call, client = self.session, self._now, self._client
+        session, client = self.session, self._client
 
         def renewed(answer: Answer | None) -> None:
             if answer is not None and isinstance(answer.body, Renewed):
-                self._promised(session, answer.asked_at)
+                self._promised(session, answer.sent_at)
                 self.shared.renewed(session, answer.body, client.history.lifetimes[session])
                 client.done("renewals")
             else:
                 self._ended(session)
                 client.done()
 
-        assert call >= 0
         client.requester.ask(RenewSession(session), True, renewed)
 
     def _ended(self, session: str) -> None:
         if session == self.session:
-            self._client.around.counts["sessions expired"] += 1
+            self._client.env.counts["sessions expired"] += 1
             self._forget()
 
     def _forget(self) -> None:
@@ -121,9 +120,9 @@ class LockWork:
         self._holding.clear()
         self._waiting.clear()
 
-    def _vanish(self) -> None:
-        """Go on with another session, and leave the old one, with all it holds and waits for, to its end."""
-        self._client.around.counts["sessions left"] += 1
+    def _abandon_session(self) -> None:
+        """Abandon the session with its locks and waits, so that it expires."""
+        self._client.env.counts["sessions abandoned"] += 1
         self._forget()
         self._client.done()
 
@@ -150,15 +149,15 @@ class LockWork:
     # --- locks -------------------------------------------------------------------------------------------------------
 
     def _acquire(self) -> None:
-        self._ask_for(self._lock(), 0)
+        self._request_lock(self._lock(), 0)
 
     def _wait(self) -> None:
-        """Queue, or ask how it goes; the deadline moves on."""
+        """Wait for a lock, or extend an existing wait."""
         waits = sorted(self._waiting)
         lock = self._rng.choice(waits) if waits and self._rng.happens(0.5) else self._lock()
-        self._ask_for(lock, self._rng.choice([100, 500, 2000, 10_000]))
+        self._request_lock(lock, self._rng.choice([100, 500, 2000, 10_000]))
 
-    def _ask_for(self, lock: str, wait_ms: int) -> None:
+    def _request_lock(self, lock: str, wait_ms: int) -> None:
         call, session, client = self._now, self.session, self._client
 
         def acquired(result: CommandResult | None) -> None:
@@ -166,18 +165,18 @@ class LockWork:
                 if lock.startswith("l"):
                     request = ("acquire", session)
                     client.history.add(("lock", lock), Operation(call, self._now, request, result.token))
-                self._asked(lock, session, result, wait_ms)
+                self._on_grant_result(lock, session, result, wait_ms)
             elif isinstance(result, Failure):
                 self._ended(session)
 
         self._write(LockAcquire(lock, session, wait_ms), acquired)
 
-    def _asked(self, lock: str, session: str, grant: LockGrant, wait_ms: int) -> None:
+    def _on_grant_result(self, lock: str, session: str, grant: LockGrant, wait_ms: int) -> None:
         if grant.token:
             self._granted(lock, session, grant.token)
         elif wait_ms:
             check(grant.position > 0, 14, "neither granted nor queued", lock=lock, session=session)
-            self._client.around.counts["waiters"] += 1
+            self._client.env.counts["waiters"] += 1
             if session == self.session:
                 self._waiting.add(lock)
 
@@ -187,25 +186,25 @@ class LockWork:
             self._holding[lock] = token
             if lock in self._waiting:
                 self._waiting.remove(lock)
-                self._client.around.counts["waiters granted"] += 1
+                self._client.env.counts["waiters granted"] += 1
 
-    def _look(self) -> None:
-        """Has the turn come?"""
+    def _poll(self) -> None:
+        """Read a lock to learn whether a wait was granted."""
         waits = sorted(self._waiting)
         lock, session, client = self._rng.choice(waits) if waits else self._lock(), self.session, self._client
         consistency: Consistency = self._rng.choice(["default", "consistent", "stale"])
 
         def answered(answer: Answer | None) -> None:
-            body = judge_read(client, ("lock", lock), consistency, answer) if answer else None
+            body = check_read(client, ("lock", lock), consistency, answer) if answer else None
             if body is None:
                 client.done()
                 return
             assert isinstance(body.value, Locks)
-            for found in body.value.locks:
-                if found.holder:
-                    client.history.granted(lock, found.holder, found.token)
-                if found.holder == session:
-                    self._granted(lock, session, found.token)
+            for state in body.value.locks:
+                if state.holder:
+                    client.history.granted(lock, state.holder, state.token)
+                if state.holder == session:
+                    self._granted(lock, session, state.token)
             client.done("lists")
 
         client.requester.ask(Read(ListLocks(lock), consistency), True, answered)
@@ -241,22 +240,22 @@ class LockWork:
         value = client.keys.value(key)
 
         def written(result: CommandResult | None) -> None:
-            took = isinstance(result, Done)
-            client.around.counts["fenced writes" if took else "fenced writes refused"] += 1
+            succeeded = isinstance(result, Done)
+            client.env.counts["fenced writes" if succeeded else "fenced writes refused"] += 1
             if lock.startswith("l"):
-                client.history.add(("lock", lock), Operation(call, self._now, ("fenced", token), took))
+                client.history.add(("lock", lock), Operation(call, self._now, ("fenced", token), succeeded))
             if isinstance(result, Done):
-                client.history.wrote_under(lock, token, result.index)
+                client.history.fenced_write(lock, token, result.index)
                 client.history.observe_revision(key, value, result.index)
                 client.history.add(("kv", key), Operation(call, self._now, ("put", value)))
 
         self._write(KvPut(key, value, fence=Fence(lock, token)), written)
 
     def _elect(self) -> None:
-        """Consul's recipe: a key that a session holds."""
+        """Acquire or release a key, as in Consul's leader election."""
         key = "elected"
         value = self._client.name.encode()
         session = self.session
-        holds = self._rng.happens(0.4)
-        command = KvPut(key, value, release=session) if holds else KvPut(key, value, acquire=session)
+        releases = self._rng.happens(0.4)
+        command = KvPut(key, value, release=session) if releases else KvPut(key, value, acquire=session)
         self._write(command, lambda result: self._ended(session) if isinstance(result, Failure) else None)

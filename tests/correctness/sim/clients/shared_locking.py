@@ -1,6 +1,7 @@
-"""What clients do with shared, counting and several locks at once, in the session that `locking` keeps.
+"""The workload of shared locks, semaphores and multi-lock requests, in the session of `locking.py`.
 
-The oracle judges each answer, and `reliance` what the clients believe to hold.
+The oracle checks each result, and `lock_holders.py` checks that the locks which clients believe they hold don't
+conflict.
 """
 
 from collections.abc import Callable
@@ -19,8 +20,8 @@ from coordd.messages.command import (
     ReleaseLocks,
 )
 from coordd.messages.lock import ListSessionLocks, SessionLocks, WantedLock
-from tests.correctness.sim.checkers.reliance import NAMES
-from tests.correctness.sim.clients.asking import Answer
+from tests.correctness.sim.checkers.lock_holders import NAMES
+from tests.correctness.sim.clients.requester import Answer
 
 if TYPE_CHECKING:
     from tests.correctness.sim.clients.workload import Client
@@ -35,27 +36,27 @@ class SharedLockWork:
         self._session = session
         self._tokens: dict[tuple[str, str], int] = {}
         """By session and lock."""
-        self._asked: dict[str, tuple[WantedLock, ...]] = {}
-        """What each session asked for and has not given back."""
-        self._given_up: dict[tuple[str, str], float] = {}
-        """By session and lock: when it was last given back, or for ever as long as nobody has answered that. Earlier looks say
-        nothing of the present, and those beside the release may show what is about to end."""
+        self._requested: dict[str, tuple[WantedLock, ...]] = {}
+        """The locks that each session has requested and not released."""
+        self._released_at: dict[tuple[str, str], float] = {}
+        """By session and lock: the time of the last release, or infinity while a release is in flight.
+        A read that began earlier may still show the lock as held."""
         self.kinds: dict[str, Callable[[], None]] = {
             "acquire several": self._acquire,
             "release several": self._release,
-            "look at session": self._look,
+            "poll session": self._poll,
             "write under shared": self._fenced,
             "force": self._force,
         }
 
     @property
     def _now(self) -> float:
-        return self._client.around.schedule.now
+        return self._client.env.schedule.now
 
     def _acquire(self) -> None:
         rng, session, call = self._rng, self._session(), self._now
-        if (asked := self._asked.get(session, ())) and rng.happens(0.7):
-            self._give_up(session, tuple(one.name for one in asked))
+        if (pending := self._requested.get(session, ())) and rng.happens(0.7):
+            self._release_locks(session, tuple(lock.name for lock in pending))
             return
         names = sorted(NAMES)
         rng.shuffle(names)
@@ -63,49 +64,49 @@ class SharedLockWork:
             WantedLock(name, not NAMES[name] and rng.happens(0.5), NAMES[name])
             for name in names[: rng.choice([1, 1, 2, 3])]
         )
-        if asked and rng.happens(0.6):  # how does it go?
-            wanted = asked
-        self._asked[session] = wanted
+        if pending and rng.happens(0.6):  # repeat the request to poll it
+            wanted = pending
+        self._requested[session] = wanted
         command = AcquireLocks(session, wanted, rng.choice([0, 500, 5_000, 5_000]))
 
         def acquired(result: CommandResult | None) -> None:
             if isinstance(result, AcquiredLocks):
-                for one, token in zip(wanted, result.tokens, strict=False):
-                    self._has(session, one, token, call)
+                for lock, token in zip(wanted, result.tokens, strict=False):
+                    self._granted(session, lock, token, call)
             self._client.done("writes" if result is not None else "")
 
         self._client.requester.write(command, acquired)
 
-    def _has(self, session: str, wanted: WantedLock, token: int, asked_at: float) -> None:
+    def _granted(self, session: str, wanted: WantedLock, token: int, sent_at: float) -> None:
         client, name = self._client, wanted.name
         client.history.granted(name, session, token)
-        if session != self._session() or asked_at <= self._given_up.get((session, name), -1.0):
+        if session != self._session() or sent_at <= self._released_at.get((session, name), -1.0):
             return
         if self._tokens.get((session, name)) != token:
-            client.around.counts["shared grants"] += 1
+            client.env.counts["shared grants"] += 1
         self._tokens[session, name] = token
-        client.oracle.believed.holds(session, wanted, client.history.lifetimes[session], client.oracle.locks)
+        client.oracle.lock_holders.holds(session, wanted, client.history.lifetimes[session], client.oracle.locks)
 
-    def _look(self) -> None:
-        """Has the turn come?"""
+    def _poll(self) -> None:
+        """Read the session's locks to learn whether a wait was granted."""
         session, call = self._session(), self._now
 
         def answered(answer: Answer | None) -> None:
             if answer is not None and not hasattr(answer.body, "code"):
                 assert isinstance(answer.body.value, SessionLocks)  # type: ignore[union-attr]
-                for one in answer.body.value.held:  # type: ignore[union-attr]
-                    if one.name in NAMES:
-                        self._has(session, WantedLock(one.name, one.shared, one.places), one.token, call)
+                for lock in answer.body.value.held:  # type: ignore[union-attr]
+                    if lock.name in NAMES:
+                        self._granted(session, WantedLock(lock.name, lock.shared, lock.places), lock.token, call)
             self._client.done("lists")
 
         self._client.requester.ask(Read(ListSessionLocks(session)), True, answered)
 
     def _release(self) -> None:
-        self._give_up(self._session(), tuple(name for name in sorted(NAMES) if self._rng.happens(0.7)) or ("m0",))
+        self._release_locks(self._session(), tuple(name for name in sorted(NAMES) if self._rng.happens(0.7)) or ("m0",))
 
-    def _give_up(self, session: str, names: tuple[str, ...]) -> None:
+    def _release_locks(self, session: str, names: tuple[str, ...]) -> None:
         self.forget(session, names, until=inf)
-        self._asked.pop(session, None)
+        self._requested.pop(session, None)
 
         def released(result: CommandResult | None) -> None:
             if result is not None:
@@ -115,26 +116,26 @@ class SharedLockWork:
         self._client.requester.write(ReleaseLocks(session, names), released)
 
     def forget(self, session: str, names: tuple[str, ...] = tuple(NAMES), until: float = 0.0) -> None:
-        """It relies on these locks no more, whatever looks show that begin before `until`."""
-        self._client.oracle.believed.gives_up(session, names)
+        """Stop relying on these locks, and ignore them in reads that begin before `until`."""
+        self._client.oracle.lock_holders.release(session, names)
         for name in names:
-            self._given_up[session, name] = max(self._now, until)
+            self._released_at[session, name] = max(self._now, until)
             self._tokens.pop((session, name), None)
 
     def renewed(self, session: str, answer: Renewed, until: float) -> None:
-        if lost := tuple(one.name for one in answer.lost):
+        if lost := tuple(lock.name for lock in answer.lost):
             self.forget(session, lost)
             self._client.requester.write(ReleaseLocks(session, lost), lambda _: None)  # so that others need not wait
-        self._client.oracle.believed.extend(session, until, self._client.oracle.locks)
+        self._client.oracle.lock_holders.extend(session, until, self._client.oracle.locks)
 
     def _fenced(self) -> None:
-        """The oracle knows whether the token is still good."""
+        """Write with a fencing token, which may be stale. The oracle checks the result."""
         held = sorted(self._tokens.items())
         if not held:
             self._acquire()
             return
         (_, lock), token = self._rng.choice(held)
-        key, client, counts = f"fenced-{lock}", self._client, self._client.around.counts
+        key, client, counts = f"fenced-{lock}", self._client, self._client.env.counts
 
         def written(result: CommandResult | None) -> None:
             counts["writes under shared locks" if isinstance(result, Done) else "stale writes refused"] += 1
@@ -143,11 +144,11 @@ class SharedLockWork:
         client.requester.write(KvPut(key, b"", fence=Fence(lock, token)), written)
 
     def _force(self) -> None:
-        """An operator takes a lock from whoever has it."""
+        """Force the release of a lock, as an operator would."""
         client = self._client
 
         def forced(result: CommandResult | None) -> None:
-            client.around.counts["forced releases"] += isinstance(result, Done) and result.ok
+            client.env.counts["forced releases"] += isinstance(result, Done) and result.ok
             client.done("writes" if result is not None else "")
 
         client.requester.write(ForceLockRelease(self._rng.choice(sorted(NAMES)), "drill"), forced)

@@ -1,4 +1,4 @@
-"""A watch of etcd's API, as an agent answers it, while leaders are killed, cut off and replaced, and the agent begins anew."""
+"""Tests that an etcd watch misses no event while leaders are killed and partitioned, and the agent restarts."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -28,55 +28,55 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import ALL
 from coordd_agent.etcd.watch import METHODS
 from tests.correctness.sim.virtual.environment import Options
-from tests.correctness.sim.virtual.server import Answered, Asked
-from tests.correctness.sim.world import World
+from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
+from tests.correctness.sim.world import Simulation
 from tests.unit.agent.etcd.grpc_client import NoAuthorizers
 
 NAME = "e0"
-TURN_S, PATIENCE_S = 0.02, 0.6
-OF_A_LIFE = 15
-"""Events that an agent tells before it is killed."""
+TICK_S, RETRY_AFTER_S = 0.02, 0.6
+EVENTS_PER_START = 15
+"""The number of events that the agent delivers before it is restarted."""
 (WATCH,) = METHODS
 
 
-class Agent:
-    """Its loop has the time of the simulation. Asks whichever server, and asks again where no answer comes."""
+class WatchingAgent:
+    """Runs the agent's watch handler on simulated time. Requests go to random servers, and are retried."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.targets = world._targets
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+        self.targets = sim._targets
         self.events: list[Any] = []
-        self.lives = 0
-        self._asked = 0
+        self.starts = 0
+        self._last_request = 0
         self._open: dict[int, asyncio.Future[ReplyBody]] = {}
         self._loop = asyncio.new_event_loop()
-        self._loop.time = lambda: world.around.schedule.now  # type: ignore[method-assign]
+        self._loop.time = lambda: sim.env.schedule.now  # type: ignore[method-assign]
         self._following = self._loop.create_task(self._follow())
 
     def begin(self) -> None:
-        self._turn()
-        self.world.around.schedule.after(TURN_S, self.begin)
+        self._run_loop()
+        self.sim.env.schedule.after(TICK_S, self.begin)
 
     def finish(self, servers: list[str]) -> None:
         self.targets = lambda: servers
 
-    def deliver(self, reply: Answered) -> None:
+    def deliver(self, reply: ClientReply) -> None:
         if (waiting := self._open.pop(reply.request, None)) is not None and not waiting.done():
             waiting.set_result(reply.body)
 
     def close(self) -> None:
         self._following.cancel()
-        self._turn()
+        self._run_loop()
         self._loop.close()
 
     def has_all(self, *_: object) -> bool:
-        """Of what the servers have applied."""
-        tables = [server.node.machine._rows.key_history for server in self.world.servers.values() if server.up]
+        """Return whether the watch has delivered every change that a server has applied."""
+        tables = [server.node.machine._rows.key_history for server in self.sim.servers.values() if server.up]
         last = max((at.revision for table in tables if (at := table.get("keys")) is not None), default=1 << 63)
         return bool(self.events) and self.events[-1].kv.mod_revision >= last
 
-    def _turn(self) -> None:
-        """Until all wait."""
+    def _run_loop(self) -> None:
+        """Run the event loop until all tasks wait."""
         for _ in range(30):
             self._loop.call_soon(self._loop.stop)
             self._loop.run_forever()
@@ -89,32 +89,32 @@ class Agent:
         assert isinstance(reply.result, Done)
         start = reply.result.index + 1
         while True:
-            self.lives += 1
-            caller, told = Caller(Backend(cast(Any, self), cast(Any, NoAuthorizers())), ""), 0
+            self.starts += 1
+            caller, delivered = Caller(Backend(cast(Any, self), cast(Any, NoAuthorizers())), ""), 0
             responses = WATCH.run(caller, _requests(start))
-            while told < OF_A_LIFE:
+            while delivered < EVENTS_PER_START:
                 response = await anext(responses)
                 response = wire.WatchResponse.FromString(response.SerializeToString())
                 assert not response.canceled, response
                 self.events += response.events
-                told += len(response.events)
+                delivered += len(response.events)
                 start = max(start, response.header.revision + 1) if response.events else start
             await responses.aclose()
 
     async def ask(self, body: Body, *_: object) -> ReplyBody:
-        """As `Requests`."""
+        """Send a request until it succeeds. This replaces the agent's `Requests.ask`."""
         if isinstance(body, ServersRequest):
             return Servers("c", "", ())
         while True:
-            self._asked += 1
-            waiting = self._open[self._asked] = self._loop.create_future()
-            server = self.world.around.rng.branch(f"{NAME}/{self._asked}").choice(self.targets())
-            request = Request(PROTOCOL_VERSION, self._asked, "", 1000, body)
-            self.world.around.network.send(NAME, server, Asked(NAME, request), once=True)
-            done, _pending = await asyncio.wait((waiting,), timeout=PATIENCE_S)
+            self._last_request += 1
+            waiting = self._open[self._last_request] = self._loop.create_future()
+            server = self.sim.env.rng.branch(f"{NAME}/{self._last_request}").choice(self.targets())
+            request = Request(PROTOCOL_VERSION, self._last_request, "", 1000, body)
+            self.sim.env.network.send(NAME, server, ClientRequest(NAME, request), once=True)
+            done, _pending = await asyncio.wait((waiting,), timeout=RETRY_AFTER_S)
             if done and not isinstance(reply := waiting.result(), Error):
                 return reply
-            await asyncio.sleep(TURN_S)
+            await asyncio.sleep(TICK_S)
 
     async def wait_at_server(self, body: Read, *_: object) -> ReplyBody:
         return await self.ask(replace(body, wait_ms=300))
@@ -128,15 +128,15 @@ async def _requests(start: int) -> AsyncIterator[Any]:
 
 @pytest.mark.parametrize("seed", [4])
 def test_every_change_arrives_once_and_in_order(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    world: Any = World(Options(seed, seconds=12), tmp_path)
-    agent = Agent(world)
-    world.watchers = {NAME: agent}
-    monkeypatch.setattr(world, "_shows", agent.has_all)
+    sim: Any = Simulation(Options(seed, seconds=12), tmp_path)
+    agent = WatchingAgent(sim)
+    sim.watchers = {NAME: agent}
+    monkeypatch.setattr(sim, "_shows", agent.has_all)
     try:
-        world.run()
+        sim.run()
     finally:
         agent.close()
-        world.close()
+        sim.close()
     known: dict[bytes, int] = {}
     for event in agent.events:
         key = event.kv.key
@@ -144,4 +144,4 @@ def test_every_change_arrives_once_and_in_order(tmp_path: Path, seed: int, monke
         known[key] = 0 if event.type else event.kv.mod_revision
     revisions = [event.kv.mod_revision for event in agent.events]
     assert revisions == sorted(revisions)
-    assert agent.lives > 1
+    assert agent.starts > 1

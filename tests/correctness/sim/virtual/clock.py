@@ -1,7 +1,6 @@
-"""Virtual time: one queue of what will happen, and the clocks that each server reads.
+"""Virtual time: the event queue of a run, and the clocks that servers read.
 
-`Schedule` runs actions in the order of their time; of two at the same time, the one scheduled first. Nothing here or
-elsewhere in the simulator reads a real clock, except to report how fast a run was.
+`Schedule` runs actions in order of time, and actions with equal times in the order in which they were scheduled.
 """
 
 import heapq
@@ -11,40 +10,41 @@ from typing import Any
 from tests.correctness.sim.checkers.violation import Violation
 
 __all__ = ["Clock", "Schedule"]
-MANY = 50_000
-"""Events in one second: ten times those of a busy one."""
+MAX_EVENTS_PER_S = 50_000
+"""More events count as a livelock. A busy second has a tenth of this."""
 
 
 class Schedule:
-    """What will happen, by virtual time in seconds since the start of the run."""
+    """The event queue. Times are virtual seconds since the start of the run."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.events = 0
-        self._looked = 0, 0.0
-        """Events and time at the last look at how much happens."""
+        self._last_check = 0, 0.0
+        """The event count and the time of the last livelock check."""
         self._heap: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
-        self._made = 0
+        self._sequence = 0
 
     def at(self, time: float, action: Callable[..., object], *arguments: Any) -> None:
-        """Run an action at a time; one that has passed already means now."""
-        self._made += 1
-        heapq.heappush(self._heap, (time if time > self.now else self.now, self._made, action, arguments))
+        """Schedule an action. A time in the past means now."""
+        self._sequence += 1
+        heapq.heappush(self._heap, (time if time > self.now else self.now, self._sequence, action, arguments))
 
     def after(self, delay: float, action: Callable[..., object], *arguments: Any) -> None:
         self.at(self.now + delay, action, *arguments)
 
     def run(self, until: float, stop: Callable[[], bool] | None = None) -> bool:
-        """Run everything that is due by `until`, or until `stop` says so. True if it was stopped.
+        """Run all actions that are due by `until`. Return True early if `stop` returns True.
 
-        Raises: Violation if there is no end to what happens.
+        Raises:
+            Violation: on a livelock.
         """
         heap = self._heap
         while heap and heap[0][0] <= until:
             self.now, _, action, arguments = heapq.heappop(heap)
             self.events += 1
-            if self.events % MANY == 0:
-                self._look()
+            if self.events % MAX_EVENTS_PER_S == 0:
+                self._check_livelock()
             action(*arguments)
             if stop is not None and stop():
                 return True
@@ -58,16 +58,19 @@ class Schedule:
                 return True
         return False
 
-    def _look(self) -> None:
-        events, time = self._looked
-        self._looked = self.events, self.now
+    def _check_livelock(self) -> None:
+        events, time = self._last_check
+        self._last_check = self.events, self.now
         if self.now - time < 1.0 and events:
-            raise Violation(17, "servers keep each other busy with nothing", events=self.events - events, now=self.now)
+            raise Violation(17, "livelock", events=self.events - events, now=self.now)
 
 
 class Clock:
-    """One host's clocks. The monotonic one, which counts suspend, starts anywhere and runs at its own rate, within the drift
-    a lease allows for. The wall clock runs at any rate, and somebody sets it."""
+    """One host's clocks.
+
+    The monotonic clock starts at any value, counts suspend, and drifts within the bound that leases allow. The wall
+    clock has any rate, and can be stepped.
+    """
 
     def __init__(
         self, schedule: Schedule, start: float, rate: float, wall: float = 1.7e9, wall_rate: float = 1.0
@@ -82,13 +85,13 @@ class Clock:
         return self.start + self._schedule.now * self.rate
 
     def virtual(self, reading: float) -> float:
-        """When, in virtual time, the clock will show `reading`."""
+        """Return the virtual time at which the clock will show `reading`."""
         return (reading - self.start) / self.rate
 
     def wall(self) -> float:
-        """Seconds of the Unix epoch, or what this host believes them to be."""
+        """Return this host's Unix time."""
         return self._wall + self._schedule.now * self._wall_rate
 
     def set_wall(self, change: float) -> None:
-        """Somebody sets the wall clock forward, or back."""
+        """Step the wall clock by `change` seconds."""
         self._wall = max(0.0, self._wall + change)

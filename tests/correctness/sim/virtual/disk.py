@@ -1,8 +1,8 @@
-"""A data folder, and what a power cut makes of it.
+"""A server's data directory, with power failures and bit flips.
 
-A cut-off life's files are copied to a new folder, as they were or torn, and the next life opens those: whatever the old
-store still holds open can then do no harm. What was synced stays. Of the rest, log, journal, mark, state, snapshots on their way
-and names, any part arrives.
+At a power failure the files are copied to a new directory, possibly torn, and the next incarnation opens the copy.
+So files that the old store still has open can do no harm. Synced data survives. Of unsynced data and directory
+entries, any part may survive.
 """
 
 import contextlib
@@ -28,13 +28,13 @@ from coordd.storage.snapshot_store import SnapshotStore
 from coordd.storage.throttle import Throttle
 from coordd.storage.writer import CompactLog, InstallBase, Job
 from coordd.types import Index, LogWrite
-from tests.correctness.sim.randomness import Chance
-from tests.correctness.sim.virtual.condition import Condition
-from tests.correctness.sim.virtual.environment import Surroundings
-from tests.correctness.sim.virtual.files import VirtualFiles
-from tests.correctness.sim.virtual.helper import VirtualHelper, Work
+from tests.correctness.sim.randomness import SeededRandom
+from tests.correctness.sim.virtual.disk_health import DiskHealth
+from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.machine import WatchedMachine
-from tests.correctness.sim.virtual.tearing import mixed, torn
+from tests.correctness.sim.virtual.snapshot_store import VirtualSnapshotStore
+from tests.correctness.sim.virtual.torn_writes import mixed, torn
+from tests.correctness.sim.virtual.worker import VirtualWorker, Work
 from tests.correctness.sim.virtual.writer import VirtualWriter
 from tests.unit.storage.wal import read_frames
 
@@ -44,44 +44,41 @@ _WAL = "raft.db-wal"
 _DATABASE = "raft.db"
 _MARK = "high_water"
 _HEADER = 32
-"""Bytes of a WAL's header, which SQLite syncs by itself before anything follows it."""
+"""The size of a WAL's header, which SQLite syncs before it writes any frame."""
 
 
 TRIES = 50
-"""Places looked at for one that holds something, before a bit is flipped."""
+"""The number of random offsets to try in search of a nonzero byte to corrupt."""
 
 
 class _PowerLost(BaseException):
-    """Raised inside shipped code, where the power goes."""
+    """Raised inside production code at the point where the power fails."""
 
 
 class Disk:
-    """One data folder at a time."""
-
-    def __init__(self, around: Surroundings, host: str, rng: Chance) -> None:
-        self._around = around
+    def __init__(self, env: Environment, host: str, rng: SeededRandom) -> None:
+        self._env = env
         self._host = host
         self._rng = rng
         self._copies = 0
-        self.condition = Condition()
+        self.health = DiskHealth()
         self.state_damage = ""
-        """What `open` found wrong with the state: another one must take its place."""
+        """The corruption that `open` found in the state, which must then be replaced."""
         self.verified: WatchedMachine | None = None
-        """The state that `open` found whole, if it can be used as it is."""
+        """The state that `open` verified, if it can be used as it is."""
         self.flipped = False
-        """A bit of log or mark has turned round: what one flip damages the others must make good."""
+        """Whether the log, journal or mark has had a bit flip. Their redundancy covers only one."""
         self._synced = b"", 0
         """Header and length of the state's WAL when it was last synced."""
-        self.directory = around.folder / f"{host}-0"
+        self.directory = env.directory / f"{host}-0"
 
     @property
     def files(self) -> SnapshotStore:
         pace = Throttle(clock=lambda: 0.0, wait=lambda _: None)
-        return VirtualFiles(self.directory, pace, lambda: f"{self._rng.getrandbits(128):032x}", self.condition)
+        return VirtualSnapshotStore(self.directory, pace, lambda: f"{self._rng.getrandbits(128):032x}", self.health)
 
     def open(self) -> LogStore:
-        """The store judges what it finds, and the state it names is examined, as the daemon does it. A new folder gets an
-        identity from the seed."""
+        """Open the log store and verify the state file, as the daemon does. A new directory gets a seeded identity."""
 
         def identity(name: str) -> Identity:
             return Identity(name, f"{self._rng.getrandbits(128):032x}")
@@ -98,7 +95,7 @@ class Disk:
 
         self.state_damage, self.verified = "", None
 
-        tuning = self._around.tuning
+        tuning = self._env.tuning
         with (
             mock.patch.object(log_store, "new_identity", identity),
             mock.patch.object(log_store, "next_boot", lambda last: last + 1),
@@ -108,52 +105,58 @@ class Disk:
             )
 
     def flip(self) -> str:
-        """One bit of one file turns round, seen by nobody. Returns of which; "" if there is none to take. What a server has
-        promised meets that once on a disk; a state may be damaged again and again."""
+        """Flip one bit in one file, and return the kind of file, or "" if there is none.
+
+        The log, journal and high-water mark get at most one flip per disk. State files can get any number.
+        """
         names = sorted(path.name for path in self.directory.iterdir() if path.name.startswith("state-"))
         states = [name for name in names if name.endswith(".db")]
         wals = [name for name in names if name.endswith("-wal")]
         files = {"state": states, "state wal": wals}
         if not self.flipped:
             files |= {"log": [_DATABASE], "log wal": [_WAL], "journal": [JOURNAL], "mark": [_MARK]}
-        found = [(kind, name) for kind, all_names in files.items() for name in all_names if self._content(name)]
-        if not found:
+        candidates = [(kind, name) for kind, all_names in files.items() for name in all_names if self._content(name)]
+        if not candidates:
             return ""
-        (one,) = self._rng.choices(found, [4 if kind == "log wal" else 1 for kind, _ in found])
-        kind, name = one
+        (chosen,) = self._rng.choices(candidates, [4 if kind == "log wal" else 1 for kind, _ in candidates])
+        kind, name = chosen
         self.flipped |= not kind.startswith("state")
         path = self.directory / name
         content = path.read_bytes()
-        places = (self._rng.randrange(len(content)) for _ in range(TRIES))
-        self._turn(path, next((place for place in places if content[place]), 0))  # most of a small database is empty
+        offsets = (self._rng.randrange(len(content)) for _ in range(TRIES))
+        self._flip_bit(
+            path, next((offset for offset in offsets if content[offset]), 0)
+        )  # most of a small database is empty
         return kind
 
     def end_of_log(self) -> int:
-        """Where the newest transaction ends in the log's WAL."""
+        """Return the offset at which the last transaction in the log's WAL ends."""
         return read_frames(self.directory / _WAL).end
 
-    def forget_from(self, end: int) -> bool:
-        """A bit turns round in the transaction that ended there: it and all behind it are as if they had never been. False:
-        the WAL has begun anew since, or this disk has had its flip."""
+    def lose_transaction(self, end: int) -> bool:
+        """Flip a bit in the WAL transaction that ends at `end`, which loses it and all later ones.
+
+        Return False if the WAL was reset since, or if this disk has already had its flip.
+        """
         path = self.directory / _WAL
         wal = read_frames(path)
         if self.flipped or not wal.page_size < end <= wal.end:
             return False
         self.flipped = True
-        self._turn(path, end - self._rng.randint(1, wal.page_size))
+        self._flip_bit(path, end - self._rng.randint(1, wal.page_size))
         return True
 
-    def _turn(self, path: Path, place: int) -> None:
+    def _flip_bit(self, path: Path, offset: int) -> None:
         with path.open("r+b") as file:
-            file.seek(place)
+            file.seek(offset)
             (byte,) = file.read(1)
-            file.seek(place)
+            file.seek(offset)
             file.write(bytes([byte ^ 1 << self._rng.randrange(8)]))
 
     def damage(self, state_file: str) -> str:
-        """What is wrong with this state for whoever reads it now.
+        """Return the corruption that a reader of this state file would find now, or "".
 
-        A bit of the WAL that no reader looks at may be wrong as well: a start does, and then gives the state up.
+        A flipped bit in a WAL frame that no reader needs is only found at the next start.
         """
         try:
             examine(str(self.directory / state_file))
@@ -162,7 +165,7 @@ class Disk:
         return ""
 
     def resync(self) -> bool:
-        """As `coordd --refill` does it. False: it can't be done, since the mark is damaged."""
+        """Discard the log, as the operator's resync command does. Return False if the high-water mark is corrupt."""
         try:
             discard_log(self.directory, self._host)
         except DamagedError:
@@ -170,20 +173,20 @@ class Disk:
         return True
 
     def wipe(self) -> None:
-        """A new disk in a server that is down: it will start as somebody else."""
+        """Replace the disk of a stopped server, which will start with a new ID."""
         shutil.rmtree(self.directory)
         self._renew()
 
     def _renew(self) -> Path:
         self._copies += 1
-        self.directory = self._around.folder / f"{self._host}-{self._copies}"
+        self.directory = self._env.directory / f"{self._host}-{self._copies}"
         return self.directory
 
-    # --- power cuts --------------------------------------------------------------------------------------------------
+    # --- power failures ---
 
-    def cut(self, writer: VirtualWriter, helper: VirtualHelper | None = None, state_file: str = "") -> str:
-        """The power goes, or the process is killed. Returns what became of the work under way."""
-        jobs, work, old = writer.end(), helper.end() if helper else None, self.directory
+    def power_off(self, writer: VirtualWriter, worker: VirtualWorker | None = None, state_file: str = "") -> str:
+        """Simulate a power failure or a kill, and return what happened to the work in progress."""
+        jobs, work, old = writer.end(), worker.end() if worker else None, self.directory
         if jobs and (work is None or self._rng.happens(0.5)):
             fate = self._interrupt_jobs(writer, jobs)
         elif work is not None:
@@ -201,7 +204,7 @@ class Disk:
         return fate
 
     def leave(self) -> None:
-        """The process has ended by itself, but could not close its log: what it still has open does no harm."""
+        """Move to a copy of the directory after the process exited without closing its log."""
         old = self.directory
         self._copy()
         self._release(old)
@@ -213,7 +216,7 @@ class Disk:
         shutil.rmtree(old)
 
     def _copy(self) -> None:
-        """What is written from now on does not reach the disk."""
+        """Switch to a copy of the directory, so that later writes through open files are lost."""
         old = self.directory
         shutil.copytree(old, self._renew())
 
@@ -222,14 +225,14 @@ class Disk:
         return path.read_bytes() if path.exists() else b""
 
     def state_synced(self, state_file: str) -> None:
-        """SQLite has synced the state's WAL, as it does before it moves anything into the file."""
+        """Record that SQLite has synced the state's WAL, as it does before a checkpoint."""
         path = self.directory / f"{state_file}-wal"
         if path.exists():
             with path.open("rb") as file:
                 self._synced = file.read(_HEADER), path.stat().st_size
 
     def applied_without_wal(self, state_file: str) -> Index | None:
-        """What the file holds alone; None if it can't be read as a state."""
+        """Return the applied index in the state file without its WAL, or None if the file is unreadable."""
         alone = f"file:{self.directory / state_file}?mode=ro&immutable=1"
         try:
             with contextlib.closing(sqlite3.connect(alone, uri=True)) as file:
@@ -238,34 +241,34 @@ class Disk:
             return None
 
     def _lose_state(self, name: str) -> None:
-        """What was written to the state's WAL since its last sync may be lost."""
+        """Keep, drop or tear the unsynced part of the state's WAL."""
         fate, wal = self._rng.choice(["kept", "kept", "lost", "torn"]), self._content(name)
         if fate == "kept" or not wal:
             return
         header, length = self._synced
-        synced = wal[: length if header == wal[:_HEADER] else _HEADER]  # one with another header was begun anew
+        synced = wal[: length if header == wal[:_HEADER] else _HEADER]  # a different header means a reset WAL
         (self.directory / name).write_bytes(synced if fate == "lost" else torn(synced, wal, self._rng))
         (self.directory / name.replace("-wal", "-shm")).unlink(missing_ok=True)
 
     def _lose_unsynced(self, path: Path) -> None:
-        """A file of which nothing was synced."""
+        """Keep, delete, empty or tear a file that was never synced."""
         fate = self._rng.choice(["kept", "gone", "empty", "torn"])
         if fate == "gone":
             path.unlink()
         elif fate != "kept":
             path.write_bytes(b"" if fate == "empty" else torn(b"", path.read_bytes(), self._rng))
 
-    # --- in the middle of the log writer's work ----------------------------------------------------------------------
+    # --- power failure during a log write ---
 
-    def _interrupt_jobs(self, writer: VirtualWriter, under_way: list[Job]) -> str:
-        """Decide, and carry out what reaches the disk before the power goes."""
+    def _interrupt_jobs(self, writer: VirtualWriter, jobs: list[Job]) -> str:
+        """Draw how far the log writer's current jobs get, and perform that part."""
         fate = self._rng.choice(["lost", "done", "torn", "torn", "mark torn"])
-        writes = [job for job in under_way if isinstance(job, LogWrite)]
-        (first, *_) = under_way
+        writes = [job for job in jobs if isinstance(job, LogWrite)]
+        (first, *_) = jobs
         if fate == "lost":
             return fate
         if isinstance(first, InstallBase | CompactLog):
-            self._around.invariants.in_doubt(writer.server, first.base)  # the judge finds out at the next start
+            self._env.invariants.base_interrupted(writer.server, first.base)  # resolved at the next start
         elif not writes:
             return "lost"
         before = {name: self._content(name) for name in (_WAL, _DATABASE)}
@@ -287,15 +290,16 @@ class Disk:
 
     @contextlib.contextmanager
     def _power_lost_at_the_mark(self, fate: str, before: dict[str, bytes]) -> Iterator[list[str]]:
-        """Entries reach the files, the mark that would vouch for them does not, or is torn; or the one that is lowered
-        before entries are replaced; or a record of the journal is torn. Yields the list of what was lost, empty while
-        nothing was."""
+        """Fail the power at the next write of the high-water mark or the journal, which is then lost or torn.
+
+        Yield a list that names the lost write once there is one.
+        """
         lost: list[str] = []
-        genuine, genuine_record = HighWater.write, Journal.write
+        real_write, real_write_record = HighWater.write, Journal.write
 
         def write_record(journal: Journal, content: bytes) -> None:
             old = self._content(JOURNAL)
-            genuine_record(journal, content)
+            real_write_record(journal, content)
             if fate != "done":
                 new = self._content(JOURNAL)
                 lost.append("journal torn")
@@ -309,13 +313,13 @@ class Disk:
         def write(high_water: HighWater, new: Mark) -> None:
             lowering = all(self._content(name) == content for name, content in before.items())
             if fate == "done" or (lowering and (fate == "torn" or self._rng.happens(0.5))):
-                genuine(high_water, new)
+                real_write(high_water, new)
             elif fate == "torn":
                 lost.append("torn")
                 raise _PowerLost
             else:
                 old = self._content(_MARK)
-                genuine(high_water, new)
+                real_write(high_water, new)
                 lost.append("mark torn")
                 self._copy()
                 (self.directory / _MARK).write_bytes(_torn_slot(old, self._content(_MARK), self._rng))
@@ -329,16 +333,16 @@ class Disk:
             yield lost
 
     def _copy_torn(self, before: dict[str, bytes]) -> None:
-        """Of what the last transaction changed in the WAL a part arrives."""
+        """Switch to a copy in which the last WAL transaction may be torn."""
         self._copy()
         wal, database = self._content(_WAL), self._content(_DATABASE)
         if database == before[_DATABASE] and not self._rng.happens(0.25):
             (self.directory / _WAL).write_bytes(torn(wal[:_HEADER] + before[_WAL][_HEADER:], wal, self._rng))
 
-    # --- in the middle of the helper's work --------------------------------------------------------------------------
+    # --- power failure during background work ---
 
     def _interrupt_work(self, work: Work, state_file: str) -> str:
-        """Building, verifying or moving the state's WAL: it ends before the first, second, … sync, or after the last."""
+        """Run a snapshot or checkpoint job, and fail the power before a random sync or after the last one."""
         before, names = self._content(state_file), set(os.listdir(self.directory))
         syncs = self._rng.randint(0, 2)
 
@@ -379,7 +383,7 @@ class Disk:
         return "checkpoint torn"
 
     def _lose_names(self, before: set[str]) -> None:
-        """What was created or renamed and not synced may have its old name, or none."""
+        """Possibly undo the file creations and renames that were not synced."""
         if self._rng.happens(0.5):
             return
         now = set(os.listdir(self.directory))
@@ -391,8 +395,8 @@ class Disk:
                 (self.directory / made).unlink()
 
 
-def _torn_slot(before: bytes, after: bytes, rng: Chance) -> bytes:
-    """The slot that was being written, cut anywhere."""
-    differs = [place for place, (one, other) in enumerate(zip(before, after, strict=True)) if one != other]
+def _torn_slot(before: bytes, after: bytes, rng: SeededRandom) -> bytes:
+    """Return the file with the changed slot written only up to a random byte."""
+    differs = [offset for offset, (old, new) in enumerate(zip(before, after, strict=True)) if old != new]
     cut = rng.randint(differs[0], differs[-1] + 1) if differs else 0
     return after[:cut] + before[cut:]

@@ -1,11 +1,11 @@
-"""The replicated state, watched: the shipped one on a real file."""
+"""The production state machine on a real file, with hooks for the checkers and for disk faults."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Self
 
 from coordd.state.machine import Applied, Machine
 from coordd.types import Index, Term
-from tests.correctness.sim.virtual.condition import Condition
+from tests.correctness.sim.virtual.disk_health import DiskHealth
 
 __all__ = ["OnApply", "WatchedMachine"]
 
@@ -14,31 +14,31 @@ OnApply = Callable[[Index, Sequence[tuple[Term, bytes]], Sequence[Applied], int]
 
 
 class WatchedMachine(Machine):
-    """`on_apply` hears of every batch, `on_sync` when the file was synced: with what it holds."""
+    """Calls `on_apply` after each batch, and `on_sync` with the applied index after each sync."""
 
     on_apply: OnApply
     on_sync: Callable[[Index], None]
-    condition: Condition
+    health: DiskHealth
     _unpublished: tuple[list[tuple[Term, bytes]], list[Applied]] | None = None
 
-    def watched(self, on_apply: OnApply, on_sync: Callable[[Index], None], condition: Condition) -> Self:
-        """To be called once, when it was opened."""
-        self.on_apply, self.on_sync, self.condition = on_apply, on_sync, condition
+    def watched(self, on_apply: OnApply, on_sync: Callable[[Index], None], health: DiskHealth) -> Self:
+        """Install the hooks. Call this once, after opening."""
+        self.on_apply, self.on_sync, self.health = on_apply, on_sync, health
         self.space_changed()
         on_sync(self.applied)
         return self
 
     def space_changed(self) -> None:
-        self.condition.limit(self._connection)
+        self.health.limit(self._connection)
 
     def checkpoint(self) -> bool:
-        with self.condition.writing():
+        with self.health.writing():
             complete = super().checkpoint()
         self.on_sync(self.applied)
         return complete
 
     def commit(self) -> None:
-        with self.condition.writing():
+        with self.health.writing():
             super().commit()
 
     def apply(self, first: Index, entries: Iterable[tuple[Term, bytes]], **options: Any) -> list[Applied]:
@@ -53,7 +53,7 @@ class WatchedMachine(Machine):
             applied = super().apply(first, noted(), **options)
             self._unpublished = taken, applied
             return applied
-        with self.condition.writing():
+        with self.health.writing():
             applied = super().apply(first, noted(), **options)
         self.on_apply(first, taken, applied, self.digest)
         return applied

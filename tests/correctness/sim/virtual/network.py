@@ -1,30 +1,29 @@
-"""The virtual network: every message between two names takes its time, or is lost, doubled or overtaken.
+"""The virtual network, which delays, drops, duplicates and reorders messages between named hosts.
 
-Links behave as TCP connections that break: in order unless the run reorders, and what is cut off is lost, at the moment
-of sending as well as at the moment of arriving.
+A link is FIFO unless its conditions reorder. A partition drops a message both when it is sent and when it arrives.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.clock import Schedule
 
 __all__ = ["PERFECT", "Conditions", "Link", "Network"]
 
 Link = tuple[str, str]
-"""(sender, receiver): the way back is another link."""
+"""(sender, receiver): each direction is a separate link."""
 
 
 class Conditions(NamedTuple):
-    """How a link treats messages. Times in seconds, the others are probabilities."""
+    """A link's delays in seconds, and its probabilities of faults."""
 
     least_delay: float = 0.0003
     mean_delay: float = 0.0005
-    """On top of the least, exponentially distributed."""
+    """The mean of an exponentially distributed extra delay."""
     loss: float = 0.0
-    doubling: float = 0.0
+    duplication: float = 0.0
     reordering: float = 0.0
 
 
@@ -34,9 +33,11 @@ Deliver = Callable[[str, object], None]
 
 
 class Network:
-    """`deliver(receiver, message)` is called in virtual time, by the schedule."""
+    """Calls `deliver(receiver, message)` at each message's arrival time."""
 
-    def __init__(self, schedule: Schedule, rng: Chance, deliver: Deliver, conditions: Conditions = PERFECT) -> None:
+    def __init__(
+        self, schedule: Schedule, rng: SeededRandom, deliver: Deliver, conditions: Conditions = PERFECT
+    ) -> None:
         self._schedule = schedule
         self._rng = rng
         self._deliver = deliver
@@ -45,24 +46,26 @@ class Network:
         self._down: Counter[Link] = Counter()
         self._newest: dict[Link, float] = {}
         self.fates: Counter[str] = Counter()
-        self.overhear: Callable[[str, str, object], None] = lambda sender, receiver, message: None
-        """Hears of everything that leaves, lost later or not."""
+        self.on_send: Callable[[str, str, object], None] = lambda sender, receiver, message: None
+        """Called for every message that is sent, even if it is lost later."""
 
-    def send(self, sender: str, receiver: str, message: object, *, once: bool = False, surely: bool = False) -> bool:
-        """False: dropped before it left, as a socket notices that has no connection. `once`: it may get lost, but is
-        never doubled, as on one connection. `surely`: nor lost nor overtaken, as on one whose end is noticed."""
+    def send(self, sender: str, receiver: str, message: object, *, once: bool = False, reliable: bool = False) -> bool:
+        """Send a message. Return False if the link is down, as a socket without a connection would.
+
+        With `once` the message is never duplicated. With `reliable` it is also neither lost nor reordered.
+        """
         link = (sender, receiver)
         if self._down[link]:
             self.fates["cut"] += 1
             return False
-        self.overhear(sender, receiver, message)
-        conditions = PERFECT if surely else self._unusual.get(link, self.usual)
+        self.on_send(sender, receiver, message)
+        conditions = PERFECT if reliable else self._unusual.get(link, self.usual)
         if self._rng.happens(conditions.loss):
             self.fates["lost"] += 1
             return True
         self._start(link, message, conditions)
-        if not once and self._rng.happens(conditions.doubling):
-            self.fates["doubled"] += 1
+        if not once and self._rng.happens(conditions.duplication):
+            self.fates["duplicated"] += 1
             self._start(link, message, conditions)
         return True
 
@@ -85,14 +88,14 @@ class Network:
         self._deliver(link[1], message)
 
     def cut(self, links: Iterable[Link]) -> None:
-        """Cuts add up: a link works again when each of them was mended."""
+        """Take links down. Partitions nest: a link recovers once each of its cuts is undone by `reconnect`."""
         self._down.update(links)
 
     def reconnect(self, links: Iterable[Link]) -> None:
         self._down.subtract(links)
 
     def connected(self, one: str, other: str) -> bool:
-        """Both ways."""
+        """Return whether the links in both directions are up."""
         return not self._down[one, other] and not self._down[other, one]
 
     def change(self, links: Iterable[Link], conditions: Conditions) -> None:
@@ -103,7 +106,7 @@ class Network:
             self._unusual.pop(link, None)
 
     def heal(self) -> None:
-        """Every link works again, perfectly."""
+        """End all partitions and link faults."""
         self._down.clear()
         self._unusual.clear()
         self.usual = PERFECT

@@ -1,8 +1,8 @@
-"""One server: the daemon's parts on virtual time, network and disk.
+"""One simulated server: the production components on virtual time, network and disk.
 
-Core, node, API, proposals, reads, watches, the leader's duties, snapshots, upkeep, stores and state are shipped; this file is
-what `server/daemon.py` is to them: it gives them ports of its own and turns their loop. What comes in waits until the loop, which
-has a latency of its own, takes it up. A crash takes everything in a life but the disk.
+This module replaces `server/daemon.py`. It injects simulated dependencies into the core, node, API, snapshots and
+storage, and runs their event loop. Input waits in an inbox until the next loop iteration, which has a random
+latency. A crash loses everything but the disk.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -45,38 +45,38 @@ from coordd.storage.recovery import Recovered
 from coordd.storage.reserve import Reserve
 from coordd.storage.writer import ChainFound, Completion, LogCompacted
 from coordd.types import Configuration, Index, Member, ServerId, Term, server_name
+from tests.correctness.sim.checkers.core_view import view_of
 from tests.correctness.sim.checkers.ledger import TermLog
-from tests.correctness.sim.checkers.look import look
 from tests.correctness.sim.checkers.violation import Violation, check
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.clock import Clock
 from tests.correctness.sim.virtual.disk import Disk
-from tests.correctness.sim.virtual.environment import Surroundings
-from tests.correctness.sim.virtual.helper import VirtualHelper
+from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.machine import WatchedMachine
+from tests.correctness.sim.virtual.worker import VirtualWorker
 from tests.correctness.sim.virtual.writer import VirtualWriter
 
-__all__ = ["Answered", "Asked", "Server"]
+__all__ = ["ClientReply", "ClientRequest", "VirtualServer"]
 
-ALL = 1 << 40
+ALL_BYTES = 1 << 40
 """More bytes than any log here has."""
 ROUNDING = 1e-7
 """Seconds added to a deadline, so that the server's own clock, whose rate is not 1, has certainly passed it."""
 _SLICE_SECONDS = 0.002
-OFTEN = 0.25
+TICK_S = 0.25
 
 
-class Asked(NamedTuple):
-    """A client's request on its way."""
+class ClientRequest(NamedTuple):
+    """A client's request on the network."""
 
     client: str
     request: Request
     committed: Index = 0
-    """A linearizable read must see at least this: all that was committed when it was asked."""
+    """The commit index when the request was sent. A linearizable read must reflect it."""
 
 
-class Answered(NamedTuple):
-    """And its answer."""
+class ClientReply(NamedTuple):
+    """A server's reply on the network."""
 
     request: int
     body: ReplyBody
@@ -85,46 +85,46 @@ class Answered(NamedTuple):
 
 
 class _WatchedRaft(Raft):
-    """The shipped core; the judge sees every output before it is acted on."""
+    """The production core, whose output is checked before the server acts on it."""
 
-    def __init__(self, settings: RaftSettings, rng: Rng, server: "Server") -> None:
+    def __init__(self, settings: RaftSettings, rng: Rng, server: "VirtualServer") -> None:
         super().__init__(settings, rng)
         self._server = server
 
     def step(self, event: Event, now: float) -> Output:
-        server, around = self._server, self._server.around
+        server, env = self._server, self._server.env
         if isinstance(event, ReadRequested):
-            around.invariants.read_asked(server.id, event.read)
-        around.say(server.name, "step", event)
+            env.invariants.read_requested(server.id, event.read)
+        env.record(server.name, "step", event)
         output = super().step(event, now)
-        around.counts["steps"] += 1
+        env.counts["steps"] += 1
         for fact in output.log_events:
-            around.say(server.name, "fact", fact)
-            around.counts[f"fact {fact.name}"] += 1
-        around.invariants.stepped(server.id, output, look(self))
-        around.oracle.committed()
+            env.record(server.name, "fact", fact)
+            env.counts[f"fact {fact.name}"] += 1
+        env.invariants.stepped(server.id, output, view_of(self))
+        env.oracle.committed()
         if output.leadership_changed and self.role is Role.LEADER:
-            server.on_office(server)
+            server.on_elected(server)
         return output
 
 
 class _Log:
-    """What the care for the state says."""
+    """Counts and traces the server's log messages."""
 
-    def __init__(self, server: "Server") -> None:
+    def __init__(self, server: "VirtualServer") -> None:
         self._server = server
 
     def info(self, event: str, detail: str = "") -> None:
-        self._server._reported(event, detail)
+        self._server._record_log(event, detail)
 
     warning = info
 
     def error(self, event: str, **values: object) -> None:
-        self._server._reported(event, str(values))
+        self._server._record_log(event, str(values))
 
 
 class _NoSocket:
-    """Requests come in as calls."""
+    """A client socket that is always empty, because requests arrive through `deliver`."""
 
     def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         yield from ()
@@ -139,47 +139,46 @@ class _NoSocket:
         return []
 
 
-class Server:
-    """One host by name. `up` while a process lives on it; each life is one `start` to one `crash` or `stop`."""
+class VirtualServer:
+    """A named host. Each incarnation of its process lasts from `start` to `crash` or `stop`."""
 
     cluster_id = "sim"
 
-    def __init__(self, around: Surroundings, name: str, chance: Chance) -> None:
-        self.around = around
+    def __init__(self, env: Environment, name: str, rng: SeededRandom) -> None:
+        self.env = env
         self.name = name
-        self._chance = chance
+        self._rng = rng
         self.clock = Clock(
-            around.schedule,
-            chance.uniform(10, 1000),
-            chance.uniform(0.99, 1.01),
-            1.7e9 + chance.uniform(-5, 5),
-            chance.uniform(0.9, 1.1),
+            env.schedule,
+            rng.uniform(10, 1000),
+            rng.uniform(0.99, 1.01),
+            1.7e9 + rng.uniform(-5, 5),
+            rng.uniform(0.9, 1.1),
         )
-        self.disk = Disk(around, name, chance.branch("disk"))
-        self._connections = chance.branch("connections")
+        self.disk = Disk(env, name, rng.branch("disk"))
+        self._connections = rng.branch("connections")
         self.is_up: Callable[[str], bool] = lambda name: True
         self.id = ServerId("")
         self.up = False
-        self.life = 0
+        self.incarnation = 0
         self.paused = False
         self.refused = False
-        """Its process does not start: the log is damaged."""
-        self.on_death: Callable[[Server], None] = lambda server: None
-        """The process ended by itself, as its disk failed."""
-        self.on_office: Callable[[Server], None] = lambda server: None
-        """It has been elected."""
+        """The process refuses to start, because its log is corrupt."""
+        self.on_exit: Callable[[VirtualServer], None] = lambda server: None
+        """Called when the process has exited on a disk error."""
+        self.on_elected: Callable[[VirtualServer], None] = lambda server: None
         self._state_synced: Index = 0
-        """What the disk surely holds of the state."""
+        """The applied index up to which the state is durable."""
         self.node: Node
         self.writer: VirtualWriter
-        self.worker: VirtualHelper
-        self.flusher: VirtualHelper
+        self.worker: VirtualWorker
+        self.flusher: VirtualWorker
         self.snapshots: Snapshots
 
-    # --- lives -------------------------------------------------------------------------------------------------------
+    # --- starting and stopping ---
 
     def format(self) -> ServerId:
-        """Use the empty data folder for the first time."""
+        """Initialize the empty data directory, and return the new server ID."""
         store = self.disk.open()
         self.id = store.identity.server
         store.close()
@@ -193,33 +192,33 @@ class Server:
             store = self.disk.open()
             self._start(store)
         except DamagedError as error:
-            if not self.disk.condition.faulty:
+            if not self.disk.health.faulty:
                 raise
             if store is not None:
                 store.abandon()
-                self.around.invariants.ended(self.id)
+                self.env.invariants.stopped(self.id)
             self.refused = True
-            self.around.counts["starts refused"] += 1
-            self.around.say(self.name, "refused", str(error))
+            self.env.counts["starts refused"] += 1
+            self.env.record(self.name, "refused", str(error))
 
     def _start(self, store: LogStore) -> None:
-        around = self.around
+        env = self.env
         self.id = store.identity.server
         recovered = self._recover(store)
-        self._report(store, recovered)
+        self._check_recovery(store, recovered)
         files, base = self.disk.files, recovered.base
         if self.disk.state_damage:
-            around.counts["states damaged"] += 1
+            env.counts["states damaged"] += 1
             files.quarantine(base.state_file)
         files.remove_all_but({base.state_file})
         machine = self._open_state(files.state_path(base), examined=True, verified=self.disk.verified)
-        around.invariants.restored(self.id, machine.applied)
+        env.invariants.restored(self.id, machine.applied)
         if machine.applied:
-            around.invariants.resembles(self.id, machine.applied, machine.digest)
-        self.life += 1
+            env.invariants.check_digest(self.id, machine.applied, machine.digest)
+        self.incarnation += 1
         self._assemble(store, machine)
-        around.counts["starts"] += 1
-        around.say(self.name, "start", recovered)
+        env.counts["starts"] += 1
+        env.record(self.name, "start", recovered)
         try:
             self.node.start(self.id, store.identity.boot, recovered, self.now())
         except DamagedError:
@@ -229,7 +228,7 @@ class Server:
         self._set_timer()
 
     def _recover(self, store: LogStore) -> Recovered:
-        """What the storage remembers; a new server's state file gets its name first."""
+        """Recover the log store. On a new server, first give the state file a name."""
         recovered = store.recover()
         if recovered.base.state_file:
             return recovered
@@ -240,7 +239,7 @@ class Server:
         self, path: str, *, examined: bool = False, verified: WatchedMachine | None = None
     ) -> WatchedMachine:
         name = Path(path).name
-        if self.disk.condition.full and not examined:
+        if self.disk.health.full and not examined:
             raise DiskFullError(f"no space left for {path}: the simulated disk is full")
 
         def synced(applied: Index) -> None:
@@ -249,47 +248,47 @@ class Server:
 
         machine = verified or WatchedMachine.open(path, examined=examined)
         assert isinstance(machine, WatchedMachine)
-        return machine.watched(self._applied, synced, self.disk.condition)
+        return machine.watched(self._applied, synced, self.disk.health)
 
     def _assemble(self, store: LogStore, machine: Machine) -> None:
-        around, life = self.around, self.life
+        env, incarnation = self.env, self.incarnation
         self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._awake = False
         self._timer = self._due = float("inf")
         self._changes: set[Topic] = set()
         self._was_leading = self._was_led = False
         self._floors: dict[tuple[str, int], Index] = {}
-        """Requests that wait for an answer."""
-        self._often_at = self.now()
+        """For each pending request, the commit index that a read must reflect."""
+        self._next_tick_at = self.now()
         self._apply_at = 0.0
         self.writer = VirtualWriter(
-            around,
+            env,
             store,
-            self.disk.condition,
-            self._chance.branch(f"writer-{life}"),
+            self.disk.health,
+            self._rng.branch(f"writer-{incarnation}"),
             self.now,
-            lambda done: self.act(life, self._completed, done),
+            lambda done: self.act(incarnation, self._completed, done),
         )
         self.worker, self.flusher = (
-            VirtualHelper(
-                around,
-                self.disk.condition,
-                self._chance.branch(f"{name}-{life}"),
+            VirtualWorker(
+                env,
+                self.disk.health,
+                self._rng.branch(f"{name}-{incarnation}"),
                 on_sync,
-                lambda done: self.act(life, done),
+                lambda done: self.act(incarnation, done),
             )
             for name, on_sync in {
-                "helper": self._state_moved,
-                # What is written out early is no more durable than before.
-                "flusher": lambda: self._state_moved() if self.node.holding else None,
+                "helper": self._on_state_checkpoint,
+                # An early flush makes nothing durable.
+                "flusher": lambda: self._on_state_checkpoint() if self.node.holding else None,
             }.items()
         )
         self.writer.space_changed()
         self._continues = False
-        """Whether a turn is scheduled for unfinished reads."""
-        parts = self.parts = Parts(self._ports(), machine)
+        """Whether an iteration is scheduled for unfinished reads."""
+        parts = self.parts = Parts(self._deps(), machine)
         self.node, self.snapshots, self.care, self._duties = parts.node, parts.snapshots, parts.care, parts.duties
-        # No server greets others here, and all run this version.
+        # Simulated servers exchange no Hello, and all run this version.
         parts.levels.supported_by = lambda member: levels.SUPPORTED  # type: ignore[method-assign]
         clients, self._operator, self._levels = parts.clients, parts.operator, parts.levels
         self._proposals, self._watches, self._reads, self._api = (
@@ -301,18 +300,18 @@ class Server:
         self.node.on_leadership = self._leadership_changed
         self.node.on_machine = self._machine_replaced
 
-    def _state_moved(self) -> None:
+    def _on_state_checkpoint(self) -> None:
         self.disk.state_synced(self.node.state_file)
         moved = self.disk.applied_without_wal(self.node.state_file)
         self._state_synced = self._state_synced if moved is None else moved
 
-    def _ports(self) -> Deps:
-        tuning = self.around.tuning
+    def _deps(self) -> Deps:
+        tuning = self.env.tuning
         self._files = self.disk.files
         return Deps(
             settings=self._settings(),
             hello=Hello(self.name, self.id, 0, "sim", "", 0),
-            raft=_WatchedRaft(self._core_settings(), self._chance.branch(f"core-{self.life}"), self),
+            raft=_WatchedRaft(self._core_settings(), self._rng.branch(f"core-{self.incarnation}"), self),
             writer=self.writer,
             links=cast(PeerLinks, self),
             roster=Roster("", ()),
@@ -328,36 +327,34 @@ class Server:
             clock=self.now,
             wall=self.clock.wall,
             open_state=self._open_state,
-            start_gateway=cast(Any, None),  # nothing lies elsewhere
+            start_gateway=cast(Any, None),  # there are no remote datacenters
             watch=lambda thing, begins: None,
-            on_event=self._told,
+            on_event=self._on_log_event,
             budget=self._budget(),
             snapshot_idle_seconds=tuning.idle_seconds,
             snapshot_keep_seconds=tuning.keep_seconds,
         )
 
     def _budget(self) -> Budget:
-        if not self.around.options.budgets:
+        if not self.env.options.budgets:
             return Budget()
-        chance = self._chance.branch(f"budget-{self.life}")
-        return Budget(
-            query=chance.choice([0, 10, 60]), entry=chance.choice([20, 40, 80]), slice=chance.choice([15, 50])
-        )
+        rng = self._rng.branch(f"budget-{self.incarnation}")
+        return Budget(query=rng.choice([0, 10, 60]), entry=rng.choice([20, 40, 80]), slice=rng.choice([15, 50]))
 
     def _core_settings(self) -> RaftSettings:
-        """The same in each life; servers may differ, as while an operator changes them one by one."""
-        tuning, chance = self.around.tuning, self._chance.branch("settings")
-        floor = tuning.raft.election_timeout * chance.choice(tuning.floors)
+        """Return this server's Raft settings. They survive restarts, but may differ between servers."""
+        tuning, rng = self.env.tuning, self._rng.branch("settings")
+        floor = tuning.raft.election_timeout * rng.choice(tuning.floors)
         return msgspec.structs.replace(
             tuning.raft,
             election_timeout=floor,
             max_election_timeout=max(floor, tuning.raft.max_election_timeout),
             lease_duration=0.8 * floor,
-            priority=chance.choice(tuning.priorities),
+            priority=rng.choice(tuning.priorities),
         )
 
     def _settings(self) -> ServerSettings:
-        tuning = self.around.tuning
+        tuning = self.env.tuning
         return ServerSettings(
             name=self.name,
             cluster_name="sim",
@@ -378,78 +375,78 @@ class Server:
                 scrub_interval_s=tuning.scrub_seconds,
                 compare_every_entries=tuning.compare_entries,
             ),
-            admit=self.around.options.admit,
+            admit=self.env.options.admit,
             clients=ClientSettings(expiry_s=600, reap_after_s=600),
             limits=LimitSettings(
                 pending_writes=1000, pending_reads=1000, watches=1000, watch_idle_ms=5_000, watch_wait_ms=10_000
             ),
         )
 
-    def _reported(self, event: str, text: str) -> None:
-        self.around.counts[event] += 1
-        self.around.say(self.name, event, text)
+    def _record_log(self, event: str, text: str) -> None:
+        self.env.counts[event] += 1
+        self.env.record(self.name, event, text)
 
-    def _report(self, store: LogStore, recovered: Recovered) -> None:
-        """Tell the judge what the disk holds, from the files."""
-        found = store.read(store.base.index + 1, ALL)
-        assert found is not None
-        log = TermLog(store.base.index, store.base.term, list(found[1].terms()) if found[1].entries else [])
+    def _check_recovery(self, store: LogStore, recovered: Recovered) -> None:
+        """Pass the recovered log and hard state to the checker."""
+        stored = store.read(store.base.index + 1, ALL_BYTES)
+        assert stored is not None
+        log = TermLog(store.base.index, store.base.term, list(stored[1].terms()) if stored[1].entries else [])
         hard = store._hard_state
-        faulty, boot = self.disk.condition.faulty, store.identity.boot
-        if self.around.invariants.booted(self.id, boot, log, hard.term, hard.vote, recovered.promised, faulty):
-            self.around.counts["logs shortened"] += 1
+        faulty, boot = self.disk.health.faulty, store.identity.boot
+        if self.env.invariants.booted(self.id, boot, log, hard.term, hard.vote, recovered.promised, faulty):
+            self.env.counts["logs shortened"] += 1
 
     def crash(self) -> str:
-        moves, rests = (self.flusher, self.worker) if self.node.holding else (self.worker, self.flusher)
-        rests.end()
-        fate = self.disk.cut(self.writer, moves, self.node.state_file)
+        checkpointer, other = (self.flusher, self.worker) if self.node.holding else (self.worker, self.flusher)
+        other.end()
+        fate = self.disk.power_off(self.writer, checkpointer, self.node.state_file)
         self._end()
-        self.around.say(self.name, "crash", fate)
+        self.env.record(self.name, "crash", fate)
         return fate
 
     def stop(self) -> None:
-        """A clean end: what was submitted is lost, as nobody heard of it."""
+        """Stop cleanly. Writes that are still queued are dropped, which is safe because none was acknowledged."""
         self.writer.end()
         self.worker.end()
         self.flusher.end()
         self.node.cancel_tasks()
         failed = False
         try:
-            with self.disk.condition.writing():
+            with self.disk.health.writing():
                 self.writer.log.close()
                 self.node.machine.checkpoint()
         except StorageError:
             failed = True
-            if not self.disk.condition.faulty:
+            if not self.disk.health.faulty:
                 raise
         self._end()
         if failed:
             self.disk.leave()
-        self.disk.condition.writable = None
-        self.around.say(self.name, "stop")
+        self.disk.health.writable = None
+        self.env.record(self.name, "stop")
 
     def discard(self) -> None:
-        """The run is over."""
+        """Release the server's resources at the end of the run."""
         self.writer.end()
         self.worker.end()
         self.flusher.end()
-        self.disk.cut(self.writer)
+        self.disk.power_off(self.writer)
         self._close()
 
     def _end(self) -> None:
         self.up = self.paused = False
-        self.life += 1
+        self.incarnation += 1
         self._close()
-        self.around.invariants.ended(self.id)
+        self.env.invariants.stopped(self.id)
 
     def _close(self) -> None:
-        counts, observed = self.around.counts, self.node.observed
+        counts, observed = self.env.counts, self.node.observed
         counts["checkpoints"] += self.care.compaction.checkpoints
         counts["scrubs"] += observed.scrubs
         counts["digests compared"] += observed.digests_compared
         counts["digests differed"] += observed.digests_differed
         counts["states lost"] += observed.states_lost
-        if self.around.options.budgets:  # otherwise they never occur, which a long series reports
+        if self.env.options.budgets:  # otherwise they never occur, which a long series reports
             counts["long entries"] += observed.long_entries
             counts["long queries"] += observed.long_queries
         self.node.cancel_tasks()
@@ -459,13 +456,13 @@ class Server:
         self._files.close()
 
     def wipe(self) -> ServerId:
-        """A new disk: a new identity."""
+        """Replace the disk, and return the new server ID."""
         self.disk.wipe()
         self.refused = False
         return self.format()
 
     def pause(self) -> None:
-        """The process stands still, the machine around it does not."""
+        """Freeze the process, as SIGSTOP does. Its disk keeps working."""
         self.paused = True
 
     def resume(self) -> None:
@@ -477,67 +474,67 @@ class Server:
     def now(self) -> float:
         return self.clock.now()
 
-    def act(self, life: int, action: Callable[..., object], *arguments: Any) -> None:
-        """In the next turn of this life's loop."""
-        if life == self.life:
+    def act(self, incarnation: int, action: Callable[..., object], *arguments: Any) -> None:
+        """Run an action in the next loop iteration, unless the incarnation has ended."""
+        if incarnation == self.incarnation:
             self._inbox.append((action, arguments))
             self._wake()
 
     def later(self, delay: float, action: Callable[..., object], *arguments: Any) -> None:
-        self.around.schedule.after(delay, self.act, self.life, action, *arguments)
+        self.env.schedule.after(delay, self.act, self.incarnation, action, *arguments)
 
     def _wake(self) -> None:
         if not self._awake and not self.paused:
             self._awake = True
-            latency = self.around.tuning.loop_latency
-            delay = self._chance.expovariate(1.0) * latency if latency else 0.0
-            self.around.schedule.after(delay, self._turn_if, self.life)
+            latency = self.env.tuning.loop_latency
+            delay = self._rng.expovariate(1.0) * latency if latency else 0.0
+            self.env.schedule.after(delay, self._run_if_current, self.incarnation)
 
     def _set_timer(self) -> None:
-        reading = min(self.node.next_deadline, self._often_at)
+        reading = min(self.node.next_deadline, self._next_tick_at)
         self._due = self.clock.virtual(reading) + ROUNDING
         if self._due < self._timer:
             self._timer = self._due
-            self.around.schedule.at(self._due, self._ring, self.life, self._due)
+            self.env.schedule.at(self._due, self._on_timer, self.incarnation, self._due)
 
-    def _ring(self, life: int, at: float) -> None:
-        if life != self.life or at != self._timer:
+    def _on_timer(self, incarnation: int, at: float) -> None:
+        if incarnation != self.incarnation or at != self._timer:
             return
         self._timer = float("inf")
-        if self._due > self.around.schedule.now:
+        if self._due > self.env.schedule.now:
             self._set_timer()
         else:
             self._wake()
 
     # --- the loop ----------------------------------------------------------------------------------------------------
 
-    def _turn_if(self, life: int) -> None:
-        if life == self.life:
+    def _run_if_current(self, incarnation: int) -> None:
+        if incarnation == self.incarnation:
             self._awake = False
             if not self.paused:
                 try:
-                    self._turn()
+                    self._run_once()
                 except StorageError as error:
-                    if not self.disk.condition.faulty:
+                    if not self.disk.health.faulty:
                         raise
                     self._die(error)
 
     def _die(self, error: StorageError) -> None:
-        self.around.counts["processes ended by their disk"] += 1
-        self.around.say(self.name, "ends", str(error))
+        self.env.counts["exits on disk errors"] += 1
+        self.env.record(self.name, "ends", str(error))
         self.crash()
-        self.disk.condition.writable = None
-        self.on_death(self)
+        self.disk.health.writable = None
+        self.on_exit(self)
 
     def set_full(self, full: bool) -> None:
-        self.disk.condition.full = full
+        self.disk.health.full = full
         if self.up:
             self.writer.space_changed()
             if isinstance(self.node.machine, WatchedMachine):
                 self.node.machine.space_changed()
 
-    def _turn(self) -> None:
-        """As the daemon's: what came in, one proposal, the tick, a slice of applying, answers."""
+    def _run_once(self) -> None:
+        """Run one loop iteration, in the daemon's order: input, proposals, tick, apply, responses."""
         now = self.now()
         inbox, self._inbox = self._inbox, []
         for action, arguments in inbox:
@@ -555,11 +552,11 @@ class Server:
         self._reads.turn(self.now)
         self._pass_snapshots(now)
         self.care.turn(now)
-        if now >= self._often_at:
+        if now >= self._next_tick_at:
             self._tick(now)
-        if self.around.options.budgets and self._reads.unfinished and not self._continues:
+        if self.env.options.budgets and self._reads.unfinished and not self._continues:
             self._continues = True
-            self.later(self._chance.expovariate(1.0) * _SLICE_SECONDS, self._continue)
+            self.later(self._rng.expovariate(1.0) * _SLICE_SECONDS, self._continue)
         self._set_timer()
 
     def _continue(self) -> None:
@@ -572,11 +569,11 @@ class Server:
             self._proposals.proposed(answer, self._operator.overview.leader_address())
 
     def _apply(self, now: float) -> None:
-        schedule, tuning = self.around.schedule, self.around.tuning
+        schedule, tuning = self.env.schedule, self.env.tuning
         if schedule.now < self._apply_at:
             return
         is_long = self.node.is_applying_long_entry
-        with self.disk.condition.writing() if is_long else nullcontext():
+        with self.disk.health.writing() if is_long else nullcontext():
             batch = self.node.apply_some(self.care.entries_at_once(tuning.apply_entries), now)
         if is_long and isinstance(self.node.machine, WatchedMachine):  # the disk may have changed meanwhile
             self.node.machine.space_changed()
@@ -585,29 +582,29 @@ class Server:
             self.care.applied(batch, now)
             self._proposals.applied(batch, now)
         if self.node.behind:
-            delay = self._chance.expovariate(1.0) * tuning.apply_latency
+            delay = self._rng.expovariate(1.0) * tuning.apply_latency
             self._apply_at = schedule.now + delay
-            schedule.after(delay, self.act, self.life, _nothing)
+            schedule.after(delay, self.act, self.incarnation, _nothing)
 
     def _applied(self, first: Index, entries: Any, results: Sequence[Applied], digest: int) -> None:
-        self.around.say(self.name, "applied", first + len(entries) - 1)
-        self.around.counts["applied"] += len(entries)
-        self.around.invariants.applied(self.id, first, entries, digest)
-        self.around.oracle.applied(first, entries, results)
+        self.env.record(self.name, "applied", first + len(entries) - 1)
+        self.env.counts["applied"] += len(entries)
+        self.env.invariants.applied(self.id, first, entries, digest)
+        self.env.oracle.applied(first, entries, results)
 
     def _pass_snapshots(self, now: float) -> None:
-        """As `PeerHandler.pass_snapshots`."""
+        """Drive snapshot transfers, as `PeerHandler` does."""
         self.snapshots.turn(now)
         for outcome in self.snapshots.take_outcomes():
             if isinstance(outcome, SnapshotReceived):
                 self.node.snapshot_received(outcome, now)
                 self.snapshots.discard_unwanted(self.node.taking_state)
             else:
-                self.around.counts["snapshots sent" if isinstance(outcome, SnapshotSent) else "transfers given up"] += 1
+                self.env.counts["snapshots sent" if isinstance(outcome, SnapshotSent) else "transfers given up"] += 1
                 self.node.snapshot_sent(outcome, now)
 
     def _tick(self, now: float) -> None:
-        self._often_at = now + OFTEN
+        self._next_tick_at = now + TICK_S
         self._duties.tick(now, self.clock.wall())
         self._propose(now)
         self._proposals.expire(now)
@@ -615,42 +612,42 @@ class Server:
         self._watches.tick(now)
         configuration = self.node.configuration
         members = [m for m in configuration.members if m.id != self.id] if configuration else []
-        connected = self.around.network.connected
+        connected = self.env.network.connected
         self.node.check_links(frozenset(m.id for m in members if connected(self.name, m.name)), now)
         self.node.resync.turn(now)
         self.care.tick(now)
-        if self.around.options.admit:
+        if self.env.options.admit:
             self._operator.turn(now)
         else:
             self._operator.reports.tick(now)
             self._operator.placer.tick(now)
 
-    def greeted(self, here: JoinRequest, hello: Hello) -> None:
-        """A server says that it hears no leader, and says hello if this one has asked for it."""
-        self._operator.admissions.greeted(here)
-        self._levels.heard(here.member.public_key, hello)
-        self._operator._roster.greeted(here.member.id, here.member.public_key)
+    def greeted(self, request: JoinRequest, hello: Hello) -> None:
+        """Handle the join request and the Hello of a server that has no leader."""
+        self._operator.admissions.greeted(request)
+        self._levels.heard(request.member.public_key, hello)
+        self._operator._roster.greeted(request.member.id, request.member.public_key)
 
-    def _told(self, fact: LogEvent) -> None:
-        """A server answers the request that has met a fault of the program, and lives on. Here it is a finding."""
-        if fact.name == "request failed":
-            raise Violation(0, "a request met a fault of the program", **fact.values)
+    def _on_log_event(self, event: LogEvent) -> None:
+        """Fail the run on an internal error, which a real server would only report to the client."""
+        if event.name == "request failed":
+            raise Violation(0, "a request caused an internal error", **event.values)
 
-    # --- what comes in -----------------------------------------------------------------------------------------------
+    # --- input ---
 
-    def deliver(self, travelled: object) -> None:
-        """Something arrives at this host; it may be meant for a server that is no more."""
+    def deliver(self, payload: object) -> None:
+        """Accept a message from the network. It may be addressed to an earlier server ID of this host."""
         if not self.up:
             return
-        if isinstance(travelled, Asked):
-            self.act(self.life, self._ask, travelled)
+        if isinstance(payload, ClientRequest):
+            self.act(self.incarnation, self._handle_request, payload)
         else:
-            message = decode_peer(travelled).message if isinstance(travelled, bytes) else travelled
-            self.act(self.life, self._receive, message)
+            message = decode_peer(payload).message if isinstance(payload, bytes) else payload
+            self.act(self.incarnation, self._receive, message)
 
-    def _ask(self, asked: Asked) -> None:
-        self._floors[asked.client, asked.request.id] = asked.committed
-        self._api.handle(asked.client.encode(), encode_request(asked.request), self.now())
+    def _handle_request(self, sent: ClientRequest) -> None:
+        self._floors[sent.client, sent.request.id] = sent.committed
+        self._api.handle(sent.client.encode(), encode_request(sent.request), self.now())
 
     def _receive(self, message: PeerMessage) -> None:
         if isinstance(message, ServerReport):
@@ -665,7 +662,7 @@ class Server:
             self.snapshots.credited(message, self.now())
         elif isinstance(message, StateDigest):
             self.care.heard(message, self.now())
-            self.around.invariants.compared(message, self.node.configuration)
+            self.env.invariants.compared(message, self.node.configuration)
         elif isinstance(message, StateWanted):
             self.node.resync.wanted(message, self.now())
         else:
@@ -674,14 +671,14 @@ class Server:
     def _completed(self, completion: Completion) -> None:
         if isinstance(completion, LogCompacted) and completion.base.state_file == self.node.state_file:
             base, synced = completion.base.index, self._state_synced
-            check(base <= synced, 9, "the log is cut beyond the state on the disk", base=base, synced=synced)
+            check(base <= synced, 9, "the log is compacted beyond the durable state", base=base, synced=synced)
         if isinstance(completion, ChainFound):
             self.snapshots.builder.chain_found(completion)
         else:
             self.node.completed(completion, self.now())
 
     def _leadership_changed(self) -> None:
-        """As `ClientHandler.leadership_changed`."""
+        """Fail pending proposals and wake blocked reads, as `ClientHandler` does."""
         leading, led = self.node.leading, self.node.raft.replica.leader is not None
         if self._was_leading and not leading:
             self._proposals.leadership_lost()
@@ -693,32 +690,31 @@ class Server:
         self._reads.forget()
         self._watches.wake_all()
         self._changes.clear()
-        machine, judge = self.node.machine, self.around.invariants
+        machine, checker = self.node.machine, self.env.invariants
         if not self.node.has_state:
-            judge.lost(self.id)
+            checker.state_discarded(self.id)
             return
-        self.around.counts["states refilled"] += judge.ledger.records[self.id].stateless
-        judge.restored(self.id, machine.applied)
-        judge.resembles(self.id, machine.applied, machine.digest)
+        self.env.counts["states resynced"] += checker.ledger.records[self.id].stateless
+        checker.restored(self.id, machine.applied)
+        checker.check_digest(self.id, machine.applied, machine.digest)
 
-    # --- what goes out -----------------------------------------------------------------------------------------------
+    # --- output: the methods of `PeerLinks` and of the API's replies ---
 
     def send(self, message: PeerMessage) -> bool:
-        """As all that follows up to `answer`, a method of `PeerLinks`."""
-        around = self.around
+        env = self.env
         if isinstance(message, ServerReport):
-            return around.options.reports and around.network.send(self.name, server_name(message.receiver), message)
+            return env.options.reports and env.network.send(self.name, server_name(message.receiver), message)
         assert isinstance(message, Message | SnapshotChunk | SnapshotCredit | StateWanted | StateDigest)
-        around.say(self.name, "send", message)
-        around.invariants.sending(self.id, message)
-        travels: object = encode_peer("sim", message) if around.options.paranoid else message
-        return around.network.send(self.name, server_name(message.receiver), travels)
+        env.record(self.name, "send", message)
+        env.invariants.sending(self.id, message)
+        payload: object = encode_peer("sim", message) if env.options.paranoid else message
+        return env.network.send(self.name, server_name(message.receiver), payload)
 
     def reaches(self, server: ServerId) -> bool:
-        """As a socket knows it; in some runs connections to servers that live are broken too."""
+        """Return whether the connection to a server is up. In some runs this is wrong for live servers."""
         name = server_name(server)
-        there = self.is_up(name) and self.around.network.connected(self.name, name)
-        return there and not self._connections.happens(self.around.tuning.broken)
+        is_reachable = self.is_up(name) and self.env.network.connected(self.name, name)
+        return is_reachable and not self._connections.happens(self.env.tuning.broken)
 
     def follow_roster(self) -> None:
         pass
@@ -727,38 +723,37 @@ class Server:
         return ""
 
     def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
-        """The API's `Answers`."""
         if waiter.then is not None:
             waiter.then(body)
             return True
         client = waiter.connection.decode()
-        answered = Answered(waiter.request, body, self.name, self.around.schedule.now)
+        answered = ClientReply(waiter.request, body, self.name, self.env.schedule.now)
         floor = self._floors.pop((client, waiter.request), 0)
         if isinstance(body, ReadResult):
-            self.around.invariants.read_answered(self.id, floor, self.node.machine.applied)
-        return self.around.network.send(self.name, client, answered, once=True, surely=client.startswith("w"))
+            self.env.invariants.read_answered(self.id, floor, self.node.machine.applied)
+        return self.env.network.send(self.name, client, answered, once=True, reliable=client.startswith("w"))
 
-    # --- damage ------------------------------------------------------------------------------------------------------
+    # --- corruption ---
 
-    def spoil_digest(self) -> bool:
-        """A bit of the state's digest turns round in memory. Its rows stay right, so clients may notice nothing."""
+    def corrupt_digest(self) -> bool:
+        """Flip a bit of the state's digest in memory. The rows stay correct, so clients must notice nothing."""
         if not self.up or not self.node.has_state or self.node.is_applying_long_entry:
             return False
-        table = self._chance.choice(self.node.machine._rows.tables)
-        table.digest ^= 1 << self._chance.randrange(128)
-        self.around.invariants.doubted(self.id)
+        table = self._rng.choice(self.node.machine._rows.tables)
+        table.digest ^= 1 << self._rng.randrange(128)
+        self.env.invariants.digest_corrupted(self.id)
         return True
 
     def damage(self) -> str:
-        """What is wrong with the state file in use; "" for nothing, or while there is no state."""
+        """Return the corruption in the current state file, or "" if there is none or the server has no state."""
         if not self.up or not self.node.has_state:
             return ""
         return self.disk.damage(self.node.state_file)
 
     # --- for the operator --------------------------------------------------------------------------------------------
 
-    def found(self, configuration: Configuration) -> None:
-        self.act(self.life, lambda: self.node.bootstrap(Bootstrapped(configuration), self.now()))
+    def bootstrap(self, configuration: Configuration) -> None:
+        self.act(self.incarnation, lambda: self.node.bootstrap(Bootstrapped(configuration), self.now()))
 
     @property
     def leads(self) -> bool:
@@ -770,4 +765,4 @@ class Server:
 
 
 def _nothing() -> None:
-    """Only wakes the loop."""
+    """Do nothing. Scheduling this wakes the loop."""

@@ -1,4 +1,4 @@
-"""What the simulator may see of a core from outside: the one place that knows how the core keeps it."""
+"""The checkers' view of a Raft core. No other checker depends on the core's internals."""
 
 from collections.abc import Collection
 from typing import NamedTuple
@@ -8,11 +8,11 @@ from coordd.raft.output import Role
 from coordd.raft.progress import Progress
 from coordd.types import Index, ServerId, Term
 
-__all__ = ["Look", "look"]
+__all__ = ["CoreView", "view_of"]
 
 
-class Look(NamedTuple):
-    """A core after a step."""
+class CoreView(NamedTuple):
+    """The state of a core after a step."""
 
     role: Role
     term: Term
@@ -20,20 +20,20 @@ class Look(NamedTuple):
     commit: Index
     last: Index
     durable: Index
-    """What it believes its disk to have."""
+    """The last index that the core believes to be durable."""
     peers: Collection[Progress]
-    """A leader's followers, as it sees them."""
+    """A leader's progress record for each follower."""
     installing: bool = False
-    """A snapshot takes the place of its log, perhaps on the disk already: it is told later."""
+    """A snapshot is replacing the log. The disk may have finished before the core learns of it."""
     without_leader_for_long: bool = False
-    """It has waited long for somebody else to lead."""
+    """The server has waited so long for a leader that it may lead without a state."""
 
 
-def look(raft: Raft) -> Look:
+def view_of(raft: Raft) -> CoreView:
     replica = raft.replica
     log = replica.log
     peers = replica.leading.peers.values() if replica.leading is not None else ()
-    return Look(
+    return CoreView(
         replica.role,
         replica.term,
         replica.leader,

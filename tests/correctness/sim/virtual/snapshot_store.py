@@ -1,4 +1,4 @@
-"""A host's snapshot files: the shipped ones, on a disk that may be full or failing."""
+"""The production snapshot store, on a disk that may be full or failing."""
 
 import sys
 from collections.abc import Callable
@@ -8,29 +8,29 @@ from coordd.errors import DiskFullError
 from coordd.storage.snapshot_store import IncomingSnapshot, SnapshotStore
 from coordd.storage.throttle import Throttle
 from coordd.types import SnapshotMeta
-from tests.correctness.sim.virtual.condition import Condition
+from tests.correctness.sim.virtual.disk_health import DiskHealth
 
-__all__ = ["VirtualFiles"]
+__all__ = ["VirtualSnapshotStore"]
 
 
-class VirtualFiles(SnapshotStore):
-    def __init__(self, directory: Path, pace: Throttle, new_id: Callable[[], str], condition: Condition) -> None:
+class VirtualSnapshotStore(SnapshotStore):
+    def __init__(self, directory: Path, pace: Throttle, new_id: Callable[[], str], health: DiskHealth) -> None:
         super().__init__(directory, pace, new_id)
-        self._condition = condition
+        self._health = health
 
     def receive(self, snapshot: SnapshotMeta) -> IncomingSnapshot:
         incoming = super().receive(snapshot)
-        genuine = incoming.write
+        real_write = incoming.write
 
         def write(offset: int, chunk: bytes) -> bool:
-            if self._condition.full:
+            if self._health.full:
                 raise DiskFullError("no space left for a snapshot: the simulated disk is full")
-            with self._condition.writing():
-                return genuine(offset, chunk)
+            with self._health.writing():
+                return real_write(offset, chunk)
 
         incoming.write = write  # type: ignore[method-assign]
         return incoming
 
     def room(self) -> int:
-        """Whatever the disk on which this runs has left."""
-        return 0 if self._condition.full else sys.maxsize
+        """Ignore the free space of the real disk."""
+        return 0 if self._health.full else sys.maxsize

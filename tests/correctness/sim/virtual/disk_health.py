@@ -1,7 +1,7 @@
-"""How one host's disk behaves just now; log writer, helper, state and snapshots ask it, faults change it.
+"""The current health of one host's disk: stalled, slow, full or failing.
 
-Errors come from below: SQLite meets its largest number of pages when the disk is full, and a limit of the operating system
-on the size of files when writing fails.
+Errors are injected below the production code. A full disk lowers SQLite's maximum page count, and a failing disk
+lowers the process's RLIMIT_FSIZE.
 """
 
 import contextlib
@@ -14,45 +14,45 @@ from unittest import mock
 from coordd.errors import StorageError
 from coordd.storage import high_water, journal
 
-__all__ = ["Condition"]
+__all__ = ["DiskHealth"]
 
 _MAX_PAGES = 0xFFFFFFFE
 """SQLite's own limit."""
 
 
-class Condition:
-    """Mutable; one per host, over all its lives."""
+class DiskHealth:
+    """Faults change this object, and all of the host's I/O consults it. It survives restarts."""
 
     def __init__(self) -> None:
         self.faulty = False
-        """Of the fixed minority whose disks may fail and forget."""
+        """Whether the disk is in the fixed minority that may fail and lose data."""
         self.stalled_until = 0.0
         self.slowness = 1.0
         self.full = False
         self.writable: int | None = None
-        """The disk fails: nothing can be written behind this place of any file, nor mark and journal be synced."""
-        self.ambush: Callable[[float, float], None] | None = None
-        """Called once, when something is begun: with the times at which it begins and will be done."""
+        """If set, writes beyond this offset fail in any file, as do syncs of the high-water mark and the journal."""
+        self.on_next_write: Callable[[float, float], None] | None = None
+        """Called once, with the start and end time of the next write."""
         self.on_replacement: Callable[[], None] | None = None
-        """Called when entries of the log have taken the place of others."""
+        """Called when a write has replaced conflicting log entries."""
 
     def heal(self) -> None:
         self.stalled_until, self.slowness = 0.0, 1.0
         self.full, self.writable = False, None
-        self.ambush = None
+        self.on_next_write = None
 
     def busy(self, begun: float, done: float) -> None:
-        """Something is being written from `begun` to `done`."""
-        ambush, self.ambush = self.ambush, None
-        if ambush is not None:
-            ambush(begun, done)
+        """Report a write that lasts from `begun` to `done`."""
+        on_next_write, self.on_next_write = self.on_next_write, None
+        if on_next_write is not None:
+            on_next_write(begun, done)
 
     def limit(self, connection: sqlite3.Connection) -> None:
-        """No database grows while the disk is full; to be called for each that is open when that changes."""
+        """Stop a database from growing while the disk is full. Call this for each open database when `full` changes."""
         connection.execute(f"PRAGMA max_page_count = {1 if self.full else _MAX_PAGES}")
 
     def writing(self) -> contextlib.AbstractContextManager[None]:
-        """Around everything that writes."""
+        """Return a context in which writes fail if the disk is failing."""
         return _NO_LIMIT if self.writable is None else _limited(self.writable)
 
 

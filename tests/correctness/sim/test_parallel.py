@@ -1,4 +1,4 @@
-"""Runs in processes of their own come to an end, whatever happens to one of them."""
+"""Tests that the parallel map survives children that crash, raise or hang."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def python(*arguments: str) -> "subprocess.CompletedProcess[str]":
-    """In a process of its own: test runners have threads, and what forks must not."""
+    """Run Python in a new process, because pytest has threads and so must not fork."""
     environment = os.environ | {"PYTHONPATH": str(ROOT / "coordd")}
     return subprocess.run(
         [sys.executable, *arguments], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=600
@@ -22,21 +22,21 @@ def python(*arguments: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.parametrize(("jobs", "hangs"), [(1, False), (3, False), (2, True)])
-def test_children_work_fail_and_take_too_long(jobs: int, hangs: bool) -> None:
-    """The clock jumps when only the child that hangs is left."""
+def test_failed_and_hung_children_yield_none(jobs: int, hangs: bool) -> None:
+    """The test advances the clock past the deadline once only the hung child is left."""
     text = (
         "import os, time\n"
-        "from tests.correctness.sim.children import in_children\n"
+        "from tests.correctness.sim.parallel import map_forked\n"
         "def work(n):\n"
         "    if n == 3: os._exit(7)\n"
         "    if n == 4: raise ValueError('four')\n"
         f"    if n == 5 and {hangs}: time.sleep(3600)\n"
         "    return 'x' * 200_000 + str(n * n)\n"
-        "clock, found = time.monotonic, []\n"
-        f"for one in in_children(work, range(8), {jobs}, 3000.0):\n"
-        "    found.append(one)\n"
-        f"    if {hangs} and len(found) == 7: time.monotonic = lambda: clock() + 3000.0\n"
-        "print(sorted((n, result and int(result[200_000:])) for n, result in found))\n"
+        "clock, results = time.monotonic, []\n"
+        f"for result in map_forked(work, range(8), {jobs}, 3000.0):\n"
+        "    results.append(result)\n"
+        f"    if {hangs} and len(results) == 7: time.monotonic = lambda: clock() + 3000.0\n"
+        "print(sorted((n, result and int(result[200_000:])) for n, result in results))\n"
     )
     done = python("-W", "error", "-c", text)
     assert done.returncode == 0, done.stderr
@@ -48,18 +48,18 @@ def test_children_work_fail_and_take_too_long(jobs: int, hangs: bool) -> None:
 def test_early_exit_leaves_no_child_process() -> None:
     text = (
         "import os, time\n"
-        "from tests.correctness.sim.children import in_children\n"
+        "from tests.correctness.sim.parallel import map_forked\n"
         "def work(n):\n"
         "    if n: time.sleep(3600)\n"
         "    return n\n"
-        "for _ in in_children(work, range(3), 3): break\n"
+        "for _ in map_forked(work, range(3), 3): break\n"
         "try: os.wait()\n"
         "except ChildProcessError: print('none')\n"
     )
     assert python("-c", text).stdout.strip() == "none"
 
 
-def test_what_never_happens_in_a_long_series_is_too_little() -> None:
+def test_event_that_never_occurs_in_a_long_series_is_a_shortfall() -> None:
     short = Summary(Counter({"fault zombie": 0}), 1, LONG / 2)
     long = Summary(Counter({"fault zombie": 0}), 1, LONG)
     assert "fault zombie: never" not in short.shortfalls()

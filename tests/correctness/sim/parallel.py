@@ -1,7 +1,7 @@
-"""Work done in child processes, several at once, each item in a process of its own.
+"""A parallel map that forks one child process for each item.
 
-A child is forked for one item and ends by itself when it is done, also if its parent was killed meanwhile. What it leaves
-behind in memory (planted bugs, threads, open files) goes with it. For commands only: fork from a process without threads.
+A child exits when it is done, even if its parent was killed, and takes its planted bugs, threads and open files with
+it. Use this only in commands, because a process with threads must not fork.
 """
 
 import os
@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-__all__ = ["in_children"]
+__all__ = ["map_forked"]
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-_PIECE = 1 << 16
+_READ_BYTES = 1 << 16
 
 
 @dataclass
@@ -28,58 +28,59 @@ class _Child(Generic[Item]):
     item: Item
     pid: int
     pipe: int
-    ends_by: float
-    told: bytearray = field(default_factory=bytearray)
+    deadline: float
+    output: bytearray = field(default_factory=bytearray)
 
 
-def in_children(
+def map_forked(
     work: Callable[[Item], Result], items: Iterable[Item], jobs: int, seconds: float = float("inf")
 ) -> Iterator[tuple[Item, Result | None]]:
-    """`work(item)` for each item, as they come to an end; None: it took longer than `seconds`, or the child died.
+    """Yield each item with `work(item)`, in order of completion.
 
-    Leaving the iteration ends the children that are under way.
+    The result is None if the child died or took longer than `seconds`. Closing the iterator kills the running
+    children.
     """
     waiting = iter(items)
     selector = selectors.DefaultSelector()
     running: dict[int, _Child[Item]] = {}
     try:
         while True:
-            while len(running) < jobs and (begun := _begin_next(work, waiting, seconds)) is not None:
+            while len(running) < jobs and (begun := _fork_next(work, waiting, seconds)) is not None:
                 running[begun.pipe] = begun
                 selector.register(begun.pipe, selectors.EVENT_READ)
             if not running:
                 return
-            for child in _ended(selector, running):
+            for child in _wait_for_children(selector, running):
                 selector.unregister(child.pipe)
                 del running[child.pipe]
                 yield child.item, _result(child)
     finally:
         for child in running.values():
-            _end(child)
+            _reap(child)
         selector.close()
 
 
-def _begin_next(work: Callable[[Item], Result], waiting: Iterator[Item], seconds: float) -> _Child[Item] | None:
+def _fork_next(work: Callable[[Item], Result], waiting: Iterator[Item], seconds: float) -> _Child[Item] | None:
     for item in waiting:
         ours, theirs = os.pipe()
         sys.stdout.flush()
         sys.stderr.flush()
         pid = os.fork()
         if pid == 0:
-            _be_child(work, item, theirs)
+            _run_child(work, item, theirs)
         os.close(theirs)
         return _Child(item, pid, ours, time.monotonic() + seconds)
     return None
 
 
-def _be_child(work: Callable[[Item], Result], item: Item, pipe: int) -> None:
-    """The pipe stays open until the very end: whoever reads its end may end this process."""
+def _run_child(work: Callable[[Item], Result], item: Item, pipe: int) -> None:
+    """Send the result and exit. The pipe stays open until then, because the parent kills the child at EOF."""
     try:
         file = os.fdopen(pipe, "wb")
         pickle.dump(work(item), file)
         file.flush()
     except BrokenPipeError:
-        pass  # nobody waits for it any more
+        pass  # the parent is gone
     except BaseException:
         traceback.print_exc()
     finally:
@@ -88,33 +89,32 @@ def _be_child(work: Callable[[Item], Result], item: Item, pipe: int) -> None:
         os._exit(0)
 
 
-def _ended(selector: selectors.BaseSelector, running: dict[int, _Child[Item]]) -> list[_Child[Item]]:
-    """Wait until some child has said everything, or has taken too long."""
-    first = min(child.ends_by for child in running.values())
+def _wait_for_children(selector: selectors.BaseSelector, running: dict[int, _Child[Item]]) -> list[_Child[Item]]:
+    """Wait for EOF from a child or for a deadline, and return the children that are done."""
+    first = min(child.deadline for child in running.values())
     timeout = None if first == float("inf") else max(0.0, first - time.monotonic())
     ended = []
     for key, _ in selector.select(timeout):
         child = running[key.fd]
-        piece = os.read(child.pipe, _PIECE)
-        child.told += piece
-        if not piece:
+        chunk = os.read(child.pipe, _READ_BYTES)
+        child.output += chunk
+        if not chunk:
             ended.append(child)
     now = time.monotonic()
     for child in running.values():
-        if child.ends_by <= now and child not in ended:
-            child.told.clear()
+        if child.deadline <= now and child not in ended:
+            child.output.clear()
             ended.append(child)
     return ended
 
 
 def _result(child: _Child[Item]) -> Result | None:
-    _end(child)
-    result: Result | None = pickle.loads(child.told) if child.told else None
+    _reap(child)
+    result: Result | None = pickle.loads(child.output) if child.output else None
     return result
 
 
-def _end(child: _Child[Item]) -> None:
-    """It has ended, or shall now; the process is ours to wait for either way."""
+def _reap(child: _Child[Item]) -> None:
     os.close(child.pipe)
     os.kill(child.pid, signal.SIGKILL)
     os.waitpid(child.pid, 0)

@@ -1,4 +1,4 @@
-"""What clients do with the catalog: each registers instances of one service on a node of its own, and looks at all."""
+"""The catalog workload: each client registers instances of one service on its own node, and lists all instances."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 from coordd.messages.client import Consistency, Read
 from coordd.messages.command import CommandResult, Deregister, Register, ServiceDefinition
 from coordd.messages.query import ServiceHealth
-from tests.correctness.sim.clients.asking import Answer
-from tests.correctness.sim.clients.keys import judge_read
+from tests.correctness.sim.clients.keys import check_read
+from tests.correctness.sim.clients.requester import Answer
 
 if TYPE_CHECKING:
     from tests.correctness.sim.clients.workload import Client
@@ -25,7 +25,7 @@ class InstanceWork:
         self.kinds: dict[str, Callable[[], None]] = {
             "register": self._register,
             "deregister": self._deregister,
-            "instances": self._look,
+            "instances": self._list,
         }
 
     def _register(self) -> None:
@@ -33,7 +33,7 @@ class InstanceWork:
         self._write(Register(f"node-{self._client.name}", "10.0.0.1", services=(instance,)))
 
     def _deregister(self) -> None:
-        """One instance, or the node with all of them."""
+        """Deregister one instance, or the whole node."""
         instance = self._rng.choice(["", *(f"i{number}" for number in range(INSTANCES))])
         self._write(Deregister(f"node-{self._client.name}", service_id=instance))
 
@@ -43,12 +43,12 @@ class InstanceWork:
 
         self._client.requester.write(command, written)
 
-    def _look(self) -> None:
+    def _list(self) -> None:
         consistency: Consistency = self._rng.choice(["default", "consistent", "stale"])
         client = self._client
 
         def answered(answer: Answer | None) -> None:
-            body = judge_read(client, ("service", SERVICE), consistency, answer) if answer else None
+            body = check_read(client, ("service", SERVICE), consistency, answer) if answer else None
             client.done("lists" if body is not None else "")
 
         client.requester.ask(Read(ServiceHealth(SERVICE), consistency), True, answered)

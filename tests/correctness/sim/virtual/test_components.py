@@ -1,4 +1,4 @@
-"""The parts of the virtual world, each alone: time, network, partitions, disk, mutation."""
+"""Tests of the simulator's own components: schedule, network, partitions, disk and mutations."""
 
 import shutil
 import tempfile
@@ -20,26 +20,26 @@ from tests.correctness.sim.checkers.ledger import TermLog
 from tests.correctness.sim.checkers.violation import Violation
 from tests.correctness.sim.faults import Faults
 from tests.correctness.sim.mutation import Edit, planted
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.run import run
 from tests.correctness.sim.trace import describe
 from tests.correctness.sim.virtual.clock import Clock, Schedule
 from tests.correctness.sim.virtual.disk import Disk
 from tests.correctness.sim.virtual.environment import Options
-from tests.correctness.sim.virtual.helper import VirtualHelper
 from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.network import Conditions, Network
 from tests.correctness.sim.virtual.partitions import SHAPES
-from tests.correctness.sim.virtual.server import Server
-from tests.correctness.sim.virtual.tearing import SECTOR, mixed, torn
+from tests.correctness.sim.virtual.server import VirtualServer
+from tests.correctness.sim.virtual.torn_writes import SECTOR, mixed, torn
+from tests.correctness.sim.virtual.worker import VirtualWorker
 from tests.correctness.sim.virtual.writer import VirtualWriter
-from tests.correctness.sim.world import World, memory_directory
+from tests.correctness.sim.world import Simulation, memory_directory
 from tests.unit.storage.wal import read_frames
 
 NAMES = ["s1", "s2", "s3", "s4", "s5"]
 
 
-def test_things_happen_in_order_and_ties_in_the_order_of_scheduling() -> None:
+def test_schedule_orders_by_time_then_by_insertion() -> None:
     schedule, seen = Schedule(), list[str]()
     for time, name in [(2.0, "c"), (1.0, "a"), (1.0, "b"), (9.0, "late")]:
         schedule.at(time, seen.append, name)
@@ -49,18 +49,18 @@ def test_things_happen_in_order_and_ties_in_the_order_of_scheduling() -> None:
     assert schedule.now == 5.0
 
 
-def test_a_world_that_never_comes_to_rest_is_noticed() -> None:
+def test_schedule_detects_a_livelock() -> None:
     schedule = Schedule()
 
     def again() -> None:
         schedule.after(1e-6, again)
 
     again()
-    with pytest.raises(Violation, match="busy with nothing"):
+    with pytest.raises(Violation, match="livelock"):
         schedule.run(5.0)
 
 
-def test_a_clock_with_drift_meets_its_deadlines() -> None:
+def test_monotonic_clock_drifts_and_ignores_wall_clock_steps() -> None:
     schedule = Schedule()
     clock = Clock(schedule, 100.0, 1.01)
     schedule.run(clock.virtual(101.0))
@@ -78,28 +78,28 @@ def sent_through(conditions: Conditions, count: int = 500) -> tuple[list[int], N
         assert isinstance(message, int)
         arrived.append(message)
 
-    network = Network(schedule, Chance("network"), deliver, conditions)
+    network = Network(schedule, SeededRandom("network"), deliver, conditions)
     for number in range(count):
         schedule.at(number * 0.001, network.send, "a", "b", number)
     schedule.run(60.0)
     return arrived, network
 
 
-def test_a_perfect_link_keeps_everything_in_order() -> None:
+def test_perfect_link_is_fifo() -> None:
     assert sent_through(Conditions(mean_delay=0.05))[0] == list(range(500))
 
 
-def test_a_bad_link_loses_doubles_and_reorders() -> None:
-    arrived, network = sent_through(Conditions(0.001, 0.05, loss=0.2, doubling=0.2, reordering=0.3))
+def test_bad_link_drops_duplicates_and_reorders() -> None:
+    arrived, network = sent_through(Conditions(0.001, 0.05, loss=0.2, duplication=0.2, reordering=0.3))
     assert len(set(arrived)) == 500 - network.fates["lost"] < 450
     assert max(Counter(arrived).values()) == 2
     assert arrived != sorted(arrived)
 
 
-def test_cuts_add_up_and_take_what_is_under_way() -> None:
+def test_partitions_nest_and_drop_messages_in_flight() -> None:
     schedule, arrived = Schedule(), list[object]()
-    network = Network(schedule, Chance("cuts"), lambda _, message: arrived.append(message))
-    network.send("a", "b", "under way")
+    network = Network(schedule, SeededRandom("cuts"), lambda _, message: arrived.append(message))
+    network.send("a", "b", "in flight")
     network.cut([("a", "b")])
     network.cut([("a", "b"), ("b", "a")])
     assert not network.send("a", "b", "cut")
@@ -108,60 +108,60 @@ def test_cuts_add_up_and_take_what_is_under_way() -> None:
     assert not network.send("a", "b", "still cut once")
     network.reconnect([("a", "b"), ("b", "a")])
     assert network.connected("a", "b")
-    assert network.send("a", "b", "mended")
+    assert network.send("a", "b", "healed")
     schedule.run(2.0)
-    assert arrived == ["mended"]
+    assert arrived == ["healed"]
 
 
 @pytest.mark.parametrize("shape", sorted(SHAPES))
-def test_partitions_cut_some_links_between_members_and_not_all(shape: str) -> None:
-    links = SHAPES[shape](NAMES, "s1", Chance(shape))
+def test_partition_shape_cuts_some_links_but_not_all(shape: str) -> None:
+    links = SHAPES[shape](NAMES, "s1", SeededRandom(shape))
     assert links
     assert {name for link in links for name in link} <= set(NAMES)
-    assert all(one != other for one, other in links)
+    assert all(sender != receiver for sender, receiver in links)
     assert len(set(links)) < len(NAMES) * (len(NAMES) - 1)
 
 
 @pytest.mark.parametrize("seed", range(25))
 def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: int) -> None:
     with memory_directory() as directory:
-        world = World(Options(seed), directory)
-        disk = Disk(world.around, "d1", Chance(f"disk/{seed}"))
+        sim = Simulation(Options(seed), directory)
+        disk = Disk(sim.env, "d1", SeededRandom(f"disk/{seed}"))
         store = disk.open()
         finished: list[object] = []
         writer = VirtualWriter(
-            world.around, store, disk.condition, Chance(f"writer/{seed}"), lambda: 0.0, finished.append
+            sim.env, store, disk.health, SeededRandom(f"writer/{seed}"), lambda: 0.0, finished.append
         )
-        judge = world.around.invariants
-        record = judge.ledger.record(store.identity.server)
+        checker = sim.env.invariants
+        record = checker.ledger.record(store.identity.server)
         writes = [write(number) for number in range(1, 30)]
-        for one in writes:
-            record.in_flight.append(one)
-            world.around.schedule.after(0.001 * one.sequence, writer.submit, one)
-        world.around.schedule.run(Chance(f"cut/{seed}").uniform(0.0, 0.04))
+        for log_write in writes:
+            record.in_flight.append(log_write)
+            sim.env.schedule.after(0.001 * log_write.sequence, writer.submit, log_write)
+        sim.env.schedule.run(SeededRandom(f"cut/{seed}").uniform(0.0, 0.04))
         durable = record.durable.last
-        disk.cut(writer)
-        again = disk.open()
-        assert durable <= again.last <= 29
-        found = again.read(1, 1 << 20)
-        assert found is not None
-        assert found[1].entries == [entry(index) for index in range(1, again.last + 1)]
-        again.close()
+        disk.power_off(writer)
+        reopened = disk.open()
+        assert durable <= reopened.last <= 29
+        stored = reopened.read(1, 1 << 20)
+        assert stored is not None
+        assert stored[1].entries == [entry(index) for index in range(1, reopened.last + 1)]
+        reopened.close()
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_power_failure_during_background_work_leaves_the_state_whole_without_unsynced_data(seed: int) -> None:
+def test_power_failure_during_background_work_keeps_the_state_intact(seed: int) -> None:
     with memory_directory() as directory:
-        world = World(Options(seed), directory)
-        around, rng = world.around, Chance(f"helper/{seed}")
-        disk = Disk(around, "d1", rng)
+        sim = Simulation(Options(seed), directory)
+        env, rng = sim.env, SeededRandom(f"helper/{seed}")
+        disk = Disk(env, "d1", rng)
         store, files = disk.open(), disk.files
-        writer = VirtualWriter(around, store, disk.condition, rng.branch("writer"), lambda: 0.0, lambda _: None)
+        writer = VirtualWriter(env, store, disk.health, rng.branch("writer"), lambda: 0.0, lambda _: None)
         name = files.new_name(0)
         machine = WatchedMachine.open(str(files.path(name)))
         assert isinstance(machine, WatchedMachine)
-        machine.watched(lambda *_: None, lambda _: disk.state_synced(name), disk.condition)
-        helper = VirtualHelper(around, disk.condition, rng, lambda: disk.state_synced(name), lambda done: done())
+        machine.watched(lambda *_: None, lambda _: disk.state_synced(name), disk.health)
+        worker = VirtualWorker(env, disk.health, rng, lambda: disk.state_synced(name), lambda done: done())
         safe = 0
 
         def moved(_: object) -> None:
@@ -171,11 +171,11 @@ def test_power_failure_during_background_work_leaves_the_state_whole_without_uns
         for index in range(1, 21):
             machine.apply(index, [(1, NOOP_ENTRY)])
             if index % 4 == 0:
-                helper.run(lambda: checkpoint_file(files.path(name)), moved, lambda _: None)
+                worker.run(lambda: checkpoint_file(files.path(name)), moved, lambda _: None)
             if index % 5 == 0:
-                helper.run(lambda: files.build(name), lambda _: None, lambda _: None)
-            around.schedule.run(around.schedule.now + rng.uniform(0.0, 0.002))
-        disk.cut(writer, helper, name)
+                worker.run(lambda: files.build(name), lambda _: None, lambda _: None)
+            env.schedule.run(env.schedule.now + rng.uniform(0.0, 0.002))
+        disk.power_off(writer, worker, name)
         machine.close()
         again = Machine.open(str(disk.files.path(name)))
         assert safe <= again.applied <= 20
@@ -185,8 +185,8 @@ def test_power_failure_during_background_work_leaves_the_state_whole_without_uns
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_of_each_sector_under_way_the_old_or_the_new_content_stays(seed: int) -> None:
-    rng = Chance(f"torn/{seed}")
+def test_torn_write_keeps_old_or_new_content_per_sector(seed: int) -> None:
+    rng = SeededRandom(f"torn/{seed}")
     before, after = rng.randbytes(3 * SECTOR), rng.randbytes(5 * SECTOR)
     old = before.ljust(len(after), b"\0")
     for left in (mixed(before, after, rng), mixed(before, after, rng)):
@@ -199,25 +199,25 @@ def test_of_each_sector_under_way_the_old_or_the_new_content_stays(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_was_not_written_stays_also_in_a_sector_that_was(seed: int) -> None:
-    """Found by seeds 1739, 1934, 1951, 1986: noise fell on the end of a synced frame, which no disk does to it."""
-    rng = Chance(f"torn/{seed}")
+def test_torn_write_spares_unwritten_bytes_of_a_sector(seed: int) -> None:
+    """In seeds 1739, 1934, 1951 and 1986, noise overwrote the end of a synced frame, which no real disk does."""
+    rng = SeededRandom(f"torn/{seed}")
     before = rng.randbytes(SECTOR + 400)
     assert torn(before, before + b"new", rng)[: len(before)] == before
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(seed: int) -> None:
+def test_bit_flip_in_the_log_never_loses_entries_silently(seed: int) -> None:
     with memory_directory() as directory:
-        around, rng = World(Options(seed), directory).around, Chance(f"flip/{seed}")
-        disk = Disk(around, "d1", rng)
+        env, rng = Simulation(Options(seed), directory).env, SeededRandom(f"flip/{seed}")
+        disk = Disk(env, "d1", rng)
         store = disk.open()
-        writer = VirtualWriter(around, store, disk.condition, rng.branch("writer"), lambda: 0.0, lambda _: None)
+        writer = VirtualWriter(env, store, disk.health, rng.branch("writer"), lambda: 0.0, lambda _: None)
         for number in range(1, 30):
             store.write([write(number)])
             if number == 15:
                 store.checkpoint()
-        disk.cut(writer)
+        disk.power_off(writer)
         before = {path: path.read_bytes() for path in disk.directory.iterdir()}
         assert disk.flip() in ("log", "log wal", "mark")
         assert disk.flip() == ""
@@ -234,10 +234,10 @@ def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(
 
 
 @pytest.mark.parametrize("flipped", [8, 2000])
-def test_flipped_bit_that_is_never_read_is_not_damage_before_the_next_start(flipped: int) -> None:
-    """Found by seed 4215: it lay in the WAL, of which the file already had all pages."""
+def test_bit_flip_in_an_unread_wal_frame_is_detected_at_the_next_start(flipped: int) -> None:
+    """In seed 4215, the flip was in a WAL that had been checkpointed completely."""
     with memory_directory() as directory:
-        disk = Disk(World(Options(1), directory).around, "d1", Chance("unread"))
+        disk = Disk(Simulation(Options(1), directory).env, "d1", SeededRandom("unread"))
         disk.open().close()
         path = disk.files.path(disk.files.new_name(0))
         wal = path.with_name(f"{path.name}-wal")
@@ -261,61 +261,61 @@ def test_flipped_bit_that_is_never_read_is_not_damage_before_the_next_start(flip
         machine.close()
 
 
-def test_a_full_disk_holds_writes_up_until_there_is_space_and_a_failing_one_ends_the_process() -> None:
+def test_full_disk_delays_writes_and_failing_disk_stops_the_writer() -> None:
     with memory_directory() as directory:
-        world = World(Options(1), directory)
-        around, rng = world.around, Chance("full")
-        disk = Disk(around, "d1", rng)
+        sim = Simulation(Options(1), directory)
+        env, rng = sim.env, SeededRandom("full")
+        disk = Disk(env, "d1", rng)
         done: list[Completion] = []
         store = disk.open()
-        writer = VirtualWriter(around, store, disk.condition, rng, lambda: 0.0, done.append)
-        record = around.invariants.ledger.record(store.identity.server)
+        writer = VirtualWriter(env, store, disk.health, rng, lambda: 0.0, done.append)
+        record = env.invariants.ledger.record(store.identity.server)
 
-        def submit(one: LogWrite) -> None:
-            record.in_flight.append(one)
-            writer.submit(one)
-            around.schedule.run(around.schedule.now + 1.0)
+        def submit(log_write: LogWrite) -> None:
+            record.in_flight.append(log_write)
+            writer.submit(log_write)
+            env.schedule.run(env.schedule.now + 1.0)
 
-        disk.condition.full = True
+        disk.health.full = True
         writer.space_changed()
         submit(big := write(1, 50_000))
-        assert [type(one) for one in done] == [DiskFull]
+        assert [type(completion) for completion in done] == [DiskFull]
         assert record.durable.last == 0
-        disk.condition.full = False
+        disk.health.full = False
         writer.space_changed()
-        around.schedule.run(around.schedule.now + 1.0)
-        assert [type(one) for one in done] == [DiskFull, WritesDone]
+        env.schedule.run(env.schedule.now + 1.0)
+        assert [type(completion) for completion in done] == [DiskFull, WritesDone]
         assert record.durable.last == big.sequence == 1
-        disk.condition.writable = 0
+        disk.health.writable = 0
         submit(write(2))
         assert isinstance(done[-1], WriterFailed)
         assert record.durable.last == 1
-        writer.submit(write(3))  # by a server that has not yet heard of it: seeds 1719, 1927 and 2046
+        writer.submit(write(3))  # the server has not learned of the failure yet (seeds 1719, 1927, 2046)
         assert not writer.end()
-        disk.cut(writer)
+        disk.power_off(writer)
         again = disk.open()
         assert again.last in (1, 2)
         again.close()
 
 
-def test_a_base_that_was_stored_before_the_mark_failed_is_not_taken_for_forgetting() -> None:
-    """Found by seeds 1717, 1849 and 1945: the judge was never told of the base, as the process ended."""
+def test_base_stored_before_a_failed_mark_is_not_data_loss() -> None:
+    """In seeds 1717, 1849 and 1945, the process exited before the checker learned of the new base."""
     with memory_directory() as directory:
-        world = World(Options(1), directory)
-        around, rng = world.around, Chance("base")
-        disk = Disk(around, "d1", rng)
+        sim = Simulation(Options(1), directory)
+        env, rng = sim.env, SeededRandom("base")
+        disk = Disk(env, "d1", rng)
         store = disk.open()
-        server, judge = store.identity.server, around.invariants
-        judge.ledger.record(server).durable = TermLog(0, 0, [1, 1])
+        server, checker = store.identity.server, env.invariants
+        checker.ledger.record(server).durable = TermLog(0, 0, [1, 1])
         store.write([write(1), write(2)])
         done: list[Completion] = []
-        writer = VirtualWriter(around, store, disk.condition, rng, lambda: 0.0, done.append)
-        disk.condition.writable = 1 << 30  # only the mark fails
+        writer = VirtualWriter(env, store, disk.health, rng, lambda: 0.0, done.append)
+        disk.health.writable = 1 << 30  # only the mark fails
         base = Base(3, 1, 7, None, 0, "state-x.db")
         writer.submit(InstallBase(base))
-        around.schedule.run(around.schedule.now + 1.0)
+        env.schedule.run(env.schedule.now + 1.0)
         assert isinstance(done[-1], WriterFailed)
-        assert judge.ledger.records[server].doubt == base
+        assert checker.ledger.records[server].pending_base == base
 
 
 def entry(index: int) -> bytes:
@@ -327,7 +327,7 @@ def write(number: int, padding: int = 0) -> LogWrite:
     return LogWrite(number, HardState(1), LogSlice(number, [data], ((number, 1),)))
 
 
-def test_a_mutation_lasts_as_long_as_its_block_and_must_fit() -> None:
+def test_mutation_is_undone_and_must_match_the_source() -> None:
     half = (("a", "b", "c"),)
 
     def reached(_: object) -> int:
@@ -341,47 +341,47 @@ def test_a_mutation_lasts_as_long_as_its_block_and_must_fit() -> None:
         pass
 
 
-def test_lines_of_a_trace_hold_no_bytes() -> None:
+def test_trace_line_omits_entry_bytes() -> None:
     assert describe(write(3)) == "LogWrite(sequence=3 hard_state=HardState(term=1) slice=[3..3: 3@1])"
 
 
-def test_nothing_is_left_in_memory_backed_storage() -> None:
+def test_memory_directory_is_removed() -> None:
     with memory_directory() as directory:
         assert directory.is_dir()
     assert not directory.exists()
     assert directory.parent in (Path("/dev/shm"), Path(tempfile.gettempdir()))
 
 
-def test_a_healed_cluster_has_time_for_the_longest_election_timer() -> None:
-    """Found by seed 3686: a stalled disk had taught two servers to wait for ten seconds, or up to forty."""
+def test_liveness_timeout_covers_the_longest_election_timer() -> None:
+    """In seed 3686, a stalled disk had raised two servers' election timers to between 10 and 40 seconds."""
     for seed in range(20):
         with memory_directory() as directory:
-            world = World(Options(seed), directory)
-            raft = world.around.tuning.raft
-            longest = raft.max_election_timeout * (2 + (len(world.around.tuning.priorities) > 1) * 2)
-            assert world.patience >= longest + 20.0
+            sim = Simulation(Options(seed), directory)
+            raft = sim.env.tuning.raft
+            longest = raft.max_election_timeout * (2 + (len(sim.env.tuning.priorities) > 1) * 2)
+            assert sim.liveness_timeout >= longest + 20.0
 
 
-def test_a_healed_cluster_may_just_be_handing_over() -> None:
-    """Found by seeds 11815 and 12938: a leader was giving its office to a server of higher priority when all had caught up."""
-    converge = World._converge
+def test_convergence_waits_for_a_leadership_transfer() -> None:
+    """In seeds 11815 and 12938, the leader was handing over to a server of higher priority when all had caught up."""
+    converge = Simulation._converge
 
-    def without_a_leader_at_first(world: World) -> None:
-        nobody = iter([None, None])
+    def without_a_leader_at_first(sim: Simulation) -> None:
+        no_leader = iter([None, None])
 
-        def leader() -> Server | None:
-            return next(nobody, World.leader(world))
+        def leader() -> VirtualServer | None:
+            return next(no_leader, Simulation.leader(sim))
 
-        with mock.patch.object(world, "leader", leader):
-            converge(world)
+        with mock.patch.object(sim, "leader", leader):
+            converge(sim)
 
-    with mock.patch.object(World, "_converge", without_a_leader_at_first):
+    with mock.patch.object(Simulation, "_converge", without_a_leader_at_first):
         assert not run(Options(4, 2.0)).failure
 
 
-def test_no_disk_stays_stalled_beyond_the_first_phase() -> None:
-    """Found by seed 4473: a healed disk went on with what was under way when its stall would have ended."""
-    with mock.patch.object(Faults, "_lasting", return_value=100.0):
+def test_disk_stall_ends_with_the_first_phase() -> None:
+    """In seed 4473, a healed disk completed its pending write only at the original end of the stall."""
+    with mock.patch.object(Faults, "_draw_duration", return_value=100.0):
         outcome = run(Options(4, 4.0))
     assert outcome.summary.counts["fault stall"]
     assert not outcome.failure

@@ -1,8 +1,8 @@
-"""The committed log once more, entry by entry, on a state that nothing ever happened to: no batch, crash or snapshot.
+"""A replay of the committed log on a fresh state machine: one entry at a time, without crashes or snapshots.
 
-What the servers' states were and what clients were told is held against it. Of the log itself is judged here what needs no
-client: that every result is that of the plain model too, which begins anew for this; that a numbered write takes effect once
-(13), and what locks grant (14).
+The servers' states and the clients' responses are compared with the replay. The replay itself is checked too: each
+result equals the reference model's, a deduplicated write takes effect once (invariant 13), and fencing tokens
+increase and are enforced (14).
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,47 +14,44 @@ from coordd.messages.query import ListLocks, Locks, Query
 from coordd.state.file.tables import MODULUS
 from coordd.state.machine import Applied, Machine, QueryAnswer
 from coordd.types import Index, Term
-from tests.correctness.sim.checkers.oracle import UNJUDGED, Reference
+from tests.correctness.sim.checkers.oracle import UNMODELLED, Reference
 from tests.correctness.sim.checkers.violation import check
 from tests.unit.state.model import plain
 
-__all__ = ["Rerun"]
+__all__ = ["Replay"]
 
 EVERYTHING = Authorizer(management=True)
 ALL_LOCKS = ListLocks()
 MOVED_BY_TIME = frozenset(
     {"meta", "clients", "topics", "locks", "lock_waiters", "kv_delays", "lock_grants", "lock_requests", "lost_locks"}
 )
-"""Tables that also change with a write that is only repeated: the position, what the client still waits for, and locks, whose
-delays and waiters' deadlines end as replicated time passes."""
+"""Tables that even a duplicate write may change, because it advances the index and the replicated time."""
 
 
-class Rerun:
-    """Everything is kept for each index, from 0: the empty state."""
+class Replay:
+    """All lists are indexed by log index, where 0 is the empty state."""
 
     def __init__(self, log: Sequence[tuple[Term, bytes]], queries: Iterable[Query]) -> None:
-        """`queries`: to be answered after each entry."""
+        """Evaluate `queries` after each entry of `log`."""
         self.log = log
         self.applied = [Applied(0, 0, 0, None)]
         self.tables: list[dict[str, int]] = [{}]
-        """Their digests, by name."""
+        """The digest of each table, by name."""
         self.answers: dict[Query, list[QueryAnswer]] = {query: [] for query in {*queries, ALL_LOCKS}}
         machine = Machine.open(":memory:")
-        self._ask(machine)
+        self._evaluate_queries(machine)
         for index, entry in enumerate(log, 1):
             self.applied += machine.apply(index, [entry])
             self.tables.append(machine.digests)
-            self._ask(machine)
+            self._evaluate_queries(machine)
         machine.close()
         self.expired: list[tuple[Index, str]] = []
-        """Sessions that leaders ended, and where; known when `update` is done."""
+        """The expired sessions with the index of their expiry. `verify` fills the list."""
 
-    def _ask(self, machine: Machine) -> None:
+    def _evaluate_queries(self, machine: Machine) -> None:
         for query, answers in self.answers.items():
             answer = machine.query(query, EVERYTHING)
-            answers.append(
-                answers[-1] if answers and answers[-1] == answer else answer
-            )  # most are as before: one object
+            answers.append(answers[-1] if answers and answers[-1] == answer else answer)  # share unchanged answers
 
     @property
     def last(self) -> Index:
@@ -67,15 +64,15 @@ class Rerun:
         entry = self.log[index - 1][1]
         return command_decoder.decode(decode_command(entry)[1]) if entry[0] == COMMAND else None
 
-    def update(self) -> None:
-        """Raises: Violation."""
-        self._judge_repeats()
-        self._judge_grants()
-        self._judge_fences()
-        self._judge_results()
+    def verify(self) -> None:
+        """Raise Violation if the replay breaks an invariant."""
+        self._check_duplicates()
+        self._check_grants()
+        self._check_fences()
+        self._check_results()
 
-    def _judge_repeats(self) -> None:
-        """Who sends a numbered write again changes nothing by that."""
+    def _check_duplicates(self) -> None:
+        """Check that a repeated write changes nothing."""
         seen: set[tuple[int, int]] = set()
         for index, done in enumerate(self.applied):
             write = done.client, done.number
@@ -85,8 +82,8 @@ class Rerun:
                 check(not changed, 13, "a write took effect twice", write=write, index=index, tables=changed)
             seen.add(write)
 
-    def _judge_grants(self) -> None:
-        """Each lock's tokens rise, and each has one holder."""
+    def _check_grants(self) -> None:
+        """Check that each lock's fencing tokens increase, and that each token has one holder."""
         grants: dict[str, list[tuple[int, str]]] = {}
         for index, answer in enumerate(self.answers[ALL_LOCKS]):
             assert isinstance(answer.value, Locks)
@@ -97,8 +94,8 @@ class Rerun:
                     check(newer, 14, "a grant without a newer token", index=index, lock=lock, known=known[-1])
                     known.append(grant)
 
-    def _judge_fences(self) -> None:
-        """What was written under a token was written while that was the lock's."""
+    def _check_fences(self) -> None:
+        """Check that each fenced write had the lock's current token."""
         for index, applied in enumerate(self.applied[1:], 1):
             command = self.command(index)
             if not isinstance(command, KvPut | KvDelete) or command.fence is None:
@@ -107,9 +104,9 @@ class Rerun:
                 locks = self.answers[ALL_LOCKS][index - 1].value
                 assert isinstance(locks, Locks)
                 held = [lock.token for lock in locks.locks if lock.name == command.fence.lock and lock.holder]
-                check(held == [command.fence.token], 14, "written under a token that is over", index=index, held=held)
+                check(held == [command.fence.token], 14, "a fenced write with a stale token", index=index, held=held)
 
-    def _judge_results(self) -> None:
+    def _check_results(self) -> None:
         model = Reference(lambda session: self.expired.append((model.index, session)))
         for index, (term, entry) in enumerate(self.log, 1):
             command, result = self.command(index), self.applied[index].result
@@ -119,5 +116,5 @@ class Rerun:
             model.term = term
             now = max(model.now, header.state_time)
             expected = model.apply(index, now, command, header.client, header.number, header.lowest)
-            number, right = 13 if header.number else 14, expected in (UNJUDGED, plain(result))
-            check(right, number, "another result than the model's", found=result, expected=expected)
+            number, matches = 13 if header.number else 14, expected in (UNMODELLED, plain(result))
+            check(matches, number, "a result differs from the model's", actual=result, expected=expected)

@@ -1,7 +1,8 @@
-"""How a client asks: to whom, how often again, and what it takes for an answer.
+"""A simulated client's request handling: server selection, timeouts, retries and sequence numbers.
 
-A request that may be repeated is sent to one server after the other until one answers it; a numbered write always under its
-number. A write that may not be repeated has an unknown outcome when it is not answered. Several can be under way at once.
+Reads and deduplicated writes are retried on one server after another until one responds, a write always with the
+same sequence number. Any other write has an unknown outcome if it gets no response. Several requests can be in
+flight.
 """
 
 from collections.abc import Callable
@@ -23,67 +24,67 @@ from coordd.messages.client import (
 from coordd.messages.command import Command, CommandResult, Done, Failure, RegisterClient, encode
 from coordd.types import Index
 from tests.correctness.sim.checkers.oracle import Oracle
-from tests.correctness.sim.randomness import Chance
-from tests.correctness.sim.virtual.environment import Surroundings
-from tests.correctness.sim.virtual.server import Answered, Asked
+from tests.correctness.sim.randomness import SeededRandom
+from tests.correctness.sim.virtual.environment import Environment
+from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
 
-__all__ = ["Answer", "Asker"]
+__all__ = ["Answer", "Requester"]
 
-CERTAIN = frozenset({"not-leader", "no-leader", "busy", "timed-out"})
-"""Refusals that prove that nothing happened."""
+NOT_APPLIED = frozenset({"not-leader", "no-leader", "busy", "timed-out"})
+"""Errors that prove that the request had no effect."""
 FINAL = frozenset({"not-found"})
-"""Refusals that another server would give too."""
+"""Errors that every server would return."""
 
 
 class Answer(NamedTuple):
-    """What came back, and for which of the tries."""
+    """A response, with the attempt that it answers."""
 
     body: ReplyBody
-    asked_at: float
+    sent_at: float
     floor: Index
-    """What was committed then."""
+    """The commit index when the request was sent."""
     by: str
     """The server that answered, and when."""
     at: float
 
 
 Finish = Callable[[Answer | None], None]
-"""Called once; None: the outcome is unknown, or nobody would do it."""
+"""Called once, with None if the outcome is unknown."""
 
 
 @dataclass(eq=False)
 class _Attempt:
     body: Write | Read | RenewSession
-    repeats: bool
+    is_retryable: bool
     finish: Finish
     tries: dict[int, tuple[float, Index]] = field(default_factory=dict)
-    """Each request sent for it: when, and what was committed then."""
+    """For each request ID, the time and the commit index at which it was sent."""
     newest: int = 0
-    """The request that is waited for; 0: the next one is not yet sent."""
+    """The ID of the pending request, or 0 before a retry."""
 
 
-class Asker:
+class Requester:
     """One client's connection to the cluster."""
 
     def __init__(
         self,
-        around: Surroundings,
+        env: Environment,
         name: str,
         servers: Callable[[], list[str]],
-        patience: float,
+        timeout: float,
         oracle: Oracle,
-        rng: Chance,
+        rng: SeededRandom,
     ) -> None:
-        """`patience`: seconds until an unanswered request is given up or repeated."""
-        self._around = around
+        """`timeout` is the time in seconds after which a request is retried or abandoned."""
+        self._env = env
         self._name = name
         self.servers = servers
-        self._late_vote_timeout = patience
+        self._timeout = timeout
         self._oracle = oracle
         self._rng = rng
         self._requests = 0
         self._attempts: dict[int, _Attempt] = {}
-        """By each request sent for it."""
+        """Keyed by request ID."""
         self._target = ""
         self._client = 0
         self._number = 0
@@ -102,7 +103,7 @@ class Asker:
         self.write(RegisterClient(self._name), registered)
 
     def write(self, command: Command, finish: Callable[[CommandResult | None], None]) -> None:
-        """Under a number, if this client is registered."""
+        """Send a write, with a sequence number if this client is registered."""
         number = 0
         if self._client:
             self._number = number = self._number + 1
@@ -116,18 +117,18 @@ class Asker:
             if isinstance(result, Failure) and result.code not in ("conflict", "invalid", "lock-lost"):
                 raise AssertionError(f"{command}: {result}")
             if result is None:
-                self._around.counts["unknown outcomes"] += 1
+                self._env.counts["unknown outcomes"] += 1
             else:
-                self._oracle.told(client, number, result)
+                self._oracle.check_result(client, number, result)
             finish(result)
 
         self.ask(body, bool(client), answered)
 
-    def ask(self, body: Write | Read | RenewSession, repeats: bool, finish: Finish) -> None:
-        self._send(_Attempt(body, repeats, finish))
+    def ask(self, body: Write | Read | RenewSession, is_retryable: bool, finish: Finish) -> None:
+        self._send(_Attempt(body, is_retryable, finish))
 
     def _send(self, attempt: _Attempt) -> None:
-        around, body = self._around, attempt.body
+        env, body = self._env, attempt.body
         servers = self.servers()
         if isinstance(body, Read) and body.consistency != "default":
             target = self._rng.choice(servers)
@@ -137,42 +138,42 @@ class Asker:
         self._requests += 1
         number = attempt.newest = self._requests
         self._attempts[number] = attempt
-        patience = self._late_vote_timeout + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
+        timeout = self._timeout + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
         stale = isinstance(body, Read) and body.consistency == "stale"
-        floor = around.invariants.ledger.commit
-        attempt.tries[number] = (around.schedule.now, floor)
-        request = Request(PROTOCOL_VERSION, number, "", int(patience * 1000), body)
-        asked = Asked(self._name, request, 0 if stale else floor)
-        around.network.send(self._name, target, asked, once=not attempt.repeats)
-        around.schedule.after(patience, self._given_up, number)
+        floor = env.invariants.ledger.commit
+        attempt.tries[number] = (env.schedule.now, floor)
+        request = Request(PROTOCOL_VERSION, number, "", int(timeout * 1000), body)
+        sent = ClientRequest(self._name, request, 0 if stale else floor)
+        env.network.send(self._name, target, sent, once=not attempt.is_retryable)
+        env.schedule.after(timeout, self._timed_out, number)
 
-    def _given_up(self, request: int) -> None:
+    def _timed_out(self, request: int) -> None:
         attempt = self._attempts.get(request)
         if attempt is None or attempt.newest != request:
             return
         self._target = ""
-        if attempt.repeats:
+        if attempt.is_retryable:
             self._send(attempt)
         else:
             self._finish(attempt, None)
 
-    def deliver(self, reply: Answered) -> None:
+    def deliver(self, reply: ClientReply) -> None:
         attempt = self._attempts.get(reply.request)
         if attempt is None:
             return
         body = reply.body
         if not isinstance(body, Error) or body.code in FINAL:
-            asked_at, floor = attempt.tries[reply.request]
-            self._finish(attempt, Answer(body, asked_at, floor, reply.by, reply.at))
+            sent_at, floor = attempt.tries[reply.request]
+            self._finish(attempt, Answer(body, sent_at, floor, reply.by, reply.at))
         elif attempt.newest == reply.request:
             self._target = body.hint.partition(":")[0]
-            if attempt.repeats or body.code in CERTAIN:
+            if attempt.is_retryable or body.code in NOT_APPLIED:
                 attempt.newest = 0
-                self._around.schedule.after(self._rng.uniform(0.01, 0.1), self._again, attempt)
+                self._env.schedule.after(self._rng.uniform(0.01, 0.1), self._retry, attempt)
             else:
                 self._finish(attempt, None)
 
-    def _again(self, attempt: _Attempt) -> None:
+    def _retry(self, attempt: _Attempt) -> None:
         if attempt.newest == 0:
             self._send(attempt)
 
