@@ -18,13 +18,13 @@ from tests.correctness.scenarios.wording import (
     describe_write,
     status,
 )
-from tests.unit.raft.builders import append, request
-from tests.unit.raft.cluster import Cluster, Server, command, configuration, member, piece, sid
+from tests.unit.raft.builders import append, vote_request
+from tests.unit.raft.cluster import RaftCluster, RaftServer, command, configuration, make_slice, member, sid
 
 __all__ = ["Stage"]
 
 
-class Play(Cluster):
+class Play(RaftCluster):
     """The cluster of `tests/unit/raft`, with a pen."""
 
     def __init__(self) -> None:
@@ -38,14 +38,14 @@ class Play(Cluster):
         self.lines.append(describe_message(message) + (" (lost)" if lost else ""))
         return super().receive(message)
 
-    def step(self, server: Server | str, event: events.Event) -> Output:
+    def step(self, server: RaftServer | str, event: events.Event) -> Output:
         if isinstance(server, str):
             server = self[server]
         output = super().step(server, event)
         self._note(server, output)
         return output
 
-    def _note(self, server: Server, output: Output) -> None:
+    def _note(self, server: RaftServer, output: Output) -> None:
         """What this step changed, in the order of the paper's figure 3.1: role, configuration, commit, followers."""
         r = server.replica
         name = str(server.id)
@@ -158,12 +158,12 @@ class Stage:
         options = {key: int(rest[rest.index(key) + 1]) for key in ("term", "commit") if key in rest}
         terms = [int(word) for word in rest[: min([rest.index(key) for key in options], default=len(rest))]]
         disk = self.play[name].disk
-        given = piece(1, terms)
+        given = make_slice(1, terms)
         disk.entries = list(zip(given.terms() if terms else (), given.entries, strict=True))
         disk.hard_state = HardState(options.get("term", terms[-1] if terms else 0), None, options.get("commit", 0))
         disk.promised, disk.promised_term = len(terms), terms[-1] if terms else 0
         self.play.restart(name)
-        self.play.outwait(name)
+        self.play.advance_to_election(name)
         self.play.lines.clear()
         self._show([name])
 
@@ -220,7 +220,7 @@ class Stage:
         self.play.deliver(*self._selected(words), copies="copies" in words)
 
     def _drop(self, words: list[str]) -> None:
-        for message in self.play.invalidate(*self._selected(words)):
+        for message in self.play.drop(*self._selected(words)):
             self._say(f"{describe_message(message)} (dropped)")
 
     def _forge(self, words: list[str]) -> None:
@@ -233,7 +233,7 @@ class Stage:
             commit = int(options.get("commit", 0))
             self.play.receive(append(int(options["term"]), sender, receiver, (index, term), terms, commit))
         else:
-            self.play.receive(request(int(options["term"]), sender, receiver, (index, term), pre="pre" in rest))
+            self.play.receive(vote_request(int(options["term"]), sender, receiver, (index, term), pre="pre" in rest))
 
     def _persist(self, words: list[str]) -> None:
         """persist a [COUNT]"""
@@ -254,7 +254,7 @@ class Stage:
 
     def _received(self, name: str, *, told: bool) -> None:
         """received c [untold]: the file that this server expects is complete; untold: and its sender does not hear of it."""
-        complete = self.play.finish_snapshot(name, tell_sender=told)
+        complete = self.play.finish_snapshot(name, notify_sender=told)
         self._say(f"{name}: file {'complete' if complete else 'not expected'}")
 
     def _show(self, names: list[str]) -> None:

@@ -15,7 +15,7 @@ from coordd.messages.peer import (
 )
 from coordd.raft.progress import Progress
 from coordd.types import Configuration, LogSlice, LogWrite, SnapshotMeta
-from tests.unit.raft.cluster import Server
+from tests.unit.raft.cluster import RaftServer
 
 __all__ = [
     "KINDS",
@@ -106,7 +106,7 @@ def describe_progress(progress: Progress) -> str:
     return f"{progress.peer} {progress.state.value} match {progress.match} next {progress.next}"
 
 
-def describe_log(server: Server) -> str:
+def describe_log(server: RaftServer) -> str:
     """Runs of equal terms: `1-3:1 4:2`."""
     log = server.replica.log
     said, first = [] if log.base_index == 0 else [f"..{log.base_index}:{log.base_term}"], log.base_index + 1
@@ -119,7 +119,7 @@ def describe_log(server: Server) -> str:
     return " ".join(said) or "empty"
 
 
-def status(server: Server) -> str:
+def status(server: RaftServer) -> str:
     if not server.up:
         return f"{server.id} is down"
     r = server.replica

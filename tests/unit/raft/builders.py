@@ -1,6 +1,6 @@
-"""Messages in few letters, for tests in which one real server meets peers that exist only as messages."""
+"""Short constructors for Raft messages, for tests in which the peers of one real server exist only as messages."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from coordd.messages.peer import (
     AppendEntries,
@@ -13,27 +13,12 @@ from coordd.messages.peer import (
     VoteResponse,
 )
 from coordd.types import Index, LogSlice, SnapshotMeta, Term
-from tests.unit.raft.cluster import Cluster, piece, sid
-
-__all__ = [
-    "BOOT",
-    "SESSION",
-    "accepted",
-    "append",
-    "grant",
-    "heartbeat",
-    "heartbeat_answered",
-    "install",
-    "order",
-    "refusal",
-    "rejected",
-    "request",
-]
+from tests.unit.raft.cluster import RaftCluster, configuration, make_slice, sid
 
 SESSION = 7
-"""The session of leaders that do not exist."""
+"""The replication session of leaders that exist only as messages."""
 BOOT = 1
-"""The boot of followers that were never started again."""
+"""The boot number of followers that have never restarted."""
 
 
 def append(
@@ -44,9 +29,9 @@ def append(
     terms: Sequence[Term] = (),
     commit: Index = 0,
 ) -> AppendEntries:
-    """Entries of these terms behind (index, term); none: a probe."""
+    """Return an append of entries with these terms after `previous`, which is (index, term). Without terms it is a probe."""
     index, previous_term = previous
-    entries = piece(index + 1, terms) if terms else LogSlice(index + 1, [], ())
+    entries = make_slice(index + 1, terms) if terms else LogSlice(index + 1, [], ())
     return AppendEntries(term, sid(sender), sid(receiver), SESSION, index, previous_term, commit, entries)
 
 
@@ -58,7 +43,7 @@ def install(term: Term, sender: str, receiver: str, snapshot: SnapshotMeta) -> I
     return InstallSnapshot(term, sid(sender), sid(receiver), SESSION, snapshot)
 
 
-def request(
+def vote_request(
     term: Term,
     sender: str,
     receiver: str,
@@ -67,24 +52,24 @@ def request(
     pre: bool = False,
     transfer: bool = False,
 ) -> RequestVote:
-    """A candidate whose log ends with (index, term)."""
+    """Return a vote request of a candidate whose log ends with `last`, which is (index, term)."""
     return RequestVote(term, sid(sender), sid(receiver), *last, pre, transfer)
 
 
-def grant(term: Term, sender: str, receiver: str, *, pre: bool = False) -> VoteResponse:
+def vote_granted(term: Term, sender: str, receiver: str, *, pre: bool = False) -> VoteResponse:
     return VoteResponse(term, sid(sender), sid(receiver), True, pre)
 
 
-def refusal(term: Term, sender: str, receiver: str, *, pre: bool = False) -> VoteResponse:
+def vote_refused(term: Term, sender: str, receiver: str, *, pre: bool = False) -> VoteResponse:
     return VoteResponse(term, sid(sender), sid(receiver), False, pre)
 
 
-def order(term: Term, sender: str, receiver: str) -> TimeoutNow:
+def timeout_now(term: Term, sender: str, receiver: str) -> TimeoutNow:
     return TimeoutNow(term, sid(sender), sid(receiver))
 
 
 def accepted(
-    cluster: Cluster,
+    cluster: RaftCluster,
     leader: str,
     peer: str,
     index: Index,
@@ -93,7 +78,7 @@ def accepted(
     session: int = 0,
     refilling: bool = False,
 ) -> AppendResponse:
-    """The peer acknowledges everything up to `index` in the leader's present session."""
+    """Return the peer's acknowledgement of everything up to `index`, in the leader's current session."""
     server = cluster[leader]
     session = session or server.progress(peer).session
     if peer in cluster.servers:
@@ -101,15 +86,40 @@ def accepted(
     return AppendResponse(server.replica.term, sid(peer), server.id, session, boot, index, refilling=refilling)
 
 
-def rejected(cluster: Cluster, leader: str, peer: str, at: Index, hint: tuple[Index, Term]) -> AppendResponse:
-    """The peer does not have the leader's entry `at`; its last one of no higher term is the hint's."""
+def ack(cluster: RaftCluster, peers: Iterable[str], index: Index) -> None:
+    """Deliver an acknowledgement of `index` from each of these peers to the leader a."""
+    for peer in peers:
+        cluster.receive(accepted(cluster, "a", peer, index))
+
+
+def confirm_round(cluster: RaftCluster, peers: Iterable[str], number: int | None = None) -> None:
+    """Deliver a heartbeat response from each of these peers to the leader a, by default for its newest round."""
+    for peer in peers:
+        cluster.receive(
+            heartbeat_response(cluster, "a", peer, cluster["a"].leading.round if number is None else number)
+        )
+
+
+def snapshot(index: Index, term: Term = 1, voters: str = "abc") -> SnapshotMeta:
+    return SnapshotMeta(index, term, 0, configuration(voters), 0, 1, "digest")
+
+
+def rejected(cluster: RaftCluster, leader: str, peer: str, at: Index, hint: tuple[Index, Term]) -> AppendResponse:
+    """Return the peer's rejection of the entry `at`. `hint` is the peer's last entry whose term is not higher."""
     server = cluster[leader]
     session = server.progress(peer).session
     return AppendResponse(server.replica.term, sid(peer), server.id, session, BOOT, hint[0], at, hint[1])
 
 
-def heartbeat_answered(
-    cluster: Cluster, leader: str, peer: str, number: int, *, boot: int = BOOT, promise: float = 0.3, priority: int = 0
+def heartbeat_response(
+    cluster: RaftCluster,
+    leader: str,
+    peer: str,
+    number: int,
+    *,
+    boot: int = BOOT,
+    promise: float = 0.3,
+    priority: int = 0,
 ) -> HeartbeatResponse:
     server = cluster[leader]
     session = server.progress(peer).session

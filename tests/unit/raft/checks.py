@@ -1,6 +1,6 @@
-"""What must hold of a small cluster after every single step, checked on each server and on each pair of them.
+"""Raft's safety properties, checked after every step on each server and each pair of servers.
 
-Cheap on purpose: these run thousands of times in every test. The simulator checks more, over longer runs.
+The checks are cheap, because every test runs them thousands of times. The simulator checks more, over longer runs.
 """
 
 from typing import TYPE_CHECKING
@@ -10,17 +10,17 @@ from coordd.raft.output import Role
 from coordd.types import Index, ServerId, Term
 
 if TYPE_CHECKING:
-    from tests.unit.raft.server import Server
+    from tests.unit.raft.server import RaftServer
 
 __all__ = ["Checks"]
 
 
 class Checks:
-    """The cluster's history as far as the checks need it. Violations are AssertionErrors."""
+    """Keeps the history that the checks need. A violation raises AssertionError."""
 
     def __init__(self) -> None:
         self.leaders: dict[Term, tuple[ServerId, int]] = {}
-        """Who led each term, with the boot in which it did."""
+        """The leader of each term, with its boot number."""
         self.committed: dict[Index, tuple[Term, bytes]] = {}
         """Every entry that some server has known to be committed."""
         self._committed_by: dict[Index, Term] = {}
@@ -33,7 +33,7 @@ class Checks:
         self._commit: dict[tuple[ServerId, int], Index] = {}
         self._term: dict[tuple[ServerId, int], Term] = {}
 
-    def after_step(self, server: "Server") -> None:
+    def after_step(self, server: "RaftServer") -> None:
         r = server.raft.replica
         log = r.log
         assert log.durable <= log.last, f"{server.id}: durable {log.durable} beyond last {log.last}"
@@ -52,8 +52,8 @@ class Checks:
         self._committed_prefix(server)
         self._disk_agrees(server)
 
-    def _committed_prefix(self, server: "Server") -> None:
-        """Commit never falls, and what one server has committed is the same entry everywhere."""
+    def _committed_prefix(self, server: "RaftServer") -> None:
+        """Check that the commit index never decreases, and that all servers commit the same entries."""
         log = server.raft.replica.log
         before = self._commit.get((server.id, server.boot), log.base_index)
         assert log.commit >= before, f"{server.id}: commit fell from {before} to {log.commit}"
@@ -61,13 +61,13 @@ class Checks:
         for index in range(max(before + 1, log.first), min(log.commit, log.last) + 1):
             entry = (log.term(index) or 0, log.entry(index))
             known = self.committed.setdefault(index, entry)
-            assert known == entry, f"{server.id}: entry {index} is {entry}, elsewhere {known} was committed"
+            assert known == entry, f"{server.id}: entry {index} is {entry}, but {known} was committed"
             if index not in self._committed_by:
                 self._committed_by[index] = server.replica.term
                 for term in self._elected:
                     self._leader_completeness(term, index)
 
-    def _leader_log(self, server: "Server") -> None:
+    def _leader_log(self, server: "RaftServer") -> None:
         """Check a new leader's log for completeness, and that a leader only appends to its log."""
         r = server.replica
         if r.term not in self._elected:
@@ -76,36 +76,36 @@ class Checks:
             for index in range(first, max(self.committed, default=0) + 1):
                 self._leader_completeness(r.term, index)
         last = max(self._elected[r.term], default=0)
-        assert r.log.last >= last, f"{server.id}: leader of term {r.term} dropped entries behind {r.log.last}"
+        assert r.log.last >= last, f"{server.id}: leader of term {r.term} dropped entries after {r.log.last}"
 
     def _leader_completeness(self, term: Term, index: Index) -> None:
-        """A committed entry is in the log of the leader of every later term."""
+        """Check that a committed entry is in the log of the leader of a later term."""
         log = self._elected[term]
         if self._committed_by.get(index, term) < term and index >= min(log, default=0):
             known, _ = self.committed[index]
             assert log.get(index) == known, f"the leader of term {term} lacks entry {index}, which was committed"
 
-    def _log_matching(self, server: "Server") -> None:
-        """Two logs that hold an entry of the same index and term are equal up to there."""
+    def _log_matching(self, server: "RaftServer") -> None:
+        """Check that logs with an entry of the same index and term are equal up to that entry."""
         log, known = server.replica.log, self._logs.setdefault((server.id, server.boot), {})
         for index in range(log.last, log.first - 1, -1):
             term = log.term(index) or 0
             entry = (log.term(index - 1), log.entry(index))
             other = self._entries.setdefault((index, term), entry)
-            assert other == entry, f"{server.id}: entry {index} of term {term} is {entry}, elsewhere {other}"
+            assert other == entry, f"{server.id}: entry {index} of term {term} is {entry}, but another log has {other}"
             if known.get(index) == term:
-                break  # it was compared before, with all entries before it
+                break  # this entry and all earlier ones were compared before
             known[index] = term
 
-    def _disk_agrees(self, server: "Server") -> None:
-        """What the core believes durable is on the disk, and is the same entry."""
+    def _disk_agrees(self, server: "RaftServer") -> None:
+        """Check that the entry which the core believes to be durable is on the disk."""
         log = server.raft.replica.log
         if log.durable > server.disk.base.index and log.durable > log.base_index:
             on_disk, in_memory = server.disk.term(log.durable), log.term(log.durable)
             assert on_disk == in_memory, f"{server.id}: durable {log.durable}: disk {on_disk}, memory {in_memory}"
 
-    def pair(self, leader: "Server", follower: "Server") -> None:
-        """A leader's view of a follower: 0 <= match < next, and what matches is durable there and the same entry."""
+    def pair(self, leader: "RaftServer", follower: "RaftServer") -> None:
+        """Check that 0 <= match < next, and that the follower's disk has the leader's entry at `match`."""
         leading = leader.raft.replica.leading
         progress = leading.peers.get(follower.id) if leading else None
         if progress is None:
@@ -117,8 +117,8 @@ class Checks:
         theirs = follower.disk.term(progress.match)
         assert theirs == mine, f"{leader.id} has {follower.id} at {progress.match}: terms {mine} and {theirs}"
 
-    def leaving(self, server: "Server", message: RaftMessage) -> None:
-        """Nothing leaves that rests on what is not durable (docs/dev/rules.md, "What waits for the disk")."""
+    def sending(self, server: "RaftServer", message: RaftMessage) -> None:
+        """Check that a message depends only on durable state (docs/dev/rules.md, "What waits for the disk")."""
         disk = server.disk
         match message:
             case VoteResponse(granted=True, pre=False):

@@ -1,9 +1,14 @@
-"""A few cores, an in-memory network, disks that finish when told, and a clock that moves when told.
+"""The harness of the Raft core: a few cores with an in-memory network, disks and clock, all driven by the test.
 
-Nothing happens by itself: a message waits in the network until it is delivered or dropped, a write waits until it is
-persisted, time stands until it is advanced. `settle` does all of that until nothing is left to do. After each step the
-server is checked, and every pair of it and another, in both directions (see `checks.py`); so a test that forgets to assert
-something still fails when the algorithm does something forbidden.
+Nothing happens automatically. A message waits until it is delivered or dropped, a write waits until it is persisted,
+and time stands still until it is advanced. `settle` delivers and persists until nothing is left to do:
+
+    cluster, leader = with_leader()
+    cluster.propose("a", "x")
+    cluster.settle()
+    assert leader.replica.log.commit == 2
+
+`checks.py` runs after every step, so a safety violation fails a test even if the test does not assert it.
 """
 
 import random
@@ -17,30 +22,35 @@ from coordd.raft import events
 from coordd.raft.output import Output, Role
 from coordd.raft.replica import Rng
 from coordd.raft.settings import RaftSettings
-from coordd.types import (
-    Base,
-    HardState,
-    Index,
-    LogSlice,
-    LogWrite,
-    ServerId,
-    SnapshotMeta,
-    Term,
-)
+from coordd.types import Base, HardState, Index, LogSlice, LogWrite, ServerId, SnapshotMeta, Term
 from tests.unit.raft.checks import Checks
-from tests.unit.raft.server import Disk, Server, command, configuration, member, piece, runs_of, sid
+from tests.unit.raft.server import Disk, RaftServer, command, configuration, make_slice, member, runs_of, sid
 
-__all__ = ["Cluster", "Disk", "Server", "command", "configuration", "member", "piece", "ready", "sid", "with_leader"]
+__all__ = [
+    "Disk",
+    "RaftCluster",
+    "RaftServer",
+    "T",
+    "command",
+    "configuration",
+    "establish_leader",
+    "make_slice",
+    "member",
+    "sid",
+    "with_leader",
+]
 
 M = TypeVar("M")
+T = RaftSettings().election_timeout
+"""The default election timeout, in which the tests measure time."""
 START = 100.0
 MAX_STEPS = 20_000
 
 
-class Cluster:
-    """Servers are named by single letters; a log is given as the terms of its entries.
+class RaftCluster:
+    """Servers are named by single letters, and a log is given as the terms of its entries.
 
-    `voters` and `learners` make the configuration at index 0, unless `base` says otherwise.
+    `voters` and `learners` form the configuration at index 0.
     """
 
     def __init__(
@@ -56,16 +66,16 @@ class Cluster:
         seed: int = 0,
     ) -> None:
         self.priorities = dict(priorities or {})
-        self.settings = settings or RaftSettings(min_inflight_messages=64)  # windows that stay open
+        self.settings = settings or RaftSettings(min_inflight_messages=64)  # flow control never limits
         self.seed = seed
         self.now = START
         self.network: list[RaftMessage] = []
         self.cut: set[tuple[ServerId, ServerId]] = set()
         self.checks = Checks()
         self.trace: list[tuple[ServerId, events.Event, Output]] = []
-        """Everything that was stepped since the last `clear_trace`."""
+        """All steps since the last `clear_trace`."""
         self.configuration = configuration(voters, learners)
-        self.servers: dict[ServerId, Server] = {}
+        self.servers: dict[ServerId, RaftServer] = {}
         for name in [*voters, *learners]:
             log = (logs or {}).get(name, ())
             term = (terms or {}).get(name, log[-1] if log else 0)
@@ -75,28 +85,28 @@ class Cluster:
 
     def add(
         self, name: str, log: Sequence[Term] = (), term: Term = 0, commit: Index = 0, *, empty: bool = False
-    ) -> Server:
-        """Put a server into the room; `empty`: with a folder that knows of no configuration."""
+    ) -> RaftServer:
+        """Add and start a server. An `empty` server has no configuration."""
         base = Base() if empty else Base(configuration=self.configuration)
-        given = piece(1, log)
+        given = make_slice(1, log)
         entries = list(zip(given.terms(), given.entries, strict=True)) if log else []
         disk = Disk(HardState(term, None, commit), base, entries, applied=0, promised=len(entries))
         disk.promised_term = disk.term(disk.last) or 0
-        server = self.servers[sid(name)] = Server(name, disk)
+        server = self.servers[sid(name)] = RaftServer(name, disk)
         self._boot(server)
         return server
 
-    def __getitem__(self, name: str) -> Server:
+    def __getitem__(self, name: str) -> RaftServer:
         return self.servers[sid(name)]
 
     def role(self, name: str) -> Role:
         return self[name].raft.replica.role
 
-    def timers_of(self, server: Server) -> Rng:
-        """Return what the server draws its timers from in its next life."""
+    def timers_of(self, server: RaftServer) -> Rng:
+        """Return the generator for the timers of the server's next boot."""
         return random.Random(f"{self.seed}/{server.id}/{server.boot + 1}")
 
-    def _boot(self, server: Server, tail: int | None = None, promised: Index | None = None) -> Output:
+    def _boot(self, server: RaftServer, tail: int | None = None, promised: Index | None = None) -> Output:
         priority = self.priorities.get(str(server.id), 0)
         server.power_up(msgspec.structs.replace(self.settings, priority=priority), self.timers_of(server))
         disk = server.disk
@@ -117,14 +127,15 @@ class Cluster:
         return self.step(server, restarted)
 
     def crash(self, name: str) -> None:
-        """Power off: what was not persisted is gone, and so is what it had not sent."""
+        """Power a server off. Writes that were not persisted, and messages that wait for them, are lost."""
         self[name].up = False
 
     def restart(self, name: str, *, tail: int | None = None, promised: Index | None = None) -> Output:
+        """Start a server from its disk, crashing it first if it is up. `tail` limits the entries that it loads."""
         return self._boot(self[name], tail, promised)
 
-    def forget(self, name: str, last: Index) -> None:
-        """The disk of a server that is down loses what it had made durable behind `last`."""
+    def lose_entries(self, name: str, last: Index) -> None:
+        """Make a stopped server's disk lose its durable entries after `last`."""
         disk = self[name].disk
         del disk.entries[last - disk.base.index :]
         disk.configurations = {index: c for index, c in disk.configurations.items() if index <= last}
@@ -132,8 +143,8 @@ class Cluster:
 
     # --- one step -----------------------------------------------------------------------------------------------------
 
-    def step(self, server: Server | str, event: events.Event) -> Output:
-        """The only way into a core: step, do the driver's duties, check."""
+    def step(self, server: RaftServer | str, event: events.Event) -> Output:
+        """Step a core, perform its output as the driver would, and run the checks."""
         if isinstance(server, str):
             server = self[server]
         output = server.raft.step(event, self.now)
@@ -145,7 +156,7 @@ class Cluster:
             self.checks.pair(other, server)
         return output
 
-    def _perform(self, server: Server, output: Output) -> None:
+    def _perform(self, server: RaftServer, output: Output) -> None:
         job = output.install_snapshot or output.write
         if output.install_snapshot is not None and output.write is not None:
             server.jobs.append(output.write)
@@ -164,21 +175,20 @@ class Cluster:
         server.wanted_snapshots += output.send_snapshot
         server.expected = output.expect_snapshot or server.expected
         server.deadline = output.next_deadline
-        server.facts += [fact.name for fact in output.log_events]
+        server.log_events += [fact.name for fact in output.log_events]
 
-    def _release(self, server: Server) -> None:
+    def _release(self, server: RaftServer) -> None:
         while server.held and server.held[0][0] <= server.finished:
             _, term, message = server.held.popleft()
             if term == server.replica.term:
                 self._send(server, message)
 
-    def _send(self, server: Server, message: RaftMessage) -> None:
+    def _send(self, server: RaftServer, message: RaftMessage) -> None:
         assert message.sender == server.id, message
-        self.checks.leaving(server, message)
+        self.checks.sending(server, message)
         self._post(message)
 
     def _post(self, message: RaftMessage) -> None:
-        """On its way."""
         self.network.append(message)
 
     def clear_trace(self) -> None:
@@ -189,7 +199,7 @@ class Cluster:
     def pending(
         self, kind: type | tuple[type, ...] = object, sender: str | None = None, receiver: str | None = None
     ) -> list[RaftMessage]:
-        """Messages on their way, oldest first."""
+        """Return the matching messages in flight, oldest first."""
         return [
             message
             for message in self.network
@@ -197,7 +207,7 @@ class Cluster:
         ]
 
     def sent(self, kind: type[M], sender: str | None = None, receiver: str | None = None) -> list[M]:
-        """Like `pending`, for one kind."""
+        """Return the same as `pending`, typed for one kind of message."""
         return [message for message in self.pending(kind, sender, receiver) if isinstance(message, kind)]
 
     def deliver(
@@ -208,39 +218,45 @@ class Cluster:
         *,
         copies: bool = False,
     ) -> list[RaftMessage]:
-        """Deliver what is on its way now, not what that brings about. `copies`: let duplicates go on travelling."""
-        found = self.pending(kind, sender, receiver)
-        for message in found:
+        """Deliver the matching messages in flight, but not the responses. With `copies` they also stay in flight."""
+        messages = self.pending(kind, sender, receiver)
+        for message in messages:
             if not copies:
                 self._remove(message)
             self.receive(message)
-        return found
+        return messages
 
     def receive(self, message: RaftMessage) -> Output | None:
-        """Hand one message over, whether it was ever sent or not. None: lost on the way."""
+        """Deliver one message, which need not have been sent. Return None if the receiver is down or partitioned."""
         receiver = self.servers.get(message.receiver)
         if receiver is None or not receiver.up or (message.sender, message.receiver) in self.cut:
             return None
         return self.step(receiver, events.Received(message))
 
-    def invalidate(
+    def output_of(self, message: RaftMessage) -> Output:
+        """Deliver one message to a reachable server, and return the core's output."""
+        output = self.receive(message)
+        assert output is not None
+        return output
+
+    def drop(
         self, kind: type | tuple[type, ...] = object, sender: str | None = None, receiver: str | None = None
     ) -> list[RaftMessage]:
-        found = self.pending(kind, sender, receiver)
-        for message in found:
+        messages = self.pending(kind, sender, receiver)
+        for message in messages:
             self._remove(message)
-        return found
+        return messages
 
     def _remove(self, message: RaftMessage) -> None:
         at = next(n for n, other in enumerate(self.network) if other is message)
         del self.network[at]
 
     def isolate(self, *names: str) -> None:
-        """Cut these servers, as a group, from all others, in both directions."""
+        """Partition these servers, as a group, from all others."""
         group = {sid(name) for name in names}
-        for one in group:
-            for other in self.servers.keys() - group:
-                self.cut |= {(one, other), (other, one)}
+        for inside in group:
+            for outside in self.servers.keys() - group:
+                self.cut |= {(inside, outside), (outside, inside)}
 
     def heal(self) -> None:
         self.cut.clear()
@@ -248,7 +264,7 @@ class Cluster:
     # --- disk, state, snapshots ---------------------------------------------------------------------------------------
 
     def persist(self, name: str, count: int | None = None) -> None:
-        """Let the oldest `count` jobs of a disk finish; all there are now, without a count."""
+        """Complete the oldest `count` jobs of a disk, by default all that are queued now."""
         server = self[name]
         for _ in range(len(server.jobs) if count is None else count):
             job = server.jobs.popleft()
@@ -263,7 +279,7 @@ class Cluster:
                 self.step(server, events.SnapshotInstalled(job))
             self._release(server)
 
-    def _note_configurations(self, server: Server) -> None:
+    def _note_configurations(self, server: RaftServer) -> None:
         known = {index: c for index, c in server.replica.configurations if index > server.disk.base.index}
         server.disk.configurations = {index: c for index, c in known.items() if index <= server.disk.last}
 
@@ -276,23 +292,23 @@ class Cluster:
         return True
 
     def read_entries(self, name: str, *, compacted: bool = False) -> bool:
-        """Answer what the core asked of its log on disk."""
+        """Serve the core's requests for entries that are only on disk. Return whether there were any."""
         server = self[name]
         wanted, server.wanted_reads = server.wanted_reads, []
-        for ask in wanted:
+        for read in wanted:
             disk = server.disk
-            gone = compacted or ask.first <= disk.base.index
-            last, size = ask.first, 0
-            while not gone and last < disk.last and size < ask.max_bytes:
+            gone = compacted or read.first <= disk.base.index
+            last, size = read.first, 0
+            while not gone and last < disk.last and size < read.max_bytes:
                 last += 1
                 size += len(disk.entries[last - disk.base.index - 1][1])
-            found = None if gone else disk.slice(ask.first, last)
-            previous = 0 if gone else disk.term(ask.first - 1) or 0
-            self.step(server, events.EntriesRead(ask.peer, ask.session, previous, found))
+            entries = None if gone else disk.slice(read.first, last)
+            previous = 0 if gone else disk.term(read.first - 1) or 0
+            self.step(server, events.EntriesRead(read.peer, read.session, previous, entries))
         return bool(wanted)
 
     def snapshot(self, name: str, index: Index | None = None) -> SnapshotMeta:
-        """What a snapshot of this server's state would say of itself."""
+        """Return the metadata of a snapshot of this server's state."""
         server = self[name]
         at = server.disk.applied if index is None else index
         in_force_at, in_force = server.replica.configuration_at(at)
@@ -300,26 +316,26 @@ class Cluster:
         return SnapshotMeta(at, server.replica.log.term(at) or 0, 0, in_force, in_force_at, 1, f"digest-{at}")
 
     def announce_snapshots(self, name: str) -> bool:
-        """Begin the transfers that a leader asked for: the first word goes through the network."""
+        """Send InstallSnapshot for each transfer that a leader has requested."""
         server = self[name]
         wanted, server.wanted_snapshots = server.wanted_snapshots, []
-        for ask in wanted:
-            self._post(InstallSnapshot(ask.term, server.id, ask.peer, ask.session, self.snapshot(name)))
+        for transfer in wanted:
+            self._post(InstallSnapshot(transfer.term, server.id, transfer.peer, transfer.session, self.snapshot(name)))
         return bool(wanted)
 
-    def finish_snapshot(self, name: str, *, tell_sender: bool = True) -> bool:
-        """The file that a server expects has arrived: tell it, and its sender unless that answer is lost."""
+    def finish_snapshot(self, name: str, *, notify_sender: bool = True) -> bool:
+        """Complete the snapshot transfer that a server expects, and optionally report that to the sender."""
         server = self[name]
         if server.expected is None:
             return False
         (leader, session, term, snapshot), server.expected = server.expected, None
         self.step(server, events.SnapshotReceived(term, leader, session, snapshot))
-        if tell_sender and leader in self.servers and self.servers[leader].up:
+        if notify_sender and leader in self.servers and self.servers[leader].up:
             self.step(self.servers[leader], events.SnapshotSent(server.id, session, snapshot.index))
         return True
 
     def compact(self, name: str, index: Index) -> Index:
-        """Drop a server's log up to `index` if the core allows; returns up to where it did."""
+        """Compact a server's log up to `index`, as far as the core allows. Return the index that it allowed."""
         server = self[name]
         allowed = self.step(server, events.CompactionRequested(index)).compact
         if allowed:
@@ -337,11 +353,11 @@ class Cluster:
         return self.step(name, events.Ticked(disk_stalled=stalled, leader_gone=leader_gone))
 
     def advance(self, seconds: float) -> None:
-        """Let time pass without anybody noticing."""
+        """Advance the clock without ticking any server."""
         self.now += seconds
 
     def settle(self) -> None:
-        """Persist, deliver, apply, copy snapshots, until nothing is left to do. Time stands."""
+        """Persist, deliver, apply and transfer snapshots until nothing is left to do. No time passes."""
         for _ in range(MAX_STEPS):
             if not self._work():
                 return
@@ -360,7 +376,7 @@ class Cluster:
         return busy
 
     def run(self, seconds: float) -> None:
-        """Time passes, everybody ticks when due, and everything settles each time."""
+        """Advance the clock, ticking each server when it is due and settling after each tick."""
         end = self.now + seconds
         while True:
             up = [server for server in self.servers.values() if server.up]
@@ -374,41 +390,41 @@ class Cluster:
             self.settle()
         self.now = end
 
-    # --- what tests often begin with ----------------------------------------------------------------------------------
+    # --- common setup ---
 
-    def outwait(self, name: str) -> None:
-        """Let so much time pass that this server is due, and that nobody is deaf to it any more."""
+    def advance_to_election(self, name: str) -> None:
+        """Advance the clock until this server's election timer is due and leader stickiness has ended everywhere."""
         quiet = self.settings.election_timeout
         heard = [max(s.replica.leader_contact, s.replica.ignore_votes_until - quiet) for s in self.servers.values()]
         self.now = max(self.now, self[name].replica.election_due, *(at + quiet for at in heard))
 
     def campaign(self, name: str) -> None:
-        """This server misses its leader; the others notice nothing. What it sends waits in the network."""
-        self.outwait(name)
+        """Let this server's election timer fire. Its pre-vote requests stay in flight."""
+        self.advance_to_election(name)
         self.tick(name)
 
-    def elect(self, name: str) -> Server:
-        """Let this server win an election, and tell everybody who can hear."""
+    def elect(self, name: str) -> RaftServer:
+        """Let this server win a real election, and settle."""
         self.campaign(name)
         self.settle()
         server = self[name]
         assert server.role is Role.LEADER, f"{name} is {server.role}"
         return server
 
-    def stand(self, name: str) -> Server:
-        """Bring this server as far as asking for real votes: the others answer its pre-vote, and its own vote is durable."""
+    def make_candidate(self, name: str) -> RaftServer:
+        """Make this server a candidate with a durable own vote, by forging grants of its pre-vote requests."""
         self.campaign(name)
-        asked = self.invalidate(RequestVote, sender=name)
-        for message in asked:
+        requests = self.drop(RequestVote, sender=name)
+        for message in requests:
             self.receive(VoteResponse(message.term, message.receiver, message.sender, True, True))
         self.persist(name)
         assert self[name].role in (Role.CANDIDATE, Role.LEADER)
         return self[name]
 
-    def lead(self, name: str) -> Server:
-        """Make this server leader by votes of peers that may not know of it: nothing of what it sent is delivered."""
-        server = self.stand(name)
-        for message in self.invalidate(RequestVote, sender=name):
+    def make_leader(self, name: str) -> RaftServer:
+        """Make this server the leader by forging votes. The peers receive nothing."""
+        server = self.make_candidate(name)
+        for message in self.drop(RequestVote, sender=name):
             if server.role is not Role.LEADER:
                 self.receive(VoteResponse(message.term, message.receiver, message.sender, True))
         assert server.role is Role.LEADER
@@ -418,23 +434,32 @@ class Cluster:
         return self.step(name, events.Proposed([command(text) for text in strings]))
 
     def heartbeat(self, name: str) -> None:
-        """One heartbeat interval passes at this leader; what it sends waits in the network."""
+        """Advance by one heartbeat interval and tick this leader. Its heartbeats stay in flight."""
         self.advance(self.settings.heartbeat_interval)
         self.tick(name)
+
+    def replicate(self, name: str, *strings: str) -> None:
+        """Propose commands, and settle."""
+        self.propose(name, *strings)
+        self.settle()
+
+    def heartbeat_round(self, name: str) -> None:
+        """Send heartbeats, and settle."""
+        self.heartbeat(name)
+        self.settle()
 
     def read(self, name: str, number: int) -> Output:
         return self.step(name, events.ReadRequested(number))
 
 
-def ready(cluster: Cluster, name: str = "a") -> Server:
-    """Elect this server. Everybody has heard it, a round is confirmed, and the network is empty."""
+def establish_leader(cluster: RaftCluster, name: str = "a") -> RaftServer:
+    """Elect a server and confirm one heartbeat round. The network is empty afterwards."""
     server = cluster.elect(name)
-    cluster.heartbeat(name)
-    cluster.settle()
+    cluster.heartbeat_round(name)
     return server
 
 
-def with_leader(*arguments: Any, **given: Any) -> tuple[Cluster, Server]:
-    """Return a new cluster and its server a, which leads and is `ready`."""
-    cluster = Cluster(*arguments, **given)
-    return cluster, ready(cluster)
+def with_leader(*arguments: Any, **given: Any) -> tuple[RaftCluster, RaftServer]:
+    """Return a new cluster and its established leader a."""
+    cluster = RaftCluster(*arguments, **given)
+    return cluster, establish_leader(cluster)

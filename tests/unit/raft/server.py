@@ -1,4 +1,4 @@
-"""One core of a small cluster: its disk, and the queue of duties that its driver owes it."""
+"""One server of the test cluster: a Raft core, its in-memory disk, and the driver's pending work."""
 
 import random
 from collections import deque
@@ -26,7 +26,7 @@ from coordd.types import (
     TermRun,
 )
 
-__all__ = ["Disk", "Server", "command", "configuration", "member", "piece", "runs_of", "sid"]
+__all__ = ["Disk", "RaftServer", "command", "configuration", "make_slice", "member", "runs_of", "sid"]
 
 
 def sid(name: str) -> ServerId:
@@ -34,7 +34,7 @@ def sid(name: str) -> ServerId:
 
 
 def command(text: str) -> bytes:
-    """An entry that a client could have proposed; the core looks at the kind byte alone."""
+    """Return a command entry. The core reads only its first byte."""
     return bytes([COMMAND]) + text.encode()
 
 
@@ -53,24 +53,24 @@ def runs_of(first: Index, terms: Sequence[Term]) -> tuple[TermRun, ...]:
     return tuple((first + n, term) for n, term in enumerate(terms) if n == 0 or terms[n - 1] != term)
 
 
-def piece(first: Index, terms: Sequence[Term]) -> LogSlice:
-    """Entries of these terms, each of them different from any other of another index or term."""
+def make_slice(first: Index, terms: Sequence[Term]) -> LogSlice:
+    """Return entries with these terms, whose content is unique for each index and term."""
     entries = [command(f"{index}@{term}") for index, term in enumerate(terms, start=first)]
     return LogSlice(first, entries, runs_of(first, terms))
 
 
 @dataclass
 class Disk:
-    """What survives a crash."""
+    """The state that survives a crash."""
 
     hard_state: HardState = field(default_factory=HardState)
     base: Base = field(default_factory=Base)
     entries: list[tuple[Term, bytes]] = field(default_factory=list)
-    """Behind the base."""
+    """The entries after the base."""
     configurations: dict[Index, Configuration] = field(default_factory=dict)
     applied: Index = 0
     promised: Index = 0
-    """The high-water mark: as in the real storage, the last durable index, and the term there."""
+    """The high-water mark, as in the real storage: the last durable index, with its term below."""
     promised_term: Term = 0
 
     @property
@@ -84,8 +84,8 @@ class Disk:
         return self.entries[offset][0] if 0 <= offset < len(self.entries) else None
 
     def slice(self, first: Index, last: Index) -> LogSlice:
-        found = self.entries[first - self.base.index - 1 : last - self.base.index]
-        return LogSlice(first, [entry for _, entry in found], runs_of(first, [term for term, _ in found]))
+        entries = self.entries[first - self.base.index - 1 : last - self.base.index]
+        return LogSlice(first, [entry for _, entry in entries], runs_of(first, [term for term, _ in entries]))
 
     def write(self, job: LogWrite) -> None:
         self.hard_state = job.hard_state
@@ -104,8 +104,8 @@ class Disk:
         self.promised, self.promised_term = snapshot.index, snapshot.term
 
 
-class Server:
-    """One core and the driver that does what `output.py` asks of it."""
+class RaftServer:
+    """A core, with the work that its outputs have requested from the driver."""
 
     def __init__(self, name: str, disk: Disk) -> None:
         self.id = sid(name)
@@ -113,7 +113,7 @@ class Server:
         self.boot = -1
         self.up = True
         self.trusted = True
-        """False: its disk was made to lose what it had acknowledged, or the test speaks in its name."""
+        """False if its disk has lost acknowledged entries, or the test forges its messages."""
         self.auto_apply = True
         self.power_up(RaftSettings(), random.Random(0))
 
@@ -131,7 +131,7 @@ class Server:
         self.reads: dict[int, Index | None] = {}
         self.wanted_reads: list[ReadEntries] = []
         self.wanted_snapshots: list[SendSnapshot] = []
-        self.facts: list[str] = []
+        self.log_events: list[str] = []
 
     @property
     def replica(self) -> Replica:
@@ -151,7 +151,7 @@ class Server:
         return self.leading.peers[sid(peer)]
 
     def log(self) -> list[Term]:
-        """The term of every entry in memory or below it, from 1 on, as long as it is known."""
+        """Return the term of each entry after the log's base."""
         log = self.raft.replica.log
         return [log.term(index) or 0 for index in range(log.base_index + 1, log.last + 1)]
 

@@ -1,4 +1,4 @@
-"""Chains of membership changes, of any kind and in any order, against what a configuration must be (rules 65, 67, 69)."""
+"""Property tests of random sequences of membership changes (rules 65, 67, 69)."""
 
 import functools
 from itertools import chain, combinations, pairwise
@@ -36,13 +36,13 @@ changes = st.one_of(
     st.builds(ReplaceVoter, names.map(sid), names.map(sid)),
 )
 Step = tuple[Change, frozenset[str]]
-"""A change, and who is ready to vote after it."""
+"""A change, and the learners that have caught up after it."""
 some_ready = st.tuples(changes, st.frozensets(names))
 all_ready = st.tuples(changes, st.just(frozenset(NAMES)))
 
 
 def steps(start: Configuration, wanted: list[Step]) -> list[Configuration]:
-    """What a leader that heeds rule 65 appends, one after the other: each change to its end, then the promotion of who is ready."""
+    """Return the configurations that a leader appends: each change to its end, then the promotion of ready learners."""
     history = [start]
     for change, ready in wanted:
         begun = changed(history[-1], change)
@@ -59,31 +59,30 @@ def steps(start: Configuration, wanted: list[Step]) -> list[Configuration]:
 
 
 @functools.cache
-def deciding(voter_sets: VoterSets) -> list[frozenset[ServerId]]:
-    """Every set of servers that may decide under a configuration, by trying all."""
-    everybody = [sid(name) for name in NAMES]
-    subsets = chain.from_iterable(combinations(everybody, size) for size in range(len(everybody) + 1))
+def quorums(voter_sets: VoterSets) -> list[frozenset[ServerId]]:
+    """Return all quorums by brute force."""
+    servers = [sid(name) for name in NAMES]
+    subsets = chain.from_iterable(combinations(servers, size) for size in range(len(servers) + 1))
     return [frozenset(chosen) for chosen in subsets if has_quorum(voter_sets, chosen.__contains__)]
 
 
 @given(st.lists(some_ready, max_size=6))
-def test_rule_65_67_neighbouring_configurations_have_no_disjoint_quorums(wanted: list[Step]) -> None:
-    """The leader may be in the older one and a candidate in the newer one: they must not decide apart."""
+def test_rule_65_67_adjacent_configurations_have_intersecting_quorums(wanted: list[Step]) -> None:
     history = steps(configuration("abc"), wanted)
     for before, after in pairwise(history):
-        older, newer = deciding(voter_sets_of(before)), deciding(voter_sets_of(after))
-        assert all(one & other for one in older for other in newer), (before, after)
+        older, newer = quorums(voter_sets_of(before)), quorums(voter_sets_of(after))
+        assert all(quorum & other for quorum in older for other in newer), (before, after)
 
 
 @given(st.lists(some_ready, max_size=12))
-def test_every_configuration_on_the_way_is_sound(wanted: list[Step]) -> None:
+def test_every_intermediate_configuration_is_well_formed(wanted: list[Step]) -> None:
     for known in steps(configuration("abc", "d"), wanted):
         ids = [m.id for m in known.members]
         assert ids == sorted(set(ids))
-        assert known.voters, "somebody can always decide"
+        assert known.voters
         assert not any(m.voter and (m.promote or m.replaces or m.standby) for m in known.members)
         if known.joint:
-            assert set(known.outgoing) <= set(ids), "who is leaving is still told"
+            assert set(known.outgoing) <= set(ids), "outgoing voters are still members"
             standbys = {m.id for m in known.members if m.standby}
             assert set(known.leaving) | standbys >= set(known.outgoing) - set(known.voters)
             assert not any(known.member(server).voter for server in known.leaving)  # type: ignore[union-attr]
@@ -92,8 +91,8 @@ def test_every_configuration_on_the_way_is_sound(wanted: list[Step]) -> None:
 
 
 @given(st.lists(all_ready, max_size=6), all_ready)
-def test_a_change_that_was_made_can_not_be_made_again(wanted: list[Step], change: Step) -> None:
-    """Asking twice, because the first answer was lost, is refused or is another change; it never undoes anything."""
+def test_repeated_change_has_no_effect(wanted: list[Step], change: Step) -> None:
+    """An operator repeats a change if the first response was lost."""
     history = steps(configuration("abc"), wanted)
     once = steps(history[-1], [change])
     twice = steps(once[-1], [change])

@@ -1,7 +1,7 @@
-"""Whatever a core decides by a quorum, it decides as brute force over the configuration does (rules 52, 53, 67).
+"""Property tests that every quorum decision of the core agrees with brute force (rules 52, 53, 67).
 
-One real server, `a`, in configurations of any shape: plain and joint, with learners, with itself in one half alone. The
-others exist as messages.
+One real server, `a`, runs in random configurations: plain or joint, with learners, and with `a` in only one voter
+set. Its peers exist only as messages.
 """
 
 from dataclasses import dataclass
@@ -14,16 +14,16 @@ from hypothesis import strategies as st
 from coordd.raft.output import Role
 from coordd.raft.quorum import VoterSets, voter_sets_of
 from coordd.types import Configuration, Index
-from tests.unit.raft.builders import accepted, grant, heartbeat_answered, refusal
-from tests.unit.raft.cluster import Cluster, Server, configuration, sid
-from tests.unit.raft.test_quorum import decide
+from tests.unit.raft.builders import accepted, confirm_round, vote_granted, vote_refused
+from tests.unit.raft.cluster import RaftCluster, RaftServer, configuration, sid
+from tests.unit.raft.quorums import decide
 
 PEERS = "bcde"
 
 
 @dataclass(frozen=True)
 class Shape:
-    """Who votes now, who voted before a joint change ("" without one), who learns."""
+    """A configuration. `outgoing` is empty unless the configuration is joint."""
 
     voters: str
     outgoing: str
@@ -41,7 +41,7 @@ class Shape:
 
     @property
     def members(self) -> list[str]:
-        """All but `a`."""
+        """Return all members except `a`."""
         return [name for name in PEERS if self.configuration.member(sid(name)) is not None]
 
     def decides(self, agreeing: set[str], *, voter_sets: VoterSets | None = None) -> bool:
@@ -50,44 +50,44 @@ class Shape:
 
 @st.composite
 def shapes(draw: st.DrawFn) -> Shape:
-    """`a` votes in at least one half: v now, o of old."""
+    """Draw a shape in which `a` is a voter ("v"), an outgoing voter ("o"), or both."""
     own = draw(st.sampled_from(["v", "vo", "o"]))
-    places = draw(st.tuples(*[st.sampled_from(["", "v", "o", "vo", "learns"])] * len(PEERS)))
+    roles = draw(st.tuples(*[st.sampled_from(["", "v", "o", "vo", "learns"])] * len(PEERS)))
     joint = own == "o" or draw(st.booleans())
-    placed = {"a": own, **dict(zip(PEERS, places, strict=True))}
-    voters = "".join(name for name, place in placed.items() if place in ("v", "vo"))
-    outgoing = "".join(name for name, place in placed.items() if place in ("o", "vo"))
-    learners = "".join(name for name, place in placed.items() if place == "learns")
+    placed = {"a": own, **dict(zip(PEERS, roles, strict=True))}
+    voters = "".join(name for name, role in placed.items() if role in ("v", "vo"))
+    outgoing = "".join(name for name, role in placed.items() if role in ("o", "vo"))
+    learners = "".join(name for name, role in placed.items() if role == "learns")
     return Shape(voters or "b", outgoing if joint else "", learners.replace("b", "") if not voters else learners)
 
 
 some = st.sets(st.sampled_from(PEERS))
 
 
-def alone(shape: Shape) -> Cluster:
-    cluster = Cluster(())
+def alone(shape: Shape) -> RaftCluster:
+    cluster = RaftCluster(())
     cluster.configuration = shape.configuration
     cluster.add("a")
     return cluster
 
 
-def asking(shape: Shape, role: Role) -> Cluster:
-    """`a` asks for pre-votes, or, granted all of those, for votes; its own one is durable."""
+def campaigning(shape: Shape, role: Role) -> RaftCluster:
+    """Return a cluster in which `a` is a pre-candidate, or a candidate whose own vote is durable."""
     cluster = alone(shape)
     cluster.campaign("a")
     for name in PEERS:
         if role is Role.CANDIDATE and cluster.role("a") is Role.PRE_CANDIDATE:
-            cluster.receive(grant(1, name, "a", pre=True))
+            cluster.receive(vote_granted(1, name, "a", pre=True))
     if role is Role.CANDIDATE:
         cluster.persist("a", 1)
     return cluster
 
 
-def led(shape: Shape) -> tuple[Cluster, Server]:
-    """`a` was elected by all, and nothing of its term is durable anywhere."""
-    cluster = asking(shape, Role.CANDIDATE)
+def elected(shape: Shape) -> tuple[RaftCluster, RaftServer]:
+    """Return a cluster in which `a` has just won all votes, and nothing of its term is durable."""
+    cluster = campaigning(shape, Role.CANDIDATE)
     for name in PEERS:
-        cluster.receive(grant(1, name, "a"))
+        cluster.receive(vote_granted(1, name, "a"))
     assert cluster.role("a") is Role.LEADER
     return cluster, cluster["a"]
 
@@ -95,9 +95,9 @@ def led(shape: Shape) -> tuple[Cluster, Server]:
 @given(shape=shapes(), match=st.fixed_dictionaries({name: st.integers(0, 3) for name in PEERS}), own=st.integers(0, 3))
 @example(shape=Shape("b", "a", ""), match={"b": 1, "c": 0, "d": 0, "e": 0}, own=0)
 @example(shape=Shape("bc", "a", ""), match={"b": 1, "c": 1, "d": 0, "e": 0}, own=1)
-def test_committed_is_what_a_majority_of_each_half_holds(shape: Shape, match: dict[str, Index], own: Index) -> None:
-    """Learners count for nothing, and the leader, where it is a voter, for what its own disk has."""
-    cluster, leader = led(shape)
+def test_commit_needs_a_majority_of_each_voter_set(shape: Shape, match: dict[str, Index], own: Index) -> None:
+    """Learners don't count, and a voting leader counts only with its durable entries."""
+    cluster, leader = elected(shape)
     cluster.propose("a", "x")
     cluster.propose("a", "y")
     cluster.persist("a", own)
@@ -117,18 +117,18 @@ def test_committed_is_what_a_majority_of_each_half_holds(shape: Shape, match: di
 
 @pytest.mark.parametrize("role", [Role.PRE_CANDIDATE, Role.CANDIDATE])
 @given(shape=shapes(), granting=some, refusing=some)
-def test_an_election_is_won_in_both_halves_and_lost_in_one(
+def test_election_needs_a_majority_of_each_voter_set(
     role: Role, shape: Shape, granting: set[str], refusing: set[str]
 ) -> None:
-    """Whatever learners and strangers answer."""
+    """Votes of learners and non-members don't count."""
     granting = granting - refusing
-    cluster = asking(shape, role)
+    cluster = campaigning(shape, role)
     pre = role is Role.PRE_CANDIDATE
     own_term = 0 if pre else 1
     for name in sorted(granting):
-        cluster.receive(grant(1, name, "a", pre=pre))
+        cluster.receive(vote_granted(1, name, "a", pre=pre))
     for name in sorted(refusing):
-        cluster.receive(refusal(own_term, name, "a", pre=pre))
+        cluster.receive(vote_refused(own_term, name, "a", pre=pre))
     won = shape.decides({"a"} | granting)
     open_yet = shape.decides({"a", *PEERS} - refusing)
     above = Role.CANDIDATE if pre else Role.LEADER
@@ -136,14 +136,11 @@ def test_an_election_is_won_in_both_halves_and_lost_in_one(
 
 
 @given(shape=shapes(), answering=some)
-def test_a_round_is_confirmed_by_a_majority_of_each_half(shape: Shape, answering: set[str]) -> None:
-    """On it rest reads and the lease."""
-    cluster, leader = led(shape)
+def test_heartbeat_round_needs_a_majority_of_each_voter_set(shape: Shape, answering: set[str]) -> None:
+    cluster, leader = elected(shape)
     cluster.heartbeat("a")
     sent = cluster.now
-    for name in shape.members:
-        if name in answering:
-            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
+    confirm_round(cluster, [name for name in shape.members if name in answering])
     confirmed = shape.decides({"a"} | answering)
     assert (leader.leading.confirmed_round == leader.leading.round) is confirmed
     if confirmed:
@@ -154,34 +151,32 @@ def test_a_round_is_confirmed_by_a_majority_of_each_half(shape: Shape, answering
 
 @given(shape=shapes(), answering=some)
 def test_reads_and_the_lease_need_a_majority(shape: Shape, answering: set[str]) -> None:
-    cluster, leader = led(shape)
+    cluster, leader = elected(shape)
     cluster.persist("a")
-    for _ in range(2):  # what is begun jointly is ended
+    for _ in range(2):  # once for the joint configuration, once for its end
         for name in shape.members:
             if cluster.role("a") is Role.LEADER:
                 cluster.receive(accepted(cluster, "a", name, leader.replica.log.last))
         cluster.persist("a")
     if cluster.role("a") is not Role.LEADER:
-        return  # it was removed, and nobody asks it
+        return  # it has removed itself
     now = leader.replica.voter_sets
     cluster.advance(cluster.settings.lease_duration)
     cluster.read("a", 1)
     for name in shape.members:
         if name in answering and sid(name) in leader.leading.peers:
-            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
+            confirm_round(cluster, name)
     confirmed = shape.decides({"a"} | answering, voter_sets=now)
     assert (leader.reads.get(1) is not None) is confirmed
     assert leader.raft.lease_valid(cluster.now) is confirmed
 
 
 @given(shape=shapes(), answering=some)
-def test_leader_continues_while_a_majority_of_each_half_answers(shape: Shape, answering: set[str]) -> None:
-    cluster, leader = led(shape)
+def test_check_quorum_needs_a_majority_of_each_voter_set(shape: Shape, answering: set[str]) -> None:
+    cluster, _ = elected(shape)
     cluster.advance(cluster.settings.election_timeout * 0.7)
     cluster.tick("a")
-    for name in shape.members:
-        if name in answering:
-            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
+    confirm_round(cluster, [name for name in shape.members if name in answering])
     cluster.advance(cluster.settings.election_timeout * 0.5)
     cluster.tick("a")
     assert (cluster.role("a") is Role.LEADER) is shape.decides({"a"} | answering)

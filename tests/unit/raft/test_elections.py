@@ -1,4 +1,4 @@
-"""Rules B of the core (rules 14-33): who may campaign, who may vote, what moves a timer, who is heard."""
+"""Tests of elections (rules 14-33): votes, timers, pre-vote, leader stickiness and check-quorum."""
 
 import msgspec
 import pytest
@@ -9,18 +9,25 @@ from coordd.messages.peer import AppendEntries, Heartbeat, HeartbeatResponse, Ra
 from coordd.raft.events import Received, SnapshotReceived
 from coordd.raft.output import Role
 from coordd.types import HardState, Index, SnapshotMeta, Term
-from tests.unit.raft.builders import append, grant, heartbeat, heartbeat_answered, order, refusal, rejected, request
-from tests.unit.raft.cluster import Cluster, configuration, ready, sid, with_leader
+from tests.unit.raft.builders import (
+    append,
+    heartbeat,
+    heartbeat_response,
+    rejected,
+    timeout_now,
+    vote_granted,
+    vote_refused,
+    vote_request,
+)
+from tests.unit.raft.cluster import RaftCluster, T, configuration, establish_leader, sid, with_leader
 
-T = 0.3
 
-
-def votes(cluster: Cluster, sender: str | None = None) -> list[tuple[str, Term, bool, bool]]:
-    """(receiver, term, granted, pre) of the answers under way."""
+def votes(cluster: RaftCluster, sender: str | None = None) -> list[tuple[str, Term, bool, bool]]:
+    """Return (receiver, term, granted, pre) of each vote response in flight."""
     return [(m.receiver, m.term, m.granted, m.pre) for m in cluster.sent(VoteResponse, sender)]
 
 
-# --- logs decide (rules 14, 15, 27, 29) -------------------------------------------------------------------------------
+# --- log comparison (rules 14, 15, 27, 29) ---
 
 
 @pytest.mark.parametrize("pre", [False, True])
@@ -29,67 +36,66 @@ def votes(cluster: Cluster, sender: str | None = None) -> list[tuple[str, Term, 
     [((1, 3), True), ((5, 1), False), ((2, 2), False), ((3, 2), True), ((9, 2), True), ((3, 1), False)],
 )
 def test_rule_14_logs_compare_by_last_term_first(last: tuple[Index, Term], granted: bool, pre: bool) -> None:
-    cluster = Cluster(logs={"a": [1, 2, 2]})
+    cluster = RaftCluster(logs={"a": [1, 2, 2]})
     cluster.advance(1)
-    cluster.receive(request(9, "b", "a", last, pre=pre))
+    cluster.receive(vote_request(9, "b", "a", last, pre=pre))
     cluster.persist("a")
     assert votes(cluster) == [("b", 9 if granted or not pre else 2, granted, pre)]
 
 
-def test_rule_14_the_last_entrys_term_counts_not_the_current_one() -> None:
-    cluster = Cluster(logs={"a": [1]}, terms={"a": 5})
+def test_rule_14_log_comparison_ignores_the_current_term() -> None:
+    cluster = RaftCluster(logs={"a": [1]}, terms={"a": 5})
     cluster.advance(1)
-    cluster.receive(request(6, "b", "a", (1, 1)))
+    cluster.receive(vote_request(6, "b", "a", (1, 1)))
     cluster.persist("a")
     assert votes(cluster) == [("b", 6, True, False)]
 
 
-def test_rule_15_the_same_candidate_gets_its_vote_again() -> None:
-    cluster = Cluster()
+def test_rule_15_vote_is_granted_again_to_the_same_candidate() -> None:
+    cluster = RaftCluster()
     cluster.advance(1)
     for _ in range(2):
-        cluster.receive(request(1, "b", "a"))
+        cluster.receive(vote_request(1, "b", "a"))
         cluster.persist("a")
         assert votes(cluster) == [("b", 1, True, False)]
         cluster.network.clear()
 
 
-def test_rule_15_the_same_candidate_gets_its_vote_again_after_a_restart() -> None:
-    cluster = Cluster()
+def test_rule_15_vote_survives_a_restart() -> None:
+    cluster = RaftCluster()
     cluster.advance(1)
-    cluster.receive(request(1, "b", "a"))
+    cluster.receive(vote_request(1, "b", "a"))
     cluster.persist("a")
     cluster.network.clear()
-    cluster.crash("a")
     cluster.restart("a")
-    cluster.receive(request(1, "b", "a"))
-    cluster.receive(request(1, "c", "a"))
+    cluster.receive(vote_request(1, "b", "a"))
+    cluster.receive(vote_request(1, "c", "a"))
     assert votes(cluster) == [("b", 1, True, False), ("c", 1, False, False)]
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_rule_27_a_learner_votes_when_asked(pre: bool) -> None:
-    """It may be a voter and not know it yet."""
-    cluster = Cluster(("a", "b"), ("d",))
+def test_rule_27_learner_grants_votes(pre: bool) -> None:
+    """The learner may already be a voter without knowing it."""
+    cluster = RaftCluster(("a", "b"), ("d",))
     cluster.advance(1)
-    cluster.receive(request(1, "b", "d", pre=pre))
+    cluster.receive(vote_request(1, "b", "d", pre=pre))
     cluster.persist("d")
     assert votes(cluster) == [("b", 1, True, pre)]
 
 
 def test_rule_29_unknown_candidate_is_treated_like_any_other() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.advance(1)
-    cluster.receive(request(1, "z", "a"))
+    cluster.receive(vote_request(1, "z", "a"))
     cluster.persist("a")
     assert votes(cluster) == [("z", 1, True, False)]
 
 
-def test_a_vote_is_counted_once_whatever_is_repeated() -> None:
-    cluster = Cluster(tuple("abcde"))
-    server = cluster.stand("a")
+def test_duplicate_vote_counts_once() -> None:
+    cluster = RaftCluster("abcde")
+    server = cluster.make_candidate("a")
     for _ in range(3):
-        cluster.receive(grant(1, "b", "a"))
+        cluster.receive(vote_granted(1, "b", "a"))
     assert server.role is Role.CANDIDATE
 
 
@@ -98,35 +104,35 @@ def test_a_vote_is_counted_once_whatever_is_repeated() -> None:
 
 def test_rule_16_election_timer_is_never_shorter_than_leader_stickiness() -> None:
     for seed in range(50):
-        cluster = Cluster(seed=seed)
+        cluster = RaftCluster(seed=seed)
         cluster.receive(heartbeat(1, "b", "a"))
         assert cluster["a"].replica.election_due >= cluster["a"].replica.leader_contact + T
 
 
-@pytest.mark.parametrize("what", ["refused vote", "pre-vote", "refused pre-vote", "stale beat", "stale append"])
-def test_rule_17_this_does_not_reset_the_timer(what: str) -> None:
-    cluster = Cluster(logs={"a": [1, 2]}, terms={"a": 2})
+@pytest.mark.parametrize("what", ["refused vote", "pre-vote", "refused pre-vote", "stale heartbeat", "stale append"])
+def test_rule_17_timer_ignores_refusals_pre_votes_and_stale_leaders(what: str) -> None:
+    cluster = RaftCluster(logs={"a": [1, 2]}, terms={"a": 2})
     cluster.advance(T)
     due = cluster["a"].replica.election_due
     messages: dict[str, RaftMessage] = {
-        "refused vote": request(3, "b", "a"),
-        "pre-vote": request(3, "b", "a", (2, 2), pre=True),
-        "refused pre-vote": request(3, "b", "a", pre=True),
-        "stale beat": heartbeat(1, "b", "a"),
+        "refused vote": vote_request(3, "b", "a"),
+        "pre-vote": vote_request(3, "b", "a", (2, 2), pre=True),
+        "refused pre-vote": vote_request(3, "b", "a", pre=True),
+        "stale heartbeat": heartbeat(1, "b", "a"),
         "stale append": append(1, "b", "a"),
     }
     cluster.receive(messages[what])
     assert cluster["a"].replica.election_due == due
 
 
-@pytest.mark.parametrize("what", ["beat", "append", "granted vote", "rejected append"])
-def test_rule_17_this_resets_the_timer(what: str) -> None:
-    cluster = Cluster(logs={"a": [1, 2]}, terms={"a": 2})
+@pytest.mark.parametrize("what", ["heartbeat", "append", "granted vote", "rejected append"])
+def test_rule_17_timer_is_reset_by_the_leader_and_by_a_granted_vote(what: str) -> None:
+    cluster = RaftCluster(logs={"a": [1, 2]}, terms={"a": 2})
     cluster.advance(T)
     messages: dict[str, RaftMessage] = {
-        "beat": heartbeat(2, "b", "a"),
+        "heartbeat": heartbeat(2, "b", "a"),
         "append": append(2, "b", "a", (2, 2)),
-        "granted vote": request(3, "b", "a", (2, 2)),
+        "granted vote": vote_request(3, "b", "a", (2, 2)),
         "rejected append": append(2, "b", "a", (7, 2)),
     }
     cluster.receive(messages[what])
@@ -136,24 +142,24 @@ def test_rule_17_this_resets_the_timer(what: str) -> None:
 # --- pre-vote (rules 18 - 21) -----------------------------------------------------------------------------------------
 
 
-def test_rule_18_a_pre_candidate_names_the_next_term_and_keeps_its_own() -> None:
-    cluster = Cluster(terms=dict.fromkeys("abc", 4))
+def test_rule_18_pre_candidate_requests_the_next_term_and_keeps_its_own() -> None:
+    cluster = RaftCluster(terms=dict.fromkeys("abc", 4))
     cluster.campaign("a")
-    assert cluster.pending(RequestVote) == [request(5, "a", peer, pre=True) for peer in "bc"]
+    assert cluster.pending(RequestVote) == [vote_request(5, "a", peer, pre=True) for peer in "bc"]
     assert (cluster["a"].replica.term, cluster["a"].replica.vote, len(cluster["a"].jobs)) == (4, None, 0)
     assert cluster["a"].role is Role.PRE_CANDIDATE
 
 
-def test_rule_18_a_pre_vote_changes_no_term_and_writes_nothing() -> None:
-    cluster = Cluster(terms=dict.fromkeys("abc", 4))
+def test_rule_18_pre_vote_changes_no_term_and_writes_nothing() -> None:
+    cluster = RaftCluster(terms=dict.fromkeys("abc", 4))
     cluster.advance(1)
-    cluster.receive(request(9, "b", "a", pre=True))
+    cluster.receive(vote_request(9, "b", "a", pre=True))
     assert (cluster["a"].replica.term, cluster["a"].replica.vote, len(cluster["a"].jobs)) == (4, None, 0)
-    assert votes(cluster) == [("b", 9, True, True)], "a grant carries the term asked about"
+    assert votes(cluster) == [("b", 9, True, True)], "a grant carries the requested term"
 
 
-def test_rule_18_a_refused_pre_vote_carries_the_own_term_and_the_asker_adopts_it() -> None:
-    cluster = Cluster(logs={"b": [1, 1]}, terms={"a": 4, "b": 7, "c": 4})
+def test_rule_18_pre_candidate_adopts_the_term_of_a_refusal() -> None:
+    cluster = RaftCluster(logs={"b": [1, 1]}, terms={"a": 4, "b": 7, "c": 4})
     cluster.campaign("a")
     cluster.deliver(RequestVote, receiver="b")
     cluster.persist("b")
@@ -163,74 +169,74 @@ def test_rule_18_a_refused_pre_vote_carries_the_own_term_and_the_asker_adopts_it
 
 
 def test_rule_19_pre_votes_are_not_counted_as_votes() -> None:
-    cluster = Cluster(terms=dict.fromkeys("abc", 4))
-    server = cluster.stand("a")
+    cluster = RaftCluster(terms=dict.fromkeys("abc", 4))
+    server = cluster.make_candidate("a")
     assert server.replica.term == 5
-    cluster.receive(grant(5, "b", "a", pre=True))
-    cluster.receive(grant(6, "b", "a", pre=True))
+    cluster.receive(vote_granted(5, "b", "a", pre=True))
+    cluster.receive(vote_granted(6, "b", "a", pre=True))
     assert cluster.role("a") is Role.CANDIDATE
-    cluster.receive(grant(5, "b", "a"))
+    cluster.receive(vote_granted(5, "b", "a"))
     assert cluster.role("a") is Role.LEADER
 
 
 def test_rule_19_votes_are_not_counted_as_pre_votes() -> None:
-    cluster = Cluster(terms=dict.fromkeys("abc", 4))
-    cluster.stand("a")
+    cluster = RaftCluster(terms=dict.fromkeys("abc", 4))
+    cluster.make_candidate("a")
     cluster.campaign("a")
     assert (cluster["a"].role, cluster["a"].replica.term) == (Role.PRE_CANDIDATE, 5)
-    cluster.receive(grant(5, "b", "a"))
+    cluster.receive(vote_granted(5, "b", "a"))
     assert cluster["a"].role is Role.PRE_CANDIDATE
 
 
 @pytest.mark.parametrize("term", [4, 5, 7])
-def test_rule_19_a_pre_vote_for_another_term_is_not_counted(term: Term) -> None:
-    cluster = Cluster(terms=dict.fromkeys("abc", 5))
+def test_rule_19_pre_vote_for_another_term_is_not_counted(term: Term) -> None:
+    cluster = RaftCluster(terms=dict.fromkeys("abc", 5))
     cluster.campaign("a")
-    cluster.receive(grant(term, "b", "a", pre=True))
+    cluster.receive(vote_granted(term, "b", "a", pre=True))
     assert (cluster["a"].role, cluster["a"].replica.term) == (Role.PRE_CANDIDATE, 5)
-    cluster.receive(grant(6, "b", "a", pre=True))
+    cluster.receive(vote_granted(6, "b", "a", pre=True))
     assert (cluster["a"].role, cluster["a"].replica.term) == (Role.CANDIDATE, 6)
 
 
 def test_rule_19_unsolicited_vote_responses_are_ignored() -> None:
-    cluster = Cluster()
-    cluster.receive(refusal(0, "b", "a", pre=True))
-    ready(cluster)
-    cluster.receive(refusal(1, "b", "a"))
-    cluster.receive(refusal(1, "c", "a"))
+    cluster = RaftCluster()
+    cluster.receive(vote_refused(0, "b", "a", pre=True))
+    establish_leader(cluster)
+    cluster.receive(vote_refused(1, "b", "a"))
+    cluster.receive(vote_refused(1, "c", "a"))
     assert cluster["a"].role is Role.LEADER
 
 
 @pytest.mark.parametrize("role", [Role.PRE_CANDIDATE, Role.CANDIDATE])
-def test_rule_20_a_campaign_begins_without_leader_and_with_a_clean_tally(role: Role) -> None:
-    cluster = Cluster(tuple("abcde"))
-    ready(cluster, "b")
+def test_rule_20_campaign_resets_the_leader_and_the_tally(role: Role) -> None:
+    cluster = RaftCluster("abcde")
+    establish_leader(cluster, "b")
     assert str(cluster["a"].replica.leader) == "b"
     cluster.isolate("b")
-    (cluster.campaign if role is Role.PRE_CANDIDATE else cluster.stand)("a")
+    (cluster.campaign if role is Role.PRE_CANDIDATE else cluster.make_candidate)("a")
     assert cluster.role("a") is role
     assert not cluster["a"].replica.leader
     assert set(cluster["a"].replica.votes) == {"a"}
 
 
-def test_rule_20_votes_of_an_earlier_campaign_do_not_help_a_later_one() -> None:
-    cluster = Cluster(tuple("abcde"))
-    cluster.stand("a")
-    cluster.receive(grant(1, "b", "a"))
-    cluster.stand("a")
+def test_rule_20_votes_of_an_earlier_campaign_are_not_counted() -> None:
+    cluster = RaftCluster("abcde")
+    cluster.make_candidate("a")
+    cluster.receive(vote_granted(1, "b", "a"))
+    cluster.make_candidate("a")
     assert cluster["a"].replica.term == 2
-    cluster.receive(grant(1, "d", "a"))
-    cluster.receive(grant(2, "c", "a"))
+    cluster.receive(vote_granted(1, "d", "a"))
+    cluster.receive(vote_granted(2, "c", "a"))
     assert cluster["a"].role is Role.CANDIDATE
 
 
-def test_rule_21_a_pre_vote_never_clears_a_vote() -> None:
-    cluster = Cluster()
+def test_rule_21_pre_vote_never_clears_a_vote() -> None:
+    cluster = RaftCluster()
     cluster.advance(1)
-    cluster.receive(request(1, "b", "a"))
-    cluster.receive(request(2, "c", "a", pre=True))
-    cluster.receive(request(1, "c", "a", pre=True))
-    cluster.receive(request(1, "c", "a"))
+    cluster.receive(vote_request(1, "b", "a"))
+    cluster.receive(vote_request(2, "c", "a", pre=True))
+    cluster.receive(vote_request(1, "c", "a", pre=True))
+    cluster.receive(vote_request(1, "c", "a"))
     cluster.persist("a")
     assert votes(cluster) == [
         ("b", 1, True, False),
@@ -242,43 +248,41 @@ def test_rule_21_a_pre_vote_never_clears_a_vote() -> None:
 
 
 def test_pre_vote_for_the_current_term_is_treated_like_a_vote() -> None:
-    cluster = Cluster(terms={"a": 1})
+    cluster = RaftCluster(terms={"a": 1})
     cluster.advance(1)
-    cluster.receive(request(1, "b", "a", pre=True))
+    cluster.receive(vote_request(1, "b", "a", pre=True))
     assert votes(cluster) == [("b", 1, True, True)]
     cluster.network.clear()
     cluster.receive(heartbeat(1, "c", "a"))
-    cluster.receive(request(1, "b", "a", pre=True))
+    cluster.receive(vote_request(1, "b", "a", pre=True))
     assert votes(cluster) == [("b", 1, False, True)]
 
 
-# --- nobody is stuck (rules 22, 26, 30) -------------------------------------------------------------------------------
+# --- higher and lower terms (rules 22, 26, 30) ---
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_rule_22_a_low_term_request_is_answered_with_the_higher_term(pre: bool) -> None:
-    cluster = Cluster(terms={"a": 5})
-    cluster.receive(request(3, "b", "a", (9, 3), pre=pre))
+def test_rule_22_stale_vote_request_gets_the_higher_term(pre: bool) -> None:
+    cluster = RaftCluster(terms={"a": 5})
+    cluster.receive(vote_request(3, "b", "a", (9, 3), pre=pre))
     assert votes(cluster) == [("b", 5, False, pre)]
 
 
-@pytest.mark.parametrize("kind", ["append", "beat"])
-def test_rule_22_a_low_term_leader_is_answered_with_the_higher_term(kind: str) -> None:
-    cluster = Cluster(terms={"a": 5})
+@pytest.mark.parametrize("kind", ["append", "heartbeat"])
+def test_rule_22_stale_leader_gets_the_higher_term(kind: str) -> None:
+    cluster = RaftCluster(terms={"a": 5})
     cluster.receive(append(3, "b", "a", terms=[3]) if kind == "append" else heartbeat(3, "b", "a"))
     (answer,) = cluster.pending(sender="a")
     assert (answer.receiver, answer.term) == ("b", 5)
     assert cluster["a"].log() == []
 
 
-def test_rule_22_a_stuck_candidate_of_a_higher_term_is_freed() -> None:
-    """etcd's FreeStuckCandidateWithCheckQuorum: a higher term and a shorter log; it can't win, and must not stay outside."""
+def test_rule_22_stuck_candidate_with_a_higher_term_rejoins() -> None:
+    """Ported from etcd's TestFreeStuckCandidateWithCheckQuorum. The candidate's log is too short to win."""
     cluster, _ = with_leader()
     cluster.isolate("c")
-    cluster.propose("a", "x")
-    cluster.settle()
+    cluster.replicate("a", "x")
     cluster["c"].disk.hard_state = HardState(7, sid("c"), 0)
-    cluster.crash("c")
     cluster.restart("c")
     assert cluster["c"].replica.term == 7
     cluster.heal()
@@ -289,8 +293,8 @@ def test_rule_22_a_stuck_candidate_of_a_higher_term_is_freed() -> None:
     assert cluster["c"].entries() == leader.entries()
 
 
-def test_rule_26_a_learner_does_not_campaign() -> None:
-    cluster = Cluster(("a", "b"), ("d",))
+def test_rule_26_learner_does_not_campaign() -> None:
+    cluster = RaftCluster(("a", "b"), ("d",))
     cluster.run(5)
     assert cluster["d"].replica.term == next(s.replica.term for s in cluster.servers.values() if s.role is Role.LEADER)
     cluster.crash("a")
@@ -301,41 +305,41 @@ def test_rule_26_a_learner_does_not_campaign() -> None:
     assert not cluster.pending(RequestVote)
 
 
-def test_rule_26_a_server_without_configuration_does_not_campaign() -> None:
-    cluster = Cluster()
+def test_rule_26_server_without_a_configuration_does_not_campaign() -> None:
+    cluster = RaftCluster()
     cluster.add("z", empty=True)
     cluster.campaign("z")
     assert (cluster["z"].role, cluster["z"].replica.term, cluster.network) == (Role.FOLLOWER, 0, [])
 
 
-def test_rule_26_a_demoted_voter_with_a_higher_term_can_still_push_it() -> None:
-    cluster = Cluster(("a", "b"), ("d",), terms={"d": 6})
+def test_rule_26_learner_with_a_higher_term_raises_the_leaders_term() -> None:
+    cluster = RaftCluster(("a", "b"), ("d",), terms={"d": 6})
     cluster.run(5)
     leaders = [server for server in cluster.servers.values() if server.role is Role.LEADER]
     assert [leader.replica.term > 6 for leader in leaders] == [True]
     assert cluster["d"].replica.leader == leaders[0].id
 
 
-@pytest.mark.parametrize("answer", ["append", "rejection", "beat", "vote", "refused vote", "pre-vote refusal"])
-def test_rule_30_a_higher_term_in_any_reply_ends_a_leadership(answer: str) -> None:
+@pytest.mark.parametrize("answer", ["append", "rejection", "heartbeat", "vote", "refused vote", "pre-vote refusal"])
+def test_rule_30_higher_term_in_any_response_deposes_the_leader(answer: str) -> None:
     cluster, server = with_leader()
     session = server.progress("b").session
     messages: dict[str, RaftMessage] = {
         "append": append(9, "b", "a"),
         "rejection": msgspec.structs.replace(rejected(cluster, "a", "b", 1, (0, 0)), term=9),
-        "beat": HeartbeatResponse(9, sid("b"), sid("a"), session, 1, 0),
-        "vote": grant(9, "b", "a"),
-        "refused vote": refusal(9, "b", "a"),
-        "pre-vote refusal": refusal(9, "b", "a", pre=True),
+        "heartbeat": HeartbeatResponse(9, sid("b"), sid("a"), session, 1, 0),
+        "vote": vote_granted(9, "b", "a"),
+        "refused vote": vote_refused(9, "b", "a"),
+        "pre-vote refusal": vote_refused(9, "b", "a", pre=True),
     }
     cluster.receive(messages[answer])
     assert (server.role, server.replica.term, server.replica.vote) == (Role.FOLLOWER, 9, None), "adopted, not granted"
 
 
-def test_rule_31_the_leader_is_forgotten_when_the_term_moves_on_without_one() -> None:
+def test_rule_31_new_term_clears_the_known_leader() -> None:
     cluster, _ = with_leader()
     cluster.advance(T)
-    cluster.receive(request(5, "c", "b", (9, 9)))
+    cluster.receive(vote_request(5, "c", "b", (9, 9)))
     assert cluster["b"].replica.leader is None
 
 
@@ -343,20 +347,20 @@ def test_rule_31_the_leader_is_forgotten_when_the_term_moves_on_without_one() ->
 
 
 @pytest.mark.parametrize("pre", [False, True])
-@pytest.mark.parametrize("hearer", ["a", "b"])
-def test_rule_25_follower_with_a_live_leader_ignores_candidates(hearer: str, pre: bool) -> None:
-    """Follower and leader alike: no answer, no new term, no write."""
+@pytest.mark.parametrize("receiver", ["a", "b"])
+def test_rule_25_follower_with_a_live_leader_ignores_candidates(receiver: str, pre: bool) -> None:
+    """The leader ignores them too. There is no response, no new term and no write."""
     cluster, _ = with_leader()
-    before = cluster[hearer].replica.term
-    cluster.receive(request(9, "c", hearer, (9, 9), pre=pre))
-    assert (cluster[hearer].replica.term, cluster.network, len(cluster[hearer].jobs)) == (before, [], 0)
+    before = cluster[receiver].replica.term
+    cluster.receive(vote_request(9, "c", receiver, (9, 9), pre=pre))
+    assert (cluster[receiver].replica.term, cluster.network, len(cluster[receiver].jobs)) == (before, [], 0)
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_rule_25_candidates_are_considered_again_after_an_election_timeout(pre: bool) -> None:
+def test_rule_25_stickiness_ends_after_an_election_timeout(pre: bool) -> None:
     cluster, _ = with_leader()
     cluster.advance(T)
-    cluster.receive(request(9, "c", "b", (9, 9), pre=pre))
+    cluster.receive(vote_request(9, "c", "b", (9, 9), pre=pre))
     cluster.persist("b")
     assert votes(cluster) == [("c", 9, True, pre)]
 
@@ -364,8 +368,8 @@ def test_rule_25_candidates_are_considered_again_after_an_election_timeout(pre: 
 # --- a leader that can't be reached -----------------------------------------------------------------------------------
 
 
-def silent(gone: str, names: str = "abc") -> Cluster:
-    """Nobody hears the leader `a` any more, and its promises end at this moment. Those in `gone` have looked for it in vain."""
+def after_leader_crash(gone: str, names: str = "abc") -> RaftCluster:
+    """Crash the leader `a`, and advance to the end of its lease grants. The followers in `gone` find it unreachable."""
     cluster, _ = with_leader(names)
     cluster.crash("a")
     cluster.advance(cluster.settings.promise)
@@ -376,27 +380,27 @@ def silent(gone: str, names: str = "abc") -> Cluster:
 
 @pytest.mark.parametrize("pre", [False, True])
 def test_rule_25_59_unreachable_leader_keeps_its_lease(pre: bool) -> None:
-    """Its connections may have broken while it lives. Beyond the promise only those wait who could reach it."""
-    cluster = silent("b")
+    """The leader may be alive behind broken connections, so only the end of the lease grant frees a follower's vote."""
+    cluster = after_leader_crash("b")
     cluster.advance(-0.001)
-    cluster.receive(request(9, "c", "b", (9, 9), pre=pre))
+    cluster.receive(vote_request(9, "c", "b", (9, 9), pre=pre))
     assert votes(cluster) == []
     cluster.advance(0.001)
-    cluster.receive(request(9, "b", "c", (9, 9), pre=pre))
+    cluster.receive(vote_request(9, "b", "c", (9, 9), pre=pre))
     assert votes(cluster) == []
-    cluster.receive(request(9, "c", "b", (9, 9), pre=pre))
+    cluster.receive(vote_request(9, "c", "b", (9, 9), pre=pre))
     cluster.persist("b")
     assert votes(cluster) == [("c", 9, True, pre)]
 
 
-def test_followers_of_a_leader_that_is_gone_campaign_soon_and_one_after_the_other() -> None:
-    cluster = silent("bcde", "abcde")
+def test_followers_of_an_unreachable_leader_campaign_early_and_staggered() -> None:
+    cluster = after_leader_crash("bcde", "abcde")
     dues = [cluster[name].replica.election_due - cluster.now for name in "bcde"]
     assert dues == pytest.approx([0.05 * T, 0.15 * T, 0.25 * T, 0.35 * T])
 
 
-def test_a_leader_that_can_be_reached_is_waited_for_and_looked_for_again() -> None:
-    cluster = silent("")
+def test_silent_but_reachable_leader_is_probed_again() -> None:
+    cluster = after_leader_crash("")
     due = cluster["b"].replica.election_due
     deadline = cluster.tick("b").next_deadline
     assert cluster["b"].replica.election_due == due
@@ -407,8 +411,8 @@ def test_a_leader_that_can_be_reached_is_waited_for_and_looked_for_again() -> No
 
 
 def test_failed_campaign_after_losing_the_leader_is_retried_soon() -> None:
-    """Timers begin above the time for which others are deaf, and these are not."""
-    cluster = silent("bc")
+    """The usual minimum delay only exists to outlast stickiness, which has already ended here."""
+    cluster = after_leader_crash("bc")
     for _ in range(10):
         cluster.now = cluster["b"].replica.election_due
         cluster.tick("b")
@@ -416,24 +420,24 @@ def test_failed_campaign_after_losing_the_leader_is_retried_soon() -> None:
         assert 0.1 * T <= cluster["b"].replica.election_due - cluster.now < T
 
 
-def test_candidates_that_shared_the_votes_of_a_leader_that_is_gone_try_again_soon() -> None:
-    cluster = silent("bc")
+def test_split_vote_after_losing_the_leader_is_retried_soon() -> None:
+    cluster = after_leader_crash("bc")
     cluster.now = cluster["b"].replica.election_due
     cluster.tick("b")
-    cluster.receive(grant(2, "c", "b", pre=True))
+    cluster.receive(vote_granted(2, "c", "b", pre=True))
     cluster.persist("b")
-    cluster.receive(refusal(2, "c", "b"))  # the third does not answer
+    cluster.receive(vote_refused(2, "c", "b"))  # the third does not answer
     assert cluster["b"].role is Role.FOLLOWER
     assert cluster["b"].replica.election_due - cluster.now < T
 
 
-def test_a_leader_that_came_back_with_a_shorter_log_is_asked_for_the_vote_that_only_it_can_give() -> None:
+def test_restarted_leader_with_a_shorter_log_votes_for_its_follower() -> None:
     cluster, _ = with_leader("ab")
     cluster.propose("a", "durable at the follower only")
     cluster.deliver()
     cluster.persist("b")
     cluster.crash("a")
-    cluster.invalidate()
+    cluster.drop()
     cluster.advance(cluster.settings.promise)
     cluster.tick("b", leader_gone=True)
     cluster.restart("a")
@@ -441,49 +445,48 @@ def test_a_leader_that_came_back_with_a_shorter_log_is_asked_for_the_vote_that_o
     assert cluster.role("b") is Role.LEADER
 
 
-# --- more of stickiness -----------------------------------------------------------------------------------------------
+# --- stickiness and leases ---
 
 
 def test_rule_25_pre_candidate_considers_candidates_despite_a_recent_leader() -> None:
     cluster, _ = with_leader()
     cluster.crash("a")
     cluster.campaign("b")
-    cluster.receive(request(2, "c", "b", (9, 9), pre=True))
+    cluster.receive(vote_request(2, "c", "b", (9, 9), pre=True))
     assert votes(cluster) == [("c", 2, True, True)]
 
 
-@pytest.mark.parametrize("what", ["pre-vote refusal", "refused vote", "beat answer"])
+@pytest.mark.parametrize("what", ["pre-vote refusal", "refused vote", "heartbeat response"])
 def test_rule_25_higher_term_alone_does_not_end_the_lease_grant(what: str) -> None:
-    """The leader's lease rests on it: whoever answered a heartbeat is deaf for T, also if a late answer of somebody else
-    teaches it a higher term meanwhile."""
-    cluster = Cluster(terms=dict.fromkeys("abc", 1))
+    """The leader's lease relies on this: a follower that answered a heartbeat refuses votes for T, in any term."""
+    cluster = RaftCluster(terms=dict.fromkeys("abc", 1))
     cluster.advance(1)
     cluster.receive(heartbeat(1, "a", "b"))
-    assert [type(m) for m in cluster.invalidate()] == [HeartbeatResponse]
+    assert [type(m) for m in cluster.drop()] == [HeartbeatResponse]
     messages: dict[str, RaftMessage] = {
-        "pre-vote refusal": refusal(2, "c", "b", pre=True),
-        "refused vote": refusal(2, "c", "b"),
-        "beat answer": HeartbeatResponse(2, sid("c"), sid("b"), 1, 1, 1),
+        "pre-vote refusal": vote_refused(2, "c", "b", pre=True),
+        "refused vote": vote_refused(2, "c", "b"),
+        "heartbeat response": HeartbeatResponse(2, sid("c"), sid("b"), 1, 1, 1),
     }
     cluster.receive(messages[what])
     cluster.persist("b")
     assert cluster["b"].replica.term == 2
     cluster.advance(T / 2)
-    cluster.receive(request(3, "c", "b", pre=True))
-    cluster.receive(request(3, "c", "b"))
+    cluster.receive(vote_request(3, "c", "b", pre=True))
+    cluster.receive(vote_request(3, "c", "b"))
     cluster.persist("b")
     assert cluster.network == []
     cluster.advance(T / 2)
-    cluster.receive(request(3, "c", "b"))
+    cluster.receive(vote_request(3, "c", "b"))
     cluster.persist("b")
     assert votes(cluster) == [("c", 3, True, False)]
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_rule_24_the_leader_itself_may_ask(pre: bool) -> None:
-    """hc#606: 2 of 3 without a leader for ever, because the old leader's questions were not heard."""
+def test_rule_24_stickiness_does_not_apply_to_the_leader_itself(pre: bool) -> None:
+    """In hashicorp/raft#606, two of three servers stayed leaderless because they ignored the old leader's requests."""
     cluster, _ = with_leader()
-    cluster.receive(request(2, "a", "b", (1, 1), pre=pre))
+    cluster.receive(vote_request(2, "a", "b", (1, 1), pre=pre))
     cluster.persist("b")
     assert votes(cluster) == [("a", 2, True, pre)]
 
@@ -503,24 +506,24 @@ def test_rule_23_32_returning_server_does_not_depose_the_leader(empty: bool) -> 
     assert (leader.role, leader.replica.term, cluster["c"].replica.leader) == (Role.LEADER, term, "a")
 
 
-def test_rule_23_a_partially_connected_server_does_not_make_leadership_flap() -> None:
-    """b and c can't hear each other, a hears both: whoever leads stays leader (pre-vote alone would not do)."""
-    cluster = Cluster()
-    ready(cluster, "b")
+def test_rule_23_partial_partition_does_not_make_leadership_flap() -> None:
+    """Only a reaches both b and c. Pre-vote alone would not keep the leader."""
+    cluster = RaftCluster()
+    establish_leader(cluster, "b")
     cluster.cut = {(sid("b"), sid("c")), (sid("c"), sid("b"))}
     term = cluster["b"].replica.term
     cluster.run(20 * T)
     assert (cluster["b"].role, cluster["b"].replica.term) == (Role.LEADER, term)
 
 
-def test_rule_23_check_quorum_ends_a_leadership_without_contact() -> None:
+def test_rule_23_check_quorum_deposes_an_isolated_leader() -> None:
     cluster, leader = with_leader()
     cluster.isolate("a")
     cluster.run(T / 2)
     assert cluster.role("a") is Role.LEADER
     cluster.run(T)
     assert cluster.role("a") is not Role.LEADER
-    assert "lost contact with the quorum" in leader.facts
+    assert "lost contact with the quorum" in leader.log_events
 
 
 def test_rule_23_check_quorum_counts_voters_only() -> None:
@@ -530,20 +533,20 @@ def test_rule_23_check_quorum_counts_voters_only() -> None:
     assert leader.role is not Role.LEADER
 
 
-def test_rule_33_a_leader_that_is_not_heard_steps_down() -> None:
-    """One-way links: what counts as contact is an answer, not a message of the other's own."""
+def test_rule_33_leader_that_can_receive_but_not_send_steps_down() -> None:
+    """Only responses count as contact, not a peer's own requests."""
     cluster, leader = with_leader()
     cluster.cut = {(sid("a"), sid("b")), (sid("a"), sid("c"))}
     for _ in range(8):
         cluster.advance(T / 5)
-        cluster.receive(request(2, "b", "a", (9, 9), pre=True))
+        cluster.receive(vote_request(2, "b", "a", (9, 9), pre=True))
         cluster.tick("a")
         cluster.settle()
     assert leader.role is not Role.LEADER
 
 
 def test_rule_33_leader_that_can_send_but_not_receive_steps_down() -> None:
-    """One-way links, the other way round: its followers stay loyal for as long as it speaks."""
+    """Its followers would otherwise stay loyal for as long as its heartbeats arrive."""
     cluster, _ = with_leader()
     cluster.cut = {(sid("b"), sid("a")), (sid("c"), sid("a"))}
     cluster.run(T - 0.01)
@@ -553,31 +556,29 @@ def test_rule_33_leader_that_can_send_but_not_receive_steps_down() -> None:
     assert [s.id for s in cluster.servers.values() if s.role is Role.LEADER]
 
 
-def test_rule_61_a_restarted_server_gives_no_vote_for_one_election_timeout() -> None:
+def test_rule_61_restarted_server_grants_no_vote_for_one_election_timeout() -> None:
     cluster, _ = with_leader()
-    cluster.crash("b")
     cluster.restart("b")
     cluster.advance(T * 0.9)
-    cluster.receive(request(9, "c", "b", (9, 9), pre=True))
-    cluster.receive(request(9, "c", "b", (9, 9)))
+    cluster.receive(vote_request(9, "c", "b", (9, 9), pre=True))
+    cluster.receive(vote_request(9, "c", "b", (9, 9)))
     cluster.persist("b")
     assert (cluster.network, cluster["b"].replica.term) == ([], 1)
     cluster.advance(T * 0.1 + 1e-6)
-    cluster.receive(request(9, "c", "b", (9, 9)))
+    cluster.receive(vote_request(9, "c", "b", (9, 9)))
     cluster.persist("b")
     assert votes(cluster) == [("c", 9, True, False)]
 
 
-def test_rule_61_lease_granted_in_a_term_that_was_not_yet_durable_is_honoured() -> None:
-    """A heartbeat is answered before the term is on disk; the restarted server must be deaf all the same."""
-    cluster = Cluster()
+def test_rule_61_lease_grant_survives_the_loss_of_its_term() -> None:
+    """A follower answers a heartbeat before the new term is durable."""
+    cluster = RaftCluster()
     cluster.receive(heartbeat(1, "a", "b"))
-    assert [m.term for m in cluster.invalidate(HeartbeatResponse)] == [1]
-    cluster.crash("b")
+    assert [m.term for m in cluster.drop(HeartbeatResponse)] == [1]
     cluster.restart("b")
     assert cluster["b"].replica.term == 0
     cluster.advance(T / 2)
-    cluster.receive(request(2, "c", "b"))
+    cluster.receive(vote_request(2, "c", "b"))
     cluster.persist("b")
     assert cluster.network == []
 
@@ -585,23 +586,22 @@ def test_rule_61_lease_granted_in_a_term_that_was_not_yet_durable_is_honoured() 
 # --- whole elections --------------------------------------------------------------------------------------------------
 
 
-def test_rule_61_sole_voter_by_an_uncommitted_change_waits_like_any_other() -> None:
-    """The others may have elected without it: its own configuration may yet be replaced, and they hold a lease."""
-    cluster = Cluster(("a", "b"))
+def test_rule_61_sole_voter_by_an_uncommitted_change_waits_after_a_restart() -> None:
+    """Its configuration may yet be replaced, and the other servers may have a leader with a lease."""
+    cluster = RaftCluster(("a", "b"))
     alone = encode_configuration(configuration("a", "b"))
     cluster["a"].disk.entries = [(1, alone)]
     cluster["a"].disk.configurations = {1: configuration("a", "b")}
     cluster["a"].disk.hard_state = HardState(1, None, 0)
-    cluster.crash("a")
     cluster.restart("a")
     assert cluster["a"].replica.voter_sets == (("a",),)
     assert cluster["a"].replica.election_due >= cluster.now + T
 
 
-def test_rule_2_a_candidate_whose_own_vote_is_not_durable_begins_no_newer_term() -> None:
-    cluster = Cluster()
+def test_rule_2_candidate_starts_no_new_term_until_its_vote_is_durable() -> None:
+    cluster = RaftCluster()
     cluster.campaign("a")
-    cluster.receive(grant(1, "b", "a", pre=True))
+    cluster.receive(vote_granted(1, "b", "a", pre=True))
     cluster.network.clear()
     cluster.campaign("a")
     assert (cluster.role("a"), cluster["a"].replica.term, cluster.network) == (Role.CANDIDATE, 1, [])
@@ -612,21 +612,21 @@ def test_rule_2_a_candidate_whose_own_vote_is_not_durable_begins_no_newer_term()
 
 
 def test_rule_28_no_server_becomes_leader_while_installing_a_snapshot() -> None:
-    cluster = Cluster()
-    cluster.stand("a")
+    cluster = RaftCluster()
+    cluster.make_candidate("a")
     meta = SnapshotMeta(5, 1, 0, cluster.configuration, 0)
     cluster.step("a", SnapshotReceived(1, sid("b"), 1, meta))
-    cluster.receive(grant(1, "b", "a"))
+    cluster.receive(vote_granted(1, "b", "a"))
     assert cluster.role("a") is Role.FOLLOWER
 
 
 def test_message_for_another_server_is_ignored() -> None:
-    cluster = Cluster()
-    output = cluster.step("a", _received(append(3, "b", "c", terms=[3])))
+    cluster = RaftCluster()
+    output = cluster.step("a", Received(append(3, "b", "c", terms=[3])))
     assert (cluster["a"].replica.term, output.write) == (0, None)
 
 
-def test_two_leaders_in_one_term_are_a_reason_to_stop() -> None:
+def test_two_leaders_in_one_term_raise_an_invariant_error() -> None:
 
     cluster, _ = with_leader()
     with pytest.raises(InvariantError, match="two leaders in one term"):
@@ -634,25 +634,20 @@ def test_two_leaders_in_one_term_are_a_reason_to_stop() -> None:
 
 
 def test_timeout_now_is_ignored_by_candidates_and_from_unknown_servers() -> None:
-    """Rule 88: TimeoutNow is for a follower, from its leader, in its term."""
+    """Rule 88 accepts TimeoutNow only at a follower, from its leader and in its term."""
     cluster, _ = with_leader()
-    for message in (order(2, "a", "b"), order(0, "a", "b"), order(1, "c", "b")):
+    for message in (timeout_now(2, "a", "b"), timeout_now(0, "a", "b"), timeout_now(1, "c", "b")):
         cluster.receive(message)
         assert (cluster["b"].role, cluster["b"].replica.term) == (Role.FOLLOWER, 1)
     cluster.campaign("b")
-    cluster.receive(order(1, "a", "b"))
+    cluster.receive(timeout_now(1, "a", "b"))
     assert cluster["b"].role is Role.PRE_CANDIDATE
     assert not cluster.pending(AppendEntries)
 
 
-def test_an_answer_to_a_heartbeat_is_only_for_a_leader() -> None:
+def test_follower_ignores_heartbeat_responses() -> None:
     cluster, _ = with_leader()
-    message = heartbeat_answered(cluster, "a", "b", 1)
+    message = heartbeat_response(cluster, "a", "b", 1)
     cluster.receive(type(message)(1, sid("b"), sid("c"), 1, 1, 1))
     assert cluster["c"].role is Role.FOLLOWER
     assert not cluster.pending(Heartbeat)
-
-
-def _received(message: AppendEntries) -> Received:
-
-    return Received(message)

@@ -1,19 +1,18 @@
-"""Rules 42, 46 and 47: the window of appends to one follower follows what is measured."""
+"""Tests of the adaptive window of appends to one follower (rules 42, 46 and 47)."""
 
 from coordd.messages.peer import AppendEntries
 from coordd.raft.flow_control import Window
 from coordd.raft.progress import ProgressState
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import heartbeat_answered
-from tests.unit.raft.cluster import with_leader
+from tests.unit.raft.builders import confirm_round
+from tests.unit.raft.cluster import T, with_leader
 
-T = RaftSettings().election_timeout
-WAY = 0.010
+RTT = 0.010
 """Seconds of a round trip without a queue."""
 
 
 class Stream:
-    """Somebody who always has more to send than the window takes, over a way that the test makes slower or faster."""
+    """A sender that always has more to send than the window allows. The test chooses each round-trip time."""
 
     def __init__(self, window: Window) -> None:
         self.window = window
@@ -22,7 +21,7 @@ class Stream:
         self.acknowledged = 0
 
     def fill(self, *, hold: bool = True) -> int:
-        """Returns how many appends there was room for."""
+        """Send appends until the window is full, and return their number."""
         before = self.index
         while not self.window.full:
             self.index += 1
@@ -32,7 +31,7 @@ class Stream:
         return self.index - before
 
     def trip(self, seconds: float, *, hold: bool = True) -> int:
-        """One window is filled and comes back after `seconds`. Returns the window then."""
+        """Fill the window, acknowledge it after `seconds`, and return the new limit."""
         self.fill(hold=hold)
         self.now += seconds
         self.window.acknowledged(self.index, self.now)
@@ -40,12 +39,11 @@ class Stream:
 
     def grown(self, trips: int = 20) -> int:
         for _ in range(trips):
-            self.trip(WAY)
+            self.trip(RTT)
         return self.window.limit
 
 
 def empty(window: Window) -> bool:
-    """Nothing is on its way."""
     return not window.overdue(float("inf"), 0.0)
 
 
@@ -53,64 +51,63 @@ def window(minimum: int = 2, maximum: int = 64, max_bytes: int = 1 << 22) -> Win
     return Window(minimum, maximum, max_bytes, 1 << 10)
 
 
-def test_rule_46_it_grows_from_the_floor_to_the_ceiling_while_nothing_queues() -> None:
+def test_rule_46_window_grows_to_its_maximum_without_queueing() -> None:
     stream = Stream(window())
     assert stream.window.limit == 2
     assert stream.grown() == 64
     assert stream.grown() == 64
 
 
-def test_rule_46_it_does_not_grow_when_nothing_had_to_wait() -> None:
+def test_rule_46_window_does_not_grow_unless_it_limits_the_sender() -> None:
     stream = Stream(window())
-    limits = {stream.trip(WAY, hold=False) for _ in range(20)}
+    limits = {stream.trip(RTT, hold=False) for _ in range(20)}
     assert limits == {2}
 
 
-def test_rule_46_it_shrinks_to_the_floor_when_the_way_queues() -> None:
+def test_rule_46_window_shrinks_to_its_minimum_under_queueing() -> None:
     stream = Stream(window())
     stream.grown()
-    assert stream.trip(5 * WAY) == 48
-    limits = [stream.trip(5 * WAY) for _ in range(20)]
+    assert stream.trip(5 * RTT) == 48
+    limits = [stream.trip(5 * RTT) for _ in range(20)]
     assert limits == sorted(limits, reverse=True)
     assert limits[-1] == 2
 
 
-def test_rule_46_between_near_and_queued_it_stays() -> None:
+def test_rule_46_window_is_stable_at_a_moderate_delay() -> None:
     stream = Stream(window())
     stream.grown(3)
     before = stream.window.limit
-    assert {stream.trip(2.2 * WAY) for _ in range(5)} == {before}
+    assert {stream.trip(2.2 * RTT) for _ in range(5)} == {before}
 
 
-def test_rule_46_after_a_queue_it_grows_in_small_steps() -> None:
+def test_rule_46_window_grows_slowly_after_queueing() -> None:
     stream = Stream(window())
     stream.grown()
-    stream.trip(5 * WAY)
-    assert [stream.trip(WAY) for _ in range(2)] == [55, 62]
+    stream.trip(5 * RTT)
+    assert [stream.trip(RTT) for _ in range(2)] == [55, 62]
 
 
-def test_rule_46_one_quick_append_shows_that_nothing_queues() -> None:
-    """A single late answer is chance; the quickest of a round decides."""
+def test_rule_46_window_follows_the_fastest_ack_of_a_round() -> None:
     stream = Stream(window())
     stream.grown()
     stream.fill()
-    stream.now += WAY
+    stream.now += RTT
     stream.window.acknowledged(stream.index - 60, stream.now)
-    stream.now += 10 * WAY
+    stream.now += 10 * RTT
     stream.window.acknowledged(stream.index, stream.now)
     assert stream.window.limit == 64
 
 
-def test_rule_46_a_way_that_became_longer_is_learned_and_the_own_queue_is_not_taken_for_it() -> None:
+def test_rule_46_window_learns_a_longer_base_round_trip() -> None:
     stream = Stream(window())
     stream.grown()
-    limits = [stream.trip(5 * WAY) for _ in range(1000)]  # 50 seconds: long enough to forget the shorter way
+    limits = [stream.trip(5 * RTT) for _ in range(1000)]  # 50 seconds, after which the old base round trip is forgotten
     assert limits[20] == 2
     assert max(limits[-200:]) == 64
-    assert 2 in limits[-400:], "now and then it is measured through the smallest window"
+    assert 2 in limits[-400:], "the base round trip is remeasured at the minimum window"
 
 
-def test_rule_42_the_bytes_keep_their_proportion_and_some_appends_always_fit() -> None:
+def test_rule_42_byte_limit_scales_with_the_window() -> None:
     wide = Stream(Window(32, 64, 16_000, 1))
     assert wide.fill(hold=False) == 8
     wide.grown()
@@ -121,19 +118,19 @@ def test_rule_42_the_bytes_keep_their_proportion_and_some_appends_always_fit() -
     assert narrow.fill() == 4
 
 
-def test_a_floor_above_the_ceiling_is_the_ceiling() -> None:
+def test_window_minimum_is_capped_by_its_maximum() -> None:
     stream = Stream(window(minimum=8, maximum=3))
     assert stream.grown() == 3
 
 
-def test_an_acknowledgement_that_covers_nothing_new_teaches_nothing() -> None:
+def test_stale_ack_does_not_change_the_window() -> None:
     stream = Stream(window())
     stream.fill()
     stream.window.acknowledged(0, stream.now + 1000)
     assert (stream.window.full, stream.window.limit) == (True, 2)
 
 
-def test_what_was_learned_outlives_a_restart_of_the_stream() -> None:
+def test_window_limit_survives_clearing() -> None:
     stream = Stream(window())
     stream.grown()
     room = stream.fill()
@@ -145,7 +142,7 @@ def test_what_was_learned_outlives_a_restart_of_the_stream() -> None:
 # --- in the core ------------------------------------------------------------------------------------------------------
 
 
-def test_rule_46_the_core_streams_as_much_as_the_window_says_and_learns_from_the_answers() -> None:
+def test_rule_46_leader_obeys_and_adapts_the_window() -> None:
     cluster, leader = with_leader(settings=RaftSettings(max_append_entries=1))
     cluster.propose("a", *"12345678")
     assert len(cluster.sent(AppendEntries, receiver="b")) == 2
@@ -154,8 +151,8 @@ def test_rule_46_the_core_streams_as_much_as_the_window_says_and_learns_from_the
     assert leader.progress("b").window.limit > 2
 
 
-def test_rule_47_an_append_that_stays_unanswered_ends_the_stream() -> None:
-    """The follower answers heartbeats, but what it was sent never comes back: it is asked where it stands."""
+def test_rule_47_overdue_append_falls_back_to_probing() -> None:
+    """The follower answers heartbeats, but never its appends."""
     cluster, leader = with_leader(settings=RaftSettings(max_inflight_messages=2))
     for text in "123":
         cluster.propose("a", text)
@@ -163,28 +160,26 @@ def test_rule_47_an_append_that_stays_unanswered_ends_the_stream() -> None:
     while leader.progress("b").state is ProgressState.REPLICATE and cluster.now < began + 60:
         assert leader.progress("b").window.full
         cluster.heartbeat("a")
-        for peer in "bc":
-            cluster.receive(heartbeat_answered(cluster, "a", peer, leader.leading.round))
+        confirm_round(cluster, "bc")
         cluster.network.clear()
     assert 10 * T < cluster.now - began < 11 * T
     assert empty(leader.progress("b").window)
-    assert "append overdue" in leader.facts
-    cluster.heartbeat("a")
-    cluster.settle()
+    assert "append overdue" in leader.log_events
+    cluster.heartbeat_round("a")
     assert leader.progress("b").match == 4
     assert cluster["b"].entries() == leader.entries()
 
 
-def test_rule_46_an_acknowledgement_of_what_was_sent_twice_measures_nothing() -> None:
-    """It may be for the first time: then the way seems shorter than any, and everything after it a queue."""
+def test_rule_46_ack_of_a_retransmission_is_not_measured() -> None:
+    """The ack may be for the first transmission, which would give a base round trip that is far too short."""
     stream = Stream(window())
     assert stream.grown() == 64
     stream.fill()
     sent = range(stream.index - 63, stream.index + 1)
-    stream.now += WAY - 0.0002
+    stream.now += RTT - 0.0002
     stream.window.clear()
     for index in sent:
         stream.window.sent(index, 1000, stream.now)
     stream.now += 0.0002
     stream.window.acknowledged(stream.index, stream.now)
-    assert {stream.trip(WAY) for _ in range(10)} == {64}
+    assert {stream.trip(RTT) for _ in range(10)} == {64}

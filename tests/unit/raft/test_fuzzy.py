@@ -1,45 +1,41 @@
-"""Work goes on while leadership is handed over, members come and go, leaders are cut off and votes are slow.
+"""Ports of hashicorp/raft's fuzzy tests: writes continue during transfers, membership changes and partitions.
 
-Named after hashicorp/raft's fuzzy tests; like theirs each ends with equal logs, and with every acknowledged command in them.
+Each test ends with equal logs that contain every acknowledged command. The docstrings give the original names.
 """
-
-import os
 
 import pytest
 
 from coordd.raft import events
 from coordd.raft.output import Accepted, Role
 from tests.unit.raft.cluster import command, member, sid
-from tests.unit.raft.lab import UNRELIABLE, Lab
-
-seeds = pytest.mark.parametrize("seed", range(int(os.environ.get("COORDD_LAB_SEEDS", "5"))))
+from tests.unit.raft.lab import UNRELIABLE, LabCluster, seeds
 
 
-class Work:
-    """A client that wants one thing after the other, and remembers what it was told."""
+class Writer:
+    """A sequential client that records its acknowledged commands."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: LabCluster) -> None:
         self.lab = lab
-        self.told: list[str] = []
+        self.acknowledged: list[str] = []
 
-    def some(self, count: int = 3) -> None:
+    def write(self, count: int = 3) -> None:
         for _ in range(count):
-            text = f"work {len(self.told)}."
+            text = f"work {len(self.acknowledged)}."
             self.lab.agree(text, 1)
-            self.told.append(text)
+            self.acknowledged.append(text)
 
-    def close(self) -> None:
-        """Everything works again: all members are equal, and nothing that was acknowledged is missing."""
+    def verify(self) -> None:
+        """Heal the cluster, and check that all logs are equal and have the acknowledged commands in order."""
         self.lab.heal()
-        self.some()
+        self.write()
         self.lab.all_equal()
         entries = self.lab.committed_strings()
-        places = [entries.index(command(text)) for text in self.told]
-        assert places == sorted(places)
+        positions = [entries.index(command(text)) for text in self.acknowledged]
+        assert positions == sorted(positions)
 
 
-def change(lab: Lab, wanted: events.Change, within: float = 10.0) -> None:
-    """Ask whoever leads until the change is taken up."""
+def change(lab: LabCluster, wanted: events.Change, within: float = 10.0) -> None:
+    """Retry a membership change at the current leader until it is accepted."""
     end = lab.now + within
     while lab.now < end:
         for name in lab.leaders():
@@ -49,156 +45,156 @@ def change(lab: Lab, wanted: events.Change, within: float = 10.0) -> None:
     raise AssertionError(f"seed {lab.seed}: {wanted} was never accepted")
 
 
-def voters(lab: Lab) -> set[str]:
-    """Once no change is under way."""
+def voters(lab: LabCluster) -> set[str]:
+    """Return the voters as soon as the configuration is not joint."""
     for _ in range(100):
-        found = lab[lab.leader()].replica.configuration
-        if found is not None and not found.joint:
-            return set(map(str, found.voters))
-    raise AssertionError(f"seed {lab.seed}: jointly for ever")
+        configuration = lab[lab.leader()].replica.configuration
+        if configuration is not None and not configuration.joint:
+            return set(map(str, configuration.voters))
+    raise AssertionError(f"seed {lab.seed}: the joint configuration never ends")
 
 
-def until_voters(lab: Lab, wanted: set[str], within: float = 10.0) -> None:
+def run_until_voters(lab: LabCluster, wanted: set[str], within: float = 10.0) -> None:
     end = lab.now + within
     while voters(lab) != wanted:
         assert lab.now < end, f"seed {lab.seed}: {voters(lab)} in place of {wanted}"
         lab.run(0.1)
 
 
-def gone(lab: Lab, *names: str) -> None:
-    """A server that is removed and switched off is no part of the room any more."""
+def decommission(lab: LabCluster, *names: str) -> None:
+    """Take removed servers out of the test cluster."""
     for name in names:
         del lab.servers[sid(name)]
-    lab.unplugged -= set(names)
+    lab.disconnected -= set(names)
 
 
 @seeds
 def test_leadership_transfers(seed: int) -> None:
     """FuzzyLeadershipTransfer."""
-    lab = Lab(5, seed)
-    work = Work(lab)
+    lab = LabCluster(5, seed)
+    writer = Writer(lab)
     for _ in range(15):
         leader = lab.leader()
         target = lab.rng.choice([name for name in lab.names if name != leader])
         output = lab.step(leader, events.TransferRequested(sid(target)))
         assert output.transfer == target
         lab.run(0.1)
-        assert lab.leader() == target, "nobody is slow, so it is taken over at once"
-        work.some()
-    work.close()
+        assert lab.leader() == target, "the transfer completes at once"
+        writer.write()
+    writer.verify()
 
 
 @seeds
 def test_members_are_added(seed: int) -> None:
-    """AddMembership: one by one, under load, over lines that lose."""
-    lab = Lab(3, seed, UNRELIABLE, compact_every=10)
-    work = Work(lab)
+    """AddMembership."""
+    lab = LabCluster(3, seed, UNRELIABLE, compact_every=10)
+    writer = Writer(lab)
     for name in "def":
-        work.some()
+        writer.write()
         lab.add(name, empty=True)
         change(lab, events.AddServer(member(name, voter=False, promote=True)))
-        work.some()
-    until_voters(lab, set("abcdef"))
-    work.close()
+        writer.write()
+    run_until_voters(lab, set("abcdef"))
+    writer.verify()
 
 
 @seeds
 def test_followers_are_removed_and_added_again(seed: int) -> None:
-    """AddRemoveNodesNotLeader: each time as another server with an empty disk."""
-    lab = Lab(5, seed, compact_every=10)
-    work = Work(lab)
+    """AddRemoveNodesNotLeader. Each server returns with a new ID and an empty disk."""
+    lab = LabCluster(5, seed, compact_every=10)
+    writer = Writer(lab)
     for fresh in "fgh":
-        work.some()
+        writer.write()
         leader = lab.leader()
         members = voters(lab)
         leaving = lab.rng.choice(sorted(members - {leader}))
         change(lab, events.RemoveServers((sid(leaving),)))
-        until_voters(lab, members - {leaving})
+        run_until_voters(lab, members - {leaving})
         lab.run(0.2)
-        gone(lab, leaving)
+        decommission(lab, leaving)
         lab.add(fresh, empty=True)
         change(lab, events.AddServer(member(fresh, voter=False, promote=True)))
-        until_voters(lab, members - {leaving} | {fresh})
-    work.close()
+        run_until_voters(lab, members - {leaving} | {fresh})
+    writer.verify()
 
 
 @seeds
-def test_the_leader_is_removed_again_and_again(seed: int) -> None:
-    """RemoveLeader: of seven servers four leaders in turn; the others go on."""
-    lab = Lab(7, seed)
-    work = Work(lab)
+def test_successive_leaders_are_removed(seed: int) -> None:
+    """RemoveLeader."""
+    lab = LabCluster(7, seed)
+    writer = Writer(lab)
     for _ in range(4):
-        work.some()
+        writer.write()
         leader = lab.leader()
         change(lab, events.RemoveServers((sid(leader),)))
         lab.run(0.2)
         assert lab.role(leader) is not Role.LEADER
         assert leader not in voters(lab)
-        gone(lab, leader)
-    work.close()
+        decommission(lab, leader)
+    writer.verify()
 
 
 @seeds
-def test_a_partitioned_server_is_removed(seed: int) -> None:
-    """RemovePartitionedNode: it never hears of it, campaigns for ever, and disturbs nobody when it is back."""
-    lab = Lab(5, seed)
-    work = Work(lab)
+def test_partitioned_server_is_removed(seed: int) -> None:
+    """RemovePartitionedNode. The server never learns of its removal, and must not disrupt the cluster."""
+    lab = LabCluster(5, seed)
+    writer = Writer(lab)
     away = next(name for name in lab.names if name != lab.leader())
-    lab.unplug(away)
+    lab.disconnect(away)
     lab.run(0.5)
     change(lab, events.RemoveServers((sid(away),)))
-    until_voters(lab, set(lab.names) - {away})
-    work.some()
+    run_until_voters(lab, set(lab.names) - {away})
+    writer.write()
     lab.run(lab.settings.departing_timeout + 1)
     leader, term = lab.leader(), lab[lab.leader()].replica.term
-    lab.plug(away)
+    lab.connect(away)
     lab.run(3)
     assert lab.role(away) is not Role.LEADER
     assert (lab.role(leader), lab[leader].replica.term) == (Role.LEADER, term)
-    gone(lab, away)
-    work.close()
+    decommission(lab, away)
+    writer.verify()
 
 
 @seeds
-def test_leader_is_partitioned_with_some_of_the_others(seed: int) -> None:
+def test_leader_is_partitioned_with_a_minority(seed: int) -> None:
     """LeaderPartitions."""
-    lab = Lab(5, seed)
-    work = Work(lab)
+    lab = LabCluster(5, seed)
+    writer = Writer(lab)
     for _ in range(10):
         leader = lab.leader()
         away = {leader, *lab.rng.sample([name for name in lab.names if name != leader], lab.rng.randrange(2))}
         lab.isolate(*away)
-        lab.unplug(*away)  # clients don't reach them either
-        work.some()
+        lab.disconnect(*away)  # clients don't reach them either
+        writer.write()
         lab.cut.clear()
-        lab.plug(*away)
+        lab.connect(*away)
         lab.run(lab.rng.uniform(0, 0.5))
-    work.close()
+    writer.verify()
 
 
 @seeds
 @pytest.mark.parametrize("slow", ["abcde", "ab"])
 def test_slow_votes(slow: str, seed: int) -> None:
-    """SlowSendVote, SlowRecvVote: requests and votes that take most of an election timeout still elect somebody."""
-    lab = Lab(5, seed)
-    work = Work(lab)
+    """SlowSendVote and SlowRecvVote."""
+    lab = LabCluster(5, seed)
+    writer = Writer(lab)
     lab.slow_voters = dict.fromkeys(slow, lab.settings.election_timeout * 0.4)
     for _ in range(5):
         leader = lab.leader(within=20)
-        work.some()
-        lab.unplug(leader)
+        writer.write()
+        lab.disconnect(leader)
         lab.leader(within=20)
-        work.some()
-        lab.plug(leader)
-    work.close()
+        writer.write()
+        lab.connect(leader)
+    writer.verify()
 
 
 @seeds
 def test_run_without_faults_has_no_violation(seed: int) -> None:
     """NoIssueSanity."""
-    lab = Lab(5, seed)
-    work = Work(lab)
+    lab = LabCluster(5, seed)
+    writer = Writer(lab)
     leader, term = lab.leader(), lab[lab.leader()].replica.term
-    work.some(50)
+    writer.write(50)
     assert (lab.leader(), lab[leader].replica.term) == (leader, term)
-    work.close()
+    writer.verify()

@@ -1,4 +1,4 @@
-"""RaftLog against a plain list of (term, bytes): append, replace, hand over, persist, evict, compact, in any order."""
+"""Tests `RaftLog` against a plain list, under random appends, truncations, writes, evictions and compactions."""
 
 from collections import deque
 
@@ -10,13 +10,13 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from coordd.errors import InvariantError
 from coordd.raft.log import RaftLog
 from coordd.types import Index, LogSlice, Term
-from tests.unit.raft.cluster import command, piece
+from tests.unit.raft.cluster import command, make_slice
 
 Entry = tuple[Term, bytes]
 
 
 class LogModel(RuleBasedStateMachine):
-    """`entries[n]` is the entry of index n + 1, compacted ones included; `disk` is what the writes so far have made."""
+    """`entries[n]` is the entry at index n + 1, even if compacted. `disk` has the result of the completed writes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class LogModel(RuleBasedStateMachine):
     def term_at(self, index: Index) -> Term:
         return self.entries[index - 1][0] if index else 0
 
-    # --- what happens to a log ----------------------------------------------------------------------------------------
+    # --- operations ---
 
     @rule()
     def new_term(self) -> None:
@@ -39,20 +39,20 @@ class LogModel(RuleBasedStateMachine):
     @rule(count=st.integers(1, 4))
     def append(self, count: int) -> None:
         first = len(self.entries) + 1
-        new = piece(first, [self.term] * count)
+        new = make_slice(first, [self.term] * count)
         assert self.log.append(self.term, new.entries) == first
         self.entries += [(self.term, entry) for entry in new.entries]
 
     @rule(back=st.integers(0, 6), steps=st.lists(st.integers(0, 2), min_size=1, max_size=5))
-    def take(self, back: int, steps: list[int]) -> None:
-        """A leader's entries behind one that agrees: some may be here already, some conflict."""
+    def receive_entries(self, back: int, steps: list[int]) -> None:
+        """Accept a leader's entries, of which some may exist already and some may conflict."""
         at = max(len(self.entries) - back, self.log.commit)
         terms, term = [], max(self.term_at(at), 1)
         for step in steps:
             term += step
             terms.append(term)
         self.term = max(self.term, terms[-1])
-        new = piece(at + 1, terms)
+        new = make_slice(at + 1, terms)
         theirs = list(zip(new.terms(), new.entries, strict=True))
         differing = [n for n, entry in enumerate(theirs, start=at + 1) if self.entries[n - 1 : n] != [entry]]
         conflict = self.log.first_conflict(new)
@@ -101,7 +101,7 @@ class LogModel(RuleBasedStateMachine):
 
     @rule(beyond=st.integers(1, 5))
     def install(self, beyond: int) -> None:
-        """A snapshot behind the end; writes still queued finish before it, and are told of afterwards."""
+        """Install a snapshot beyond the log's end. Queued writes finish first, but are reported afterwards."""
         index = len(self.entries) + beyond
         self.entries += [(self.term, b"only in the snapshot")] * beyond
         self.disk = list(self.entries)
@@ -111,7 +111,7 @@ class LogModel(RuleBasedStateMachine):
         self.queue.clear()
         assert self.log.durable == self.log.commit == self.log.applied == self.log.last == index
 
-    # --- what must hold -----------------------------------------------------------------------------------------------
+    # --- invariants ---
 
     @invariant()
     def positions(self) -> None:
@@ -138,7 +138,7 @@ class LogModel(RuleBasedStateMachine):
 
     @invariant()
     def durability(self) -> None:
-        """Durable is on disk now, and no write still queued will replace it."""
+        """Check that durable entries are on disk, and that no queued write will replace them."""
         log = self.log
         assert log.durable <= log.last
         assert self.disk[log.base_index : log.durable] == self.entries[log.base_index : log.durable]
@@ -152,11 +152,11 @@ class LogModel(RuleBasedStateMachine):
     @rule(start=st.floats(0, 1), max_entries=st.integers(1, 5), max_bytes=st.integers(1, 40))
     def read(self, start: float, max_entries: int, max_bytes: int) -> None:
         first = self.log.first + int((self.log.last + 1 - self.log.first) * start)
-        found = self.log.slice(first, max_entries, max_bytes)
-        assert found.first == first
-        count = len(found.entries)
+        result = self.log.slice(first, max_entries, max_bytes)
+        assert result.first == first
+        count = len(result.entries)
         expected = self.entries[first - 1 : first - 1 + count]
-        assert list(zip(found.terms() if found.entries else (), found.entries, strict=True)) == expected
+        assert list(zip(result.terms() if result.entries else (), result.entries, strict=True)) == expected
         rest = self.entries[first - 1 :]
         assert (count == 0) is (not rest)
         assert count <= max_entries
@@ -182,30 +182,30 @@ TestLogModel.settings = settings(stateful_step_count=40)
 
 
 def test_rule_37_committed_entries_are_not_replaced() -> None:
-    log = RaftLog(piece(1, [1, 1, 1]), 0, 0, 0)
+    log = RaftLog(make_slice(1, [1, 1, 1]), 0, 0, 0)
     log.commit = 2
     with pytest.raises(InvariantError, match="committed entries would be replaced"):
-        log.replace_from(2, piece(2, [2]))
-    log.replace_from(3, piece(3, [2]))
+        log.replace_from(2, make_slice(2, [2]))
+    log.replace_from(3, make_slice(3, [2]))
     assert [log.term(n) for n in (1, 2, 3)] == [1, 1, 2]
 
 
-def test_terms_never_fall_along_a_log() -> None:
-    log = RaftLog(piece(1, [1, 3]), 0, 0, 0)
+def test_terms_never_decrease_along_a_log() -> None:
+    log = RaftLog(make_slice(1, [1, 3]), 0, 0, 0)
     with pytest.raises(InvariantError, match="terms fall"):
         log.append(2, [command("x")])
 
 
-def test_a_slice_begins_in_memory() -> None:
-    log = RaftLog(piece(5, [2, 2]), 1, 2, 1, ((3, 1),))
+def test_slice_must_begin_in_memory() -> None:
+    log = RaftLog(make_slice(5, [2, 2]), 1, 2, 1, ((3, 1),))
     assert log.slice(7, 9, 99).entries == []
     for first in (4, 8):
         with pytest.raises(InvariantError, match="outside memory"):
             log.slice(first, 9, 99)
 
 
-def test_a_log_that_was_read_from_disk_knows_all_its_terms() -> None:
-    log = RaftLog(piece(8, [4, 4, 5]), 4, 2, 1, ((3, 1), (4, 3), (6, 4)))
+def test_recovered_log_knows_the_terms_of_evicted_entries() -> None:
+    log = RaftLog(make_slice(8, [4, 4, 5]), 4, 2, 1, ((3, 1), (4, 3), (6, 4)))
     assert [log.term(n) for n in range(1, 12)] == [None, 1, 1, 3, 3, 4, 4, 4, 4, 5, None]
     assert (log.first, log.last, log.durable, log.commit, log.applied) == (8, 10, 10, 2, 2)
     assert log.last_at_or_below(10, 3) == (5, 3)

@@ -1,4 +1,4 @@
-"""Rules F of the core (rules 65-77): one change at a time, joint majorities, learners first, nobody left behind."""
+"""Tests of membership changes (rules 65-78): joint consensus, learners, promotion, removal and bootstrap."""
 
 import msgspec
 import pytest
@@ -10,13 +10,20 @@ from coordd.raft.output import Accepted, Output, Refusal, Role
 from coordd.raft.progress import FULL
 from coordd.raft.settings import RaftSettings
 from coordd.types import Configuration, LogSlice, Member, ServerId
-from tests.unit.raft.builders import accepted, grant, heartbeat_answered
-from tests.unit.raft.cluster import Cluster, Server, configuration, member, ready, sid, with_leader
+from tests.unit.raft.builders import accepted, ack, confirm_round, heartbeat_response, vote_granted
+from tests.unit.raft.cluster import (
+    RaftCluster,
+    RaftServer,
+    T,
+    configuration,
+    establish_leader,
+    member,
+    sid,
+    with_leader,
+)
 
-T = 0.3
 
-
-def change(cluster: Cluster, wanted: events.Change, leader: str = "a", *, force: bool = False) -> Output:
+def change(cluster: RaftCluster, wanted: events.Change, leader: str = "a", *, force: bool = False) -> Output:
     return cluster.step(leader, events.ChangeRequested(wanted, force))
 
 
@@ -37,36 +44,36 @@ def move(name: str, raft: str = "10.9.9.9:1", client: str = "10.9.9.9:2") -> eve
     return events.MoveServer(sid(name), raft, client)
 
 
-def voters(server: Server) -> str:
+def voters(server: RaftServer) -> str:
     assert server.replica.configuration is not None
     return "".join(server.replica.configuration.voters)
 
 
-def members(server: Server) -> str:
+def members(server: RaftServer) -> str:
     assert server.replica.configuration is not None
     return "".join(m.id for m in server.replica.configuration.members)
 
 
-def joint(server: Server) -> bool:
+def joint(server: RaftServer) -> bool:
     return server.replica.configuration is not None and server.replica.configuration.joint
 
 
-# --- the next configuration, pure -------------------------------------------------------------------------------------
+# --- computing the next configuration ---
 
 ABC = configuration("abc")
 ABCD = configuration("abc", "d")
 
 
-def changed(known: Configuration, asked: events.Change) -> Configuration:
-    found = membership.changed(known, asked)
-    assert isinstance(found, Configuration), found
-    return found
+def changed(known: Configuration, wanted: events.Change) -> Configuration:
+    result = membership.changed(known, wanted)
+    assert isinstance(result, Configuration), result
+    return result
 
 
-def names(found: Configuration) -> tuple[str, str, str, str]:
-    """voters, learners, outgoing, leaving"""
-    learners = "".join(m.id for m in found.members if not m.voter)
-    return "".join(found.voters), learners, "".join(found.outgoing), "".join(found.leaving)
+def names(known: Configuration) -> tuple[str, str, str, str]:
+    """Return the voters, learners, outgoing voters and leaving members."""
+    learners = "".join(m.id for m in known.members if not m.voter)
+    return "".join(known.voters), learners, "".join(known.outgoing), "".join(known.leaving)
 
 
 D_FOR_C, C_FOR_D = add("d", promote=True, replaces="c"), add("c", promote=True, replaces="d")
@@ -77,37 +84,42 @@ NEXT = {
     "learners leave in one step": ([add("d"), add("e"), remove("d", "e")], "", ("abc", "", "", ""), "abc"),
     "a learner is replaced at once": ([add("d"), add("e", replaces="d")], "", ("abc", "e", "", ""), "abc"),
     "a voter is replaced": ([D_FOR_C], "d", ("abd", "c", "abc", "c"), "abd"),
-    "and its successor": ([D_FOR_C, add("e", promote=True, replaces="d")], "e", ("abe", "c", "abc", "c"), "abe"),
-    "the voter is gone before": ([D_FOR_C, remove("c")], "d", ("abd", "", "ab", ""), "abd"),
-    "and is back": ([D_FOR_C, remove("c"), C], "cd", ("abd", "c", "ab", "c"), "abd"),
-    "in the place of its successor": ([D_FOR_C, remove("c"), C_FOR_D], "c", ("abc", "", "ab", ""), "abc"),
+    "the replacement is replaced": (
+        [D_FOR_C, add("e", promote=True, replaces="d")],
+        "e",
+        ("abe", "c", "abc", "c"),
+        "abe",
+    ),
+    "the replaced voter is removed first": ([D_FOR_C, remove("c")], "d", ("abd", "", "ab", ""), "abd"),
+    "the replaced voter is added again": ([D_FOR_C, remove("c"), C], "cd", ("abd", "c", "ab", "c"), "abd"),
+    "the replaced voter replaces its replacement": ([D_FOR_C, remove("c"), C_FOR_D], "c", ("abc", "", "ab", ""), "abc"),
     "several are ready together": ([D_FOR_C, E, F_FOR_A], "def", ("bdef", "ac", "abc", "ac"), "bdef"),
     "some are ready": ([D_FOR_C, E, F_FOR_A], "ef", ("bcef", "ad", "abc", "a"), "bcef"),
 }
 
 
 @pytest.mark.parametrize(("changes", "ready", "begun", "left"), NEXT.values(), ids=NEXT)
-def test_the_next_configuration(
+def test_next_configuration(
     changes: list[events.Change], ready: str, begun: tuple[str, str, str, str], left: str
 ) -> None:
-    """Changes of abc, each of them ended before the next, and then the promotion of all who are ready."""
-    known = found = ABC
-    for asked in changes:
-        found = changed(known, asked)
-        known = membership.end_joint(found) if found.joint else found
+    """Each case completes its changes to abc one by one, and then promotes the ready learners."""
+    known = latest = ABC
+    for wanted in changes:
+        latest = changed(known, wanted)
+        known = membership.end_joint(latest) if latest.joint else latest
     if ready:
-        found = membership.begin_promotion(known, [sid(name) for name in ready])
-    assert names(found) == begun
-    assert "".join((membership.end_joint(found) if found.joint else found).voters) == left
+        latest = membership.begin_promotion(known, [sid(name) for name in ready])
+    assert names(latest) == begun
+    assert "".join((membership.end_joint(latest) if latest.joint else latest).voters) == left
 
 
-def test_rule_69_a_voter_is_a_learner_before_it_is_gone() -> None:
+def test_rule_69_removed_voter_first_becomes_a_learner() -> None:
     begun = changed(ABC, remove("c"))
     assert names(begun) == ("ab", "c", "abc", "c")
     assert names(membership.end_joint(begun)) == ("ab", "", "", "")
 
 
-def test_a_promotion_is_marked_first_and_then_begun() -> None:
+def test_promotion_is_marked_before_it_begins() -> None:
     marked = changed(ABCD, promote("d"))
     assert names(marked) == ("abc", "d", "", "")
     begun = membership.begin_promotion(marked, [sid("d")])
@@ -117,23 +129,23 @@ def test_a_promotion_is_marked_first_and_then_begun() -> None:
 
 
 def test_rule_75_new_incarnation_replaces_the_old_one_under_the_same_name() -> None:
-    def life(n: int, *, voter: bool) -> Member:
+    def incarnation(n: int, *, voter: bool) -> Member:
         return msgspec.structs.replace(member("x", voter=voter), id=ServerId(f"x#{n}"))
 
-    old = Configuration("id", "test", (member("a"), life(1, voter=True)))
-    assert membership.changed(old, events.AddServer(life(2, voter=False))) is Refusal.ALREADY_MEMBER
-    added = changed(old, events.AddServer(life(2, voter=False), ServerId("x#1")))
+    old = Configuration("id", "test", (member("a"), incarnation(1, voter=True)))
+    assert membership.changed(old, events.AddServer(incarnation(2, voter=False))) is Refusal.ALREADY_MEMBER
+    added = changed(old, events.AddServer(incarnation(2, voter=False), ServerId("x#1")))
     assert [m.id for m in added.members] == ["a", "x#1", "x#2"]
-    third = changed(added, events.AddServer(life(3, voter=False), ServerId("x#2")))
+    third = changed(added, events.AddServer(incarnation(3, voter=False), ServerId("x#2")))
     assert [(m.id, m.replaces) for m in third.members] == [("a", None), ("x#1", None), ("x#3", "x#1")]
 
 
-def standing_by(name: str) -> events.AddServer:
+def add_standby(name: str) -> events.AddServer:
     return events.AddServer(msgspec.structs.replace(member(name, voter=False), standby=True))
 
 
 def test_standby_and_voter_swap_in_one_joint_change() -> None:
-    known = changed(ABC, standing_by("d"))
+    known = changed(ABC, add_standby("d"))
     begun = changed(known, events.ReplaceVoter(sid("c"), sid("d")))
     assert names(begun) == ("abd", "c", "abc", "")
     ended = membership.end_joint(begun)
@@ -141,21 +153,21 @@ def test_standby_and_voter_swap_in_one_joint_change() -> None:
     assert [m.id for m in ended.members if m.standby] == ["c"]
 
 
-def test_a_change_of_key_changes_the_keys_of_one_member_and_nothing_else() -> None:
-    """First the next key is announced beside the old one, then it takes that one's place."""
+def test_key_change_touches_only_one_members_keys() -> None:
+    """The next key is first announced beside the old one, and then replaces it."""
     old = ABC.member(sid("b"))
     assert old is not None
     announced = changed(ABC, events.ChangeKey(old.id, old.public_key, "n" * 40))
     assert announced.member(old.id) == msgspec.structs.replace(old, next_key="n" * 40)
     completed = changed(announced, events.ChangeKey(old.id, "n" * 40))
     assert completed.member(old.id) == msgspec.structs.replace(old, public_key="n" * 40)
-    for found in (announced, completed):
-        assert [m for m in found.members if m.id != old.id] == [m for m in ABC.members if m.id != old.id]
-        assert (found.voters, found.joint) == (ABC.voters, False)
+    for step in (announced, completed):
+        assert [m for m in step.members if m.id != old.id] == [m for m in ABC.members if m.id != old.id]
+        assert (step.voters, step.joint) == (ABC.voters, False)
 
 
 @pytest.mark.parametrize(
-    ("asked", "refusal"),
+    ("wanted", "refusal"),
     [
         (events.ReplaceVoter(sid("c"), sid("d")), Refusal.NO_STANDBY),
         (events.ReplaceVoter(sid("c"), sid("z")), Refusal.NO_STANDBY),
@@ -171,11 +183,11 @@ def test_a_change_of_key_changes_the_keys_of_one_member_and_nothing_else() -> No
         (events.ChangeKey(sid("z"), "k" * 40), Refusal.UNKNOWN_SERVER),
     ],
 )
-def test_changes_that_make_no_sense_are_refused(asked: events.Change, refusal: Refusal) -> None:
-    assert membership.changed(ABCD, asked) is refusal
+def test_invalid_changes_are_refused(wanted: events.Change, refusal: Refusal) -> None:
+    assert membership.changed(ABCD, wanted) is refusal
 
 
-def test_rule_77_the_last_voter_cannot_be_removed() -> None:
+def test_rule_77_last_voter_cannot_be_removed() -> None:
     assert membership.changed(configuration("a", "b"), remove("a")) is Refusal.LAST_VOTER
     assert membership.changed(ABCD, remove("a", "b", "c")) is Refusal.LAST_VOTER
 
@@ -183,22 +195,22 @@ def test_rule_77_the_last_voter_cannot_be_removed() -> None:
 # --- when a change may begin (rules 65, 71) ---------------------------------------------------------------------------
 
 
-def test_only_a_leader_changes_the_membership() -> None:
+def test_follower_refuses_membership_changes() -> None:
     cluster, _ = with_leader()
     assert change(cluster, add("d"), "b").change is Refusal.NOT_LEADER
 
 
-def test_a_change_that_makes_no_sense_is_not_appended() -> None:
+def test_invalid_change_is_not_appended() -> None:
     cluster, leader = with_leader()
     last = leader.replica.log.last
     assert change(cluster, remove("z")).change is Refusal.UNKNOWN_SERVER
     assert leader.replica.log.last == last
 
 
-def test_rule_65_not_before_an_entry_of_the_own_term_is_committed() -> None:
-    """Ongaro's bug of 2015."""
-    cluster = Cluster()
-    cluster.lead("a")
+def test_rule_65_change_waits_for_a_commit_in_the_leaders_term() -> None:
+    """This is the bug in single-server changes that Ongaro reported in 2015."""
+    cluster = RaftCluster()
+    cluster.make_leader("a")
     assert change(cluster, add("d")).change is Refusal.NOT_READY
     cluster.settle()
     assert change(cluster, add("d")).change == Accepted(2, 1, 1)
@@ -213,39 +225,37 @@ def test_rule_65_one_change_at_a_time() -> None:
     cluster.settle()
     change(cluster, remove("c"))
     cluster.persist("a")
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, 4))
+    ack(cluster, "bc", 4)
     assert joint(leader) is False or change(cluster, add("f")).change is Refusal.CHANGE_PENDING
 
 
-def test_rule_67_a_joint_configuration_is_not_ended_by_the_commit_of_an_earlier_entry() -> None:
+def test_rule_67_joint_configuration_outlasts_the_commit_of_an_earlier_entry() -> None:
     cluster, leader = with_leader()
     cluster.propose("a", "x")
     change(cluster, remove("c"))
     last = leader.replica.log.last
     cluster.persist("a")
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, last - 1))
+    ack(cluster, "bc", last - 1)
     assert (leader.replica.log.commit, leader.replica.log.last) == (last - 1, last)
     assert joint(leader)
 
 
-def test_rule_65_none_while_a_joint_configuration_is_under_way() -> None:
+def test_rule_65_change_is_refused_during_a_joint_configuration() -> None:
     cluster, leader = with_leader()
     change(cluster, remove("c"))
     assert joint(leader)
     assert change(cluster, add("d")).change is Refusal.CHANGE_PENDING
 
 
-def test_no_change_while_leadership_is_handed_over() -> None:
+def test_change_is_refused_during_a_leadership_transfer() -> None:
     cluster, _ = with_leader()
     cluster.propose("a", "x")
     cluster.step("a", events.TransferRequested(sid("b")))
     assert change(cluster, add("d")).change is Refusal.TRANSFERRING
 
 
-def test_rule_71_a_removal_that_would_cost_the_quorum_is_refused_unless_forced() -> None:
-    cluster, _ = with_leader(tuple("abcd"))
+def test_rule_71_removal_that_loses_the_quorum_needs_force() -> None:
+    cluster, _ = with_leader("abcd")
     cluster.isolate("d")
     cluster.run(2 * T)
     assert change(cluster, remove("d")).change != Refusal.WOULD_LOSE_QUORUM
@@ -259,10 +269,10 @@ def test_rule_71_a_removal_that_would_cost_the_quorum_is_refused_unless_forced()
 
 
 @pytest.mark.parametrize(("full", "removed", "refused"), [("c", "b", True), ("c", "c", False), ("bc", "b", False)])
-def test_rule_71_a_majority_with_space_is_not_changed_for_one_without(full: str, removed: str, refused: bool) -> None:
-    """Whose disk is full answers heartbeats, and still no write would be taken. Where none is taken anyhow, nothing is lost."""
-    cluster = Cluster()
-    leading = ready(cluster).replica.leading
+def test_rule_71_removal_must_not_leave_a_quorum_of_full_disks(full: str, removed: str, refused: bool) -> None:
+    """A server with a full disk answers heartbeats but accepts no writes. If writes already fail, nothing is lost."""
+    cluster = RaftCluster()
+    leading = establish_leader(cluster).replica.leading
     assert leading is not None
     for name in full:
         leading.peers[sid(name)].priority = FULL
@@ -270,22 +280,22 @@ def test_rule_71_a_majority_with_space_is_not_changed_for_one_without(full: str,
 
 
 def test_rule_71_several_removals_are_checked_by_the_remaining_voters() -> None:
-    cluster, _ = with_leader(tuple("abcde"))
+    cluster, _ = with_leader("abcde")
     cluster.isolate("d", "e")
     cluster.run(2 * T)
     assert change(cluster, remove("b", "c")).change is Refusal.WOULD_LOSE_QUORUM, "a alone of ade"
     assert change(cluster, remove("c", "d")).change is not Refusal.WOULD_LOSE_QUORUM, "a and b of abe"
 
 
-def test_rule_71_leader_that_has_not_heard_all_servers_reports_that_instead_of_their_health() -> None:
-    cluster = Cluster()
+def test_rule_71_new_leader_refuses_a_removal_until_it_has_heard_all_voters() -> None:
+    cluster = RaftCluster()
     cluster.isolate("c")
     leader = cluster.elect("a")
     assert leader.replica.log.commit == 1
     assert change(cluster, remove("b")).change is Refusal.UNHEARD
     cluster.run(2 * T)
     assert change(cluster, remove("b")).change is Refusal.WOULD_LOSE_QUORUM
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.elect("a")
     assert isinstance(change(cluster, remove("b")).change, Accepted)
 
@@ -294,7 +304,7 @@ def test_dead_voter_and_standby_swap_once_the_standby_has_caught_up() -> None:
     cluster, leader = with_leader()
     cluster.add("d", empty=True)
     cluster.isolate("d")
-    change(cluster, standing_by("d"))
+    change(cluster, add_standby("d"))
     cluster.settle()
     cluster.run(2 * T)
     assert change(cluster, events.ReplaceVoter(sid("c"), sid("d"))).change is Refusal.NO_STANDBY
@@ -311,10 +321,10 @@ def test_dead_voter_and_standby_swap_once_the_standby_has_caught_up() -> None:
     assert isinstance(change(cluster, events.ReplaceVoter(sid("b"), sid("c"))).change, Accepted)
 
 
-def test_a_leader_that_becomes_a_standby_resigns() -> None:
+def test_leader_that_becomes_a_standby_resigns() -> None:
     cluster, _ = with_leader()
     cluster.add("d", empty=True)
-    change(cluster, standing_by("d"))
+    change(cluster, add_standby("d"))
     cluster.settle()
     cluster.run(4 * T)
     assert isinstance(change(cluster, events.ReplaceVoter(sid("a"), sid("d"))).change, Accepted)
@@ -325,10 +335,10 @@ def test_a_leader_that_becomes_a_standby_resigns() -> None:
     assert voters(cluster["a"]) == "bcd"
 
 
-# --- other addresses (rule 78) ----------------------------------------------------------------------------------------
+# --- address changes (rule 78) ---
 
 
-def test_rule_78_a_move_changes_the_addresses_and_nothing_else() -> None:
+def test_rule_78_move_changes_only_the_addresses() -> None:
     moved = changed(ABCD, move("b"))
     old, new = ABCD.member(sid("b")), moved.member(sid("b"))
     assert old is not None
@@ -337,7 +347,7 @@ def test_rule_78_a_move_changes_the_addresses_and_nothing_else() -> None:
     assert (moved.voters, moved.joint) == (ABCD.voters, False)
 
 
-def test_rule_78_a_move_is_a_change_like_others() -> None:
+def test_rule_78_move_is_replicated_like_any_change() -> None:
     cluster, leader = with_leader()
     assert isinstance(change(cluster, move("b")).change, Accepted)
     assert change(cluster, move("c")).change is Refusal.CHANGE_PENDING
@@ -345,25 +355,25 @@ def test_rule_78_a_move_is_a_change_like_others() -> None:
     for name in ("a", "b", "c"):
         known = cluster[name].replica.configuration
         assert known is not None
-        found = known.member(sid("b"))
-        assert found is not None
-        assert found.raft_address == "10.9.9.9:1"
+        moved = known.member(sid("b"))
+        assert moved is not None
+        assert moved.raft_address == "10.9.9.9:1"
     assert (members(leader), joint(leader)) == ("abc", False)
 
 
 @pytest.mark.parametrize("moved", ["a", "b"])
-def test_rule_78_a_move_that_might_cost_the_quorum_is_refused_unless_forced(moved: str) -> None:
+def test_rule_78_move_that_risks_the_quorum_needs_force(moved: str) -> None:
     """The new address may be wrong."""
     cluster, _ = with_leader()
     cluster.isolate("c")
     cluster.run(2 * T)
     assert change(cluster, move(moved)).change is Refusal.WOULD_LOSE_QUORUM
-    assert isinstance(change(cluster, move("c")).change, Accepted)  # nobody counts on it
+    assert isinstance(change(cluster, move("c")).change, Accepted)  # no quorum depends on c
     cluster.settle()
     assert isinstance(change(cluster, move(moved), force=True).change, Accepted)
 
 
-def test_rule_78_a_learner_and_a_single_server_move_freely() -> None:
+def test_rule_78_learner_and_single_server_move_without_force() -> None:
     cluster, _ = with_leader(("a",))
     assert isinstance(change(cluster, move("a")).change, Accepted)
     cluster, _ = with_leader(("a", "b"), learners=("d",))
@@ -375,7 +385,7 @@ def test_rule_78_a_learner_and_a_single_server_move_freely() -> None:
 # --- in effect when appended (rules 66, 74) ---------------------------------------------------------------------------
 
 
-def test_rule_66_a_configuration_is_in_effect_when_it_is_appended() -> None:
+def test_rule_66_configuration_takes_effect_when_appended() -> None:
     cluster, leader = with_leader()
     output = change(cluster, add("d"))
     assert (members(leader), output.configuration_changed) == ("abcd", True)
@@ -385,7 +395,7 @@ def test_rule_66_a_configuration_is_in_effect_when_it_is_appended() -> None:
     assert cluster["b"].replica.log.commit == 1
 
 
-def test_rule_66_it_is_rolled_back_when_its_entry_is_replaced() -> None:
+def test_rule_66_configuration_is_rolled_back_with_its_entry() -> None:
     cluster, leader = with_leader()
     cluster.isolate("a")
     change(cluster, remove("c"))
@@ -397,11 +407,11 @@ def test_rule_66_it_is_rolled_back_when_its_entry_is_replaced() -> None:
     cluster.clear_trace()
     cluster.settle()
     assert (voters(leader), joint(leader), leader.replica.configuration_index) == ("abc", False, 0)
-    assert any(output.configuration_changed for who, _, output in cluster.trace if who == "a")
+    assert any(output.configuration_changed for server, _, output in cluster.trace if server == "a")
 
 
-def test_rule_66_only_the_replaced_configuration_goes() -> None:
-    cluster = Cluster(logs={"a": [1]})
+def test_rule_66_truncation_keeps_earlier_configurations() -> None:
+    cluster = RaftCluster(logs={"a": [1]})
     first, second = configuration("abc", "d"), configuration("abc", "de")
     entries = [encode_configuration(first), encode_configuration(second)]
     cluster.receive(AppendEntries(2, sid("b"), sid("a"), 1, 1, 1, 0, LogSlice(2, entries, ((2, 2),))))
@@ -411,36 +421,33 @@ def test_rule_66_only_the_replaced_configuration_goes() -> None:
     assert (members(cluster["a"]), cluster["a"].replica.configuration_index) == ("abcd", 2)
 
 
-def test_rule_74_a_restarted_server_uses_the_last_configuration_of_its_log_committed_or_not() -> None:
+def test_rule_74_restart_uses_the_last_configuration_even_if_uncommitted() -> None:
     cluster, leader = with_leader()
     cluster.isolate("a")
     change(cluster, add("d"))
     cluster.persist("a")
-    cluster.crash("a")
     cluster.restart("a")
     assert (members(leader), leader.replica.configuration_index, leader.replica.log.commit) == ("abcd", 2, 1)
 
 
-def test_rule_71_a_learner_that_was_started_again_has_to_catch_up_again() -> None:
+def test_rule_71_restarted_learner_must_catch_up_again() -> None:
     cluster, leader = with_leader(learners=("d",))
     cluster.run(T)
     assert leader.progress("d").caught_up
     change(cluster, promote("d"))
     cluster.persist("a")
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, 2))
-    cluster.receive(heartbeat_answered(cluster, "a", "d", leader.leading.round, boot=2))
+    ack(cluster, "bc", 2)
+    cluster.receive(heartbeat_response(cluster, "a", "d", leader.leading.round, boot=2))
     cluster.heartbeat("a")
     assert voters(leader) == "abc"
 
 
-def test_rule_71_a_learner_that_falls_back_to_a_snapshot_has_not_caught_up() -> None:
+def test_rule_71_learner_that_needs_a_snapshot_has_not_caught_up() -> None:
     cluster, leader = with_leader(learners=("d",))
     cluster.run(T)
     assert leader.progress("d").caught_up
     cluster.isolate("d")
-    cluster.propose("a", "x", "y")
-    cluster.settle()
+    cluster.replicate("a", "x", "y")
     assert cluster.compact("a", 3) == 3
     leader.progress("d").next = 2
     cluster.step("a", events.PeerUnreachable(sid("d")))
@@ -449,9 +456,8 @@ def test_rule_71_a_learner_that_falls_back_to_a_snapshot_has_not_caught_up() -> 
     cluster.network.clear()
     change(cluster, promote("d"))
     cluster.persist("a")
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, 4))
-    cluster.receive(heartbeat_answered(cluster, "a", "d", leader.leading.round))
+    ack(cluster, "bc", 4)
+    confirm_round(cluster, "d")
     cluster.heartbeat("a")
     assert voters(leader) == "abc"
 
@@ -459,31 +465,23 @@ def test_rule_71_a_learner_that_falls_back_to_a_snapshot_has_not_caught_up() -> 
 # --- joint majorities (rules 51, 52, 67) ------------------------------------------------------------------------------
 
 
-def in_joint(cluster: Cluster) -> Server:
-    """a leads abcde, f is to replace e: appended, nothing of it acknowledged."""
-    leader = ready(cluster)
-    change(cluster, add("f", promote=True, replaces="e"))
-    if "f" not in cluster.servers:
-        cluster.add("f", empty=True)
-    cluster.settle()
-    while not joint(leader):
-        cluster.heartbeat("a")
-        if not joint(leader):
-            cluster.settle()
-    cluster.invalidate()
-    return leader
-
-
-def test_rule_67_a_joint_entry_needs_both_majorities() -> None:
-    cluster, leader = with_leader(tuple("ab"))
-    change(cluster, add("f", promote=True, replaces="b"))
+def in_joint(cluster: RaftCluster, old: str = "e") -> RaftServer:
+    """Make a replace the voter `old` by f, up to the point where the joint configuration is appended but not sent."""
+    leader = establish_leader(cluster)
+    change(cluster, add("f", promote=True, replaces=old))
     cluster.add("f", empty=True)
     cluster.settle()
     while not joint(leader):
         cluster.heartbeat("a")
         if not joint(leader):
             cluster.settle()
-    cluster.invalidate()
+    cluster.drop()
+    return leader
+
+
+def test_rule_67_joint_entry_needs_both_majorities() -> None:
+    cluster = RaftCluster("ab")
+    leader = in_joint(cluster, "b")
     cluster.persist("a")
     at = leader.replica.configuration_index
     assert (leader.replica.voter_sets, at) == ((("a", "f"), ("a", "b")), 3)
@@ -495,21 +493,21 @@ def test_rule_67_a_joint_entry_needs_both_majorities() -> None:
 
 
 def test_rule_67_elections_need_both_majorities() -> None:
-    cluster = Cluster(tuple("abcde"))
+    cluster = RaftCluster("abcde")
     in_joint(cluster)
     candidate = cluster["b"]
-    cluster.receive(cluster_append_of(cluster, "a", "b"))
+    cluster.receive(next_append(cluster, "a", "b"))
     assert candidate.replica.voter_sets == (tuple("abcdf"), tuple("abcde"))
-    cluster.stand("b")
+    cluster.make_candidate("b")
     for name in "ef":
-        cluster.receive(grant(candidate.replica.term, name, "b"))
+        cluster.receive(vote_granted(candidate.replica.term, name, "b"))
     assert candidate.role is Role.CANDIDATE, "b and e are two of abcde, b and f two of abcdf"
-    cluster.receive(grant(candidate.replica.term, "c", "b"))
+    cluster.receive(vote_granted(candidate.replica.term, "c", "b"))
     assert cluster.role("b") is Role.LEADER
 
 
 def test_rule_67_reads_and_check_quorum_need_both_majorities() -> None:
-    cluster, leader = with_leader(tuple("ab"))
+    cluster, leader = with_leader("ab")
     change(cluster, add("f", promote=True))
     cluster.add("f", empty=True)
     cluster.settle()
@@ -517,36 +515,36 @@ def test_rule_67_reads_and_check_quorum_need_both_majorities() -> None:
     if not joint(leader):
         cluster.settle()
         cluster.heartbeat("a")
-    cluster.invalidate()
+    cluster.drop()
     assert leader.replica.voter_sets == (("a", "b", "f"), ("a", "b"))
     cluster.read("a", 1)
-    cluster.receive(heartbeat_answered(cluster, "a", "f", leader.leading.round))
+    confirm_round(cluster, "f")
     assert leader.reads == {}, "a and f are a majority of abf, not of ab"
-    cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round))
+    confirm_round(cluster, "b")
     assert leader.reads == {1: 2}
     cluster.isolate("b")
     for _ in range(7):
         cluster.heartbeat("a")
         if leader.role is Role.LEADER:
-            cluster.receive(heartbeat_answered(cluster, "a", "f", leader.leading.round))
+            confirm_round(cluster, "f")
     assert leader.role is not Role.LEADER
 
 
-def test_rule_67_only_a_voter_of_both_halves_can_be_handed_leadership() -> None:
-    cluster = Cluster(tuple("abcde"))
+def test_rule_67_transfer_target_must_be_in_both_voter_sets() -> None:
+    cluster = RaftCluster("abcde")
     in_joint(cluster)
     for name in "ef":
         assert cluster.step("a", events.TransferRequested(sid(name))).transfer is Refusal.NO_TARGET
     assert cluster.step("a", events.TransferRequested(sid("b"))).transfer == "b"
 
 
-def test_rule_67_a_new_leader_ends_what_it_finds_joint() -> None:
-    cluster, _ = with_leader(tuple("abcd"))
+def test_rule_67_new_leader_completes_a_joint_change() -> None:
+    cluster, _ = with_leader("abcd")
     change(cluster, remove("d"))
     cluster.deliver(AppendEntries)
     for name in "bcd":
         cluster.persist(name)
-    cluster.invalidate()
+    cluster.drop()
     cluster.crash("a")
     cluster.run(10 * T)
     leader = next(s for s in cluster.servers.values() if s.up and s.role is Role.LEADER)
@@ -554,65 +552,61 @@ def test_rule_67_a_new_leader_ends_what_it_finds_joint() -> None:
     assert leader.replica.configuration_index <= leader.replica.log.commit
 
 
-def test_rule_67_the_end_of_a_joint_change_is_not_refused_for_size() -> None:
-    settings = msgspec.structs.replace(Cluster().settings, max_uncommitted_bytes=10)
+def test_rule_67_final_configuration_ignores_the_uncommitted_size_limit() -> None:
+    settings = msgspec.structs.replace(RaftCluster().settings, max_uncommitted_bytes=10)
     cluster, leader = with_leader(settings=settings)
     change(cluster, remove("c"))
     cluster.settle()
     assert (voters(leader), joint(leader)) == ("ab", False)
 
 
-def test_rule_51_what_the_smaller_quorum_has_is_committed_at_once() -> None:
-    """The removal of c is itself what lets the entries before it commit with b alone."""
-    cluster, leader = with_leader(tuple("abcd"))
+def test_rule_51_removal_commits_with_the_smaller_quorum() -> None:
+    cluster, leader = with_leader("abcd")
     cluster.isolate("c", "d")
     change(cluster, remove("d"), force=True)
     cluster.settle()
     assert leader.replica.log.commit == 1
     cluster.heal()
     cluster.isolate("d")
-    cluster.heartbeat("a")
-    cluster.settle()
+    cluster.heartbeat_round("a")
     assert (voters(leader), leader.replica.log.commit) == ("abc", leader.replica.log.last)
 
 
-def test_rule_51_entries_that_the_new_quorum_has_already_are_committed_with_the_switch() -> None:
-    cluster, leader = with_leader(tuple("abcd"))
+def test_rule_51_leaving_the_joint_configuration_advances_the_commit_index() -> None:
+    cluster, leader = with_leader("abcd")
     change(cluster, remove("d"))
     cluster.propose("a", "x")
     cluster.persist("a")
-    cluster.receive(accepted(cluster, "a", "b", 3))
+    ack(cluster, "b", 3)
     assert leader.replica.log.commit == 1
-    cluster.receive(accepted(cluster, "a", "c", 2))
+    ack(cluster, "c", 2)
     assert (leader.replica.configuration_index, leader.replica.log.commit) == (4, 3), (
         "x: two of abc, but of abcd too few"
     )
 
 
-def test_rule_52_learners_count_for_nothing() -> None:
+def test_rule_52_learners_do_not_count_for_commits() -> None:
     cluster, leader = with_leader(learners=("d", "e"))
     cluster.propose("a", "x")
     cluster.persist("a")
-    for name in "de":
-        cluster.receive(accepted(cluster, "a", name, 2))
+    ack(cluster, "de", 2)
     assert leader.replica.log.commit == 1
-    cluster.receive(accepted(cluster, "a", "b", 2))
+    ack(cluster, "b", 2)
     assert leader.replica.log.commit == 2
 
 
 # --- adding and promoting (rules 71, 72) ------------------------------------------------------------------------------
 
 
-def test_rule_72_a_learner_with_a_wrong_address_costs_nothing() -> None:
+def test_rule_72_unreachable_learner_does_not_block_commits() -> None:
     cluster, leader = with_leader(("a",))
     change(cluster, add("d", promote=True))
     cluster.run(10 * T)
-    cluster.propose("a", "x")
-    cluster.settle()
+    cluster.replicate("a", "x")
     assert (leader.replica.log.commit, voters(leader)) == (3, "a")
 
 
-def test_rule_71_a_marked_learner_becomes_a_voter_once_it_has_caught_up() -> None:
+def test_rule_71_marked_learner_is_promoted_once_caught_up() -> None:
     cluster, leader = with_leader()
     for n in range(50):
         cluster.propose("a", f"{n}")
@@ -627,7 +621,7 @@ def test_rule_71_a_marked_learner_becomes_a_voter_once_it_has_caught_up() -> Non
     assert [s.entries() for s in cluster.servers.values()] == [leader.entries()] * 4
 
 
-def test_rule_71_ready_learners_are_promoted_together_without_waiting_for_others() -> None:
+def test_rule_71_ready_learners_are_promoted_together() -> None:
     cluster, leader = with_leader(learners=("d", "e", "f"))
     cluster.isolate("f")
     cluster.run(2 * T)
@@ -645,7 +639,7 @@ def test_rule_71_ready_learners_are_promoted_together_without_waiting_for_others
 
 
 def test_rule_71_learner_without_a_state_is_not_promoted_and_delays_no_other() -> None:
-    """It could not lead; and if all that are promoted were like that, nobody might be left who could."""
+    """It could not lead, so promoting such learners might leave no voter that can."""
     cluster, leader = with_leader(("a",), ("d", "e"))
     cluster.step("d", events.StateLost())
     cluster.run(2 * T)
@@ -659,7 +653,7 @@ def test_rule_71_learner_without_a_state_is_not_promoted_and_delays_no_other() -
     assert voters(leader) == "ade"
 
 
-def test_rule_71_an_unmarked_learner_stays_one_until_it_is_asked_for() -> None:
+def test_rule_71_unmarked_learner_is_promoted_only_on_request() -> None:
     cluster, leader = with_leader(learners=("d",))
     cluster.run(3 * T)
     assert voters(leader) == "abc"
@@ -668,7 +662,7 @@ def test_rule_71_an_unmarked_learner_stays_one_until_it_is_asked_for() -> None:
     assert voters(leader) == "abcd"
 
 
-def test_rule_71_a_silent_learner_is_not_promoted() -> None:
+def test_rule_71_silent_learner_is_not_promoted() -> None:
     cluster, leader = with_leader(learners=("d",))
     cluster.isolate("d")
     cluster.run(2 * T)
@@ -680,28 +674,25 @@ def test_rule_71_a_silent_learner_is_not_promoted() -> None:
     assert voters(leader) == "abcd"
 
 
-def test_rule_71_a_learner_that_needs_too_long_for_a_round_is_not_promoted() -> None:
+def test_rule_71_learner_with_a_slow_catch_up_round_is_not_promoted() -> None:
     cluster, leader = with_leader()
     change(cluster, add("d", promote=True))
     cluster.persist("a")
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, 2))
+    ack(cluster, "bc", 2)
     cluster.network.clear()
     for _ in range(6):
         cluster.heartbeat("a")
-        for name in "bcd":
-            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
-    cluster.receive(accepted(cluster, "a", "d", 2))
+        confirm_round(cluster, "bcd")
+    ack(cluster, "d", 2)
     cluster.heartbeat("a")
     assert voters(leader) == "abc", "its first round took longer than an election timeout"
-    for name in "bcd":
-        cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
+    confirm_round(cluster, "bcd")
     cluster.heartbeat("a")
     assert voters(leader) == "abcd", "the second was quick"
 
 
-def test_rule_71_a_learner_that_fell_behind_again_is_not_promoted() -> None:
-    """It caught up once; since then its disk hangs while it answers heartbeats. As a voter it would take the quorum along."""
+def test_rule_71_learner_that_fell_behind_again_is_not_promoted() -> None:
+    """Its disk hangs while it answers heartbeats. As a voter it would block the quorum."""
     cluster, leader = with_leader(("a",), ("d",))
     cluster.run(2 * T)
     assert leader.progress("d").caught_up
@@ -721,14 +712,14 @@ def test_rule_71_a_learner_that_fell_behind_again_is_not_promoted() -> None:
     assert voters(leader) == "ad", "its disk works again"
 
 
-def test_rule_71_no_promotion_if_the_healthy_voters_would_not_form_a_quorum() -> None:
+def test_rule_71_promotion_proceeds_if_healthy_voters_keep_a_quorum() -> None:
     cluster, leader = with_leader(learners=("d",))
     cluster.isolate("c")
     cluster.run(2 * T)
     change(cluster, promote("d"))
     cluster.run(2 * T)
     assert voters(leader) == "abcd", "a, b and d are three of four"
-    cluster, leader = with_leader(tuple("abcde"), ("f",))
+    cluster, leader = with_leader("abcde", ("f",))
     cluster.isolate("d", "e")
     cluster.run(2 * T)
     change(cluster, add("g", promote=True))
@@ -768,7 +759,7 @@ def test_rule_71_111_no_promotion_while_the_voters_are_resyncing() -> None:
 # --- removing (rules 53, 68 - 70) -------------------------------------------------------------------------------------
 
 
-def test_rule_68_a_removed_follower_hears_of_it_and_stays_quiet() -> None:
+def test_rule_68_removed_follower_learns_of_it_and_does_not_campaign() -> None:
     cluster, leader = with_leader()
     change(cluster, remove("c"))
     cluster.settle()
@@ -798,7 +789,7 @@ def test_rule_68_leader_keeps_notifying_a_removed_server_for_a_while() -> None:
 
 
 def test_rule_68_new_leader_notifies_servers_removed_before_its_election() -> None:
-    cluster, _ = with_leader(tuple("abcd"))
+    cluster, _ = with_leader("abcd")
     cluster.isolate("d")
     change(cluster, remove("d"))
     cluster.settle()
@@ -814,7 +805,7 @@ def test_rule_68_new_leader_notifies_servers_removed_before_its_election() -> No
     assert sorted(leader.leading.peers) == ["a", "c"]
 
 
-def test_rule_68_removed_server_that_never_learned_of_it_does_not_disrupt_the_cluster() -> None:
+def test_rule_68_unaware_removed_server_does_not_disrupt_the_cluster() -> None:
     cluster, leader = with_leader()
     cluster.isolate("c")
     change(cluster, remove("c"))
@@ -829,22 +820,21 @@ def test_rule_53_non_voting_leader_does_not_count_itself() -> None:
     cluster, leader = with_leader()
     change(cluster, remove("a"))
     cluster.persist("a")
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, 2))
+    ack(cluster, "bc", 2)
     assert (voters(leader), leader.role) == ("bc", Role.LEADER), "C_new is appended, and a leads on"
     cluster.persist("a")
-    cluster.receive(accepted(cluster, "a", "b", 3))
+    ack(cluster, "b", 3)
     assert leader.replica.log.commit == 2, "a has it and b has it, but a does not count"
-    cluster.receive(accepted(cluster, "a", "c", 3))
+    ack(cluster, "c", 3)
     assert leader.replica.log.commit == 3
 
 
-def test_rule_70_a_leader_that_is_removed_leads_until_that_is_committed_and_names_a_successor() -> None:
+def test_rule_70_removed_leader_hands_over_after_the_commit() -> None:
     cluster, leader = with_leader()
     change(cluster, remove("a"))
     cluster.settle()
     assert leader.role is not Role.LEADER
-    assert "resigned" in leader.facts
+    assert "resigned" in leader.log_events
     leaders = [s for s in cluster.servers.values() if s.role is Role.LEADER]
     assert len(leaders) == 1, "without waiting for an election timeout"
     cluster.run(5 * T)
@@ -854,8 +844,8 @@ def test_rule_70_a_leader_that_is_removed_leads_until_that_is_committed_and_name
     assert cluster.role("a") is Role.FOLLOWER
 
 
-def end_appended(cluster: Cluster) -> None:
-    """A joint change goes on until its end is in the leader's log, and on its way."""
+def end_appended(cluster: RaftCluster) -> None:
+    """Run a joint change until the leader has appended and sent the final configuration."""
     leader = cluster["a"]
     while not joint(leader):
         cluster.settle()
@@ -869,38 +859,37 @@ def end_appended(cluster: Cluster) -> None:
 
 
 def test_departing_server_can_still_lead_while_only_it_has_the_final_entry() -> None:
-    """Thesis 4.2.2. Nobody else gets the votes that the joint configuration demands: their logs are shorter."""
+    """See section 4.2.2 of the thesis. The other servers' logs are too short to win the joint configuration's votes."""
     cluster, _ = with_leader()
     cluster.add("d", empty=True)
     change(cluster, add("d", promote=True, replaces="c"))
     end_appended(cluster)
-    cluster.invalidate(AppendEntries, receiver="b")
-    cluster.invalidate(AppendEntries, receiver="d")
+    cluster.drop(AppendEntries, receiver="b")
+    cluster.drop(AppendEntries, receiver="d")
     cluster.deliver(AppendEntries, receiver="c")
     cluster.persist("c")
     cluster.crash("a")
-    cluster.invalidate()
+    cluster.drop()
     cluster.run(20 * T)
     assert {members(cluster[name]) for name in "bcd"} == {"abd"}
     assert sorted(str(cluster.role(name)) for name in "bd") == ["follower", "leader"]
     assert cluster.role("c") is Role.FOLLOWER
 
 
-def test_the_only_server_that_is_replaced_finishes_the_change_after_a_restart() -> None:
+def test_replaced_single_server_finishes_the_change_after_a_restart() -> None:
     cluster, _ = with_leader(("a",))
     cluster.add("b", empty=True)
     change(cluster, add("b", promote=True, replaces="a"))
     end_appended(cluster)
     cluster.persist("a")
-    cluster.invalidate()
-    cluster.crash("a")
+    cluster.drop()
     cluster.restart("a")
     cluster.run(20 * T)
     assert (cluster.role("b"), members(cluster["b"])) == (Role.LEADER, "b")
 
 
-def test_rule_70_a_leader_is_removed_together_with_others() -> None:
-    cluster, leader = with_leader(tuple("abcde"))
+def test_rule_70_leader_is_removed_together_with_followers() -> None:
+    cluster, leader = with_leader("abcde")
     before = leader.replica.log.last
     change(cluster, remove("b", "a"))
     cluster.settle()
@@ -909,34 +898,32 @@ def test_rule_70_a_leader_is_removed_together_with_others() -> None:
     term = leaders[0].replica.term
     cluster.run(10 * T)
     assert [(cluster.role(name), members(cluster[name])) for name in "ab"] == [(Role.FOLLOWER, "cde")] * 2
-    assert (leaders[0].role, leaders[0].replica.term) == (Role.LEADER, term), "they hear of it and are quiet"
+    assert (leaders[0].role, leaders[0].replica.term) == (Role.LEADER, term), "the removed servers do not campaign"
 
 
-def test_rule_70_the_successor_that_is_named_is_one_that_answers() -> None:
-    cluster, leader = with_leader(tuple("abcd"), settings=RaftSettings(min_inflight_messages=64, notice_delay=T))
+def test_rule_70_successor_is_a_responsive_follower() -> None:
+    cluster, leader = with_leader("abcd", settings=RaftSettings(min_inflight_messages=64, notice_delay=T))
     change(cluster, remove("a"))
     cluster.persist("a")
-    for name in "bcd":
-        cluster.receive(accepted(cluster, "a", name, 2))
+    ack(cluster, "bcd", 2)
     cluster.persist("a")
-    cluster.receive(accepted(cluster, "a", "d", 3))
+    ack(cluster, "d", 3)
     cluster.advance(2 * T)
     cluster.network.clear()
-    cluster.receive(accepted(cluster, "a", "b", 3))
+    ack(cluster, "b", 3)
     assert leader.role is Role.FOLLOWER
     assert [m.receiver for m in cluster.sent(TimeoutNow)] == ["b"], "d was silent for long"
-    told = [(m.receiver, m.commit) for m in cluster.sent(AppendEntries) if m.commit == 3]
-    assert told == [("b", 3), ("d", 3)], "they hear of the commit before they are left alone"
+    notices = [(m.receiver, m.commit) for m in cluster.sent(AppendEntries) if m.commit == 3]
+    assert notices == [("b", 3), ("d", 3)], "the followers learn of the commit before the leader steps down"
 
 
-def test_a_cluster_shrinks_to_one_and_grows_again() -> None:
+def test_cluster_shrinks_to_one_server_and_grows_again() -> None:
     cluster, leader = with_leader()
     for name in "cb":
         change(cluster, remove(name))
         cluster.run(2 * T)
     assert voters(leader) == "a"
-    cluster.propose("a", "alone")
-    cluster.settle()
+    cluster.replicate("a", "alone")
     assert leader.replica.log.commit == leader.replica.log.last
     for name in "bc":
         change(cluster, add(name, promote=True))
@@ -945,24 +932,24 @@ def test_a_cluster_shrinks_to_one_and_grows_again() -> None:
     assert [s.entries() for s in cluster.servers.values()] == [leader.entries()] * 3
 
 
-def test_a_learner_that_leads_nothing_is_not_considered_for_its_own_promotion() -> None:
-    """A leader that became a learner in its own joint change, and is marked to be promoted, can't be its own follower."""
+def test_leader_that_is_a_marked_learner_does_not_promote_itself() -> None:
+    """A leader has no progress record for itself."""
     cluster, leader = with_leader()
-    odd = configuration("bc")
-    odd = msgspec.structs.replace(
-        odd, members=(member("a", voter=False, promote=True), *odd.members), outgoing=(), leaving=()
+    demoted = configuration("bc")
+    demoted = msgspec.structs.replace(
+        demoted, members=(member("a", voter=False, promote=True), *demoted.members), outgoing=(), leaving=()
     )
-    leader.replica.configurations = [(0, odd)]
+    leader.replica.configurations = [(0, demoted)]
     leader.replica.configurations_moved()
     membership.consider_promotions(leader.replica, leader.leading, cluster.now)
     assert voters(leader) == "bc"
 
 
-# --- founding (rule 77) -----------------------------------------------------------------------------------------------
+# --- bootstrap (rule 77) ---
 
 
 def test_rule_77_cluster_is_bootstrapped_once_on_an_empty_server() -> None:
-    cluster = Cluster(())
+    cluster = RaftCluster(())
     for name in "abc":
         cluster.add(name, empty=True)
     cluster.run(5)
@@ -976,15 +963,15 @@ def test_rule_77_cluster_is_bootstrapped_once_on_an_empty_server() -> None:
 
 
 def test_rule_77_server_that_has_voted_does_not_bootstrap() -> None:
-    cluster = Cluster(())
+    cluster = RaftCluster(())
     cluster.add("a", empty=True)
     cluster.advance(1)
     cluster.receive(RequestVote(1, sid("b"), sid("a"), 1, 1))
     assert cluster.step("a", events.Bootstrapped(configuration("a"))).change is Refusal.HAS_LOG
 
 
-def test_all_bootstrapping_servers_write_the_same_entry_and_one_campaigns_at_once() -> None:
-    cluster = Cluster(())
+def test_bootstrap_on_all_servers_writes_the_same_entry() -> None:
+    cluster = RaftCluster(())
     for name in "abc":
         cluster.add(name, empty=True)
     for name in "cba":
@@ -995,8 +982,8 @@ def test_all_bootstrapping_servers_write_the_same_entry_and_one_campaigns_at_onc
     assert [members(s) for s in cluster.servers.values()] == ["abc"] * 3
 
 
-def test_bootstrapping_server_may_hear_a_leader_before_it_has_the_first_entry() -> None:
-    cluster = Cluster(())
+def test_bootstrap_is_accepted_after_a_heartbeat_without_entries() -> None:
+    cluster = RaftCluster(())
     cluster.add("a", empty=True)
     cluster.advance(1)
     cluster.receive(Heartbeat(4, sid("b"), sid("a"), 1, 0, 1))
@@ -1004,14 +991,14 @@ def test_bootstrapping_server_may_hear_a_leader_before_it_has_the_first_entry() 
 
 
 def test_rule_77_disk_that_lost_its_log_does_not_bootstrap() -> None:
-    cluster = Cluster(())
+    cluster = RaftCluster(())
     cluster.add("a", empty=True)
     cluster["a"].replica.note_acked_before_restart((3, 7))
     assert cluster.step("a", events.Bootstrapped(configuration("a"))).change is Refusal.HAS_LOG
 
 
-def cluster_append_of(cluster: Cluster, leader: str, follower: str) -> AppendEntries:
-    """The append that a leader would send this follower now."""
+def next_append(cluster: RaftCluster, leader: str, follower: str) -> AppendEntries:
+    """Return the append that a leader would send to this follower now."""
     log = cluster[leader].replica.log
     progress = cluster[leader].progress(follower)
     return AppendEntries(
@@ -1028,10 +1015,9 @@ def cluster_append_of(cluster: Cluster, leader: str, follower: str) -> AppendEnt
 
 def test_rule_80_no_bootstrap_while_a_snapshot_is_installed() -> None:
     cluster, _ = with_leader("abc")
-    cluster.propose("a", "x")
-    cluster.settle()
+    cluster.replicate("a", "x")
     snapshot = cluster.snapshot("a")
-    cluster = Cluster(())
+    cluster = RaftCluster(())
     cluster.add("d", empty=True)
     cluster.advance(1)
     cluster.receive(Heartbeat(4, sid("a"), sid("d"), 1, 0, 1))

@@ -1,7 +1,4 @@
-"""Quorum arithmetic against its definition, spelled out by brute force (rule 52)."""
-
-from collections.abc import Iterator
-from itertools import combinations
+"""Tests the quorum arithmetic against brute force (rule 52)."""
 
 import msgspec
 import pytest
@@ -11,6 +8,7 @@ from hypothesis import strategies as st
 from coordd.raft.quorum import VoteResult, VoterSets, agreed, count_votes, has_quorum, voter_sets_of
 from coordd.types import ServerId
 from tests.unit.raft.cluster import configuration, member, sid
+from tests.unit.raft.quorums import decide
 
 SERVERS = [sid(name) for name in "abcdefg"]
 
@@ -20,18 +18,8 @@ indexes = st.fixed_dictionaries({server: st.integers(0, 6) for server in SERVERS
 tallies = st.dictionaries(st.sampled_from(SERVERS), st.booleans())
 
 
-def majorities(voters: tuple[ServerId, ...]) -> Iterator[set[ServerId]]:
-    """Every set that is more than half of the voters."""
-    for size in range(len(voters) // 2 + 1, len(voters) + 1):
-        yield from map(set, combinations(voters, size))
-
-
-def decide(groups: VoterSets, agreeing: set[ServerId]) -> bool:
-    return all(any(majority <= agreeing for majority in majorities(group)) for group in groups)
-
-
 @given(groups=halves, match=indexes)
-def test_agreed_is_the_highest_value_that_a_majority_of_each_half_has_reached(
+def test_agreed_is_the_highest_value_on_a_majority_of_each_voter_set(
     groups: VoterSets, match: dict[ServerId, int]
 ) -> None:
     reached = [value for value in range(7) if decide(groups, {s for s in SERVERS if match[s] >= value})]
@@ -39,13 +27,13 @@ def test_agreed_is_the_highest_value_that_a_majority_of_each_half_has_reached(
 
 
 @given(groups=halves, members=st.sets(st.sampled_from(SERVERS)))
-def test_has_quorum_is_a_majority_of_each_half(groups: VoterSets, members: set[ServerId]) -> None:
+def test_has_quorum_needs_a_majority_of_each_voter_set(groups: VoterSets, members: set[ServerId]) -> None:
     assert has_quorum(groups, members.__contains__) is decide(groups, members)
 
 
 @given(groups=halves, votes=tallies)
-def test_a_tally_is_won_lost_or_open(groups: VoterSets, votes: dict[ServerId, bool]) -> None:
-    """Lost: not even if everybody who has not answered says yes."""
+def test_vote_count_is_won_lost_or_pending(groups: VoterSets, votes: dict[ServerId, bool]) -> None:
+    """An election is lost if even the missing votes could not win it."""
     won = decide(groups, {server for server, granted in votes.items() if granted})
     lost = not decide(groups, {server for server in SERVERS if votes.get(server, True)})
     expected = VoteResult.WON if won else VoteResult.LOST if lost else VoteResult.PENDING
@@ -53,13 +41,13 @@ def test_a_tally_is_won_lost_or_open(groups: VoterSets, votes: dict[ServerId, bo
 
 
 @pytest.mark.parametrize("groups", [(), ((),), (("a",), ())])
-def test_without_voters_nothing_is_ever_decided(groups: VoterSets) -> None:
+def test_empty_voter_set_has_no_quorum(groups: VoterSets) -> None:
     assert agreed(groups, lambda server: 9) == 0
     assert not has_quorum(groups, lambda server: True)
     assert count_votes(groups, dict.fromkeys(SERVERS, True)) is VoteResult.LOST
 
 
-def test_the_halves_of_a_configuration_are_its_voters_and_those_of_before() -> None:
+def test_joint_configuration_has_two_voter_sets() -> None:
     plain = configuration("abc", "d")
     assert voter_sets_of(plain) == ((sid("a"), sid("b"), sid("c")),)
     joint = msgspec.structs.replace(plain, members=(*plain.members, member("e")), outgoing=plain.voters)

@@ -1,39 +1,32 @@
-"""Rules E of the core (rules 54-63): linearizable reads without log entries, and the leader lease."""
+"""Tests of linearizable reads (rules 54-62): ReadIndex, follower reads and the leader lease."""
 
 import pytest
 
 from coordd.messages.peer import Heartbeat, ReadIndexRequest, ReadIndexResponse
 from coordd.raft import events
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import accepted, heartbeat_answered, request
-from tests.unit.raft.cluster import Cluster, ready, sid, with_leader
+from tests.unit.raft.builders import ack, confirm_round, heartbeat_response, vote_request
+from tests.unit.raft.cluster import RaftCluster, T, establish_leader, sid, with_leader
 
-T = 0.3
 LEASE = RaftSettings().lease_duration
-
-
-def answer(cluster: Cluster, peer: str, number: int | None = None, leader: str = "a") -> None:
-    """The peer answers a round (the newest), whatever became of the heartbeat."""
-    number = cluster[leader].leading.round if number is None else number
-    cluster.receive(heartbeat_answered(cluster, leader, peer, number))
 
 
 # --- ReadIndex (rules 54 - 57) ----------------------------------------------------------------------------------------
 
 
-def test_rule_54_a_read_begins_a_round_and_waits_for_a_quorum() -> None:
-    cluster, leader = with_leader(tuple("abcde"))
+def test_rule_54_read_starts_a_round_and_waits_for_a_quorum() -> None:
+    cluster, leader = with_leader("abcde")
     before = leader.leading.round
     cluster.read("a", 1)
     assert leader.leading.round == before + 1
     assert [m.round for m in cluster.sent(Heartbeat)] == [before + 1] * 4
-    answer(cluster, "b")
+    confirm_round(cluster, "b")
     assert leader.reads == {}
-    answer(cluster, "c")
+    confirm_round(cluster, "c")
     assert leader.reads == {1: 1}
 
 
-def test_rule_54_the_index_is_the_commit_index_when_the_read_was_accepted() -> None:
+def test_rule_54_read_index_is_the_commit_index_at_acceptance() -> None:
     cluster, leader = with_leader()
     cluster.propose("a", "x")
     cluster.read("a", 1)
@@ -45,72 +38,68 @@ def test_rule_54_the_index_is_the_commit_index_when_the_read_was_accepted() -> N
     assert leader.reads == {1: 1, 2: 2}
 
 
-def test_rule_54_a_commit_after_the_acceptance_does_not_move_the_index() -> None:
-    cluster, leader = with_leader(tuple("abcde"))
+def test_rule_54_later_commit_does_not_move_the_read_index() -> None:
+    cluster, leader = with_leader("abcde")
     cluster.read("a", 1)
     cluster.propose("a", "x")
     cluster.persist("a")
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, 2))
+    ack(cluster, "bc", 2)
     assert leader.replica.log.commit == 2
-    for name in "bc":
-        answer(cluster, name)
+    confirm_round(cluster, "bc")
     assert leader.reads == {1: 1}
 
 
-def test_rule_54_answers_to_a_round_begun_earlier_do_not_count() -> None:
+def test_rule_54_responses_to_an_earlier_round_do_not_count() -> None:
     cluster, leader = with_leader()
     cluster.heartbeat("a")
     earlier = leader.leading.round
     cluster.read("a", 1)
-    answer(cluster, "b", earlier)
-    answer(cluster, "c", earlier)
+    confirm_round(cluster, "bc", earlier)
     assert leader.reads == {}
-    answer(cluster, "b")
+    confirm_round(cluster, "b")
     assert leader.reads == {1: 1}
 
 
-def test_rule_54_before_the_first_commit_of_the_term_no_read_is_answered() -> None:
-    """etcd#7331: the leader may not know yet what is committed."""
-    cluster = Cluster(
+def test_rule_54_read_waits_for_the_first_commit_of_the_term() -> None:
+    """As in etcd#7331, a new leader may not know yet what is committed."""
+    cluster = RaftCluster(
         logs={name: [1, 1] for name in "abc"}, terms=dict.fromkeys("abc", 1), commits=dict.fromkeys("abc", 2)
     )
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.persist("a")
     assert leader.replica.log.commit == 2
     cluster.read("a", 1)
     for _ in range(2):
         cluster.heartbeat("a")
-        answer(cluster, "b")
-        answer(cluster, "c")
+        confirm_round(cluster, "bc")
     assert leader.reads == {}
     cluster.read("a", 2)
-    cluster.receive(accepted(cluster, "a", "b", 3))
-    assert leader.reads == {}, "a round of before is no proof for now"
-    answer(cluster, "b")
+    ack(cluster, "b", 3)
+    assert leader.reads == {}, "an earlier round proves nothing"
+    confirm_round(cluster, "b")
     assert leader.reads == {1: 3, 2: 3}
 
 
-def test_rule_55_an_answer_to_an_earlier_read_does_not_confirm_a_later_one() -> None:
-    """etcd#20418: the token is the leader's round, not the asker's number."""
+def test_rule_55_response_for_an_earlier_read_does_not_confirm_a_later_one() -> None:
+    """As etcd#20418 shows, responses must be matched by the leader's round, not by the read's ID."""
     cluster, leader = with_leader()
     cluster.read("a", 1)
     first = leader.leading.round
-    late = heartbeat_answered(cluster, "a", "c", first)
-    answer(cluster, "b")
+    late = heartbeat_response(cluster, "a", "c", first)
+    confirm_round(cluster, "b")
     assert leader.reads.pop(1) == 1
     cluster.propose("a", "x")
     cluster.persist("a")
-    cluster.receive(accepted(cluster, "a", "b", 2))
+    ack(cluster, "b", 2)
     cluster.read("a", 1)
     cluster.receive(late)
-    answer(cluster, "b", first)
-    assert leader.reads == {}, "the same number, asked again, needs its own round"
-    answer(cluster, "b")
+    confirm_round(cluster, "b", first)
+    assert leader.reads == {}, "a reused read ID needs its own round"
+    confirm_round(cluster, "b")
     assert leader.reads == {1: 2}
 
 
-def test_rule_55_rounds_rise_and_never_repeat_within_a_term() -> None:
+def test_rule_55_round_numbers_increase_within_a_term() -> None:
     cluster, _ = with_leader()
     seen: list[int] = []
     for n in range(5):
@@ -121,7 +110,7 @@ def test_rule_55_rounds_rise_and_never_repeat_within_a_term() -> None:
     assert seen == sorted(set(seen))
 
 
-def test_rule_56_one_round_confirms_all_reads_accepted_before_it_began_and_none_after() -> None:
+def test_rule_56_round_confirms_only_reads_accepted_before_it() -> None:
     cluster, leader = with_leader()
     cluster.read("a", 1)
     sent = len(cluster.sent(Heartbeat))
@@ -129,35 +118,35 @@ def test_rule_56_one_round_confirms_all_reads_accepted_before_it_began_and_none_
         cluster.read("a", n)
     assert len(cluster.sent(Heartbeat)) == sent, "they wait for the round under way, then share one"
     first = leader.leading.round
-    answer(cluster, "b", first)
+    confirm_round(cluster, "b", first)
     assert leader.reads == {1: 1}
     assert leader.leading.round == first + 1
-    answer(cluster, "c", first)
+    confirm_round(cluster, "c", first)
     assert leader.reads == {1: 1}
-    answer(cluster, "c", first + 1)
+    confirm_round(cluster, "c", first + 1)
     assert leader.reads == {1: 1, 2: 1, 3: 1, 4: 1}
 
 
-def test_rule_56_a_heartbeat_takes_waiting_reads_along() -> None:
+def test_rule_56_periodic_heartbeat_confirms_waiting_reads() -> None:
     cluster, leader = with_leader()
     cluster.read("a", 1)
     cluster.read("a", 2)
     cluster.heartbeat("a")
-    answer(cluster, "b")
+    confirm_round(cluster, "b")
     assert leader.reads == {1: 1, 2: 1}
 
 
-def test_rule_57_reads_are_given_back_when_the_leader_steps_down() -> None:
+def test_rule_57_reads_fail_when_the_leader_steps_down() -> None:
     cluster, leader = with_leader()
     cluster.read("a", 1)
-    cluster.receive(request(9, "b", "a", (9, 9), transfer=True))
+    cluster.receive(vote_request(9, "b", "a", (9, 9), transfer=True))
     assert leader.reads == {1: None}
     cluster.elect("a")
-    answer(cluster, "b", 99)
+    confirm_round(cluster, "b", 99)
     assert leader.reads == {1: None}
 
 
-def test_rule_57_a_read_of_an_earlier_term_is_not_answered_in_a_later_one() -> None:
+def test_rule_57_reads_fail_when_the_leader_loses_its_quorum() -> None:
     cluster, leader = with_leader()
     cluster.isolate("a")
     cluster.read("a", 1)
@@ -165,7 +154,7 @@ def test_rule_57_a_read_of_an_earlier_term_is_not_answered_in_a_later_one() -> N
     assert leader.reads == {1: None}
 
 
-def test_reads_that_wait_are_bounded() -> None:
+def test_pending_reads_are_bounded() -> None:
     cluster, leader = with_leader(settings=RaftSettings(max_reads=2))
     for n in (1, 2, 3):
         cluster.read("a", n)
@@ -178,7 +167,7 @@ def test_reads_that_wait_are_bounded() -> None:
     assert cluster["b"].reads == {3: None}
 
 
-def test_rounds_for_reads_do_not_postpone_what_a_leader_does_now_and_then() -> None:
+def test_read_rounds_do_not_postpone_the_transfer_timeout() -> None:
     cluster, leader = with_leader()
     cluster.isolate("c")
     cluster.propose("a", "x")
@@ -192,7 +181,7 @@ def test_rounds_for_reads_do_not_postpone_what_a_leader_does_now_and_then() -> N
     assert leader.leading.transfer is None
 
 
-def test_rule_99_no_round_begins_while_the_disk_hangs() -> None:
+def test_rule_99_no_round_starts_while_the_disk_is_stalled() -> None:
     cluster, leader = with_leader()
     cluster.advance(RaftSettings().heartbeat_interval)
     cluster.tick("a", stalled=True)
@@ -207,21 +196,21 @@ def test_rule_99_no_round_begins_while_the_disk_hangs() -> None:
 # --- reads from followers (rule 62) -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("asker", ["b", "d"])
-def test_rule_62_a_follower_or_learner_asks_its_leader(asker: str) -> None:
+@pytest.mark.parametrize("reader", ["b", "d"])
+def test_rule_62_follower_and_learner_request_a_read_index(reader: str) -> None:
     cluster, leader = with_leader(learners=("d",))
-    cluster.read(asker, 7)
-    (asked,) = cluster.sent(ReadIndexRequest)
-    assert (asked.sender, asked.receiver, asked.term) == (asker, "a", leader.replica.term)
+    cluster.read(reader, 7)
+    (message,) = cluster.sent(ReadIndexRequest)
+    assert (message.sender, message.receiver, message.term) == (reader, "a", leader.replica.term)
     cluster.deliver(ReadIndexRequest)
     assert cluster.sent(ReadIndexResponse) == []
     cluster.settle()
-    assert cluster[asker].reads == {7: 1}
+    assert cluster[reader].reads == {7: 1}
     assert leader.reads == {}
 
 
 def test_rule_62_read_without_a_leader_must_be_retried() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.read("b", 1)
     assert cluster["b"].reads == {1: None}
 
@@ -232,16 +221,15 @@ def test_rule_62_non_leader_refuses_a_read_index_request() -> None:
     assert [(m.receiver, m.request, m.index) for m in cluster.sent(ReadIndexResponse)] == [("b", 5, None)]
 
 
-def test_rule_62_a_lost_question_is_given_back_after_an_election_timeout() -> None:
+def test_rule_62_lost_read_index_request_fails_after_an_election_timeout() -> None:
     cluster, _ = with_leader()
     cluster.read("b", 1)
-    cluster.invalidate(ReadIndexRequest)
+    cluster.drop(ReadIndexRequest)
     cluster.advance(T / 2)
     cluster.read("b", 2)
-    cluster.invalidate(ReadIndexRequest)
+    cluster.drop(ReadIndexRequest)
     assert cluster["b"].deadline <= cluster.now + T / 2 + 1e-9
-    cluster.heartbeat("a")
-    cluster.settle()
+    cluster.heartbeat_round("a")
     cluster.advance(T / 2 - RaftSettings().heartbeat_interval)
     cluster.tick("b")
     assert cluster["b"].reads == {1: None}
@@ -250,10 +238,10 @@ def test_rule_62_a_lost_question_is_given_back_after_an_election_timeout() -> No
     assert cluster["b"].reads == {1: None, 2: None}
 
 
-def test_rule_57_questions_to_a_leader_that_is_gone_are_given_back() -> None:
+def test_rule_57_forwarded_reads_fail_when_the_leader_changes() -> None:
     cluster, _ = with_leader()
     cluster.read("b", 1)
-    cluster.invalidate()
+    cluster.drop()
     cluster.elect("c")
     assert cluster["b"].reads == {1: None}
 
@@ -267,12 +255,12 @@ def test_unsolicited_read_index_response_is_ignored() -> None:
 # --- the lease (rules 58 - 61) ----------------------------------------------------------------------------------------
 
 
-def test_rule_59_the_lease_counts_from_when_the_round_was_sent() -> None:
+def test_rule_59_lease_counts_from_the_start_of_the_round() -> None:
     cluster, leader = with_leader()
     cluster.heartbeat("a")
     sent = cluster.now
     cluster.advance(LEASE / 2)
-    answer(cluster, "b")
+    confirm_round(cluster, "b")
     assert leader.raft.lease_valid(sent + LEASE - 1e-6)
     assert not leader.raft.lease_valid(sent + LEASE)
 
@@ -281,58 +269,57 @@ def test_rule_59_lease_is_shorter_than_leader_stickiness() -> None:
     assert RaftSettings().lease_duration < 0.9 * RaftSettings().election_timeout
 
 
-def test_rule_59_a_late_answer_to_an_old_round_does_not_extend_the_lease() -> None:
+def test_rule_59_late_response_to_an_old_round_does_not_extend_the_lease() -> None:
     cluster, leader = with_leader()
     first = cluster.now
     for _ in range(3):
         cluster.heartbeat("a")
-    answer(cluster, "b", leader.leading.round - 3)
-    answer(cluster, "c", leader.leading.round - 2)
+    confirm_round(cluster, "b", leader.leading.round - 3)
+    confirm_round(cluster, "c", leader.leading.round - 2)
     sent = first + RaftSettings().heartbeat_interval
     assert leader.leading.lease_until == pytest.approx(sent + LEASE)
 
 
-def test_rule_59_a_round_needs_a_quorum_to_extend_the_lease() -> None:
-    cluster, leader = with_leader(tuple("abcde"))
+def test_rule_59_round_needs_a_quorum_to_extend_the_lease() -> None:
+    cluster, leader = with_leader("abcde")
     cluster.advance(LEASE)
     cluster.heartbeat("a")
-    answer(cluster, "b")
+    confirm_round(cluster, "b")
     assert not leader.raft.lease_valid(cluster.now)
-    answer(cluster, "c")
+    confirm_round(cluster, "c")
     assert leader.raft.lease_valid(cluster.now)
 
 
 def test_rule_54_no_lease_before_the_first_commit_of_the_term() -> None:
-    cluster = Cluster()
-    leader = cluster.lead("a")
-    answer(cluster, "b")
+    cluster = RaftCluster()
+    leader = cluster.make_leader("a")
+    confirm_round(cluster, "b")
     assert not leader.raft.lease_valid(cluster.now)
     cluster.persist("a")
-    cluster.receive(accepted(cluster, "a", "b", 1))
+    ack(cluster, "b", 1)
     assert leader.raft.lease_valid(cluster.now)
 
 
-def test_rule_58_no_lease_while_leadership_is_handed_over_and_none_after_the_order() -> None:
+def test_rule_58_lease_is_suspended_by_a_transfer_and_forfeited_by_timeout_now() -> None:
     cluster, leader = with_leader()
     cluster.propose("a", "x")
     cluster.step("a", events.TransferRequested(sid("b")))
-    assert not leader.raft.lease_valid(cluster.now), "under way"
+    assert not leader.raft.lease_valid(cluster.now), "the transfer is in progress"
     cluster.persist("a")
-    cluster.receive(accepted(cluster, "a", "b", 2))
+    ack(cluster, "b", 2)
     assert leader.leading.lease_forfeited
     cluster.network.clear()
     for _ in range(7):
         cluster.heartbeat("a")
-        answer(cluster, "b")
-        answer(cluster, "c")
-    assert leader.leading.transfer is None, "given up"
-    assert not leader.raft.lease_valid(cluster.now), "the order may still arrive"
+        confirm_round(cluster, "bc")
+    assert leader.leading.transfer is None, "the transfer has timed out"
+    assert not leader.raft.lease_valid(cluster.now), "TimeoutNow may still arrive"
     cluster.read("a", 1)
-    answer(cluster, "b")
-    assert leader.reads == {1: 2}, "a round of its own is as good as ever"
+    confirm_round(cluster, "b")
+    assert leader.reads == {1: 2}, "ReadIndex still works"
 
 
-def test_rule_58_a_transfer_that_ended_before_the_order_leaves_the_lease_alone() -> None:
+def test_rule_58_transfer_aborted_before_timeout_now_keeps_the_lease() -> None:
     cluster, leader = with_leader()
     cluster.isolate("c")
     cluster.propose("a", "x")
@@ -343,10 +330,9 @@ def test_rule_58_a_transfer_that_ended_before_the_order_leaves_the_lease_alone()
 
 
 def test_rule_61_two_leaders_never_have_a_lease_at_once() -> None:
-    """The old leader is cut off with one reader; its lease has ended when the others elect."""
     for seed in range(10):
-        cluster = Cluster(tuple("abcde"), seed=seed)
-        ready(cluster)
+        cluster = RaftCluster("abcde", seed=seed)
+        establish_leader(cluster)
         cluster.isolate("a")
         valid = []
         for _ in range(200):

@@ -1,6 +1,6 @@
-"""What a server is after a snapshot took the place of its log: what the snapshot's configuration says, whatever it was before.
+"""Tests that a server takes its role from the configuration in an installed snapshot.
 
-etcd: TestRestore, …WithLearner, …WithVotersOutgoing, …VoterToLearner, …LearnerPromotion, TestLearnerReceiveSnapshot.
+Ported from etcd's TestRestore, its variants for learners and outgoing voters, and TestLearnerReceiveSnapshot.
 """
 
 import msgspec
@@ -10,7 +10,7 @@ from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.types import Configuration, SnapshotMeta
 from tests.unit.raft.builders import SESSION, heartbeat, install
-from tests.unit.raft.cluster import Cluster, configuration, sid
+from tests.unit.raft.cluster import RaftCluster, configuration, sid
 
 JOINT = msgspec.structs.replace(configuration("bcd", "a"), outgoing=(sid("a"), sid("b"), sid("c")), leaving=(sid("a"),))
 BEFORE = {"a voter": ("abc", ""), "a learner": ("bcd", "a")}
@@ -24,9 +24,9 @@ AFTER = {
 
 @pytest.mark.parametrize("before", BEFORE)
 @pytest.mark.parametrize("after", AFTER)
-def test_a_server_is_what_the_snapshot_says(before: str, after: str) -> None:
+def test_snapshot_configuration_decides_whether_a_server_votes(before: str, after: str) -> None:
     known: Configuration = AFTER[after]
-    cluster = Cluster(*BEFORE[before])
+    cluster = RaftCluster(*BEFORE[before])
     server = cluster["a"]
     cluster.receive(heartbeat(3, "b", "a"))
     snapshot = SnapshotMeta(11, 3, 0, known, 9)
@@ -40,5 +40,5 @@ def test_a_server_is_what_the_snapshot_says(before: str, after: str) -> None:
     assert server.replica.is_voter is votes
     cluster.campaign("a")
     assert server.role is (Role.PRE_CANDIDATE if votes else Role.FOLLOWER)
-    asked = {str(message.receiver) for message in cluster.pending(sender="a") if message.term == 4}
-    assert asked == ({str(s) for half in server.replica.voter_sets for s in half} - {"a"} if votes else set())
+    receivers = {str(message.receiver) for message in cluster.pending(sender="a") if message.term == 4}
+    assert receivers == ({str(s) for half in server.replica.voter_sets for s in half} - {"a"} if votes else set())

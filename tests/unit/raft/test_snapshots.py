@@ -1,4 +1,4 @@
-"""Rules G of the core (rules 79-85): compaction, and snapshots for followers that need what was compacted."""
+"""Tests of snapshots and log compaction (rules 79-85)."""
 
 import msgspec
 import pytest
@@ -9,27 +9,24 @@ from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.progress import ProgressState
 from coordd.raft.snapshots import follower_positions
-from coordd.types import Member, SnapshotMeta
 from tests.unit.raft.builders import (
     SESSION,
-    accepted,
+    ack,
     append,
+    confirm_round,
     heartbeat,
-    heartbeat_answered,
+    heartbeat_response,
     install,
-    order,
     rejected,
-    request,
+    snapshot,
+    timeout_now,
+    vote_request,
 )
-from tests.unit.raft.cluster import Cluster, Server, configuration, sid
+from tests.unit.raft.cluster import RaftCluster, RaftServer, configuration, member, sid
 
 
-def snapshot(index: int, term: int = 1, voters: str = "abc") -> SnapshotMeta:
-    return SnapshotMeta(index, term, 0, configuration(voters), 0, 1, "digest")
-
-
-def lagging(cluster: Cluster, entries: int = 10, compact: int = 8) -> Server:
-    """a leads; c is away, and what it needs is compacted."""
+def lagging(cluster: RaftCluster, entries: int = 10, compact: int = 8) -> RaftServer:
+    """Elect a, partition c, and compact entries that c needs. Return the leader."""
     leader = cluster.elect("a")
     cluster.isolate("c")
     for n in range(entries - 1):
@@ -40,9 +37,9 @@ def lagging(cluster: Cluster, entries: int = 10, compact: int = 8) -> Server:
     return leader
 
 
-def needing() -> tuple[Cluster, Server]:
-    """A cluster whose leader has just found that c needs a snapshot."""
-    cluster = Cluster()
+def needing_snapshot() -> tuple[RaftCluster, RaftServer]:
+    """Return a cluster and its leader, which has just found that c needs a snapshot."""
+    cluster = RaftCluster()
     leader = lagging(cluster)
     cluster.heal()
     cluster.heartbeat("a")
@@ -56,33 +53,30 @@ def needing() -> tuple[Cluster, Server]:
 # --- the follower (rules 79, 80) --------------------------------------------------------------------------------------
 
 
-def test_rule_79_a_snapshot_that_is_committed_already_is_only_acknowledged() -> None:
-    cluster = Cluster()
+def test_rule_79_snapshot_below_the_commit_index_is_only_acknowledged() -> None:
+    cluster = RaftCluster()
     cluster.receive(append(1, "b", "a", terms=[1, 1, 1], commit=3))
     cluster.persist("a")
     cluster.network.clear()
-    output = cluster.receive(install(1, "b", "a", snapshot(2)))
-    assert output is not None
+    output = cluster.output_of(install(1, "b", "a", snapshot(2)))
     assert output.expect_snapshot is None
     assert [(m.index, m.session) for m in cluster.sent(AppendResponse)] == [(3, SESSION)]
     assert cluster["a"].log() == [1, 1, 1]
 
 
-def test_rule_79_a_snapshot_that_the_log_holds_only_moves_commit_and_keeps_the_rest() -> None:
-    cluster = Cluster(logs={"a": [1, 1, 1, 1]})
-    output = cluster.receive(install(1, "b", "a", snapshot(2)))
-    assert output is not None
+def test_rule_79_snapshot_that_matches_the_log_only_advances_the_commit_index() -> None:
+    cluster = RaftCluster(logs={"a": [1, 1, 1, 1]})
+    output = cluster.output_of(install(1, "b", "a", snapshot(2)))
     assert (output.expect_snapshot, output.committed) == (None, 2)
     assert (cluster["a"].log(), cluster["a"].replica.log.commit) == ([1, 1, 1, 1], 2)
     assert [m.index for m in cluster.sent(AppendResponse)] == [2]
 
 
 @pytest.mark.parametrize("log", [[], [1], [2, 2, 2, 2, 2, 2, 2]])
-def test_rule_79_a_snapshot_that_the_log_does_not_hold_replaces_all_of_it(log: list[int]) -> None:
-    cluster = Cluster(logs={"a": log}, terms={"a": 2})
+def test_rule_79_snapshot_that_does_not_match_replaces_the_whole_log(log: list[int]) -> None:
+    cluster = RaftCluster(logs={"a": log}, terms={"a": 2})
     meta = snapshot(5, 1, "abd")
-    output = cluster.receive(install(3, "b", "a", meta))
-    assert output is not None
+    output = cluster.output_of(install(3, "b", "a", meta))
     assert output.expect_snapshot == (sid("b"), SESSION, 3, meta)
     output = cluster.step("a", events.SnapshotReceived(3, sid("b"), SESSION, meta))
     assert output.install_snapshot == meta
@@ -94,8 +88,8 @@ def test_rule_79_a_snapshot_that_the_log_does_not_hold_replaces_all_of_it(log: l
     assert [(m.index, m.session, m.rejected) for m in cluster.sent(AppendResponse)] == [(5, SESSION, None)]
 
 
-def test_rule_73_membership_comes_from_the_snapshot_not_from_the_log_it_replaces() -> None:
-    cluster = Cluster()
+def test_rule_73_snapshot_replaces_the_configuration() -> None:
+    cluster = RaftCluster()
     cluster.receive(install(3, "b", "a", snapshot(5, 1, "abd")))
     cluster.step("a", events.SnapshotReceived(3, sid("b"), SESSION, snapshot(5, 1, "abd")))
     cluster.persist("a")
@@ -104,8 +98,8 @@ def test_rule_73_membership_comes_from_the_snapshot_not_from_the_log_it_replaces
     assert cluster["a"].replica.configurations == [(0, configuration("abd"))]
 
 
-def test_rule_79_what_a_snapshot_brings_is_not_handed_to_apply_again() -> None:
-    cluster = Cluster()
+def test_rule_79_entries_in_a_snapshot_are_not_applied_again() -> None:
+    cluster = RaftCluster()
     cluster.step("a", events.SnapshotReceived(3, sid("b"), SESSION, snapshot(5)))
     cluster.persist("a")
     assert [output.committed for _, _, output in cluster.trace if output.committed] == []
@@ -114,9 +108,9 @@ def test_rule_79_what_a_snapshot_brings_is_not_handed_to_apply_again() -> None:
     assert cluster["a"].to_apply == 6
 
 
-def test_rule_79_a_snapshot_that_the_log_has_overtaken_meanwhile_is_not_installed() -> None:
-    """Appends of a new leader can arrive while the file is still coming."""
-    cluster = Cluster()
+def test_rule_79_snapshot_overtaken_by_appends_is_not_installed() -> None:
+    """Appends of a new leader can arrive during the transfer."""
+    cluster = RaftCluster()
     cluster.receive(install(1, "b", "a", snapshot(3)))
     cluster.receive(append(1, "b", "a", terms=[1, 1, 1, 1], commit=4))
     cluster.persist("a")
@@ -127,8 +121,8 @@ def test_rule_79_a_snapshot_that_the_log_has_overtaken_meanwhile_is_not_installe
     assert not cluster["a"].replica.installing
 
 
-def test_rule_80_nothing_else_touches_the_log_while_a_snapshot_is_installed() -> None:
-    cluster = Cluster(logs={"a": [1, 1]})
+def test_rule_80_log_is_frozen_while_a_snapshot_is_installed() -> None:
+    cluster = RaftCluster(logs={"a": [1, 1]})
     cluster.receive(append(1, "b", "a", (1, 1), commit=1))
     cluster.apply("a")
     cluster.network.clear()
@@ -138,8 +132,7 @@ def test_rule_80_nothing_else_touches_the_log_while_a_snapshot_is_installed() ->
         append(1, "b", "a", (1, 1), [1, 1], commit=3),
         install(1, "b", "a", snapshot(7)),
     ):
-        output = cluster.receive(message)
-        assert output is not None
+        output = cluster.output_of(message)
         assert (output.write, output.expect_snapshot, output.messages_after_persist) == (None, None, [])
     cluster.receive(heartbeat(1, "b", "a", commit=2))
     assert cluster["a"].replica.log.commit == 1
@@ -151,46 +144,44 @@ def test_rule_80_nothing_else_touches_the_log_while_a_snapshot_is_installed() ->
 
 
 def test_rule_28_no_campaign_while_a_snapshot_is_installed() -> None:
-    cluster = Cluster(terms={"a": 1})
+    cluster = RaftCluster(terms={"a": 1})
     cluster.receive(heartbeat(1, "b", "a"))
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(5)))
     cluster.campaign("a")
-    cluster.receive(order(1, "b", "a"))
+    cluster.receive(timeout_now(1, "b", "a"))
     assert (cluster["a"].role, cluster.pending(RequestVote)) == (Role.FOLLOWER, [])
     cluster.persist("a")
     cluster.campaign("a")
     assert cluster["a"].role is Role.PRE_CANDIDATE
 
 
-def test_rule_81_the_acknowledgement_says_what_is_persisted_and_goes_to_the_present_leader_only() -> None:
-    cluster = Cluster()
+def test_rule_81_snapshot_is_not_acknowledged_after_a_term_change() -> None:
+    cluster = RaftCluster()
     cluster.receive(install(1, "b", "a", snapshot(5)))
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(5)))
     cluster.receive(heartbeat(2, "c", "a"))
     cluster.persist("a")
-    assert cluster.sent(AppendResponse) == [], (
-        "under the new term it would depose somebody, under the old one it is void"
-    )
+    assert cluster.sent(AppendResponse) == [], "it is void in the old term, and unsolicited in the new one"
     assert cluster["a"].replica.log.last == 5
 
 
 def test_unsolicited_installation_is_not_acknowledged() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.step("a", events.SnapshotInstalled(snapshot(5)))
     assert (cluster["a"].replica.log.last, cluster.network) == (5, [])
 
 
-def test_a_leader_installs_nothing() -> None:
-    cluster = Cluster()
+def test_leader_installs_no_snapshot() -> None:
+    cluster = RaftCluster()
     cluster.elect("a")
     assert cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(5))).install_snapshot is None
 
 
-def test_a_write_that_was_under_way_does_not_vouch_for_the_log_after_the_snapshot() -> None:
-    cluster = Cluster()
+def test_write_in_flight_does_not_change_the_durable_index_after_a_snapshot() -> None:
+    cluster = RaftCluster()
     cluster.receive(append(1, "b", "a", terms=[1, 1, 1]))
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(9)))
-    cluster.receive(request(2, "b", "a", (9, 9), transfer=True))
+    cluster.receive(vote_request(2, "b", "a", (9, 9), transfer=True))
     assert len(cluster["a"].jobs) == 3, "entries, snapshot, vote"
     cluster.persist("a")
     log = cluster["a"].replica.log
@@ -201,43 +192,42 @@ def test_a_write_that_was_under_way_does_not_vouch_for_the_log_after_the_snapsho
 
 
 def test_rule_82_appends_pause_and_heartbeats_continue_during_a_snapshot() -> None:
-    cluster, leader = needing()
+    cluster, leader = needing_snapshot()
     cluster.propose("a", "x")
     assert cluster.sent(AppendEntries, receiver="c") == []
     assert len(cluster.sent(AppendEntries, receiver="b")) == 1
     cluster.heartbeat("a")
     assert [m.receiver for m in cluster.sent(Heartbeat)] == ["b", "c"]
-    cluster.receive(heartbeat_answered(cluster, "a", "c", leader.leading.round))
+    confirm_round(cluster, "c")
     assert cluster.sent(AppendEntries, receiver="c") == []
-    assert len(leader.wanted_snapshots) == 1, "asked for once"
+    assert len(leader.wanted_snapshots) == 1, "requested once"
     before = leader.progress("c").next
     cluster.receive(rejected(cluster, "a", "c", 10, (9, 1)))
     assert (leader.progress("c").state, leader.progress("c").next) == (ProgressState.SNAPSHOT, before)
 
 
 def test_rule_82_snapshot_is_sent_only_to_a_responsive_follower() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     leader = lagging(cluster)
     cluster.settle()
     for _ in range(3):
-        cluster.heartbeat("a")
-        cluster.settle()
+        cluster.heartbeat_round("a")
     assert leader.wanted_snapshots == []
 
 
-def test_rule_82_a_failed_snapshot_is_tried_again_with_the_next_heartbeat_answer() -> None:
-    cluster, leader = needing()
+def test_rule_82_failed_snapshot_is_retried_after_the_next_heartbeat_response() -> None:
+    cluster, leader = needing_snapshot()
     (wanted,) = leader.wanted_snapshots
     leader.wanted_snapshots.clear()
     cluster.step("a", events.SnapshotFailed(sid("c"), wanted.session))
     assert leader.wanted_snapshots == []
     cluster.heartbeat("a")
-    cluster.receive(heartbeat_answered(cluster, "a", "c", leader.leading.round))
+    confirm_round(cluster, "c")
     assert [again.peer for again in leader.wanted_snapshots] == ["c"]
 
 
-def test_news_of_a_transfer_that_is_over_is_ignored() -> None:
-    cluster, leader = needing()
+def test_outcome_of_a_stale_transfer_is_ignored() -> None:
+    cluster, leader = needing_snapshot()
     session = leader.progress("c").session
     cluster.step("a", events.SnapshotFailed(sid("c"), session + 1))
     cluster.step("a", events.SnapshotSent(sid("z"), session, 8))
@@ -248,21 +238,21 @@ def test_news_of_a_transfer_that_is_over_is_ignored() -> None:
 
 
 def test_rule_81_lost_acknowledgement_is_probed_after_the_snapshot() -> None:
-    cluster, leader = needing()
+    cluster, leader = needing_snapshot()
     session = leader.progress("c").session
     cluster.step("a", events.SnapshotSent(sid("c"), session, 10))
     assert (leader.progress("c").state, leader.progress("c").next) == (ProgressState.PROBE, 11)
     assert cluster.sent(AppendEntries, receiver="c") == []
     cluster.heartbeat("a")
-    cluster.receive(heartbeat_answered(cluster, "a", "c", leader.leading.round))
+    confirm_round(cluster, "c")
     assert [m.previous_index for m in cluster.sent(AppendEntries, receiver="c")] == [10]
 
 
 @pytest.mark.parametrize("index", [8, 9, 10])
-def test_rule_81_a_snapshot_overtaken_by_appends_or_an_older_one_moves_the_follower_on(index: int) -> None:
-    """raft#110: whatever it acknowledges, if the log goes on from there, it is streamed to again."""
-    cluster, leader = needing()
-    cluster.receive(accepted(cluster, "a", "c", index))
+def test_rule_81_ack_at_or_above_the_base_resumes_streaming(index: int) -> None:
+    """As in etcd-io/raft#110, the acknowledged index need not be the snapshot's."""
+    cluster, leader = needing_snapshot()
+    ack(cluster, "c", index)
     assert leader.progress("c").state is ProgressState.REPLICATE
     assert leader.wanted_snapshots == [], "the transfer is stopped"
     assert [m.previous_index for m in cluster.sent(AppendEntries, receiver="c")][:1] in ([index], [])
@@ -270,34 +260,33 @@ def test_rule_81_a_snapshot_overtaken_by_appends_or_an_older_one_moves_the_follo
 
 
 @pytest.mark.parametrize("index", [2, 7])
-def test_rule_81_an_acknowledgement_below_the_base_does_not(index: int) -> None:
-    cluster, leader = needing()
-    cluster.receive(accepted(cluster, "a", "c", index))
+def test_rule_81_ack_below_the_base_keeps_the_transfer(index: int) -> None:
+    cluster, leader = needing_snapshot()
+    ack(cluster, "c", index)
     assert (leader.progress("c").state, leader.progress("c").match) == (ProgressState.SNAPSHOT, index)
     assert not cluster.trace[-1][2].stop_snapshot
     assert not cluster.trace[-1][2].send_snapshot
 
 
-def test_a_restart_of_the_follower_ends_the_transfer() -> None:
-    cluster, leader = needing()
+def test_follower_restart_stops_the_transfer() -> None:
+    cluster, leader = needing_snapshot()
     leader.progress("c").boot = 1
-    cluster.receive(heartbeat_answered(cluster, "a", "c", 1, boot=2))
+    cluster.receive(heartbeat_response(cluster, "a", "c", 1, boot=2))
     assert leader.progress("c").state is not ProgressState.REPLICATE
     assert any("c" in output.stop_snapshot for _, _, output in cluster.trace)
 
 
-def test_a_leader_that_steps_down_stops_its_transfers() -> None:
-    cluster, _ = needing()
-    output = cluster.receive(append(9, "b", "a", (10, 1)))
-    assert output is not None
+def test_stepping_down_stops_all_transfers() -> None:
+    cluster, _ = needing_snapshot()
+    output = cluster.output_of(append(9, "b", "a", (10, 1)))
     assert "c" in output.stop_snapshot
 
 
 # --- compaction (rules 10, 83, 85) ------------------------------------------------------------------------------------
 
 
-def test_rule_10_only_what_is_applied_and_durable_is_dropped() -> None:
-    cluster = Cluster()
+def test_rule_10_compaction_stops_at_the_applied_and_durable_index() -> None:
+    cluster = RaftCluster()
     leader = cluster.elect("a")
     cluster.propose("a", "x", "y", "z")
     assert cluster.step("a", events.CompactionRequested(9)).compact == 1
@@ -311,8 +300,8 @@ def test_rule_10_only_what_is_applied_and_durable_is_dropped() -> None:
     assert cluster.step("a", events.CompactionRequested(4)).compact == 0, "nothing more to drop"
 
 
-def test_rule_83_leader_reports_the_first_index_that_responsive_followers_need() -> None:
-    cluster, leader = needing()
+def test_rule_83_leader_reports_the_positions_of_responsive_followers() -> None:
+    cluster, leader = needing_snapshot()
     cluster.propose("a", "x")
     assert follower_positions(leader.replica, cluster.now) == [10, 1], "b lacks the last one, c what is compacted"
     cluster.step("a", events.SnapshotSent(sid("c"), leader.progress("c").session, 9))
@@ -321,8 +310,8 @@ def test_rule_83_leader_reports_the_first_index_that_responsive_followers_need()
     assert follower_positions(cluster["b"].replica, cluster.now) == []
 
 
-def test_rule_85_the_term_at_the_base_stays_known() -> None:
-    cluster = Cluster()
+def test_rule_85_term_at_the_base_stays_known() -> None:
+    cluster = RaftCluster()
     leader = lagging(cluster, entries=10, compact=10)
     log = leader.replica.log
     assert (log.term(10), log.term(9), log.last, log.last_term, log.first) == (1, None, 10, 1, 11)
@@ -331,25 +320,23 @@ def test_rule_85_the_term_at_the_base_stays_known() -> None:
 
 
 def test_compaction_keeps_the_configuration_in_force_at_the_base() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     leader = cluster.elect("a")
     cluster.settle()
     for name in "de":
-        cluster.step("a", events.ChangeRequested(events.AddServer(_member(name))))
+        cluster.step("a", events.ChangeRequested(events.AddServer(member(name, voter=False))))
         cluster.settle()
-        cluster.propose("a", "x")
-        cluster.settle()
+        cluster.replicate("a", "x")
     assert [at for at, _ in leader.replica.configurations] == [0, 2, 4]
     cluster.compact("a", 3)
     assert [at for at, _ in leader.replica.configurations] == [2, 4]
-    cluster.crash("a")
     cluster.restart("a")
     assert [at for at, _ in leader.replica.configurations] == [2, 4]
     assert leader.replica.log.base_index == 3
 
 
-def test_a_compaction_that_a_snapshot_overtook_is_ignored() -> None:
-    cluster = Cluster()
+def test_compaction_overtaken_by_a_snapshot_is_ignored() -> None:
+    cluster = RaftCluster()
     cluster.receive(append(1, "b", "a", terms=[1, 1, 1], commit=3))
     cluster.persist("a")
     cluster.apply("a")
@@ -360,11 +347,7 @@ def test_a_compaction_that_a_snapshot_overtook_is_ignored() -> None:
     assert cluster["a"].replica.log.base_index == 9
 
 
-def test_compaction_beyond_what_is_applied_is_a_contradiction() -> None:
-    cluster = Cluster(logs={"a": [1, 1, 1]})
+def test_compaction_beyond_the_applied_index_raises_an_invariant_error() -> None:
+    cluster = RaftCluster(logs={"a": [1, 1, 1]})
     with pytest.raises(InvariantError, match="compaction beyond applied"):
         cluster.step("a", events.Compacted(msgspec.structs.replace(cluster["a"].disk.base, index=2, term=1)))
-
-
-def _member(name: str) -> Member:
-    return configuration("", name).members[0]

@@ -1,4 +1,4 @@
-"""The election timeout follows what is measured, between a floor and a ceiling; leases stay on the floor (rules 16, 25, 59, 61)."""
+"""Tests of the adaptive election timeout. Leases always use its floor (rules 16, 25, 59, 61)."""
 
 import pytest
 
@@ -6,8 +6,8 @@ from coordd.messages.peer import Heartbeat, HeartbeatResponse, RequestVote
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
-from tests.unit.raft.builders import SESSION, grant, heartbeat_answered, request
-from tests.unit.raft.cluster import Cluster, sid, with_leader
+from tests.unit.raft.builders import SESSION, heartbeat_response, vote_granted, vote_request
+from tests.unit.raft.cluster import RaftCluster, sid, with_leader
 
 FLOOR, CEILING, HEARTBEAT = 0.3, 3.0, 0.06
 LEASE = RaftSettings().lease_duration
@@ -18,7 +18,7 @@ def timing() -> Timing:
 
 
 def trips(subject: Timing, trip: float, count: int = 16, now: float = 0.0) -> float:
-    """Heartbeats go out, and a quorum's answers take this long. Returns the time at the end."""
+    """Record heartbeat rounds that a quorum confirms after `trip` seconds. Return the time afterwards."""
     for _ in range(count):
         now += HEARTBEAT
         subject.confirmed(trip, now)
@@ -34,16 +34,16 @@ def writes(subject: Timing, took: float, count: int = 200, now: float = 0.0, fir
     return now
 
 
-# --- what is wanted ---------------------------------------------------------------------------------------------------
+# --- measurement ---
 
 
-def test_it_is_ten_times_what_a_quorum_takes_in_steps() -> None:
+def test_timeout_is_ten_quorum_round_trips_rounded_up() -> None:
     subject = timing()
     trips(subject, 0.08)
-    assert subject.election_timeout == pytest.approx(0.825)  # 0.8, and up to the next quarter of the floor
+    assert subject.election_timeout == pytest.approx(0.825)  # 0.8, rounded up to a quarter of the floor
 
 
-def test_it_is_five_times_what_the_disk_takes_at_worst() -> None:
+def test_timeout_is_five_times_the_slow_writes() -> None:
     subject = timing()
     writes(subject, 0.01, 194)
     writes(subject, 0.2, 6, 10.0, 195)
@@ -51,7 +51,7 @@ def test_it_is_five_times_what_the_disk_takes_at_worst() -> None:
 
 
 @pytest.mark.parametrize("slow", [0.5, 1e9, float("inf"), float("nan")])
-def test_it_never_leaves_its_bounds(slow: float) -> None:
+def test_timeout_stays_within_its_bounds(slow: float) -> None:
     subject = timing()
     trips(subject, slow)
     assert FLOOR <= subject.election_timeout <= CEILING
@@ -64,14 +64,14 @@ def test_it_never_leaves_its_bounds(slow: float) -> None:
     assert Timing(FLOOR, 0.1, HEARTBEAT).announce(0.0) == FLOOR
 
 
-def test_a_few_measurements_say_nothing() -> None:
+def test_timeout_ignores_too_few_measurements() -> None:
     subject = timing()
     trips(subject, 0.2, 3)
     writes(subject, 0.2, 19)
     assert subject.election_timeout == FLOOR
 
 
-def test_rare_outliers_say_nothing() -> None:
+def test_timeout_ignores_rare_outliers() -> None:
     subject = timing()
     now = trips(subject, 0.001)
     trips(subject, 0.2, 3, now)
@@ -80,7 +80,7 @@ def test_rare_outliers_say_nothing() -> None:
     assert subject.election_timeout == FLOOR
 
 
-def test_a_write_counts_from_when_the_disk_is_free_for_it_and_a_group_counts_once() -> None:
+def test_write_latency_excludes_queueing_and_counts_a_group_once() -> None:
     subject = timing()
     now = 0.0
     for first in range(1, 401, 2):
@@ -99,7 +99,7 @@ def test_a_write_counts_from_when_the_disk_is_free_for_it_and_a_group_counts_onc
     assert pending.election_timeout == FLOOR
 
 
-def test_rounds_made_for_reads_do_not_push_the_others_out() -> None:
+def test_read_rounds_do_not_displace_heartbeat_measurements() -> None:
     subject = timing()
     now = trips(subject, 0.08)
     for _ in range(1000):
@@ -112,7 +112,7 @@ def test_rounds_made_for_reads_do_not_push_the_others_out() -> None:
 # --- hysteresis -------------------------------------------------------------------------------------------------------
 
 
-def test_it_rises_at_once_and_falls_after_a_long_while() -> None:
+def test_timeout_rises_at_once_and_falls_after_a_delay() -> None:
     subject = timing()
     now = trips(subject, 0.08)
     end = trips(subject, 0.001, int(29 / HEARTBEAT), now)
@@ -123,7 +123,7 @@ def test_it_rises_at_once_and_falls_after_a_long_while() -> None:
     assert subject.election_timeout == pytest.approx(0.825)
 
 
-def test_it_falls_no_further_than_what_was_wanted_meanwhile() -> None:
+def test_timeout_falls_only_to_the_recent_maximum() -> None:
     subject = timing()
     now = trips(subject, 0.2)
     now = trips(subject, 0.001, int(20 / HEARTBEAT), now)
@@ -146,17 +146,17 @@ def test_new_leader_continues_from_the_timeout_that_it_received() -> None:
 # --- in the core ------------------------------------------------------------------------------------------------------
 
 
-def slow_network(cluster: Cluster, trip: float, rounds: int = 40) -> None:
-    """Heartbeats and their answers take this long, a dozen or so on their way at once."""
+def slow_network(cluster: RaftCluster, trip: float, rounds: int = 40) -> None:
+    """Run heartbeat rounds whose responses take `trip` seconds."""
     leader = cluster["a"]
-    under_way: list[tuple[float, HeartbeatResponse]] = []
+    in_flight: list[tuple[float, HeartbeatResponse]] = []
     for _ in range(rounds):
         cluster.advance(HEARTBEAT)
-        while under_way and under_way[0][0] <= cluster.now:
-            cluster.receive(under_way.pop(0)[1])
+        while in_flight and in_flight[0][0] <= cluster.now:
+            cluster.receive(in_flight.pop(0)[1])
         cluster.tick("a")
         cluster.deliver(Heartbeat)
-        under_way += [(cluster.now + trip, answer) for answer in cluster.sent(HeartbeatResponse)]
+        in_flight += [(cluster.now + trip, answer) for answer in cluster.sent(HeartbeatResponse)]
         cluster.network.clear()
     assert leader.role is Role.LEADER
 
@@ -172,24 +172,24 @@ def test_leader_sends_its_timeout_and_all_followers_use_it() -> None:
 
 
 def test_rule_25_stickiness_lasts_for_the_current_timeout_and_at_least_the_floor() -> None:
-    cluster = Cluster()
+    cluster = RaftCluster()
     cluster.receive(Heartbeat(1, sid("x"), sid("b"), SESSION, 0, 1, election_timeout=1.2))
     for seconds, answered in ((0.5, False), (0.6, False), (0.2, True)):
         cluster.advance(seconds)
         cluster.network.clear()
-        cluster.receive(request(2, "c", "b", pre=True))
+        cluster.receive(vote_request(2, "c", "b", pre=True))
         cluster.persist("b")
         assert bool(cluster.pending(sender="b")) is answered
     cluster.receive(Heartbeat(1, sid("x"), sid("b"), SESSION, 0, 2, election_timeout=0.01))
     cluster.advance(FLOOR - 0.01)
     cluster.network.clear()
-    cluster.receive(request(2, "c", "b", pre=True))
+    cluster.receive(vote_request(2, "c", "b", pre=True))
     assert cluster.pending(sender="b") == []
 
 
 def test_rule_16_25_slow_local_disk_extends_the_timeout_but_not_stickiness() -> None:
-    """Nobody else's timer knows of it: with a voter of three gone, the others could not elect anybody until it has ended."""
-    cluster = Cluster()
+    """The peers' timers don't know of the slow disk, so longer stickiness could block an election that needs this vote."""
+    cluster = RaftCluster()
     server = cluster["b"].replica
     now = writes(server.timing, 0.2)
     assert server.election_timeout == pytest.approx(1.05)
@@ -199,42 +199,41 @@ def test_rule_16_25_slow_local_disk_extends_the_timeout_but_not_stickiness() -> 
     for seconds, answered in ((0.59, False), (0.02, True)):
         cluster.advance(seconds)
         cluster.network.clear()
-        cluster.receive(request(2, "c", "b", pre=True))
+        cluster.receive(vote_request(2, "c", "b", pre=True))
         cluster.persist("b")
         assert bool(cluster.pending(sender="b")) is answered
 
 
-def test_rule_59_a_longer_timeout_makes_no_longer_lease() -> None:
-    """A follower that starts again remembers no longer promise than its settings' floor."""
+def test_rule_59_longer_timeout_does_not_extend_the_lease() -> None:
+    """After a restart, a follower honours a lease only for its configured floor."""
     cluster, leader = with_leader()
     slow_network(cluster, 0.15)
     cluster.heartbeat("a")
     sent = cluster.now
     for peer in "bc":
-        cluster.receive(heartbeat_answered(cluster, "a", peer, leader.leading.round, promise=1.8))
+        cluster.receive(heartbeat_response(cluster, "a", peer, leader.leading.round, promise=1.8))
     assert leader.leading.lease_until == pytest.approx(sent + LEASE)
 
 
 @pytest.mark.parametrize(("promise", "share"), [(0.15, 0.5), (0.0, 0.0), (9.0, 1.0)])
-def test_rule_59_lease_is_bounded_by_the_grants_of_the_responding_followers(promise: float, share: float) -> None:
-    """Settings differ while an operator changes them from one server to the next."""
+def test_rule_59_lease_is_bounded_by_the_followers_grants(promise: float, share: float) -> None:
+    """Settings differ between servers during a rolling change."""
     cluster, leader = with_leader()
     cluster.heartbeat("a")
-    cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round, promise=promise))
+    cluster.receive(heartbeat_response(cluster, "a", "b", leader.leading.round, promise=promise))
     assert leader.leading.lease_until == pytest.approx(cluster.now + LEASE * share)
 
 
-def test_rule_59_follower_grants_a_share_of_its_own_floor_and_no_more() -> None:
-    """What it was told is forgotten in a restart; after that it is deaf for its floor (rule 61). And a leader that can't be reached
-    is waited for no longer than was promised."""
-    cluster = Cluster()
+def test_rule_59_follower_grants_only_a_share_of_its_own_floor() -> None:
+    """A restart forgets the leader's longer timeout, and then stickiness lasts only for the floor (rule 61)."""
+    cluster = RaftCluster()
     cluster.receive(Heartbeat(1, sid("a"), sid("b"), SESSION, 0, 1, election_timeout=1.2))
     (answer,) = cluster.sent(HeartbeatResponse)
     assert answer.promise == cluster.settings.promise == pytest.approx(0.6 * FLOOR)
     assert cluster["b"].replica.election_timeout == pytest.approx(1.2)
 
 
-def test_check_quorum_waits_for_as_long_as_the_followers_do() -> None:
+def test_check_quorum_uses_the_adapted_timeout() -> None:
     cluster, leader = with_leader()
     slow_network(cluster, 0.15)
     cluster.network.clear()
@@ -244,15 +243,15 @@ def test_check_quorum_waits_for_as_long_as_the_followers_do() -> None:
     assert 1.8 - 4 * HEARTBEAT < cluster.now - began < 1.8 + 2 * HEARTBEAT
 
 
-def test_a_vote_that_comes_too_late_makes_a_candidate_patient_until_it_hears_a_leader() -> None:
-    """Otherwise nobody would ever be elected where a round trip takes longer than the floor."""
-    cluster = Cluster()
-    candidate = cluster.stand("b")
+def test_late_vote_extends_the_timeout_until_a_leader_is_heard() -> None:
+    """Otherwise no election could succeed where a round trip takes longer than the floor."""
+    cluster = RaftCluster()
+    candidate = cluster.make_candidate("b")
     began = cluster.now
     cluster.now = candidate.replica.election_due
     cluster.tick("b")
     assert (candidate.role, candidate.replica.election_timeout) == (Role.PRE_CANDIDATE, FLOOR)
-    cluster.receive(grant(candidate.replica.term, "a", "b"))
+    cluster.receive(vote_granted(candidate.replica.term, "a", "b"))
     took = cluster.now - began
     assert 1.5 * took <= candidate.replica.election_timeout <= 1.5 * took + FLOOR / 4 + 1e-9
     cluster.receive(Heartbeat(candidate.replica.term, sid("a"), sid("b"), SESSION, 0, 1))
@@ -260,21 +259,20 @@ def test_a_vote_that_comes_too_late_makes_a_candidate_patient_until_it_hears_a_l
 
 
 def test_vote_for_a_request_of_an_earlier_boot_is_not_measured() -> None:
-    cluster = Cluster()
-    candidate = cluster.stand("b")
+    cluster = RaftCluster()
+    candidate = cluster.make_candidate("b")
     term = candidate.replica.term
     cluster.persist("b")
-    cluster.crash("b")
     cluster.restart("b")
     candidate = cluster["b"]
     cluster.campaign("b")
     assert (candidate.role, candidate.replica.vote) == (Role.PRE_CANDIDATE, candidate.id)
-    cluster.receive(grant(term, "a", "b"))
+    cluster.receive(vote_granted(term, "a", "b"))
     assert candidate.replica.election_timeout == FLOOR
 
 
-def test_a_cluster_whose_round_trip_is_longer_than_the_floor_finds_a_leader_and_keeps_it() -> None:
-    cluster = Cluster()
+def test_cluster_with_a_round_trip_above_the_floor_keeps_a_leader() -> None:
+    cluster = RaftCluster()
     delayed: list[tuple[float, object]] = []
     leaders: list[str] = []
     trip = 0.5

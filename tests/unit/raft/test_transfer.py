@@ -1,4 +1,4 @@
-"""Rules H of the core (rules 87-90): handing leadership over on purpose."""
+"""Tests of leadership transfer (rules 87-90)."""
 
 import msgspec
 import pytest
@@ -6,20 +6,18 @@ import pytest
 from coordd.messages.peer import AppendEntries, RequestVote, TimeoutNow, VoteResponse
 from coordd.raft import events
 from coordd.raft.output import Accepted, Output, Refusal, Role
-from tests.unit.raft.builders import accepted, grant, order, refusal, request
-from tests.unit.raft.cluster import Cluster, member, sid, with_leader
-
-T = 0.3
+from tests.unit.raft.builders import accepted, ack, timeout_now, vote_granted, vote_refused, vote_request
+from tests.unit.raft.cluster import RaftCluster, T, member, sid, with_leader
 
 
-def transfer(cluster: Cluster, target: str | None = None, leader: str = "a") -> Output:
+def transfer(cluster: RaftCluster, target: str | None = None, leader: str = "a") -> Output:
     return cluster.step(leader, events.TransferRequested(sid(target) if target else None))
 
 
 def test_rule_87_up_to_date_target_gets_timeout_now_at_once() -> None:
     cluster, leader = with_leader()
     assert transfer(cluster, "b").transfer == "b"
-    assert cluster.sent(TimeoutNow) == [order(1, "a", "b")]
+    assert cluster.sent(TimeoutNow) == [timeout_now(1, "a", "b")]
     cluster.settle()
     assert (cluster["b"].role, leader.role, leader.replica.leader) == (Role.LEADER, Role.FOLLOWER, "b")
     assert cluster["b"].replica.term == 2
@@ -39,15 +37,15 @@ def test_rule_87_lagging_target_gets_timeout_now_once_its_log_is_durable() -> No
     assert cluster["b"].role is Role.LEADER
 
 
-def test_rule_87_the_order_is_given_once() -> None:
+def test_rule_87_timeout_now_is_sent_once() -> None:
     cluster, _ = with_leader()
     transfer(cluster, "b")
     cluster.heartbeat("a")
-    cluster.receive(accepted(cluster, "a", "b", 1))
+    ack(cluster, "b", 1)
     assert len(cluster.sent(TimeoutNow)) == 1
 
 
-def test_rule_87_no_proposals_meanwhile() -> None:
+def test_rule_87_proposals_are_refused_during_a_transfer() -> None:
     cluster, leader = with_leader()
     cluster.isolate("b")
     cluster.propose("a", "x")
@@ -56,7 +54,7 @@ def test_rule_87_no_proposals_meanwhile() -> None:
     assert leader.replica.log.last == 2
 
 
-def test_rule_87_89_it_is_given_up_after_an_election_timeout_and_proposals_are_taken_again() -> None:
+def test_rule_87_89_transfer_is_aborted_after_an_election_timeout() -> None:
     cluster, leader = with_leader()
     cluster.isolate("b")
     transfer(cluster, "b")
@@ -64,25 +62,25 @@ def test_rule_87_89_it_is_given_up_after_an_election_timeout_and_proposals_are_t
     assert cluster.propose("a", "x").proposal is Refusal.TRANSFERRING
     cluster.run(T * 0.3)
     assert leader.role is Role.LEADER
-    assert "transfer failed" in leader.facts
+    assert "transfer failed" in leader.log_events
     assert cluster.propose("a", "x").proposal == Accepted(2, 1, 1)
     assert transfer(cluster, "c").transfer == "c"
 
 
 @pytest.mark.parametrize("target", ["a", "d", "z"])
-def test_rule_87_the_target_is_another_voter(target: str) -> None:
-    """consul#7031: a learner can't lead."""
+def test_rule_87_target_must_be_another_voter(target: str) -> None:
+    """See consul#7031 for a transfer to a learner."""
     cluster, leader = with_leader(learners=("d",))
     assert transfer(cluster, target).transfer is Refusal.NO_TARGET
     assert leader.leading.transfer is None
 
 
-def test_only_a_leader_hands_over() -> None:
+def test_follower_refuses_a_transfer() -> None:
     cluster, _ = with_leader()
     assert transfer(cluster, "c", "b").transfer is Refusal.NOT_LEADER
 
 
-def test_a_second_transfer_to_the_same_target_is_the_same_one_to_another_is_refused() -> None:
+def test_second_transfer_is_accepted_only_for_the_same_target() -> None:
     cluster, leader = with_leader()
     cluster.isolate("b")
     transfer(cluster, "b")
@@ -94,22 +92,21 @@ def test_a_second_transfer_to_the_same_target_is_the_same_one_to_another_is_refu
     assert leader.leading.transfer is deadline, "not prolonged"
 
 
-def test_rule_90_without_a_target_the_follower_that_has_most_is_chosen() -> None:
+def test_rule_90_default_target_has_the_longest_log() -> None:
     cluster, _ = with_leader()
     cluster.propose("a", "x")
-    cluster.receive(accepted(cluster, "a", "b", 2))
+    ack(cluster, "b", 2)
     assert transfer(cluster).transfer == "b"
 
 
 def test_rule_90_silent_and_resyncing_followers_are_not_chosen() -> None:
-    cluster, leader = with_leader(tuple("abcde"), ("f",))
+    cluster, leader = with_leader("abcde", ("f",))
     cluster.propose("a", "x")
     cluster.persist("a")
-    cluster.receive(accepted(cluster, "a", "e", 2))
+    ack(cluster, "e", 2)
     cluster.advance(2 * T)
     cluster.receive(msgspec.structs.replace(accepted(cluster, "a", "d", 2, refilling=True), boot=2))
-    for name in "bc":
-        cluster.receive(accepted(cluster, "a", name, 1))
+    ack(cluster, "bc", 1)
     assert transfer(cluster).transfer == "c"
     assert leader.leading.transfer is not None
 
@@ -121,71 +118,71 @@ def test_rule_87_111_resyncing_target_gets_no_timeout_now() -> None:
     assert cluster.sent(TimeoutNow) == []
 
 
-# --- the campaign by order (rule 88) ----------------------------------------------------------------------------------
+# --- the target's campaign (rule 88) ---
 
 
-def test_rule_88_the_target_skips_the_pre_vote_and_overrides_stickiness() -> None:
+def test_rule_88_target_skips_the_pre_vote_and_overrides_stickiness() -> None:
     cluster, _ = with_leader()
-    cluster.receive(order(1, "a", "b"))
+    cluster.receive(timeout_now(1, "a", "b"))
     assert (cluster["b"].role, cluster["b"].replica.term) == (Role.CANDIDATE, 2)
     assert cluster.sent(RequestVote) == [], "not before the vote is durable"
     cluster.persist("b")
-    asked = cluster.sent(RequestVote)
-    assert [(m.receiver, m.pre, m.transfer) for m in asked] == [("a", False, True), ("c", False, True)]
+    requests = cluster.sent(RequestVote)
+    assert [(m.receiver, m.pre, m.transfer) for m in requests] == [("a", False, True), ("c", False, True)]
     cluster.deliver(RequestVote, receiver="c")
     cluster.persist("c")
-    assert cluster.sent(VoteResponse) == [grant(2, "c", "b")]
+    assert cluster.sent(VoteResponse) == [vote_granted(2, "c", "b")]
 
 
-def test_rule_88_the_order_is_good_for_one_try() -> None:
+def test_rule_88_timeout_now_is_valid_for_one_campaign() -> None:
     cluster, _ = with_leader()
-    cluster.receive(order(1, "a", "b"))
+    cluster.receive(timeout_now(1, "a", "b"))
     cluster.campaign("b")
-    assert cluster.sent(RequestVote) == [], "nobody was asked yet: the vote is still on its way to the disk"
+    assert cluster.sent(RequestVote) == [], "the own vote is not durable yet"
     cluster.persist("b")
     cluster.network.clear()
     cluster.campaign("b")
     assert [(m.pre, m.transfer) for m in cluster.sent(RequestVote)] == [(True, False)] * 2
     cluster.network.clear()
-    cluster.stand("b")
+    cluster.make_candidate("b")
     assert [(m.pre, m.transfer) for m in cluster.sent(RequestVote)] == [(False, False)] * 2
 
 
 def test_rule_88_timeout_now_is_forgotten_on_becoming_a_follower_again() -> None:
     cluster, _ = with_leader()
-    cluster.receive(order(1, "a", "b"))
-    cluster.receive(refusal(2, "a", "b"))
-    cluster.receive(refusal(2, "c", "b"))
+    cluster.receive(timeout_now(1, "a", "b"))
+    cluster.receive(vote_refused(2, "a", "b"))
+    cluster.receive(vote_refused(2, "c", "b"))
     assert cluster["b"].role is Role.FOLLOWER
-    cluster.stand("b")
+    cluster.make_candidate("b")
     assert not any(m.transfer for m in cluster.sent(RequestVote) if m.term > 2)
 
 
 def test_rule_88_forced_vote_request_is_still_checked_against_the_log() -> None:
     cluster, leader = with_leader()
-    cluster.receive(request(2, "b", "a", (0, 0), transfer=True))
+    cluster.receive(vote_request(2, "b", "a", (0, 0), transfer=True))
     cluster.persist("a")
-    assert cluster.sent(VoteResponse) == [refusal(2, "a", "b")]
+    assert cluster.sent(VoteResponse) == [vote_refused(2, "a", "b")]
     assert leader.role is Role.FOLLOWER
 
 
-def test_rule_87_the_target_does_not_campaign_while_it_installs_a_snapshot_or_as_a_learner() -> None:
+def test_rule_87_learner_and_installing_follower_ignore_timeout_now() -> None:
     cluster, _ = with_leader(learners=("d",))
     cluster["b"].replica.installing = True
     for name in "bd":
-        cluster.receive(order(1, "a", name))
+        cluster.receive(timeout_now(1, "a", name))
         assert cluster.role(name) is Role.FOLLOWER
     assert cluster.network == []
 
 
-# --- every way out (rule 89) ------------------------------------------------------------------------------------------
+# --- aborted transfers (rule 89) ---
 
 
-def test_rule_89_stepping_down_ends_it() -> None:
+def test_rule_89_stepping_down_aborts_the_transfer() -> None:
     cluster, leader = with_leader()
     cluster.isolate("b")
     transfer(cluster, "b")
-    cluster.receive(request(5, "c", "a", (9, 9), transfer=True))
+    cluster.receive(vote_request(5, "c", "a", (9, 9), transfer=True))
     assert leader.role is Role.FOLLOWER
     cluster.heal()
     cluster.elect("a")
@@ -193,7 +190,7 @@ def test_rule_89_stepping_down_ends_it() -> None:
     assert isinstance(cluster.propose("a", "x").proposal, Accepted)
 
 
-def test_rule_89_a_target_that_is_gone_ends_it() -> None:
+def test_rule_89_removal_of_the_target_aborts_the_transfer() -> None:
     cluster, leader = with_leader()
     cluster.propose("a", "x")
     transfer(cluster, "b")
@@ -209,7 +206,7 @@ def test_rule_89_a_target_that_is_gone_ends_it() -> None:
 
 
 def test_membership_change_in_progress_continues_during_a_transfer() -> None:
-    cluster, leader = with_leader(tuple("abcd"))
+    cluster, leader = with_leader("abcd")
     cluster.step("a", events.ChangeRequested(events.RemoveServers((sid("d"),))))
     transfer(cluster, "b")
     cluster.settle()

@@ -32,7 +32,7 @@ from coordd.raft.replica import Replica
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
 from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Term
-from tests.unit.raft.server import Server, runs_of
+from tests.unit.raft.server import RaftServer, runs_of
 
 __all__ = ["NOW", "freeze", "numbers_sessions", "renamed", "thaw"]
 
@@ -57,7 +57,7 @@ MEASURES = {"settings", "rng", "out", "timing", "freshness"}
 """Fields on which no safety rests. They are new in every step."""
 
 
-def freeze(server: Server, elapsed: float | None, left: float, kinds: Mapping[str, int]) -> bytes:
+def freeze(server: RaftServer, elapsed: float | None, left: float, kinds: Mapping[str, int]) -> bytes:
     """Return the server as bytes after `elapsed` seconds, or after a long time.
 
     `left` says how many seconds may pass until the search ends, and `kinds` which events it has. The
@@ -73,13 +73,13 @@ def freeze(server: Server, elapsed: float | None, left: float, kinds: Mapping[st
     return buffer.getvalue()
 
 
-def thaw(frozen: bytes, core: Raft, names: Mapping[str, str] | None = None) -> Server:
+def thaw(frozen: bytes, core: Raft, names: Mapping[str, str] | None = None) -> RaftServer:
     """Return the server of these bytes, with other names if some are given. It takes `core` over,
     whatever that was before."""
     own, replica = pickle.loads(frozen)
     if names:
         own, replica = renamed((own, replica), names)
-    server = Server.__new__(Server)
+    server = RaftServer.__new__(RaftServer)
     vars(server).update(own, raft=core)
     settings = core.replica.settings
     timing = Timing(settings.election_timeout, settings.max_election_timeout, settings.heartbeat_interval)
@@ -135,7 +135,7 @@ def _limits(settings: RaftSettings) -> dict[str, tuple[float, ...]]:
 # --- numbers, and what makes no difference ----------------------------------------------------------------------------
 
 
-def _renumber(server: Server) -> None:
+def _renumber(server: RaftServer) -> None:
     r, done, finished = server.replica, server.replica.persisted, server.finished
     r.votes = dict(sorted(r.votes.items()))
     r.sequence, r.persisted = r.sequence - done, 0
@@ -151,9 +151,9 @@ def _renumber(server: Server) -> None:
     server.handed, server.finished = server.handed - finished, 0
 
 
-def _leave_out(server: Server, kinds: Mapping[str, int]) -> None:
+def _leave_out(server: RaftServer, kinds: Mapping[str, int]) -> None:
     r, leading = server.replica, server.replica.leading
-    server.deadline, server.facts, server.reads = 0, [], {}
+    server.deadline, server.log_events, server.reads = 0, [], {}
     r.campaign_began = NOW
     # A server without a state counts the timers that ring in vain. Any number may have rung before.
     r.timeouts_without_leader = 7 if r.stateless else 0

@@ -7,7 +7,7 @@ from coordd.raft.output import Role
 from coordd.raft.quorum import VoterSets
 from coordd.types import Index, ServerId, Term
 from tests.correctness.model_check.raft.frozen import NOW
-from tests.unit.raft.server import Server
+from tests.unit.raft.server import RaftServer
 
 __all__ = ["History", "View", "check_durable", "view_of"]
 
@@ -37,7 +37,7 @@ class View(NamedTuple):
     """Reads that it has sent on to its leader."""
 
 
-def view_of(server: Server) -> View:
+def view_of(server: RaftServer) -> View:
     r, log, disk = server.replica, server.replica.log, server.disk
     assert r.reported <= max(disk.last, disk.applied), f"{server.id} applies {r.reported}, but its disk has {disk.last}"
     return View(

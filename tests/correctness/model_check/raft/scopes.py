@@ -20,12 +20,12 @@ from coordd.messages.peer import (
 )
 from coordd.raft import events
 from coordd.raft.output import Role
-from tests.unit.raft.cluster import Cluster, member, sid
+from tests.unit.raft.cluster import RaftCluster, member, sid
 
 __all__ = ["ACTIONS", "SCOPES", "WAIT", "Action", "Scope"]
 
 Action = tuple[object, ...]
-"""The name of a method of `Cluster`, and its arguments behind the server's name."""
+"""The name of a method of `RaftCluster`, and its arguments behind the server's name."""
 
 WAIT = 0.1
 """Seconds that pass in one `wait`."""
@@ -55,16 +55,16 @@ ACTIONS: dict[str, list[Action]] = {
 """The events of each kind. `tick`: a timer rings, of an election or of a leader's heartbeat."""
 
 
-def _elect(cluster: Cluster) -> None:
+def _elect(cluster: RaftCluster) -> None:
     cluster.elect("a")
 
 
-def _join(cluster: Cluster) -> None:
+def _join(cluster: RaftCluster) -> None:
     cluster.elect("a")
     cluster.add("d", empty=True)
 
 
-def _stand_by(cluster: Cluster) -> None:
+def _stand_by(cluster: RaftCluster) -> None:
     """Server d may take the place of a voter. The leader has a lease, but b has missed its heartbeats, so
     its election timer rings."""
     _join(cluster)
@@ -79,7 +79,7 @@ def _stand_by(cluster: Cluster) -> None:
     cluster.heal()
 
 
-def _half_known(cluster: Cluster) -> None:
+def _half_known(cluster: RaftCluster) -> None:
     """Server b has the last entry, c has not, and only a knows that it is committed."""
     cluster.elect("a")
     cluster.isolate("c")
@@ -88,32 +88,32 @@ def _half_known(cluster: Cluster) -> None:
     cluster.deliver(AppendEntries)
     cluster.persist("b")
     cluster.deliver(AppendResponse)
-    cluster.invalidate()
+    cluster.drop()
     cluster.heal()
 
 
-def _rival_entries(cluster: Cluster) -> None:
+def _rival_entries(cluster: RaftCluster) -> None:
     """The last entries of a and b are of different terms, and c has neither (figure 8 of the Raft paper)."""
     cluster.elect("a")
     cluster.propose("a", "x")
     cluster.persist("a")
-    cluster.invalidate()
+    cluster.drop()
     cluster.isolate("a")
     cluster.campaign("b")
     while cluster.role("b") is not Role.LEADER:
         cluster.deliver((RequestVote, VoteResponse))
         cluster.persist("b")
         cluster.persist("c")
-    cluster.invalidate()
+    cluster.drop()
     cluster.heal()
     cluster.heartbeat("b")
     cluster.deliver(Heartbeat, "b", "a")
-    cluster.invalidate()
+    cluster.drop()
     for name in "abc":
         cluster.persist(name)
 
 
-def _one_behind(cluster: Cluster) -> None:
+def _one_behind(cluster: RaftCluster) -> None:
     """Server c lacks a committed entry."""
     cluster.elect("a")
     cluster.isolate("c")
@@ -133,7 +133,7 @@ class Scope(NamedTuple):
     """
     long: Mapping[str, int]
     """The budgets of `python -m tests.correctness.model_check.raft`, where each can be changed."""
-    begin: Callable[[Cluster], None] = _elect
+    begin: Callable[[RaftCluster], None] = _elect
     lost: tuple[type[RaftMessage], ...] = ()
     """Messages that never arrive, which keeps the search small."""
     late_writes: bool = False

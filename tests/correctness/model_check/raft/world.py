@@ -37,7 +37,7 @@ from tests.correctness.model_check.raft.frozen import NOW, freeze, numbers_sessi
 from tests.correctness.model_check.raft.history import History, View, check_durable, view_of
 from tests.correctness.model_check.raft.scopes import ACTIONS, WAIT, Action, Scope
 from tests.unit.raft.checks import Checks
-from tests.unit.raft.cluster import Cluster, Server
+from tests.unit.raft.cluster import RaftCluster, RaftServer
 
 __all__ = ["ALL", "State", "World"]
 
@@ -59,8 +59,8 @@ class _Shortest:
         return 0.0
 
 
-class _Room(Cluster):
-    def timers_of(self, server: Server) -> Rng:
+class _Room(RaftCluster):
+    def timers_of(self, server: RaftServer) -> Rng:
         return _Shortest()
 
     def restore_state(self, name: str, index: Index) -> None:
@@ -278,7 +278,7 @@ class World:
             self._sources.append(thing)
         return number
 
-    def _number(self, server: Server, waits: int) -> int:
+    def _number(self, server: RaftServer, waits: int) -> int:
         """Return the number of a server that will wait so often until the search ends."""
         vars(server)["waits"] = waits
         step = WAIT * self._scope.clocks.get(str(server.id), 1.0)
@@ -311,10 +311,10 @@ class World:
             return Move(label, arg, -1, error=f"{type(error).__name__}: {error}")
         return Move(label, arg if received else 0, after, self._sent(), answers)
 
-    def _do_duties(self, server: Server) -> None:
+    def _do_duties(self, server: RaftServer) -> None:
         room, name, busy = self._room, str(server.id), True
         while busy:
-            busy = room.announce_snapshots(name) | room.finish_snapshot(name, tell_sender=False)
+            busy = room.announce_snapshots(name) | room.finish_snapshot(name, notify_sender=False)
             if "compact" in self._budgets:
                 busy |= room.apply(name)
             if server.jobs and not self._scope.late_writes:
