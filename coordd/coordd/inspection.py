@@ -190,7 +190,7 @@ def _opened(path: Path) -> Iterator[sqlite3.Connection]:
         with closing(_connect(path)) as connection:
             yield connection
     except sqlite3.DatabaseError as error:
-        raise ConfigError(f"{path} can't be read as one of a server's files: {error}") from error
+        raise ConfigError(f"{path} is not a readable server database: {error}") from error
 
 
 def _connect(path: Path) -> sqlite3.Connection:

@@ -204,8 +204,8 @@ class Authorizer:
     def _levels(self) -> Iterator[Level | None]:
         yield self._default
         yield from self._whole.values()
-        for one in (self._exact, self._prefix):
-            for levels in one.values():
+        for table in (self._exact, self._prefix):
+            for levels in table.values():
                 yield from levels.values()
 
     def _longest(self, resource: str, name: str) -> Level | None:
@@ -237,8 +237,8 @@ def _grants(level: Level | None, access: Access) -> bool:
     return level == "write" or (access == "read" and (level == "read" or level == "list"))
 
 
-def _stronger(one: Level | None, other: Level) -> Level:
-    return other if one is None else max(one, other, key=LEVELS.index)
+def _stronger(known: Level | None, other: Level) -> Level:
+    return other if known is None else max(known, other, key=LEVELS.index)
 
 
 def _fold(resource: str, name: str) -> str:

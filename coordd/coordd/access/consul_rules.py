@@ -49,7 +49,7 @@ def translate_rules(text: str) -> Translated:
                 merged[part] = _level(part, value)
         elif part.removesuffix("_prefix") in RESOURCES:
             names = merged.setdefault(part, {})
-            for name, rule in _named(part, value):
+            for name, rule in _named_rules(part, value):
                 if part.startswith("service") and (intentions := _field(rule, "intentions")):
                     _level(f"{part} intentions", intentions)
                 level = _level(part, _field(rule, "policy"))
@@ -76,12 +76,12 @@ def _document(text: str) -> dict[str, Any]:
         return {}
     as_json = text.lstrip().startswith("{")
     try:
-        return dict(json.loads(text, object_pairs_hook=_collected) if as_json else read_hcl(text))
+        return dict(json.loads(text, object_pairs_hook=_collect_duplicates) if as_json else read_hcl(text))
     except (ValueError, RecursionError) as error:
         raise InvalidError(f"{_FAILED}{error}") from error
 
 
-def _collected(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _collect_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Keep all values of a name that is repeated in a JSON object, as HCL does with several blocks."""
     merged: dict[str, Any] = {}
     for name, value in pairs:
@@ -93,7 +93,7 @@ def _blocks(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def _named(part: str, value: object) -> Iterator[tuple[str, object]]:
+def _named_rules(part: str, value: object) -> Iterator[tuple[str, object]]:
     """Yield the names and rules under one word, which may be a list of blocks or one object."""
     for block in _blocks(value):
         if not isinstance(block, dict):

@@ -68,7 +68,7 @@ def reason_of(explained: ExplainedTokens, token: ExplainedToken, resource: str, 
         default = "deny" if resource == "acl" else explained.default
         return Reason(allowed, f"none of its rules speaks of it, and the default is {default}")
     speaking = [
-        source.source for source in token.sources if _says(source, deciding.part, deciding.name, deciding.level)
+        source.source for source in token.sources if _has_rule(source, deciding.part, deciding.name, deciding.level)
     ]
     rule = f'{deciding.part} "{deciding.name}"' if resource in RESOURCES else deciding.part
     return Reason(allowed, f"{rule} = {deciding.level}, by {' and '.join(speaking)}")
@@ -87,18 +87,20 @@ def _by_ranges(
     if Authorizer(others, default=explained.default).allows(resource, name, access):
         return []
     return [
-        source for source, one in rules.items() if Authorizer([Rules(ranges=one.ranges)]).allows(resource, name, access)
+        source
+        for source, parsed in rules.items()
+        if Authorizer([Rules(ranges=parsed.ranges)]).allows(resource, name, access)
     ]
 
 
-def _says(source: Source, part: str, name: str, level: object) -> bool:
+def _has_rule(source: Source, part: str, name: str, level: object) -> bool:
     rules = parse_rules(source.rules) if source.rules else Rules()
     if part in WHOLES:
         return rules.whole.get(part) == level
     levels = rules.prefix if part.endswith("_prefix") else rules.exact
     return any(
-        one == level and written.lower() == name.lower()
-        for written, one in levels.get(part.removesuffix("_prefix"), {}).items()
+        granted == level and written.lower() == name.lower()
+        for written, granted in levels.get(part.removesuffix("_prefix"), {}).items()
     )
 
 
@@ -111,9 +113,9 @@ def losses(explained: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss
         old = [source.rules for source in token.sources if source.policy == policy]
         if not old or token.management:
             continue
-        sources = [Source(one.source, one.policy, rules) if one.policy == policy else one for one in token.sources]
+        sources = [Source(old.source, old.policy, rules) if old.policy == policy else old for old in token.sources]
         before, after = _authorizer(explained, token.sources), _authorizer(explained, sources)
-        for resource, name in _spoken_of([*old, rules]):
+        for resource, name in _mentioned_names([*old, rules]):
             for access in get_args(Access):
                 could, can = (version.allows(resource, name, access) for version in (before, after))
                 if could != can:
@@ -122,7 +124,7 @@ def losses(explained: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss
                     yield Loss(token.accessor, token.description, change, f"{resource}:{access}{on}")
 
 
-def _spoken_of(strings: Iterable[str]) -> list[tuple[str, str]]:
+def _mentioned_names(strings: Iterable[str]) -> list[tuple[str, str]]:
     """Return all resources and names that occur in these rules, each once."""
     mentioned: dict[tuple[str, str], None] = {}
     for rules in [parse_rules(text) for text in strings if text]:

@@ -75,7 +75,7 @@ def check_config(text: str) -> dict[str, Any]:
         name = _NAMES.get(key.lower(), "")
         if name in _LISTS and isinstance(value, str):
             value = [value]
-        if name in config or not _fits(name, value):
+        if name in config or not _is_valid_setting(name, value):
             known = ", ".join(_NAMES.values())
             raise InvalidError(f"Invalid Auth Method: {key[:64]!a} is unknown or of a wrong type; known are {known}")
         config[name] = value
@@ -88,7 +88,7 @@ def check_config(text: str) -> dict[str, Any]:
     return config
 
 
-def _fits(name: str, value: object) -> bool:
+def _is_valid_setting(name: str, value: object) -> bool:
     if name in _LISTS:
         return value is None or (isinstance(value, list) and all(isinstance(item, str) for item in value))
     if name in _MAPS:
@@ -191,7 +191,7 @@ def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> B
     for rule in rules:
         if rule.selector and not compile_expression(rule.selector, SELECTOR_SHAPE)(document):
             continue
-        name = _filled(rule.bind_name, who.value)
+        name = _substitute(rule.bind_name, who.value)
         if not name or name == GLOBAL_MANAGEMENT:
             continue
         if rule.bind_type == "policy":
@@ -214,7 +214,7 @@ def can_be_filled(bind_type: str, template: str, config: str) -> bool:
     return (_IDENTITY if bind_type in ("service", "node") else _LINK).fullmatch(name) is not None
 
 
-def _filled(template: str, values: Mapping[str, str]) -> str:
+def _substitute(template: str, values: Mapping[str, str]) -> str:
     """Substitute the variables in a name. Return "" if a value is missing or has characters that
     are invalid in a name, so that a claim can't inject a broader binding."""
     for name in _VARIABLE.findall(template):

@@ -4,7 +4,7 @@
 loop is closed, the client moves to the loop of the next request, with new connections.
 
 The protocol is in `core.py`. This module waits for sockets and for the next deadline, and then
-calls `_turn`, which does all that is due and passes results to the futures of the callers.
+calls `_run_once`, which does all that is due and passes results to the futures of the callers.
 """
 
 import asyncio
@@ -82,11 +82,11 @@ class AsyncClient(AsyncRequests):
         self._known: Mapping[str, str] = {}
         self._context: Context | None = None
         self._links: AllLinks | None = None
-        self._if_forgotten: weakref.finalize[[], AsyncClient] | None = None
+        self._finalizer: weakref.finalize[[], AsyncClient] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._soon = False
+        self._is_scheduled = False
         self._woken: list[Connection] = []
         """Connections whose descriptors became ready since the last iteration."""
         self._closed = False
@@ -107,25 +107,25 @@ class AsyncClient(AsyncRequests):
 
     async def __aexit__(self, *exception: object) -> None:
         try:
-            for farewell in [] if self._closed else self._core.farewells():
+            for unregister in [] if self._closed else self._core.unregister_requests():
                 with suppress(CoorddError):
-                    await self.ask(farewell)
+                    await self.ask(unregister)
         finally:
             self.close()
 
     @property
     def token(self) -> str:
         """The default token for requests. A subscription keeps the token it was created with."""
-        return self._core.first.token
+        return self._core.root.token
 
     @token.setter
     def token(self, token: str) -> None:
-        self._core.first.token = token
+        self._core.root.token = token
 
     @property
     def connected(self) -> frozenset[str]:
         """Addresses of the connected servers."""
-        return frozenset(self._core.first.servers.up)
+        return frozenset(self._core.root.servers.up)
 
     @property
     def has_used_groups(self) -> bool:
@@ -141,17 +141,17 @@ class AsyncClient(AsyncRequests):
     def cluster_id(self) -> str:
         """The cluster id, or "" until a server has reported it. Set it to the id saved from an
         earlier run to keep a single server of another cluster from being trusted."""
-        return self._core.first.servers.cluster_id
+        return self._core.root.servers.cluster_id
 
     @cluster_id.setter
     def cluster_id(self, cluster_id: str) -> None:
-        self._core.first.servers.cluster_id = cluster_id
+        self._core.root.servers.cluster_id = cluster_id
 
     def also_ask(self, servers: Mapping[str, str]) -> None:
         """Add servers of the cluster, as numeric address → public key. They are used until a server
         has sent the list of all servers."""
-        self._core.first.servers.remember(servers)
-        self._turn_soon()
+        self._core.root.servers.remember(servers)
+        self._run_soon()
 
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError."""
@@ -174,14 +174,14 @@ class AsyncClient(AsyncRequests):
             if self._timer is not None:
                 self._timer.cancel()
             for call in calls:
-                self._end(call.context, TransportError("this client was closed"))
+                self._deliver(call.context, TransportError("this client was closed"))
             for subscription in subscriptions:
                 if isinstance(subscription.context, asyncio.Queue):
                     subscription.context.put_nowait(TransportError("this client was closed"))
                 else:
-                    self._end(subscription.context, TransportError("this client was closed"))
-        if self._links is not None and self._context is not None and self._if_forgotten is not None:
-            self._if_forgotten.detach()
+                    self._deliver(subscription.context, TransportError("this client was closed"))
+        if self._links is not None and self._context is not None and self._finalizer is not None:
+            self._finalizer.detach()
             self._links.close()
             close_context(self._context)
 
@@ -192,23 +192,23 @@ class AsyncClient(AsyncRequests):
         future: asyncio.Future[ReplyBody] = loop.create_future()
         timeout = (self.timeout if ask.timeout is None else ask.timeout) + ask.wait
         now = settings.clock()
-        call = self._core.first.new_call(
+        call = self._core.root.new_call(
             ask.body,
             now,
             timeout=timeout,
-            patience=PATIENCE_SECONDS + ask.wait,
+            attempt_timeout=PATIENCE_SECONDS + ask.wait,
             numbered=ask.numbered,
             token=ask.token,
             server=ask.server,
             context=future,
         )
         self._core.start(call, now)
-        self._turn_soon()
+        self._run_soon()
         try:
             return watched(ask, self.renewer.refused).result(await future)
         except asyncio.CancelledError:
             self._core.cancel(call)
-            self._turn_soon()
+            self._run_soon()
             raise
         finally:
             del call, future  # its exception refers to this frame: the cycle would keep the request in memory
@@ -234,16 +234,16 @@ class AsyncClient(AsyncRequests):
 
     def _submit(self, body: Body, context: object, token: str, timeout: float) -> None:
         now, numbered = settings.clock(), isinstance(body, Write) and not body.client
-        call = self._core.first.new_call(
+        call = self._core.root.new_call(
             body, now, timeout=timeout, numbered=numbered, or_once=True, token=token, context=context
         )
         self._core.start(call, now)
-        self._turn_soon()
+        self._run_soon()
 
     async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109  it travels with the request
         """Check that the server that would take new subscriptions is up to date. Raises: as `ask`;
         also NotFoundError if this client has no subscription there yet."""
-        server = self._core.first.servers.choose(settings.clock(), leading=False)
+        server = self._core.root.servers.choose(settings.clock(), leading=False)
         if server is None:
             raise NoLeaderError("no server can be reached")
         await self.ask(request_types.request(Keepalive(), timeout, server))
@@ -264,7 +264,7 @@ class AsyncClient(AsyncRequests):
         self._begin()
         views: asyncio.Queue[View | CoorddError] = asyncio.Queue()
         subscription = self._core.subscribe(query, settings.clock(), token=token, context=views, freshness=freshness)
-        self._turn_soon()
+        self._run_soon()
         try:
             while True:
                 view = await views.get()
@@ -273,11 +273,11 @@ class AsyncClient(AsyncRequests):
                 yield view
                 del view  # it may be large, and the next one far away
                 self._core.taken(subscription, settings.clock())
-                self._turn_soon()
+                self._run_soon()
         finally:
             self._core.unsubscribe(subscription, settings.clock())
             if not self._closed:
-                self._turn_soon()
+                self._run_soon()
 
     def listen(
         self, query: Query, then: Callable[[Delta | View | CoorddError], None], *, token: str
@@ -289,12 +289,12 @@ class AsyncClient(AsyncRequests):
         """
         self._begin()
         subscription = self._core.subscribe(query, settings.clock(), token=token, context=then, raw=True)
-        self._turn_soon()
+        self._run_soon()
 
         def unsubscribe() -> None:
             subscription.context = None
             self._core.unsubscribe(subscription, settings.clock())
-            self._turn_soon()
+            self._run_soon()
 
         return unsubscribe
 
@@ -315,18 +315,18 @@ class AsyncClient(AsyncRequests):
             if not self._loop.is_closed():
                 raise TransportError("this client belongs to another event loop: create one client per loop")
             self._leave_loop()
-            self._core.begin_anew(settings.clock())
-            self._timer, self._soon = None, False
+            self._core.reset(settings.clock())
+            self._timer, self._is_scheduled = None, False
         self._loop = loop
         self._context = open_context()
         # If the client is never closed, the garbage collector may destroy the context before its sockets.
         # That would wait for the sockets forever, so a thread does it.
         ending = threading.Thread(target=self._context.term, name="coordd-forgotten", daemon=True)
-        self._if_forgotten = weakref.finalize(self, ending.start)
-        self._if_forgotten.atexit = False
+        self._finalizer = weakref.finalize(self, ending.start)
+        self._finalizer.atexit = False
         self._links = AllLinks(self._core, self._context, generate(), self._watch, self._unwatch, self._connector)
         self.renewer.resume()
-        self._turn_soon()
+        self._run_soon()
 
     def _watch(self, connection: Connection) -> None:
         if self._loop is not None:
@@ -336,39 +336,39 @@ class AsyncClient(AsyncRequests):
         if self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(connection.poll_target)
 
-    def _turn_soon(self) -> None:
-        """Schedule one `_turn` for all requests made in this loop iteration."""
-        if not self._soon and self._loop is not None and not self._closed:
-            self._soon = True
-            self._loop.call_soon(self._turn)
+    def _run_soon(self) -> None:
+        """Schedule one `_run_once` for all requests made in this loop iteration."""
+        if not self._is_scheduled and self._loop is not None and not self._closed:
+            self._is_scheduled = True
+            self._loop.call_soon(self._run_once)
 
     def _woken_by(self, connection: Connection) -> None:
         self._woken.append(connection)
-        self._turn()
+        self._run_once()
 
-    def _turn(self) -> None:
-        self._soon = False
+    def _run_once(self) -> None:
+        self._is_scheduled = False
         if self._links is None or self._loop is None or self._closed:
             return
         woken, self._woken = self._woken, []
-        more = self._links.turn(settings.clock(), woken)
+        more = self._links.run_once(settings.clock(), woken)
         for subscription, view in self._core.take_views():  # first: a write's changes precede its reply
             if isinstance(subscription.context, asyncio.Queue):
                 subscription.context.put_nowait(view)
             elif subscription.context is not None:
-                self._end(subscription.context, view)
+                self._deliver(subscription.context, view)
                 if not isinstance(view, CoorddError):
                     self._core.taken(subscription, settings.clock())
-                    more = more or self._core.first.has_unsent or bool(self._core.groups)
+                    more = more or self._core.root.has_unsent or bool(self._core.groups)
         for call, result in self._core.take_completed():
-            self._end(call.context, result)
+            self._deliver(call.context, result)
         self._report_servers()
         if more:
-            self._turn_soon()
+            self._run_soon()
         self._set_timer(self._loop)
 
     def _set_timer(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Ensure that `_turn` runs by the next deadline. A timer that fires too early is kept:
+        """Ensure that `_run_once` runs by the next deadline. A timer that fires too early is kept:
         nearly every request moves the deadline, and resetting the timer each time costs more than a
         spurious wakeup."""
         deadline = self._links.next_deadline if self._links is not None else None
@@ -381,15 +381,15 @@ class AsyncClient(AsyncRequests):
 
     def _timer_ended(self) -> None:
         self._timer = None
-        self._turn()
+        self._run_once()
 
     def _report_servers(self) -> None:
-        known = self._core.first.servers.known
+        known = self._core.root.servers.known
         if self._on_servers is not None and known != self._known:
             self._known = dict(known)
             self._on_servers(self._known)
 
-    def _end(self, context: object, result: ReplyBody | CoorddError) -> None:
+    def _deliver(self, context: object, result: ReplyBody | CoorddError) -> None:
         if isinstance(context, asyncio.Future):
             if context.done():
                 return

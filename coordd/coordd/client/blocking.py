@@ -133,13 +133,13 @@ class Client(AnyClient):
     @property
     def connected(self) -> frozenset[str]:
         """Addresses of the connected servers, or of the agent."""
-        return frozenset(self._core.first.servers.up)
+        return frozenset(self._core.root.servers.up)
 
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError."""
-        for farewell in self._core.farewells() if not self._closing and self._thread.is_alive() else []:
+        for request in self._core.unregister_requests() if not self._closing and self._thread.is_alive() else []:
             with suppress(CoorddError):
-                self.ask(farewell)
+                self.ask(request)
         with self._lock:
             if self._closing:
                 return
@@ -166,11 +166,11 @@ class Client(AnyClient):
             timeout = (self.timeout if ask.timeout is None else ask.timeout) + ask.wait
             waiting = _Waiting(future, watched(ask, self.renewer.refused))
             try:
-                call = self._core.first.new_call(
+                call = self._core.root.new_call(
                     ask.body,
                     now,
                     timeout=timeout,
-                    patience=PATIENCE_SECONDS + ask.wait,
+                    attempt_timeout=PATIENCE_SECONDS + ask.wait,
                     numbered=ask.numbered,
                     token=ask.token,
                     server=ask.server,
@@ -181,7 +181,7 @@ class Client(AnyClient):
                 if future.set_running_or_notify_cancel():
                     future.set_exception(error)
             else:
-                future.add_done_callback(lambda done: self._given_up(call, done) if done.cancelled() else None)
+                future.add_done_callback(lambda done: self._on_cancelled(call, done) if done.cancelled() else None)
 
         self._hand_over(begin)
         return future
@@ -217,7 +217,7 @@ class Client(AnyClient):
         subscribed = Subscribed(self, callback)
         with self._lock:
             if self._views_thread is None:
-                self._views_thread = threading.Thread(target=self._show, name="coordd-views", daemon=True)
+                self._views_thread = threading.Thread(target=self._run_callbacks, name="coordd-views", daemon=True)
                 self._views_thread.start()
 
         def begin(now: float) -> None:
@@ -244,7 +244,7 @@ class Client(AnyClient):
             self._inbox.append(work)
             self._wakeup.wake()
 
-    def _given_up(self, call: Call, future: "Future[Any]") -> None:
+    def _on_cancelled(self, call: Call, future: "Future[Any]") -> None:
         def cancel(now: float) -> None:
             if self._core.cancel(call):  # otherwise `_end` completes the future, which is allowed only once
                 future.set_running_or_notify_cancel()  # or `concurrent.futures.wait` would wait forever
@@ -256,7 +256,7 @@ class Client(AnyClient):
         failure = TransportError("this client was closed")
         try:
             while not self._closing:
-                self._turn()
+                self._run_once()
         except Exception as error:
             failure = TransportError(f"this client has failed: {error!r}")
             with self._lock:
@@ -282,18 +282,18 @@ class Client(AnyClient):
         with self._lock:
             self._wakeup.close()
 
-    def _turn(self) -> None:
+    def _run_once(self) -> None:
         self._wakeup.clear()
         if self._closing:  # `clear` may have removed the wakeup of `close`
             return
         now = settings.clock()
         while self._inbox:
             self._inbox.popleft()(now)
-        more = self._links.turn(now, self._woken)
+        more = self._links.run_once(now, self._woken)
         self._deliver()
         deadline = self._links.next_deadline
-        pause = 0.0 if more else None if deadline is None else deadline - settings.clock()
-        self._woken = self._poller.poll(pause)
+        timeout = 0.0 if more else None if deadline is None else deadline - settings.clock()
+        self._woken = self._poller.poll(timeout)
 
     def _deliver(self) -> None:
         for call, result in self._core.take_completed():
@@ -303,7 +303,7 @@ class Client(AnyClient):
             if isinstance(subscribed, Subscribed):
                 self._views.put((subscribed, view))
 
-    def _show(self) -> None:
+    def _run_callbacks(self) -> None:
         while (item := self._views.get()) is not None:
             subscribed, view = item
             if subscribed.ended:

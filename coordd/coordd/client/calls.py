@@ -34,7 +34,7 @@ _MIN_BACKOFF = 0.02
 _MAX_BACKOFF = 0.25
 
 
-def pause_after(refusals: int, rng: random.Random) -> float:
+def retry_delay(refusals: int, rng: random.Random) -> float:
     return doubled(_MIN_BACKOFF, _MAX_BACKOFF, refusals) * rng.uniform(0.5, 1.0)
 
 
@@ -86,7 +86,7 @@ def require_forwardable(body: Body | LocalBody, server: str, datacenter: str) ->
         raise InvalidError(f"{name} can't be forwarded: connect to the servers of {datacenter} directly")
 
 
-def any_server_will_do(body: Body) -> bool:
+def follower_can_serve(body: Body) -> bool:
     """Return whether a follower can serve the request. Followers reject other requests with
     `not-leader`."""
     match body:
@@ -107,7 +107,7 @@ class Call(msgspec.Struct, eq=False):
     policy: Policy
     token: str
     deadline: float
-    patience: float
+    attempt_timeout: float
     """Seconds without an answer after which another server is tried as well. Doubles each time."""
     server: str = ""
     """The only server to ask, or "" for any."""
@@ -121,7 +121,7 @@ class Call(msgspec.Struct, eq=False):
     overdue: set[int] = set()
     """Open attempts that took too long, so that another server was tried."""
     tries: int = 0
-    doubt: RequestError | None = None
+    uncertainty: RequestError | None = None
     """Why a closed attempt may have taken effect, or None if certainly none has."""
     refusals: int = 0
     refusal: RequestError | None = None
@@ -139,7 +139,7 @@ class Call(msgspec.Struct, eq=False):
     @property
     def any_server(self) -> bool:
         """Return whether followers can answer too. Every server has a way to other datacenters."""
-        return bool(self.datacenter) or (type(self.body) is not Write and any_server_will_do(self.body))
+        return bool(self.datacenter) or (type(self.body) is not Write and follower_can_serve(self.body))
 
     @property
     def may_block(self) -> bool:
@@ -150,7 +150,7 @@ class Call(msgspec.Struct, eq=False):
 
     @property
     def may_have_taken_effect(self) -> bool:
-        return self.policy.has_effect and (self.doubt is not None or bool(self.attempts))
+        return self.policy.has_effect and (self.uncertainty is not None or bool(self.attempts))
 
     def awaits(self, server: str) -> bool:
-        return any(each == server and request not in self.overdue for request, each in self.attempts.items())
+        return any(address == server and request not in self.overdue for request, address in self.attempts.items())

@@ -39,16 +39,9 @@ from coordd.client.fleet import Fleet
 from coordd.client.placement import Placement
 from coordd.client.probes import Prober
 from coordd.client.sequencing import Numbering
-from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
+from coordd.client.servers import ASK_SECONDS, ClusterSwitch, ServerList
 from coordd.client.subscriptions import Subscription
-from coordd.errors import (
-    BusyError,
-    DeniedError,
-    InvalidError,
-    RequestError,
-    TransportError,
-    request_error,
-)
+from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError, request_error
 from coordd.messages.client import (
     AgentBeat,
     Body,
@@ -77,7 +70,7 @@ MAX_SUBSCRIPTIONS = 16_384
 PATIENCE_SECONDS = 1.0
 
 _REGISTER_SECONDS = 5.0
-_REGISTER_PAUSE_SECONDS = 600.0
+_REGISTER_BACKOFF_SECONDS = 600.0
 """How long after a rejected registration writes with `or_once` skip registering. While the servers
 are at their client limit, each attempt delays such a write by up to `_REGISTER_SECONDS`."""
 _REGISTER_DENIED_SECONDS = 30.0
@@ -87,7 +80,7 @@ _KEEPALIVE_SECONDS = 10.0
 _MAX_KEEPALIVE_SECONDS = 20.0
 """The interval in a large fleet."""
 _LIST_SECONDS = 30.0
-_LIST_HURRY_SECONDS = 0.5
+_LIST_RETRY_SECONDS = 0.5
 _LIST_LEADERLESS_SECONDS = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
@@ -118,13 +111,13 @@ class ClientCore:
         self._name = name
         self._numbering = Numbering()
         self._exchange = Exchange(self.servers, self._numbering, rng)
-        self._own: dict[Call, Callable[[Result, float], None]] = {}
+        self._callbacks: dict[Call, Callable[[Result, float], None]] = {}
         self._completed: list[tuple[Call, Result]] = []
-        self.complaints: deque[str] = deque(maxlen=16)
+        self.warnings: deque[str] = deque(maxlen=16)
         """Messages for the log. The shell takes them out."""
-        self._placement = Placement(self.servers, self._exchange, rng, self.complaints.append)
+        self._placement = Placement(self.servers, self._exchange, rng, self.warnings.append)
         self._subscriptions = self._placement.subscriptions
-        self._prober = Prober(self.servers, self._exchange, self._placement, self.start, self.complaints.append)
+        self._prober = Prober(self.servers, self._exchange, self._placement, self.start, self.warnings.append)
         self.watchdog = self._prober.watchdog
         self._registering = False
         self._unregistered_until = now
@@ -135,10 +128,10 @@ class ClientCore:
         # An agent forwards everything, so the servers' addresses are not needed.
         self._list_at = math.inf if self.servers.agent else now
         self._listed_at = now - _LIST_SECONDS
-        self._list_pause = _LIST_HURRY_SECONDS
+        self._list_backoff = _LIST_RETRY_SECONDS
         """Backoff for server list requests while no listed server is reachable."""
         self._keepalive_at = now + _KEEPALIVE_SECONDS
-        self._doubt = Doubt()
+        self._switch = ClusterSwitch()
         self._heartbeat_at = now
         """When the agent's last heartbeat was started."""
 
@@ -156,7 +149,7 @@ class ClientCore:
         """Return a core of the same client for another cluster."""
         return ClientCore(seeds, now, rng=self.rng, token=self.token, name=self._name, datacenter=datacenter)
 
-    # --- what the shell asks for -------------------------------------------------------------------------------------
+    # --- requests from the shell -------------------------------------------------------------------------------------
 
     def new_call(
         self,
@@ -164,7 +157,7 @@ class ClientCore:
         now: float,
         *,
         timeout: float,
-        patience: float = PATIENCE_SECONDS,
+        attempt_timeout: float = PATIENCE_SECONDS,
         numbered: bool = False,
         or_once: bool = False,
         token: str | None = None,
@@ -173,7 +166,7 @@ class ClientCore:
     ) -> Call:
         """Create a call for `start`. It completes within `timeout` seconds.
 
-        - `patience`: seconds without a reply before the request is hedged to another server.
+        - `attempt_timeout`: seconds without a reply before the request is hedged to another server.
         - `numbered`: deduplicate this write by a sequence number, so that it can be retried safely.
         - `or_once`: if the servers reject this client's registration, send the write once, without
           deduplication.
@@ -190,16 +183,16 @@ class ClientCore:
             numbered = False
             self._log_unregistered()
         policy = Policy.NUMBER if numbered else policy_of(body)
-        patience = timeout if server else patience
+        attempt_timeout = timeout if server else attempt_timeout
         token = self.token if token is None else token
-        call = Call(body, policy, token, now + timeout, patience, server, datacenter, context)
+        call = Call(body, policy, token, now + timeout, attempt_timeout, server, datacenter, context)
         call.or_once = or_once
         return call
 
     def start(self, call: Call, now: float, done: Callable[[Result, float], None] | None = None) -> None:
         """Begin a call. `done` gets its result, or else `take_completed` returns it."""
         if done is not None:
-            self._own[call] = done
+            self._callbacks[call] = done
         self._exchange.admit(call)
         if type(call.body) is AgentBeat:
             self._heartbeat_at = now
@@ -207,7 +200,7 @@ class ClientCore:
             self._prober.expect_wait(now)
         if call.policy is Policy.NUMBER:
             self._numbering.waiting[call] = None
-            self._number(now)
+            self._assign_numbers(now)
         else:
             self._exchange.dispatch(call, now)
 
@@ -217,13 +210,10 @@ class ClientCore:
         is_open = not call.finished
         waits = isinstance(call.body, Read) and call.body.waits
         if is_open and (waits or call.datacenter or isinstance(call.body, Elsewhere)):
-            for (
-                request,
-                server,
-            ) in call.attempts.items():  # otherwise it occupies a slot on the server until its wait expires
+            for request, server in call.attempts.items():  # or it holds a slot there until its wait expires
                 end = Unsubscribe(0, request)
-                self._exchange.say(server, end, call.token, self._exchange.next_request(), call.deadline)
-        self._own.pop(call, None)
+                self._exchange.send_message(server, end, call.token, self._exchange.next_request(), call.deadline)
+        self._callbacks.pop(call, None)
         self._exchange.finish(call)
         return is_open
 
@@ -234,12 +224,12 @@ class ClientCore:
 
     def abandon(self) -> list[Call]:
         """Drop all calls without a result, and return those that were started without `done`."""
-        return [call for call in self._exchange.abandon() if self._own.pop(call, None) is None]
+        return [call for call in self._exchange.abandon() if self._callbacks.pop(call, None) is None]
 
     def abandon_subscriptions(self) -> list[Subscription]:
         return self._subscriptions.end_all()
 
-    def begin_anew(self, now: float) -> None:
+    def reset(self, now: float) -> None:
         """Reset for new connections after `abandon` and `abandon_subscriptions`. The registration
         is discarded: if it had expired, a write using it could have an unknown outcome."""
         for server in list(self.servers.up):
@@ -252,7 +242,7 @@ class ClientCore:
     def new_subscription(self, query: Query, token: str | None = None, context: object = None) -> Subscription:
         """Return a subscription for `follow`. Raises: BusyError if there are too many."""
         if self.datacenter:
-            raise InvalidError(f"subscriptions don't reach datacenter {self.datacenter}: repeat a read with its index")
+            raise InvalidError(f"can't subscribe in datacenter {self.datacenter}: use blocking queries")
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise BusyError("too many subscriptions on this client; close some")
         return Subscription(query, self.token if token is None else token, context)
@@ -269,14 +259,14 @@ class ClientCore:
     def unsubscribe(self, subscription: Subscription, now: float) -> None:
         self._placement.remove(subscription, now)
 
-    # --- what happens ------------------------------------------------------------------------------------------------
+    # --- events ----- ------------------------------------------------------------------------------------------------
 
     def connected(self, server: str, now: float) -> None:
         if not self.servers.up and not self.servers.agent:
             self._list_at = now
         self.servers.connected(server)
         if self.servers.reaches_listed:
-            self._list_pause = _LIST_HURRY_SECONDS
+            self._list_backoff = _LIST_RETRY_SECONDS
         self._exchange.connected(now)
         self.tick(now)
 
@@ -292,7 +282,7 @@ class ClientCore:
         self._prober.lost(server)
         self._exchange.lost(server, now)
         self._placement.leave(server, now)
-        self._settle(now)
+        self._deliver_results(now)
 
     def not_sent(self, request: int, now: float) -> None:
         """Report that a frame from `take_sends` was dropped before it was sent."""
@@ -309,7 +299,7 @@ class ClientCore:
         if self._exchange.answered(server, reply.id, reply.body, now):
             if type(reply.body) is HeartbeatAck:
                 self._heartbeat_answered(server, reply.body, now)
-            self._settle(now)
+            self._deliver_results(now)
         else:
             self._placement.received(server, reply.id, reply.body, now)
 
@@ -320,13 +310,13 @@ class ClientCore:
             self._placement.tick(now)
             if self._exchange.list_wanted and not self.servers.agent:
                 self._exchange.list_wanted = False
-                self._list_at = min(self._list_at, max(now, self._listed_at + _LIST_HURRY_SECONDS))
+                self._list_at = min(self._list_at, max(now, self._listed_at + _LIST_RETRY_SECONDS))
             if self._list_at <= now:
                 self._ask_for_list(now)
             if self._keepalive_at <= now:
                 self._keep_alive(now)
         self._prober.tick(now)
-        self._settle(now)
+        self._deliver_results(now)
 
     @property
     def next_deadline(self) -> float | None:
@@ -337,7 +327,7 @@ class ClientCore:
             deadline = min(deadline, self._list_at, self._keepalive_at, self._placement.next_deadline)
         return None if deadline == math.inf else deadline
 
-    # --- what the shell fetches --------------------------------------------------------------------------------------
+    # --- output for the shell -- --------------------------------------------------------------------------------------
 
     @property
     def targets(self) -> Mapping[str, str]:
@@ -355,7 +345,7 @@ class ClientCore:
 
     def take_sends(self, now: float) -> list[Send]:
         if self._numbering.waiting:
-            self._number(now)
+            self._assign_numbers(now)
         self._placement.sending()
         return self._exchange.take_sends(now)
 
@@ -366,19 +356,19 @@ class ClientCore:
     def take_views(self) -> list[tuple[Subscription, View | RequestError]]:
         return self._placement.take_views()
 
-    # --- what the core does by itself --------------------------------------------------------------------------------
+    # --- internal requests ---------- --------------------------------------------------------------------------------
 
-    def _settle(self, now: float) -> None:
+    def _deliver_results(self, now: float) -> None:
         """Deliver the results of finished calls, which may finish further calls."""
         while completed := self._exchange.take_completed():
             for call, result in completed:
-                own = self._own.pop(call, None)
-                if own is None:
+                callback = self._callbacks.pop(call, None)
+                if callback is None:
                     self._completed.append((call, result))
                 else:
-                    own(result, now)
+                    callback(result, now)
 
-    def _ask(
+    def _start_internal(
         self,
         body: Body,
         now: float,
@@ -388,11 +378,11 @@ class ClientCore:
         server: str = "",
     ) -> None:
         """Send an internal request; with `server`, only to that server."""
-        patience = timeout if server else PATIENCE_SECONDS
+        attempt_timeout = timeout if server else PATIENCE_SECONDS
         datacenter = "" if isinstance(body, ServersRequest) else self.datacenter
-        self.start(Call(body, Policy.REPEAT, self.token, now + timeout, patience, server, datacenter), now, done)
+        self.start(Call(body, Policy.REPEAT, self.token, now + timeout, attempt_timeout, server, datacenter), now, done)
 
-    def _number(self, now: float) -> None:
+    def _assign_numbers(self, now: float) -> None:
         """Assign sequence numbers to waiting writes, registering the client first if necessary."""
         if not self._numbering.waiting:
             return
@@ -407,7 +397,9 @@ class ClientCore:
             # The timeout must not exceed the writes' deadlines: an agent reports a failure's cause
             # only on timeout.
             longest = max(call.deadline for call in self._numbering.waiting) - now
-            self._ask(body, now, partial(self._registered, self.token), timeout=min(_REGISTER_SECONDS, longest))
+            self._start_internal(
+                body, now, partial(self._registered, self.token), timeout=min(_REGISTER_SECONDS, longest)
+            )
 
     def _registered(self, token: str, result: Result, now: float) -> None:
         self._registering = False
@@ -416,12 +408,12 @@ class ClientCore:
                 self._numbering.registered(client)
                 if self._logged_unregistered:
                     self._logged_unregistered = False
-                    self.complaints.append("client registration succeeded: writes are deduplicated again")
-                self._number(now)
+                    self.warnings.append("client registration succeeded: writes are deduplicated again")
+                self._assign_numbers(now)
             case _ if token != self.token:
-                self._number(now)
+                self._assign_numbers(now)
             case Written(result=Failure(code="conflict")):
-                self._number(now)  # an earlier attempt succeeded, but its answer was lost: register again
+                self._assign_numbers(now)  # an earlier attempt succeeded, but its answer was lost: register again
             case Written(result=Failure(code=code, text=text)):
                 self._fail_waiting(request_error(code, text), now)
             case RequestError(retryable=False):
@@ -430,7 +422,7 @@ class ClientCore:
                 if isinstance(result, BusyError):
                     self._send_once(result, now)
                 # Try again for as long as writes wait. Each of them ends by its own deadline.
-                self._number(now)
+                self._assign_numbers(now)
 
     def _fail_waiting(self, error: RequestError, now: float) -> None:
         self._send_once(error, now)
@@ -441,7 +433,7 @@ class ClientCore:
         """Send the waiting `or_once` writes without deduplication, and skip registration for such
         writes for a while."""
         self._unregistered_until = now + (
-            _REGISTER_DENIED_SECONDS if isinstance(error, DeniedError) else _REGISTER_PAUSE_SECONDS
+            _REGISTER_DENIED_SECONDS if isinstance(error, DeniedError) else _REGISTER_BACKOFF_SECONDS
         )
         self._registration_error = error.text
         for call in [call for call in self._numbering.waiting if call.or_once]:
@@ -451,60 +443,60 @@ class ClientCore:
     def _log_unregistered(self) -> None:
         if not self._logged_unregistered:
             self._logged_unregistered = True
-            self.complaints.append(
+            self.warnings.append(
                 f"client registration failed ({self._registration_error}): writes are sent without deduplication, "
                 "and are not retried if the leader fails"
             )
 
     def _ask_for_list(self, now: float) -> None:
         self._listed_at, self._list_at = now, now + _LIST_SECONDS * self.fleet.slowdown
-        self._ask(ServersRequest(), now, self._listed, timeout=_LIST_SECONDS / 2)
+        self._start_internal(ServersRequest(), now, self._on_list, timeout=_LIST_SECONDS / 2)
 
-    def _listed(self, result: Result, now: float) -> None:
+    def _on_list(self, result: Result, now: float) -> None:
         if isinstance(result, Servers) and self.servers.is_foreign(result):
-            self._doubt.begin(now)
+            self._switch.begin(now)
             self.servers.ask_all = True
             for server in sorted(self.servers.up):
-                self._ask(
+                self._start_internal(
                     ServersRequest(), now, partial(self._on_foreign_list, server), timeout=ASK_SECONDS, server=server
                 )
             self._list_at = now + ASK_SECONDS
             return
         if isinstance(result, Servers):
-            self._doubt.close()
+            self._switch.close()
             self.servers.ask_all = False
             dropped = self.servers.targets.keys() - {server.client_address for server in result.servers}
             if self._exchange.awaits_once(dropped):  # a leader that removes itself must still answer that
-                self._list_at = now + _LIST_HURRY_SECONDS
+                self._list_at = now + _LIST_RETRY_SECONDS
                 return
             self.servers.follow(result)
         if not self.servers.reaches_listed:
             # All servers have moved and the list is outdated, or the cluster is not bootstrapped
             # yet.
-            self._list_at = min(self._list_at, now + self._list_pause)
+            self._list_at = min(self._list_at, now + self._list_backoff)
             maximum = _LIST_SECONDS if self.servers.named else _LIST_LEADERLESS_SECONDS
-            self._list_pause = doubled(self._list_pause, maximum)
+            self._list_backoff = doubled(self._list_backoff, maximum)
 
     def _on_foreign_list(self, server: str, result: Result, now: float) -> None:
         """Handle one server's list while the cluster is suspected to have been bootstrapped
         again."""
-        if not self._doubt or not isinstance(result, Servers):
+        if not self._switch or not isinstance(result, Servers):
             return
         if not self.servers.is_foreign(result):
-            self._listed(result, now)
+            self._on_list(result, now)
             return
         self.servers.suspect(server, now)
         if result.cluster_id:
-            self._doubt.heard(server, result)
-        if (new_cluster := self._doubt.decide(*self.servers.given, self.servers.members, now)) is None:
-            if text := self._doubt.report(now):
-                self.complaints.append(text)
+            self._switch.heard(server, result)
+        if (new_cluster := self._switch.decide(*self.servers.given, self.servers.members, now)) is None:
+            if text := self._switch.report(now):
+                self.warnings.append(text)
             return
-        self.complaints.append(
+        self.warnings.append(
             f"the cluster was bootstrapped again: switching to {new_cluster.cluster_name or 'the new one'}, "
             f"{new_cluster.cluster_id}, from {self.servers.cluster_id}"
         )
-        self._doubt.close()
+        self._switch.close()
         self.servers.ask_all = False
         self.servers.move_to(new_cluster)
         self._prober.switch_cluster()
@@ -516,7 +508,7 @@ class ClientCore:
         self._placement.check_leader()
         if client := self._numbering.client:
             # If the registration has expired, the next write finds out.
-            self._ask(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_SECONDS)
+            self._start_internal(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_SECONDS)
 
     def _heartbeat_answered(self, server: str, reply: HeartbeatAck, now: float) -> None:
         self.fleet.observe(reply)

@@ -23,7 +23,7 @@ class Leader(NamedTuple):
     session: str
 
 
-def place(name: str) -> KvGet:
+def leader_query(name: str) -> KvGet:
     return KvGet(f"{name}/.lock")
 
 
@@ -33,4 +33,4 @@ def leader_in(result: ReadResult) -> Leader | None:
 
 
 def proclaim(fence: Fence, session: str, value: bytes | str) -> ClientRequest[Done]:
-    return request_types.kv_put(place(fence.lock).key, value, flags=FLAGS, acquire=session, fence=fence)
+    return request_types.kv_put(leader_query(fence.lock).key, value, flags=FLAGS, acquire=session, fence=fence)

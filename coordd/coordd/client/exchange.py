@@ -6,7 +6,7 @@ may have taken effect. Each attempt has one of four outcomes:
 - **A result or a permanent error** completes the call.
 - **Rejected without effect** (`not-leader`, `no-leader`, `busy`, `timed-out`): retry with a backoff
   of 20 to 250 ms, or immediately if the reply names a leader that was not tried yet.
-- **No reply** after `Call.patience` seconds: hedge to another server, and accept the first reply. A
+- **No reply** after `Call.attempt_timeout` seconds: hedge to another server, and accept the first reply. A
   write without a sequence number is never hedged.
 - **Connection lost**: retry on another server. A write without a sequence number fails with
   OutcomeUnknownError instead, because it may have taken effect.
@@ -24,7 +24,7 @@ from collections.abc import Set
 
 import msgspec
 
-from coordd.client.calls import Call, Policy, pause_after
+from coordd.client.calls import Call, Policy, retry_delay
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ServerList
 from coordd.errors import (
@@ -96,7 +96,7 @@ class Exchange:
         self.open += 1
         self._untimed[call] = None
 
-    def say(self, server: str, body: Body, token: str, request: int, deadline: float) -> None:
+    def send_message(self, server: str, body: Body, token: str, request: int, deadline: float) -> None:
         """Send a message that is not a call, such as a subscription. The caller handles the
         reply."""
         self._outgoing.append(_Outgoing(server, request, body, token, deadline, None))
@@ -109,9 +109,11 @@ class Exchange:
 
     def lost(self, server: str, now: float) -> None:
         """Close all attempts on a disconnected server, and retry their calls on other servers."""
-        for request, call in [(each, call) for each, call in self._attempts.items() if call.attempts[each] == server]:
+        for request, call in [
+            (attempt, call) for attempt, call in self._attempts.items() if call.attempts[attempt] == server
+        ]:
             self._close_attempt(request)
-            call.doubt = OutcomeUnknownError(_LOST)
+            call.uncertainty = OutcomeUnknownError(_LOST)
             call.avoid = server
             self._after_loss(call, now)
 
@@ -241,7 +243,7 @@ class Exchange:
         self._attempts[request] = call
         self._outgoing.append(_Outgoing(server, request, call.body, call.token, call.deadline, call))
         if call.policy is not Policy.ONCE:
-            self._at(min(now + call.patience, call.deadline), call, request)
+            self._at(min(now + call.attempt_timeout, call.deadline), call, request)
             self._untimed.pop(call, None)
 
     def send_once(self, call: Call, now: float) -> None:
@@ -285,7 +287,7 @@ class Exchange:
                 call.refusal = _more_informative(call.refusal, error)
                 self._last_refusal = _more_informative(self._last_refusal, error)
             call.refusals += 1
-            if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.doubt is None:
+            if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.uncertainty is None:
                 self._numbering.release(call)
             if code == "not-leader":
                 self._redirected(call, error.hint, server, now)
@@ -294,7 +296,7 @@ class Exchange:
                     call.avoid = server  # another server may have a state, know a leader, or be less busy
                 self._retry(call, now)
         elif code == "outcome-unknown" and call.policy is not Policy.ONCE:
-            call.doubt = error
+            call.uncertainty = error
             self._retry(call, now)
         elif call.may_have_taken_effect:
             # This attempt had no effect, but an earlier one may have had.
@@ -308,11 +310,11 @@ class Exchange:
         apply it twice."""
         if call.client == self._numbering.client:
             self._numbering.expired()
-        if call.tries > 1 or call.doubt is not None:
+        if call.tries > 1 or call.uncertainty is not None:
             self.complete(call, OutcomeUnknownError("this client's registration has expired"))
         else:
             call.tries = 0
-            self._numbering.begin_anew(call)
+            self._numbering.requeue(call)
 
     def _redirected(self, call: Call, hint: str, server: str, now: float) -> None:
         """Handle a follower's redirect. Try a newly named leader immediately. Otherwise back off,
@@ -345,7 +347,7 @@ class Exchange:
             self.complete(call, NoAnswerError(f"server {server} did not answer"))
             return
         call.overdue.add(request)
-        call.patience *= 2
+        call.attempt_timeout *= 2
         call.avoid = server
         self.dispatch(call, now)
 
@@ -361,7 +363,7 @@ class Exchange:
         if call.finished or call.waiting:
             return
         call.waiting = True
-        self._at(now + pause_after(call.refusals, self._rng), call)
+        self._at(now + retry_delay(call.refusals, self._rng), call)
 
     def _close_attempt(self, request: int) -> Call | None:
         call = self._attempts.pop(request, None)
@@ -383,12 +385,12 @@ class Exchange:
         if refusal is not None and self._servers.up:
             return NoLeaderError("no leader was elected before the deadline")
         wrong = ", ".join(self._servers.rejecting)
-        doubt = f" (the handshake with {wrong} failed: check the configured public key)" if wrong else ""
+        key_hint = f" (the handshake with {wrong} failed: check the configured public key)" if wrong else ""
         if call.server and call.server not in self._servers.up:
-            return NoAnswerError(f"server {call.server} could not be reached, or is not in this cluster{doubt}")
+            return NoAnswerError(f"server {call.server} could not be reached, or is not in this cluster{key_hint}")
         if not self._servers.up:
             targets = ", ".join(self._servers.targets) or self._servers.fault or ", ".join(self._servers.names)
-            return NoAnswerError(f"no server could be reached before the deadline: {targets}{doubt}")
+            return NoAnswerError(f"no server could be reached before the deadline: {targets}{key_hint}")
         if self._servers.agent:
             return NoAnswerError(
                 "no response from the agent before the deadline; restart it if it is older than this program"
@@ -416,9 +418,9 @@ class Exchange:
 
 def _unknown(call: Call, refusal: RequestError | None) -> OutcomeUnknownError:
     """Return the error of a call that may have taken effect; `refusal` answered another attempt."""
-    doubt = call.doubt.text if call.doubt else "no response before the deadline"
+    uncertainty = call.uncertainty.text if call.uncertainty else "no response before the deadline"
     another = f"; another attempt was refused: {refusal.text}" if refusal else ""
-    return OutcomeUnknownError(f"{doubt}; the write may or may not have taken effect{another}")
+    return OutcomeUnknownError(f"{uncertainty}; the write may or may not have taken effect{another}")
 
 
 def _more_informative(known: RequestError | None, new: RequestError) -> RequestError:

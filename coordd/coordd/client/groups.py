@@ -33,11 +33,11 @@ import math
 from typing import NamedTuple
 
 from coordd.client import request_types
-from coordd.client.calls import Call, Policy, pause_after
+from coordd.client.calls import Call, Policy, retry_delay
 from coordd.client.core import MAX_CALLS, OWN_CALLS, PATIENCE_SECONDS, ClientCore, Result
 from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
-from coordd.client.routing import KeyRouter, Route, is_moved, next_part, seen_from_outside
+from coordd.client.routing import KeyRouter, Route, is_moved, next_part, with_group_offset
 from coordd.client.subscriptions import Subscription
 from coordd.errors import BusyError, MovedError, NoLeaderError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write
@@ -54,12 +54,12 @@ _REFRESH_SECONDS = 30.0
 class _RoutedCall:
     """The state of a call that does not go straight to the root cluster."""
 
-    __slots__ = ("attempt", "body", "core", "refusals")
+    __slots__ = ("attempt", "body", "core", "redirects")
 
     def __init__(self, body: Body) -> None:
         self.body = body
         """The request, or the request for the next page of a list."""
-        self.refusals = 0
+        self.redirects = 0
         """Number of `moved` replies so far."""
         self.core: ClientCore | None = None
         self.attempt: Call | None = None
@@ -84,24 +84,24 @@ class _Group:
 class CoreWithGroups:
     """All calls and subscriptions of one client. Belongs to one shell; not thread-safe."""
 
-    def __init__(self, first: ClientCore) -> None:
-        self.first = first
-        self._homes = KeyRouter()
+    def __init__(self, root: ClientCore) -> None:
+        self.root = root
+        self._router = KeyRouter()
         self.groups: dict[str, _Group] = {}
         """The groups in use, by cluster id."""
         self.has_used_groups = False
         self._completed: list[tuple[Call, Result]] = []
         self._views: list[tuple[Subscription, View | RequestError]] = []
-        self._trips: dict[Call, _RoutedCall] = {}
+        self._routed: dict[Call, _RoutedCall] = {}
         self._moving: dict[Subscription, int] = {}
         """Subscriptions that are looking for the owner of their keys, with their number of
         redirects."""
-        self._away: dict[Subscription, ClientCore] = {}
+        self._in_group: dict[Subscription, ClientCore] = {}
         """Subscriptions that live in a group."""
         self._waiting: list[_Waiting] = []
         self._order = itertools.count()
-        self._looking = False
-        self._looked_at, self._look_at = -math.inf, math.inf
+        self._is_refreshing = False
+        self._refreshed_at, self._refresh_at = -math.inf, math.inf
         """When the shard map was last received, and when its next periodic refresh is due."""
 
     @property
@@ -111,135 +111,137 @@ class CoreWithGroups:
 
     @property
     def watchdog_restarts(self) -> int:
-        return sum(core.watchdog.restarts for core in (self.first, *self.group_cores))
+        return sum(core.watchdog.restarts for core in (self.root, *self.group_cores))
 
-    def farewells(self) -> list[ClientRequest[ReplyBody]]:
+    def unregister_requests(self) -> list[ClientRequest[ReplyBody]]:
         """Return the requests that release the client's registrations before it closes."""
-        here = [request_types.leave(self.first.registration)] if self.first.registration else []
-        there = [
+        at_root = [request_types.leave(self.root.registration)] if self.root.registration else []
+        in_groups = [
             request_types.forward_to_datacenter(group.name, request_types.leave(group.core.registration))
             for group in list(self.groups.values())  # another thread may ask
             if group.core.registration
         ]
-        return here + there
+        return at_root + in_groups
 
-    def begin_anew(self, now: float) -> None:
-        self.first.begin_anew(now)
+    def reset(self, now: float) -> None:
+        self.root.reset(now)
         self._completed.clear()
         self._views.clear()
         self.groups.clear()
         self._waiting.clear()
-        self._looking = False
+        self._is_refreshing = False
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def start(self, call: Call, now: float) -> None:
-        """Begin a call that `first` has made. Raises: BusyError if too many calls are under way."""
-        if not self._homes.groups or not self._follows(call):
-            self.first.start(call, now)
+        """Begin a call that `root` has made. Raises: BusyError if too many calls are under way."""
+        if not self._router.groups or not self._routes(call):
+            self.root.start(call, now)
             return
-        if len(self._trips) >= (MAX_CALLS if call.token == self.first.token else MAX_CALLS - OWN_CALLS):
+        if len(self._routed) >= (MAX_CALLS if call.token == self.root.token else MAX_CALLS - OWN_CALLS):
             raise BusyError("too many requests in flight on this client; wait for some to complete")
-        trip = self._trips[call] = _RoutedCall(call.body)
-        if (way := self._route(call, trip)) is None:
+        routed = self._routed[call] = _RoutedCall(call.body)
+        if (route := self._route(call, routed)) is None:
             return
-        if way.body is call.body and way.group is None:
-            del self._trips[call]
-            self.first.start(call, now)
-        elif way.group is not None and self._is_cut_off(way.group, now):
+        if route.body is call.body and route.group is None:
+            del self._routed[call]
+            self.root.start(call, now)
+        elif route.group is not None and self._is_cut_off(route.group, now):
             self._wait(call, now)
         else:
-            self._send(call, trip, way, now)
+            self._send(call, routed, route, now)
 
     def cancel(self, call: Call) -> bool:
-        if (trip := self._trips.pop(call, None)) is None:
-            return self.first.cancel(call)
+        if (routed := self._routed.pop(call, None)) is None:
+            return self.root.cancel(call)
         call.finished = True
-        if trip.core is not None and trip.attempt is not None:
-            trip.core.cancel(trip.attempt)
+        if routed.core is not None and routed.attempt is not None:
+            routed.core.cancel(routed.attempt)
         return True
 
     def abandon(self) -> list[Call]:
-        calls, self._trips = list(self._trips), {}
+        calls, self._routed = list(self._routed), {}
         for call in calls:
             call.finished = True
         for group in self.groups.values():
             group.core.abandon()
-        return [*self.first.abandon(), *calls]
+        return [*self.root.abandon(), *calls]
 
     def take_completed(self) -> list[tuple[Call, Result]]:
         completed, self._completed = self._completed, []
-        return completed + self.first.take_completed()  # it has some if the client failed before `tick`
+        return completed + self.root.take_completed()  # it has some if the client failed before `tick`
 
-    def _follows(self, call: Call) -> bool:
+    def _routes(self, call: Call) -> bool:
         """Return whether this client routes the call itself. It can't reassign another client's
         sequence number, and an agent routes everything except deduplicated writes."""
         if call.server or call.datacenter:
             return False
         if isinstance(call.body, Write):
             return call.policy is not Policy.NUMBERED
-        if self.first.servers.agent:
+        if self.root.servers.agent:
             return False
         if isinstance(call.body, Elsewhere):
-            return call.body.datacenter in self._homes.groups and not call.body.service
+            return call.body.datacenter in self._router.groups and not call.body.service
         return isinstance(call.body, Read)
 
-    def _ended(self, call: Call, result: Result, now: float) -> None:
+    def _on_root_result(self, call: Call, result: Result, now: float) -> None:
         if isinstance(result, ReadResult):
-            if isinstance(result.value, Groups) and not call.datacenter and result.index >= self._homes.index:
-                self._learn(result.value, result.index, now)  # a program of this agent needs them, or an operator
+            if isinstance(result.value, Groups) and not call.datacenter and result.index >= self._router.index:
+                self._update_shard_map(
+                    result.value, result.index, now
+                )  # a program of this agent needs them, or an operator
         elif is_moved(result):
-            if isinstance(call.body, Read | Write) and self._follows(call):
-                self._trips[call] = _RoutedCall(call.body)
-                self._returned(call, result, now)
+            if isinstance(call.body, Read | Write) and self._routes(call):
+                self._routed[call] = _RoutedCall(call.body)
+                self._on_routed_result(call, result, now)
                 return
-            if not self._homes.groups and not self.first.servers.agent:
-                self._look_at = min(self._look_at, now)  # the program will ask for this group by name
+            if not self._router.groups and not self.root.servers.agent:
+                self._refresh_at = min(self._refresh_at, now)  # the program will ask for this group by name
         self._completed.append((call, result))
 
-    def _returned(self, call: Call, result: Result, now: float) -> None:
-        trip = self._trips[call]
-        trip.core = trip.attempt = None
+    def _on_routed_result(self, call: Call, result: Result, now: float) -> None:
+        routed = self._routed[call]
+        routed.core = routed.attempt = None
         if is_moved(result) and not isinstance(call.body, Elsewhere):
-            trip.refusals += 1
-            self._wait(call, now, trip.refusals)
-        elif (following := next_part(trip.body, result)) is not None:
-            trip.body = following
-            self._go(call, trip, now)
+            routed.redirects += 1
+            self._wait(call, now, routed.redirects)
+        elif (following := next_part(routed.body, result)) is not None:
+            routed.body = following
+            self._dispatch(call, routed, now)
         else:
-            self._finish_trip(call, result)
+            self._finish(call, result)
 
-    def _finish_trip(self, call: Call, result: Result) -> None:
-        del self._trips[call]
+    def _finish(self, call: Call, result: Result) -> None:
+        del self._routed[call]
         call.finished = True
         self._completed.append((call, result))
 
-    def _go(self, call: Call, trip: _RoutedCall, now: float) -> None:
+    def _dispatch(self, call: Call, routed: _RoutedCall, now: float) -> None:
         """Send the call to the cluster that owns its keys, unless its deadline has passed."""
         if now >= call.deadline:
-            self._finish_trip(call, NoLeaderError("these keys are being moved to another cluster: try again"))
+            self._finish(call, NoLeaderError("these keys are being moved to another cluster: try again"))
             return
-        if (way := self._route(call, trip)) is not None:
-            self._send(call, trip, way, now)
+        if (route := self._route(call, routed)) is not None:
+            self._send(call, routed, route, now)
 
-    def _route(self, call: Call, trip: _RoutedCall) -> Route | None:
+    def _route(self, call: Call, routed: _RoutedCall) -> Route | None:
         """Return a call's route, or fail the call if it has none."""
         try:
-            return self._homes.route(trip.body)
+            return self._router.route(routed.body)
         except RequestError as error:
-            self._finish_trip(call, error)
+            self._finish(call, error)
             return None
 
-    def _send(self, call: Call, trip: _RoutedCall, way: Route, now: float) -> None:
-        core = self.first if way.group is None else self._core_of(way.group, now)
-        body = way.body
-        patience = PATIENCE_SECONDS + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
-        attempt = Call(body, call.policy, call.token, call.deadline, patience, datacenter=core.datacenter)
+    def _send(self, call: Call, routed: _RoutedCall, route: Route, now: float) -> None:
+        core = self.root if route.group is None else self._core_of(route.group, now)
+        body = route.body
+        attempt_timeout = PATIENCE_SECONDS + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
+        attempt = Call(body, call.policy, call.token, call.deadline, attempt_timeout, datacenter=core.datacenter)
         attempt.or_once = call.or_once
-        trip.core, trip.attempt = core, attempt
+        routed.core, routed.attempt = core, attempt
 
         def done(result: Result, now: float) -> None:
-            self._returned(call, result if isinstance(call.body, Elsewhere) else way.seen(result), now)
+            self._on_routed_result(call, result if isinstance(call.body, Elsewhere) else route.seen(result), now)
 
         core.start(attempt, now, done)
 
@@ -257,26 +259,26 @@ class CoreWithGroups:
     ) -> Subscription:
         """Subscribe as `ClientCore.follow` does; with `raw`, to the leader's deltas. Raises:
         BusyError if there are too many."""
-        subscription = self.first.new_subscription(query, token, context)
+        subscription = self.root.new_subscription(query, token, context)
         subscription.raw = subscription.at_leader = raw
         subscription.freshness = freshness or Freshness(now)
-        if self._homes.groups and not self.first.servers.agent:
-            self._settle_in(subscription, now)
+        if self._router.groups and not self.root.servers.agent:
+            self._route_subscription(subscription, now)
         else:
-            self.first.follow(subscription, now)
+            self.root.follow(subscription, now)
         return subscription
 
     def taken(self, subscription: Subscription, now: float) -> None:
-        self._away.get(subscription, self.first).taken(subscription, now)
+        self._in_group.get(subscription, self.root).taken(subscription, now)
 
     def unsubscribe(self, subscription: Subscription, now: float) -> None:
         self._moving.pop(subscription, None)
-        self._away.pop(subscription, self.first).unsubscribe(subscription, now)
+        self._in_group.pop(subscription, self.root).unsubscribe(subscription, now)
 
     def abandon_subscriptions(self) -> list[Subscription]:
-        remote = {**self._away, **self._moving}
-        self._away, self._moving = {}, {}
-        return [*self.first.abandon_subscriptions(), *remote]
+        remote = {**self._in_group, **self._moving}
+        self._in_group, self._moving = {}, {}
+        return [*self.root.abandon_subscriptions(), *remote]
 
     def take_views(self) -> list[tuple[Subscription, View | RequestError]]:
         views, self._views = self._views, []
@@ -284,37 +286,37 @@ class CoreWithGroups:
 
     def _fetch_views(self, group: _Group, now: float) -> None:
         for subscription, view in group.core.take_views():
-            self._viewed(subscription, seen_from_outside(view, group.number), now)
+            self._on_view(subscription, with_group_offset(view, group.number), now)
 
-    def _viewed(self, subscription: Subscription, view: View | RequestError, now: float) -> None:
+    def _on_view(self, subscription: Subscription, view: View | RequestError, now: float) -> None:
         if isinstance(view, RequestError):  # a server has ended it
-            self._away.pop(subscription, None)
-        if isinstance(view, MovedError) and not self.first.servers.agent:
+            self._in_group.pop(subscription, None)
+        if isinstance(view, MovedError) and not self.root.servers.agent:
             self._moving[subscription] = self._moving.get(subscription, 0) + 1
             self._wait(subscription, now, self._moving[subscription])
         else:
             self._moving.pop(subscription, None)
             self._views.append((subscription, view))
 
-    def _settle_in(self, subscription: Subscription, now: float) -> None:
+    def _route_subscription(self, subscription: Subscription, now: float) -> None:
         try:
-            group = self._homes.route(Read(subscription.query)).group
+            group = self._router.route(Read(subscription.query)).group
         except RequestError as error:
             self._moving.pop(subscription, None)
             self._views.append((subscription, error))
             return
         if group is None:
-            self.first.follow(subscription, now, shown=self._homes.index)
+            self.root.follow(subscription, now, shown=self._router.index)
         else:
-            core = self._away[subscription] = self._core_of(group, now)
+            core = self._in_group[subscription] = self._core_of(group, now)
             core.follow(subscription, now)
 
-    # --- where the keys live -----------------------------------------------------------------------------------------
+    # --- the shard map ----- -----------------------------------------------------------------------------------------
 
-    def _wait(self, item: Call | Subscription, now: float, refusals: int = 0) -> None:
+    def _wait(self, item: Call | Subscription, now: float, redirects: int = 0) -> None:
         """Queue a request until the shard map is refreshed. Backoff starts with the second
         redirect."""
-        at = now + (pause_after(refusals - 2, self.first.rng) if refusals > 1 else 0.0)
+        at = now + (retry_delay(redirects - 2, self.root.rng) if redirects > 1 else 0.0)
         if isinstance(item, Call):
             at = min(at, item.deadline)
         heapq.heappush(self._waiting, _Waiting(at, next(self._order), item))
@@ -322,60 +324,60 @@ class CoreWithGroups:
     def tick(self, now: float) -> None:
         """Resume calls and subscriptions whose keys have moved. Must be called at `next_deadline`,
         and after the cores have received frames."""
-        for call, result in self.first.take_completed():
-            self._ended(call, result, now)
-        for subscription, view in self.first.take_views():
-            self._viewed(subscription, view, now)
+        for call, result in self.root.take_completed():
+            self._on_root_result(call, result, now)
+        for subscription, view in self.root.take_views():
+            self._on_view(subscription, view, now)
         for group in [*self.groups.values()]:
             self._fetch_views(group, now)
             was_up, group.up = group.up, bool(group.core.servers.up)
             if was_up and not group.up:
-                self._doubt_groups(now)
-        if not self._looking and (self._look_at <= now or (self._waiting and self._waiting[0].at <= now)):
+                self._refresh_soon(now)
+        if not self._is_refreshing and (self._refresh_at <= now or (self._waiting and self._waiting[0].at <= now)):
             self._refresh_shard_map(now)
 
     @property
     def next_deadline(self) -> float | None:
-        if self._looking or (not self._waiting and self._look_at == math.inf):
+        if self._is_refreshing or (not self._waiting and self._refresh_at == math.inf):
             return None
-        return min([self._look_at, *(waiter.at for waiter in self._waiting[:1])])
+        return min([self._refresh_at, *(waiter.at for waiter in self._waiting[:1])])
 
     def _refresh_shard_map(self, now: float) -> None:
         """Fetch the shard map from the root cluster, once for all requests that are due."""
-        going = []
+        due = []
         while self._waiting and self._waiting[0].at <= now:
-            going.append(heapq.heappop(self._waiting).item)
-        left = [item.deadline - now for item in going if isinstance(item, Call)]
+            due.append(heapq.heappop(self._waiting).item)
+        left = [item.deadline - now for item in due if isinstance(item, Call)]
 
         def done(result: Result, now: float) -> None:
-            self._looking, self._looked_at = False, now
+            self._is_refreshing, self._refreshed_at = False, now
             if isinstance(result, ReadResult) and isinstance(result.value, Groups):
-                self._learn(result.value, result.index, now)
-            elif self._look_at <= now:
-                self._look_at = now + _REFRESH_SECONDS
-            for item in going:
+                self._update_shard_map(result.value, result.index, now)
+            elif self._refresh_at <= now:
+                self._refresh_at = now + _REFRESH_SECONDS
+            for item in due:
                 if isinstance(item, Subscription):
                     if item in self._moving:
-                        self._settle_in(item, now)
-                elif (trip := self._trips.get(item)) is not None:
-                    self._go(item, trip, now)
+                        self._route_subscription(item, now)
+                elif (routed := self._routed.get(item)) is not None:
+                    self._dispatch(item, routed, now)
 
-        self._looking = True
+        self._is_refreshing = True
         deadline = now + max(0.0, min([_LOOKUP_SECONDS, *left]))
         # Without a token, because one that does not exist would be refused, although this needs no permission.
-        self.first.start(Call(Read(ListGroups()), Policy.REPEAT, "", deadline, PATIENCE_SECONDS), now, done)
+        self.root.start(Call(Read(ListGroups()), Policy.REPEAT, "", deadline, PATIENCE_SECONDS), now, done)
 
-    def _learn(self, groups: Groups, index: Index, now: float) -> None:
-        self._looked_at = now
-        self._homes.learn(groups, index)
-        self._leave_ended(now)
-        self._look_at = now + _REFRESH_SECONDS if self._homes.groups or self.groups else math.inf
+    def _update_shard_map(self, groups: Groups, index: Index, now: float) -> None:
+        self._refreshed_at = now
+        self._router.learn(groups, index)
+        self._drop_removed_groups(now)
+        self._refresh_at = now + _REFRESH_SECONDS if self._router.groups or self.groups else math.inf
         for info in groups.groups:
             group = self.groups.get(info.cluster_id)
-            if group is not None and not group.core.servers.up and not self.first.servers.agent:
+            if group is not None and not group.core.servers.up and not self.root.servers.agent:
                 group.core.servers.remember({server.address: server.public_key for server in info.servers})
-                if any(trip.core is group.core for trip in self._trips.values()):
-                    self._doubt_groups(now)  # its servers may have been replaced
+                if any(routed.core is group.core for routed in self._routed.values()):
+                    self._refresh_soon(now)  # its servers may have been replaced
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
@@ -383,40 +385,40 @@ class CoreWithGroups:
         if (group := self.groups.get(info.cluster_id)) is None:
             group = self.groups[info.cluster_id] = _Group(self._new_core(info, now), info)
             self.has_used_groups = True
-            self._doubt_groups(now)
-        group.core.token = self.first.token
+            self._refresh_soon(now)
+        group.core.token = self.root.token
         return group.core
 
     def _new_core(self, group: GroupInfo, now: float) -> ClientCore:
-        if self.first.servers.agent:
-            return self.first.sibling(self.first.servers.targets, now, datacenter=group.name)
-        return self.first.sibling({server.address: server.public_key for server in group.servers}, now)
+        if self.root.servers.agent:
+            return self.root.sibling(self.root.servers.targets, now, datacenter=group.name)
+        return self.root.sibling({server.address: server.public_key for server in group.servers}, now)
 
     def _is_cut_off(self, info: GroupInfo, now: float) -> bool:
         """Return whether the group may have been removed: none of its servers is connected, and the
         shard map is not fresh."""
         group = self.groups.get(info.cluster_id)
-        return (group is None or not group.core.servers.up) and now - self._looked_at > _LOOKUP_SECONDS
+        return (group is None or not group.core.servers.up) and now - self._refreshed_at > _LOOKUP_SECONDS
 
-    def _doubt_groups(self, now: float) -> None:
+    def _refresh_soon(self, now: float) -> None:
         """Refresh the shard map soon, because a group has no connected server and may have been
         removed."""
-        self._look_at = min(self._look_at, max(now, self._looked_at + _LOOKUP_SECONDS))
+        self._refresh_at = min(self._refresh_at, max(now, self._refreshed_at + _LOOKUP_SECONDS))
 
-    def _leave_ended(self, now: float) -> None:
+    def _drop_removed_groups(self, now: float) -> None:
         """Drop removed groups. Calls that may have taken effect there keep waiting for their
         reply."""
-        known = {group.cluster_id for group in self._homes.groups.values()}
+        known = {group.cluster_id for group in self._router.groups.values()}
         for cluster_id in [cached_id for cached_id in self.groups if cached_id not in known]:
             self._fetch_views(self.groups[cluster_id], now)
             core = self.groups[cluster_id].core
             for subscription in core.abandon_subscriptions():
-                del self._away[subscription]
-                self._settle_in(subscription, now)
-            there = [(call, trip) for call, trip in self._trips.items() if trip.core is core]
-            for call, trip in there:
-                if trip.attempt is not None and not trip.attempt.may_have_taken_effect:
-                    core.cancel(trip.attempt)
-                    self._go(call, trip, now)
-            if not any(trip.core is core for _, trip in there):
+                del self._in_group[subscription]
+                self._route_subscription(subscription, now)
+            in_groups = [(call, routed) for call, routed in self._routed.items() if routed.core is core]
+            for call, routed in in_groups:
+                if routed.attempt is not None and not routed.attempt.may_have_taken_effect:
+                    core.cancel(routed.attempt)
+                    self._dispatch(call, routed, now)
+            if not any(routed.core is core for _, routed in in_groups):
                 del self.groups[cluster_id]

@@ -1,7 +1,7 @@
 """The connections of a client to its servers.
 
-They follow each core's `targets`, and carry frames in both directions. Both shells call `AllLinks.turn`
-when a socket has become readable, when `next_deadline` has come, and after each new request. `turn`
+They follow each core's `targets`, and carry frames in both directions. Both shells call `AllLinks.run_once`
+when a socket has become readable, when `next_deadline` has come, and after each new request. `run_once`
 never waits. If it returns False, everything possible is done, so the shell can safely wait for
 edge-triggered descriptors.
 """
@@ -75,31 +75,31 @@ class Links:
         self._keys: dict[str, str] = {}
         """The public key that each link's server must have."""
         self._reopen_at: dict[str, float] = {}
-        self._look_at = 0.0
+        self._poll_all_at = 0.0
         core.servers.resolve(lambda address: not is_numeric(address))
         self._resolver = Resolver()
         self._resolve_at: float | None = None
 
-    def turn(self, now: float, woken: Collection[object] = ()) -> bool:
+    def run_once(self, now: float, woken: Collection[object] = ()) -> bool:
         """Do everything that can be done without waiting. Returns True if there is more to do at
         once. `woken` has the connections whose descriptors have reported something, and may have
         other objects."""
-        every = now >= self._look_at
+        every = now >= self._poll_all_at
         if every:
-            self._look_at = now + _POLL_ALL_SECONDS
+            self._poll_all_at = now + _POLL_ALL_SECONDS
         for link in self._links.values():
             link.quiet = link.quiet and not every and link.connection not in woken
         self._note_rejections()
         for _ in range(_ROUNDS):  # process answers before deadlines: an answer that has arrived counts
-            if not self._take_in(now):
+            if not self._receive(now):
                 break
         self._resolve(now)
         self._core.tick(now)
-        while self._core.complaints:
-            _log.warning("%s", self._core.complaints.popleft())
+        while self._core.warnings:
+            _log.warning("%s", self._core.warnings.popleft())
         for _ in range(_ROUNDS):
-            self._follow(now)
-            more = self._take_in(now)
+            self._sync_connections(now)
+            more = self._receive(now)
             if sends := self._core.take_sends(now):
                 self._send(sends, now)
             elif not more:
@@ -157,7 +157,7 @@ class Links:
             elif link.connection.rejected:
                 self._core.rejected(address)
 
-    def _take_in(self, now: float) -> bool:
+    def _receive(self, now: float) -> bool:
         """Process what has arrived on all connections. Returns whether anything happened."""
         more = False
         for address, link in list(self._links.items()):
@@ -184,18 +184,18 @@ class Links:
             return True
         return bool(frames)
 
-    def _follow(self, now: float) -> None:
+    def _sync_connections(self, now: float) -> None:
         targets = self._core.targets
         if targets == self._keys and not self._reopen_at:
             return
-        for address in [each for each, key in self._keys.items() if targets.get(each) != key]:
+        for address in [known for known, key in self._keys.items() if targets.get(known) != key]:
             self._drop(address)
             self._core.lost(address, now)
         # A client stays with the first server that it reaches, which must not be the same for all.
         for address, key in self._core.rng.sample(list(targets.items()), len(targets)):
             if address not in self._links and self._reopen_at.get(address, now) <= now:
                 self._open(address, key, now)
-        for address in [each for each in self._reopen_at if each not in targets]:
+        for address in [known for known in self._reopen_at if known not in targets]:
             del self._reopen_at[address]
 
     def _open(self, address: str, key: str, now: float) -> None:
@@ -233,39 +233,39 @@ class AllLinks:
     ) -> None:
         self._core = core
         self._open = partial(Links, context=context, pair=pair, watch=watch, unwatch=unwatch, connector=connector)
-        self._first = self._open(core.first)
+        self._root = self._open(core.root)
         self._groups: dict[ClientCore, Links] = {}
 
-    def turn(self, now: float, woken: Collection[object] = ()) -> bool:
-        more = self._first.turn(now, woken)
+    def run_once(self, now: float, woken: Collection[object] = ()) -> bool:
+        more = self._root.run_once(now, woken)
         if self._groups or self._core.groups:
-            more = self._turn_groups(now, woken) or more
+            more = self._run_groups(now, woken) or more
         self._core.tick(now)
         # What a cluster has answered may have led to another one, which may be new.
-        return more or self._core.first.has_unsent or bool(self._core.groups and self._awaits_turn())
+        return more or self._core.root.has_unsent or bool(self._core.groups and self._groups_have_work())
 
-    def _turn_groups(self, now: float, woken: Collection[object]) -> bool:
+    def _run_groups(self, now: float, woken: Collection[object]) -> bool:
         cores = self._core.group_cores
         for core in self._groups.keys() - cores:
             self._groups.pop(core).close()
         for core in cores:
             if core not in self._groups:
                 self._groups[core] = self._open(core)
-        more = [links.turn(now, woken) for links in self._groups.values()]
+        more = [links.run_once(now, woken) for links in self._groups.values()]
         return any(more)
 
-    def _awaits_turn(self) -> bool:
+    def _groups_have_work(self) -> bool:
         return any(core.has_unsent or core not in self._groups for core in self._core.group_cores)
 
     @property
     def next_deadline(self) -> float | None:
         own = self._core.next_deadline
         if own is None and not self._groups:
-            return self._first.next_deadline
-        times = [own, self._first.next_deadline]
+            return self._root.next_deadline
+        times = [own, self._root.next_deadline]
         times += [links.next_deadline for links in self._groups.values()]
         return min([at for at in times if at is not None], default=None)
 
     def close(self) -> None:
-        for links in (self._first, *self._groups.values()):
+        for links in (self._root, *self._groups.values()):
             links.close()

@@ -19,14 +19,7 @@ from coordd.client import request_types, semaphores
 from coordd.client.locks import Hold
 from coordd.client.steps import Steps
 from coordd.errors import ConflictError, InvalidError, LockLostError, LockTakenError, NotFoundError, RequestError
-from coordd.messages.command import (
-    CreateSession,
-    DestroySession,
-    LockAcquire,
-    LockCancel,
-    LockGrant,
-    LockRelease,
-)
+from coordd.messages.command import CreateSession, DestroySession, LockAcquire, LockCancel, LockGrant, LockRelease
 from coordd.messages.lock import (
     AcquiredLocks,
     AcquireLocks,
@@ -198,8 +191,8 @@ def _acquire(
         answer = yield request_types.read(ListSessionLocks(hold.session), index=index, wait=left)
         index, locks = answer.index, request_types.expect(answer.value, SessionLocks)
         held = {(lock.name, lock.shared): lock.token for lock in locks.held}
-        if all((each.name, each.shared) in held for each in wanted):
-            return tuple(held[each.name, each.shared] for each in wanted)
+        if all((entry.name, entry.shared) in held for entry in wanted):
+            return tuple(held[entry.name, entry.shared] for entry in wanted)
         if locks.lost:
             raise LockLostError(f"lock {locks.lost[0].name!r} was released by an operator: {locks.lost[0].reason}")
         if not locks.waiting:
@@ -232,7 +225,7 @@ def _acquire_below_level_5(
         lock = next(iter(request_types.expect(answer.value, Locks).locks), None)
         if lock is not None and lock.holder == hold.session:
             token = lock.token
-        elif lock is None or all(each.session != hold.session for each in lock.waiters):
+        elif lock is None or all(entry.session != hold.session for entry in lock.waiters):
             raise LockTakenError(f"lock {settings.name!r}: removed from the queue before the lock was granted")
     return (token,)
 

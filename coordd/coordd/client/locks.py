@@ -25,14 +25,7 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from coordd.errors import (
-    ConflictError,
-    CoorddError,
-    InvalidError,
-    LockLostError,
-    LockTakenError,
-    NoAnswerError,
-)
+from coordd.errors import ConflictError, CoorddError, InvalidError, LockLostError, LockTakenError, NoAnswerError
 from coordd.messages.command import Fence
 from coordd.messages.lock import WantedLock
 from coordd.types import Index
@@ -304,7 +297,7 @@ class Attempts:
         self._hold = new_hold(self._settings if self._hold is None else self._rest(), self._clock)
         return self._hold
 
-    def keeps_place(self, error: CoorddError) -> bool:
+    def keeps_queue_position(self, error: CoorddError) -> bool:
         """Return whether to retry in the same session, which may still hold its queue position."""
         hold = self._hold
         if (

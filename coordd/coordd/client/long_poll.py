@@ -54,6 +54,6 @@ class LongPoll:
                 self._deliver(View(1, result.index, index, result.value, result.filtered, result.index))
             index = result.index
 
-    def _deliver(self, news: View | CoorddError) -> None:
+    def _deliver(self, view: View | CoorddError) -> None:
         if not self.ended:
-            show(self._callback, news)
+            show(self._callback, view)

@@ -33,7 +33,6 @@ class Pages:
     def __init__(self, query: Query, consistency: Consistency = "default") -> None:
         self.query = first_page(query)
         self.complete = False
-        self._whole = query
         self._list = query if isinstance(query, KvList) and query.after is None and not query.only_index else None
         self._must_be_snapshot = consistency == "consistent"
         self._passes = 0

@@ -13,18 +13,8 @@ from coordd.backoff import doubled
 from coordd.client.exchange import Exchange
 from coordd.client.servers import ServerList
 from coordd.client.subscriptions import Subscription, Subscriptions
-from coordd.errors import (
-    RequestError,
-    request_error,
-)
-from coordd.messages.client import (
-    Body,
-    Credit,
-    Error,
-    ReplyBody,
-    Unsubscribe,
-    View,
-)
+from coordd.errors import RequestError, request_error
+from coordd.messages.client import Body, Credit, Error, ReplyBody, Unsubscribe, View
 from coordd.messages.stream import Delta
 from coordd.types import Index
 
@@ -54,11 +44,11 @@ class Placement:
         self._log = log
         self._views: list[tuple[Subscription, View | RequestError]] = []
         self._followed_leader = ""
-        self._ends: dict[int, _PendingUnsubscribe] = {}
-        self._ends_sent: dict[int, _PendingUnsubscribe] = {}
+        self._unsubscribes: dict[int, _PendingUnsubscribe] = {}
+        self._sent_unsubscribes: dict[int, _PendingUnsubscribe] = {}
         """Unsubscribe requests by request id: those to be sent next, and those sent last."""
-        self._ends_unsent: list[_PendingUnsubscribe] = []
-        self._end_at = 0.0
+        self._unsent_unsubscribes: list[_PendingUnsubscribe] = []
+        self._resend_at = 0.0
 
     def add(self, subscription: Subscription, now: float, shown: Index) -> None:
         self.subscriptions.add(subscription, shown)
@@ -69,10 +59,10 @@ class Placement:
         if credit := self.subscriptions.credit_due(subscription):
             # The credit has the subscription's request id. If the frame can't be sent, `not_sent` finds the subscription by
             # this id and begins it again. Without credit the server would wait forever.
-            self._say(subscription, Credit(subscription.number, credit), now, subscription.request)
+            self._send(subscription, Credit(subscription.number, credit), now, subscription.request)
 
     def remove(self, subscription: Subscription, now: float) -> None:
-        self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
+        self._unsubscribe(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
         self.subscriptions.end(subscription)
 
     def take_views(self) -> list[tuple[Subscription, View | RequestError]]:
@@ -81,31 +71,31 @@ class Placement:
 
     def sending(self) -> None:
         """Record that the queued frames are being sent, so that `not_sent` can find them."""
-        self._ends_sent, self._ends = self._ends, {}
+        self._sent_unsubscribes, self._unsubscribes = self._unsubscribes, {}
 
     def not_sent(self, request: int, now: float) -> None:
         if lost := self.subscriptions.of_request(request):
             self.subscriptions.unplace(lost, now + _MIN_SUBSCRIBE_BACKOFF)
-        elif (end := self._ends_sent.get(request)) is not None:
+        elif (end := self._sent_unsubscribes.get(request)) is not None:
             # Try again. Otherwise the server would keep the subscription for as long as the connection lasts.
-            self._ends_unsent.append(end)
-            self._end_at = now + _MIN_SUBSCRIBE_BACKOFF
+            self._unsent_unsubscribes.append(end)
+            self._resend_at = now + _MIN_SUBSCRIBE_BACKOFF
 
     def tick(self, now: float) -> None:
         for subscription in list(self.subscriptions.unplaced.values()):
             if subscription.retry_at <= now:
                 self._place(subscription, now)
-        if self._ends_unsent and self._end_at <= now:
-            unsent, self._ends_unsent = self._ends_unsent, []
+        if self._unsent_unsubscribes and self._resend_at <= now:
+            unsent, self._unsent_unsubscribes = self._unsent_unsubscribes, []
             for end in unsent:
-                self._end(end, now)
+                self._unsubscribe(end, now)
         if self._servers.leader != self._followed_leader:
             self._follow_leader(now)
 
     @property
     def next_deadline(self) -> float:
         """Return when `tick` must be called, if a server is connected."""
-        deadline = self._end_at if self._ends_unsent else math.inf
+        deadline = self._resend_at if self._unsent_unsubscribes else math.inf
         for subscription in self.subscriptions.unplaced.values():
             deadline = min(deadline, subscription.retry_at)
         return deadline
@@ -125,13 +115,13 @@ class Placement:
 
     def place_at(self, server: str, subscription: Subscription, now: float) -> None:
         self.subscriptions.place(subscription, server)
-        self._say(subscription, subscription.subscribe(), now, subscription.request)
+        self._send(subscription, subscription.subscribe(), now, subscription.request)
         self.on_placed(server, now)
 
     def move(self, subscription: Subscription, server: str | None, now: float) -> None:
         """Subscribe again at this server, or once there is one."""
         if server != subscription.server:
-            self._end(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
+            self._unsubscribe(_PendingUnsubscribe(subscription.server, subscription.token, subscription.number), now)
         if server is None:
             self.subscriptions.unplace(subscription, now + _MIN_SUBSCRIBE_BACKOFF if self._servers.up else 0.0)
         else:
@@ -166,12 +156,12 @@ class Placement:
                 self._servers.suspect(subscription.server, now)
                 if code == "no-leader" and not subscription.raw:  # the view may stem from a damaged state
                     subscription.checkpoint = None
-                pause = doubled(_MIN_SUBSCRIBE_BACKOFF, _MAX_SUBSCRIBE_BACKOFF, subscription.refusals)
+                delay = doubled(_MIN_SUBSCRIBE_BACKOFF, _MAX_SUBSCRIBE_BACKOFF, subscription.refusals)
                 subscription.refusals += 1
                 if subscription.refusals == _REFUSALS_BEFORE_WARNING:
                     kind = type(subscription.query).__name__
                     self._log(f"a subscription to {kind} keeps being rejected: {text}")
-                self.subscriptions.unplace(subscription, now + pause * self._rng.uniform(0.5, 1.0))
+                self.subscriptions.unplace(subscription, now + delay * self._rng.uniform(0.5, 1.0))
             case Error(code=code, text=text):
                 self.subscriptions.end(subscription)
                 self._views.append((subscription, request_error(code, text)))
@@ -190,12 +180,12 @@ class Placement:
         if subscription.has_view and not (had_view or subscription.lags):
             self.on_first_view(subscription, now)
 
-    def _end(self, end: _PendingUnsubscribe, now: float) -> None:
+    def _unsubscribe(self, end: _PendingUnsubscribe, now: float) -> None:
         """Send an unsubscribe request, unless the connection is gone too."""
         if end.server in self._servers.up:
             request = self._exchange.next_request()
-            self._ends[request] = end
-            self._exchange.say(end.server, Unsubscribe(end.subscription), end.token, request, now + _SEND_S)
+            self._unsubscribes[request] = end
+            self._exchange.send_message(end.server, Unsubscribe(end.subscription), end.token, request, now + _SEND_S)
 
-    def _say(self, subscription: Subscription, body: Body, now: float, request: int) -> None:
-        self._exchange.say(subscription.server, body, subscription.token, request, now + _SEND_S)
+    def _send(self, subscription: Subscription, body: Body, now: float, request: int) -> None:
+        self._exchange.send_message(subscription.server, body, subscription.token, request, now + _SEND_S)

@@ -19,18 +19,8 @@ from coordd.client.placement import Placement
 from coordd.client.progress import SLACK_S, WARN_S, Report, StaleWarning, Watchdog, confirm
 from coordd.client.servers import ServerList
 from coordd.client.subscriptions import Subscription
-from coordd.errors import (
-    NoAnswerError,
-    NotFoundError,
-    RequestError,
-)
-from coordd.messages.client import (
-    HeartbeatAck,
-    Keepalive,
-    Ok,
-    Progress,
-    ReplyBody,
-)
+from coordd.errors import NoAnswerError, NotFoundError, RequestError
+from coordd.messages.client import HeartbeatAck, Keepalive, Ok, Progress, ReplyBody
 
 INTERVAL_S, MAX_INTERVAL_S = 2.0, 20.0
 """Servers keep the subscriptions of a silent client for at least 25 s."""
@@ -199,7 +189,7 @@ class Prober:
         for subscription, accepts_any_index in confirm(self._subscriptions.at(server), progress, report, margin_s):
             self._placement.place_at(server, subscription, now)
             if accepts_any_index:
-                subscription.believed = subscription.request
+                subscription.trusted_request = subscription.request
         if self._servers.agent:  # the agent fails over, and has no substitute
             return
         stale = [other for other, theirs in self._reports.items() if report.is_ahead_of(theirs)]

@@ -120,7 +120,7 @@ class StaleWarning:
 
     def check(self, subscriptions: Iterable[Subscription], now: float) -> str:
         """Return a log message, or ""."""
-        ages = [each.freshness.age(now) for each in subscriptions if each.shown_at]
+        ages = [subscription.freshness.age(now) for subscription in subscriptions if subscription.shown_at]
         self.due_at = now + WARN_S / 2 if ages else math.inf
         oldest = max(ages, default=0.0)
         if oldest > WARN_S and not self._has_warned:

@@ -52,7 +52,7 @@ class Renewals:
         """The same locks as session → name → hold."""
         self._maximum = MAX_TOGETHER
         """Number of sessions in one request: 1 for legacy servers, from before feature level 2 (release 2143993)."""
-        self._asked: list[set[str]] = []
+        self._in_flight: list[set[str]] = []
         """The sessions of each request that is under way."""
         self._renewal_at = self._loss_at = math.inf
         """When the next renewal is due, and until when certainly no lock is lost, by `clock`."""
@@ -118,10 +118,10 @@ class Renewals:
         now = self._clock()
         if now < self._renewal_at:
             return []
-        if len(self._asked) == _MAX_REQUESTS:
+        if len(self._in_flight) == _MAX_REQUESTS:
             self._renewal_at = math.inf
             return []
-        in_flight = set().union(*self._asked)
+        in_flight = set().union(*self._in_flight)
         waits = sorted(
             ((hold.guard.until_renewal, hold) for hold in self._held if hold.session not in in_flight),
             key=lambda each: each[0],
@@ -133,7 +133,7 @@ class Renewals:
             hold.session for wait, hold in waits if wait <= _BATCH_WINDOW_FRACTION * hold.settings.ttl
         )
         sessions = set(islice(batch, self._maximum))
-        self._asked.append(sessions)
+        self._in_flight.append(sessions)
         return [hold for _, hold in waits if hold.session in sessions]
 
     def ask(self, holds: list[Hold]) -> ClientRequest[Renewed]:
@@ -143,14 +143,14 @@ class Renewals:
         sessions = dict.fromkeys(hold.session for hold in holds)
         return request_types.renew_sessions(list(sessions), timeout=max(longest, 0.01))
 
-    def forget_asked(self) -> None:
+    def discard_in_flight(self) -> None:
         """Discard the requests that are under way, because no caller waits for their replies."""
-        self._asked.clear()
+        self._in_flight.clear()
 
     def answered(self, holds: list[Hold], sent_at: float, answer: Renewed | BaseException) -> None:
         sessions = {hold.session for hold in holds}
-        if sessions in self._asked:
-            self._asked.remove(sessions)
+        if sessions in self._in_flight:
+            self._in_flight.remove(sessions)
         self._renewal_at = self._clock()
         of_first = [hold for hold in holds if hold.session == holds[0].session]
         if isinstance(answer, NotFoundError):  # from a legacy server, which renews only the first session

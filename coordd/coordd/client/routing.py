@@ -64,7 +64,7 @@ class Route(NamedTuple):
             return cast(R, fallback)
         if self.following and isinstance(result, ReadResult) and isinstance(result.value, Keys | KvPairs):
             result = replace(result, value=replace(result.value, next=result.value.next or self.following))
-        return result if self.group is None else seen_from_outside(result, self.group.number)
+        return result if self.group is None else with_group_offset(result, self.group.number)
 
 
 class KeyRouter:
@@ -75,14 +75,14 @@ class KeyRouter:
         """The groups by name. Without any, all requests go to the root cluster."""
         self.index: Index = 0
         """At a lower index, the root cluster may still have keys that have since moved."""
-        self._homes = ShardMap(())
+        self._shard_map = ShardMap(())
         self._prefixes: list[str] = []
         """The prefixes owned by groups, sorted."""
 
     def learn(self, groups: Groups, index: Index) -> None:
         self.groups = {entry.name: entry for entry in groups.groups}
-        self._homes = ShardMap((one.prefix, one.cluster) for one in groups.homes)
-        self._prefixes = sorted(one.prefix for one in groups.homes if one.cluster in self.groups)
+        self._shard_map = ShardMap((owner.prefix, owner.cluster) for owner in groups.homes)
+        self._prefixes = sorted(owner.prefix for owner in groups.homes if owner.cluster in self.groups)
         self.index = index
 
     def route(self, body: Body) -> Route:
@@ -100,14 +100,14 @@ class KeyRouter:
         if not (cluster := self._owner(body)):
             return Route(None, _with_index_of(body, 0), following)
         if (group := self.groups.get(cluster)) is None:
-            raise MovedError(f"these keys live in {cluster[:64]!a}: ask the servers of that cluster")
+            raise MovedError(f"these keys belong to cluster {cluster[:64]!a}: connect to its servers")
         return Route(group, _with_index_of(body, group.number), following)
 
     def _owner(self, body: Body) -> str:
-        if (operation := _about(body)) is None:
+        if (operation := _operation_of(body)) is None:
             return ""
         try:
-            return self._homes.of(operation, advice=advice_for(operation))
+            return self._shard_map.of(operation, advice=advice_for(operation))
         except (ConflictError, InvalidError):
             if self.groups and may_span(operation) and not (isinstance(body, Read) and body.index):
                 return ""  # the root's leader coordinates it, or refuses it below feature level 12
@@ -132,8 +132,8 @@ class KeyRouter:
         inside = self._inside(query)
         if not inside or query.after is None or query.part is not None or query.only_index:
             return body, ""
-        behind = query.after[1:] if query.after.startswith(_FROM) else f"{query.after}\0" if query.after else ""
-        first, last = max(query.prefix, behind), prefix_end(query.prefix)
+        start = query.after[1:] if query.after.startswith(_FROM) else f"{query.after}\0" if query.after else ""
+        first, last = max(query.prefix, start), prefix_end(query.prefix)
         borders = sorted({*inside, *filter(None, map(prefix_end, inside))})
         end = next((border for border in borders if border > first and border != last), "")
         part = replace(query, after="", part=(first, end))
@@ -163,7 +163,7 @@ def next_part(body: Body, result: ReplyBody | RequestError) -> Body | None:
     return None
 
 
-def _about(body: Body) -> Command | Query | None:
+def _operation_of(body: Body) -> Command | Query | None:
     """Return a request's command or query, or None if it has no bearing on keys."""
     if isinstance(body, Read):
         return body.query
@@ -194,7 +194,7 @@ def _with_index_of(body: Body, number: int) -> Body:
     return replace(body, index=0, wait_ms=0)
 
 
-def seen_from_outside(result: R, number: int) -> R:
+def with_group_offset(result: R, number: int) -> R:
     """Offset the indexes in a group's result so that they encode the group's number."""
     first = number * INDEXES
     match result:

@@ -64,9 +64,9 @@ class Numbering:
         self.client = 0
         self._outstanding = {}
         for call in reversed([call for call in outstanding if not call.tries]):
-            self.begin_anew(call)
+            self.requeue(call)
 
-    def begin_anew(self, call: Call) -> None:
+    def requeue(self, call: Call) -> None:
         """Put a write that had no effect at the head of the queue for a number."""
         call.client = call.number = 0
         self.waiting[call] = None

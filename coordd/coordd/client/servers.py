@@ -8,7 +8,7 @@ It falls back to the seeds if no listed server responds, or if the leader is unr
 listed address. A client behind port forwarding may reach only the seeds, and after a move the
 leader may not yet be at the address that the others know.
 
-**Another cluster's list** is ignored, unless the client's cluster was bootstrapped again (`Doubt`),
+**Another cluster's list** is ignored, unless the client's cluster was bootstrapped again (`ClusterSwitch`),
 as happens when servers lose their disks but keep their secret or keys. The client should then
 switch, but not because of one stray server, such as one that bootstrapped alone or has an old disk.
 It switches only if, for five seconds:
@@ -78,7 +78,7 @@ class ServerList:
         self._remembered = {**servers, **self._remembered}
 
     @property
-    def _first(self) -> dict[str, str]:
+    def _initial(self) -> dict[str, str]:
         return {**self._resolved, **self._remembered, **self._seeds}
 
     @property
@@ -105,17 +105,17 @@ class ServerList:
     @property
     def targets(self) -> Mapping[str, str]:
         if not self._listed:
-            return self._first if self._resolved or self._remembered else self._seeds
+            return self._initial if self._resolved or self._remembered else self._seeds
         answering = self.up - self.silent
         enough = answering & self._listed.keys() and self.named in ("", *answering) and not self.ask_all
-        return self._listed if enough else {**self._first, **self._listed}
+        return self._listed if enough else {**self._initial, **self._listed}
 
     @property
     def leaving(self) -> Mapping[str, str]:
         """Connected servers that are no longer targets, such as seeds once listed servers
         respond."""
         gone = self.up - self.targets.keys()
-        return {address: key for address, key in self._first.items() if address in gone}
+        return {address: key for address, key in self._initial.items() if address in gone}
 
     @property
     def reaches_listed(self) -> bool:
@@ -125,7 +125,7 @@ class ServerList:
     @property
     def known(self) -> Mapping[str, str]:
         """Servers that are worth storing for the next start."""
-        return self._listed or self._first
+        return self._listed or self._initial
 
     def connected(self, address: str) -> None:
         self.up.add(address)
@@ -177,14 +177,14 @@ class ServerList:
             return
         self.cluster_id, self._list_index, self.members = servers.cluster_id, servers.index, servers.servers
         used, self._listed, self._other_keys = self.targets, {}, {}
-        for each in servers.servers[:MAX_SERVERS]:
-            address, key, other = each.client_address, each.public_key, each.next_key
+        for server in servers.servers[:MAX_SERVERS]:
+            address, key, other = server.client_address, server.public_key, server.next_key
             if other and used.get(address) == other:
                 key, other = other, key  # the connection has shown that the server uses the other key
             self._listed[address] = key
             if other:
                 self._other_keys[address] = other
-        self.named = next((each.client_address for each in servers.servers if each.leader), "")
+        self.named = next((server.client_address for server in servers.servers if server.leader), "")
         self.up &= self.targets.keys()
         self.leader = self.leader or self.named
         for gone in {self.leader, self._sticky} - self.targets.keys():
@@ -227,10 +227,10 @@ class ServerList:
 
 ASK_SECONDS = 1.0
 """Interval at which all connected servers are polled while the cluster's identity is in doubt."""
-_PATIENCE_SECONDS = 5.0
+_SWITCH_AFTER_SECONDS = 5.0
 
 
-class Doubt:
+class ClusterSwitch:
     """The lists received from other clusters since a server of the client's own cluster last
     responded."""
 
@@ -256,22 +256,22 @@ class Doubt:
         """Return the newest list of the cluster to switch to, or None. `count` is the number of
         seeds (`given`), including unresolved names. `known` are the servers of the client's
         cluster."""
-        if self._since is None or now - self._since < _PATIENCE_SECONDS:
+        if self._since is None or now - self._since < _SWITCH_AFTER_SECONDS:
             return None
         voters = sum(entry.voter for entry in known)
-        for newest in sorted(self._lists.values(), key=lambda one: one.index, reverse=True):
+        for newest in sorted(self._lists.values(), key=lambda entry: entry.index, reverse=True):
             votes = sum(
-                address in given and one.cluster_id == newest.cluster_id for address, one in self._lists.items()
+                address in given and entry.cluster_id == newest.cluster_id for address, entry in self._lists.items()
             )
-            is_led = any(one.leader for one in newest.servers)
-            if is_led and 2 * votes > count and 2 * sum(one.voter for one in newest.servers) > voters:
+            is_led = any(entry.leader for entry in newest.servers)
+            if is_led and 2 * votes > count and 2 * sum(entry.voter for entry in newest.servers) > voters:
                 return newest
         return None
 
     def report(self, now: float) -> str:
         """Return a log message, once, if only servers of another cluster have responded for a long
         time."""
-        if self._reported or self._since is None or now - self._since < 2 * _PATIENCE_SECONDS or not self._lists:
+        if self._reported or self._since is None or now - self._since < 2 * _SWITCH_AFTER_SECONDS or not self._lists:
             return ""
         self._reported = True
         return (

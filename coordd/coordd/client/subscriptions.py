@@ -58,7 +58,7 @@ class Subscription:
     shown_at: float = 0.0
     lags: bool = False
     """Whether the last view was older than `shown`, and therefore hidden."""
-    believed: int = 0
+    trusted_request: int = 0
     """Id of a request to a server that is known to be up to date. Its views are never
     suppressed."""
     unread: int = 0
@@ -121,7 +121,7 @@ class Subscriptions:
         """Add a subscription. Views older than the index `shown` are suppressed."""
         self._last += 1
         subscription.number, subscription.ended = self._last, False
-        subscription.server, subscription.request, subscription.believed = "", 0, 0
+        subscription.server, subscription.request, subscription.trusted_request = "", 0, 0
         subscription.shown, subscription.shown_at, subscription.lags = shown, 0.0, False
         self._by_number[self._last] = self.unplaced[self._last] = subscription
 
@@ -165,10 +165,10 @@ class Subscriptions:
         return self._by_request.get(request)
 
     def at(self, server: str) -> list[Subscription]:
-        return [each for each in self._by_number.values() if each.server == server]
+        return [subscription for subscription in self._by_number.values() if subscription.server == server]
 
     def placed(self) -> list[Subscription]:
-        return [each for each in self._by_number.values() if each.server]
+        return [subscription for subscription in self._by_number.values() if subscription.server]
 
     def follows(self, subscription: Subscription, view: View | Delta) -> bool:
         """Return whether nothing is missing before this view or delta, which then counts as unread."""
@@ -201,14 +201,14 @@ class Subscriptions:
             return cast(View, reply)
         view = _assemble(subscription, reply) if isinstance(reply, Delta) else reply
         shown = subscription.shown
-        if view is None or not self.is_news(subscription, view, now):
+        if view is None or not self.should_deliver(subscription, view, now):
             return None
         is_reset, subscription.is_reset = subscription.is_reset or view.index < shown, False
         return replace(view, reset=True) if is_reset else view
 
-    def is_news(self, subscription: Subscription, view: View, now: float) -> bool:
+    def should_deliver(self, subscription: Subscription, view: View, now: float) -> bool:
         """Return whether to show a view: the application may have seen a newer state."""
-        subscription.lags = view.index < subscription.shown and subscription.request != subscription.believed
+        subscription.lags = view.index < subscription.shown and subscription.request != subscription.trusted_request
         if not subscription.lags:
             subscription.shown, subscription.shown_at = view.index, now
         return not subscription.lags

@@ -21,7 +21,7 @@ def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
     if not (isinstance(body, Read) and isinstance(query, ServiceHealth)) or (
         query.service != forwarded.service or query.address or query.prepared
     ):
-        raise InvalidError("with `service`, only the health of that service can be asked for")
+        raise InvalidError("a request with `service` may only query the health of that service")
     authorizer = ALLOW_ALL if forwarded.rules is None else _authorizer_of(forwarded.rules)
     resources = ("node", "service") if query.mesh else ("node",)
     hides = not all(authorizer.allows_prefix(resource, "", "read") for resource in resources)

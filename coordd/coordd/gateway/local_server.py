@@ -50,11 +50,11 @@ class LocalServer:
             if not self._pipe.send(
                 gateway.encode_gateway(gateway.GatewayRequest(request_id, msgspec.Raw(_encoder.encode(body))))
             ):
-                raise NoLeaderError("the server takes nothing now")
+                raise NoLeaderError("the pipe to the local server is full")
             async with asyncio.timeout(_ANSWER_SECONDS):
                 answer: ReplyBody = await reply
         except TimeoutError:
-            raise OutcomeUnknownError("the server has not answered in time") from None
+            raise OutcomeUnknownError("the local server did not respond in time") from None
         finally:
             self._waiting.pop(request_id, None)
         if isinstance(answer, Error):

@@ -20,7 +20,6 @@ from pathlib import Path
 
 import msgspec
 
-from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InternalError, InvalidError, NoPathError, RequestError
 from coordd.gateway import failover
 from coordd.gateway.addresses import AddressAnnouncer
@@ -52,12 +51,6 @@ class Gateway:
         self._ended = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(pipe.poll_target, self._receive)
-
-    def client_of(self, datacenter: str) -> AsyncClient | None:
-        """Return the client of a datacenter, with this cluster's token, or None if it is
-        unreachable."""
-        link = self._links.get(datacenter)
-        return link.client if link is not None and link.up else None
 
     async def run(self) -> None:
         background = [
@@ -139,7 +132,7 @@ class Gateway:
             raise NoPathError(NO_PATH)
         body: Body | None = unwrap_forwarded(Elsewhere(request.datacenter, request.body))
         if body is None:
-            raise InvalidError("this request can't be read, or asks one datacenter to ask another")
+            raise InvalidError("the forwarded request is unreadable, or is itself addressed to another datacenter")
         if not request.service:
             return await self._forward(link, body, request.token, request)
         read, authorizer = failover.request(request, body)

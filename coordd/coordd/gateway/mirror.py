@@ -116,7 +116,7 @@ class Mirror:
         body = Read(ReadCopy(mirror.prefix, mirror.position), index=index, wait_ms=int(wait * 1000))
         reply = await self._request(mirror.datacenter, body, wait + _BUDGET_SECONDS)
         if not (isinstance(reply, ReadResult) and isinstance(part := reply.value, CopyPart)):
-            raise _RemoteError("the answer from there makes no sense")
+            raise _RemoteError("the source sent an invalid response")
         now, link = time.monotonic(), self._links.get(mirror.datacenter)
         worked = 0.0 if wait or link is None else now - started - link.state.round_trip_us / 1e6
         self._throttled_until = max(self._throttled_until, now) + throttle_delay(len(_encoder.encode(part)), worked)

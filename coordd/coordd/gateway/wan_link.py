@@ -53,9 +53,9 @@ class WanLink:
         self.servers: tuple[ServerElsewhere, ...] = ()
         self.cluster_id = self._reported_cluster_id = joined.cluster_id
         """The expected cluster id, and the one that the servers last reported."""
-        servers = [(one.address, one.public_key) for one in joined.servers]
+        servers = [(server.address, server.public_key) for server in joined.servers]
         self.client = AsyncClient(servers, token=joined.token, name="gateway")
-        self._trips: deque[float] = deque(maxlen=_ROUND_TRIPS)
+        self._round_trips: deque[float] = deque(maxlen=_ROUND_TRIPS)
         self._contact: float | None = None
         self._probe_at = 0.0
         self._down: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -66,15 +66,15 @@ class WanLink:
 
     def close(self) -> None:
         self._task.cancel()
-        self._change(False, "left")
+        self._set_state(False, "left")
         self.client.close()
 
     @property
     def state(self) -> gateway.LinkStatus:
         contact = -1 if self._contact is None else int((time.monotonic() - self._contact) * 1000)
-        trip = int(min(self._trips, default=0.0) * 1_000_000)
+        round_trip_us = int(min(self._round_trips, default=0.0) * 1_000_000)
         return gateway.LinkStatus(
-            self.joined.name, self.up, trip, contact, self.error, self.servers, self._reported_cluster_id
+            self.joined.name, self.up, round_trip_us, contact, self.error, self.servers, self._reported_cluster_id
         )
 
     @property
@@ -85,7 +85,9 @@ class WanLink:
     async def forward(self, body: Body, token: str, budget: float) -> ReplyBody:
         """Forward a request. Raises: RequestError; NoPathError at once if the link is down."""
         if isinstance(body, _BOUND_TO_A_SERVER) or (isinstance(body, Keepalive) and not body.client):
-            raise InvalidError(f"{type(body).__name__} can't be asked of another datacenter: connect to its servers")
+            raise InvalidError(
+                f"{type(body).__name__} can't be forwarded to another datacenter: connect to its servers"
+            )
         await self.settled(budget)
         if not self.up:
             raise NoPathError(NO_PATH)
@@ -121,7 +123,7 @@ class WanLink:
         probe: asyncio.Task[None] | None = None
         while True:
             if self.up and not self.client.connected:
-                self._change(False, "all connections are lost")
+                self._set_state(False, "all connections are lost")
                 self._probe_at = 0.0
             if (probe is None or probe.done()) and time.monotonic() >= self._probe_at:
                 probe = asyncio.get_running_loop().create_task(self._probe())
@@ -135,7 +137,7 @@ class WanLink:
             reply = await self.client.ask(request_types.request(ServersRequest(), _PROBE_TIMEOUT_SECONDS))
             servers = request_types.expect(reply, Servers)
         except CoorddError as error:
-            self._change(False, str(error))
+            self._set_state(False, str(error))
             return
         self._contact = time.monotonic()
         self._probe_at = self._contact + _PROBE_SECONDS
@@ -145,15 +147,15 @@ class WanLink:
             self.servers = servers.for_remote()
         if servers.cluster_id != self.cluster_id or not servers.cluster_id:
             now = f"to another cluster now, {servers.cluster_name}" if servers.cluster_id else "to no cluster yet"
-            self._change(False, f"its servers belong {now}")
+            self._set_state(False, f"its servers belong {now}")
             return
         if connected:
-            self._trips.append(self._contact - started)
+            self._round_trips.append(self._contact - started)
         else:  # that time included connecting: measure again
             self._probe_at = self._contact
-        self._change(True, "")
+        self._set_state(True, "")
 
-    def _change(self, up: bool, error: str) -> None:
+    def _set_state(self, up: bool, error: str) -> None:
         self.error = error
         self._settled.set()
         if up is self.up:

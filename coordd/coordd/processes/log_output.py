@@ -21,6 +21,7 @@ _BLOCKED_IMPORTS = {"rich", "twisted"} - sys.modules.keys()
 for _name in _BLOCKED_IMPORTS:
     sys.modules[_name] = None  # type: ignore[assignment]
 import structlog  # noqa: E402
+from structlog.typing import EventDict, Processor, WrappedLogger  # noqa: E402
 
 for _name in _BLOCKED_IMPORTS:
     del sys.modules[_name]
@@ -30,6 +31,28 @@ Log = structlog.typing.FilteringBoundLogger
 MAX_VALUE = 4096
 """Maximum length of a logged value in characters. Names and messages may be untrusted input."""
 _LEVELS = logging.getLevelNamesMapping()
+_FORMER_EVENTS = {
+    "bootstrap refused": "founding refused",
+    "bootstrapped": "founded",
+    "dropped message: cluster id or incarnation differs": "message of another cluster or life",
+    "failed to delete the directory of a removed group": "the folder of a removed group can't be deleted",
+    "gateway failed; restarting it": "gateway lost",
+    "group server failed; restarting it": "group's server lost",
+    "key in [[servers]] differs from the cluster's": "another key in [[servers]] than the cluster has",
+    "learned the member list": "told of servers",
+    "listening on loopback only": "listens for this host alone",
+    "log writer is stuck: the disk does not respond": "the log writer hangs: its disk does not answer",
+    "member list request failed": "can't be asked",
+    "peer address overridden": "reached elsewhere",
+    "peer unreachable": "not reached",
+    "receiving snapshot": "snapshot coming",
+    "scrub aborted": "scrub given up",
+    "server key differs from the stored key; requesting a key change": (
+        "another key than this folder knows: the cluster is asked for it"
+    ),
+    "unreadable join response": "unreadable answer",
+}
+"""Renamed events of the server. Their lines have a field `former_event`, for filters that use the old name."""
 
 
 def write_in_background() -> LogStream:
@@ -43,11 +66,12 @@ def write_in_background() -> LogStream:
 def open_log(form: str, level: str = "info", **bound: str) -> Log:
     """Configure the log and return a logger. `form` is text or json, and the values in `bound`
     appear in every line."""
-    common: list[structlog.typing.Processor] = [
+    common: list[Processor] = [
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         structlog.processors.format_exc_info,
         _shorten,
+        _add_former_event,
     ]
     renderer = _renderer(form)
     structlog.configure(
@@ -78,17 +102,13 @@ def set_level(level: str) -> None:
     logging.getLogger().setLevel(_LEVELS[level.upper()])
 
 
-def _drop_below_level(
-    logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
-) -> structlog.typing.EventDict:
+def _drop_below_level(logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
     if _LEVELS[method.upper()] < logging.getLogger().level:
         raise structlog.DropEvent
     return line
 
 
-def _shorten(
-    logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
-) -> structlog.typing.EventDict:
+def _shorten(logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
     """Shorten overlong values by cutting out the middle."""
     for name, value in line.items():
         if not isinstance(value, int | float) and len(text := str(value)) > MAX_VALUE:
@@ -96,7 +116,13 @@ def _shorten(
     return line
 
 
-def _lost_line(processors: list[structlog.typing.Processor]) -> Callable[[int], str]:
+def _add_former_event(logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
+    if former := _FORMER_EVENTS.get(str(line.get("event"))):
+        line["former_event"] = former
+    return line
+
+
+def _lost_line(processors: list[Processor]) -> Callable[[int], str]:
     def describe(count: int) -> str:
         line: Any = {"event": "log lines lost", "lines": count}
         for processor in processors:
@@ -106,7 +132,7 @@ def _lost_line(processors: list[structlog.typing.Processor]) -> Callable[[int], 
     return describe
 
 
-def _renderer(form: str) -> structlog.typing.Processor:
+def _renderer(form: str) -> Processor:
     if form == "json":
         return structlog.processors.JSONRenderer(default=str)
     logfmt = structlog.processors.LogfmtRenderer(key_order=["timestamp", "level", "event"], bool_as_flag=False)
@@ -118,9 +144,7 @@ def _visible(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def _flatten_facts(
-    logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
-) -> structlog.typing.EventDict:
+def _flatten_facts(logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
     """Move a standard library record's `facts` to the top level of the line."""
     line.update(line.pop("facts", {}))
     return line

@@ -43,7 +43,7 @@ def tick(r: Replica, now: float, *, leader_gone: bool = False) -> None:
         return  # no request is out yet: the vote is not durable, and a newer term would only queue after it
     if _promotable(r):
         _ask_for_pre_votes(r, now)
-        _try_again_soon(r, now)
+        _schedule_quick_retry(r, now)
 
 
 def _probe_leader(r: Replica, now: float, *, gone: bool) -> None:
@@ -61,7 +61,7 @@ def _probe_leader(r: Replica, now: float, *, gone: bool) -> None:
     r.leader_probe_due = now + r.settings.heartbeat_interval
 
 
-def _try_again_soon(r: Replica, now: float) -> None:
+def _schedule_quick_retry(r: Replica, now: float) -> None:
     """Set a short random timer after a failed campaign to replace a dead leader. Stickiness has
     expired everywhere, so the timer only has to avoid split votes."""
     if r.leader_gone and r.role in (Role.PRE_CANDIDATE, Role.FOLLOWER):
@@ -215,7 +215,7 @@ def _decide(r: Replica, now: float) -> None:
     result = count_votes(r.voter_sets, r.votes)
     if result is VoteResult.LOST or (result is VoteResult.WON and not _may_lead(r)):
         r.follow(r.term, None, now)
-        _try_again_soon(r, now)
+        _schedule_quick_retry(r, now)
     elif result is VoteResult.WON and r.role is Role.PRE_CANDIDATE:
         _campaign(r, now)
     elif result is VoteResult.WON:

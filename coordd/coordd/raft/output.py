@@ -69,11 +69,11 @@ class Refusal(StrEnum):
     CHANGE_PENDING = "another membership change is under way"
     UNKNOWN_SERVER = "no such server in the configuration"
     ALREADY_MEMBER = "the server is a member already"
-    UNHEARD = "the leader has just been elected and has not heard all voters yet"
-    WOULD_LOSE_QUORUM = "too few healthy voters would be left for a majority; --force does it all the same"
+    UNHEARD = "the leader has just been elected and has not heard from all voters yet"
+    WOULD_LOSE_QUORUM = "too few healthy voters would be left for a majority; use --force to override"
     NO_TARGET = "no follower can take over"
     HAS_LOG = "this server has a log already"
-    NO_STANDBY = "that server is no standby that has caught up"
+    NO_STANDBY = "that server is not a standby, or has not caught up"
     LAST_VOTER = "the last voter can't be removed"
 
 

@@ -318,10 +318,10 @@ def handle_heartbeat_response(r: Replica, message: HeartbeatResponse, now: float
     progress.count_round(r.log.last, now, r.election_timeout)
     waiting = progress.probe_sent if progress.state is ProgressState.PROBE else progress.match < r.log.last
     if waiting:
-        _nudge(r, progress, now)
+        _send_empty_append(r, progress, now)
 
 
-def _nudge(r: Replica, progress: Progress, now: float) -> None:
+def _send_empty_append(r: Replica, progress: Progress, now: float) -> None:
     """Send an empty append to detect whether all in-flight appends were lost, which nothing else
     would reveal (rules 40, 41, 47). It carries no entries, or a follower with a slow disk would get
     duplicates with every heartbeat."""

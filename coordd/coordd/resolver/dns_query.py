@@ -97,7 +97,7 @@ def _over_udp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
             channel.settimeout(min(left, _RETRY_SECONDS))
             try:
                 channel.send(packet)
-                return _matching(channel, question)
+                return _receive_matching(channel, question)
             except TimeoutError:
                 continue
             except ConnectionRefusedError as error:
@@ -105,7 +105,7 @@ def _over_udp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
     raise TimedOutError(f"no DNS answer from {host}:{port}")
 
 
-def _matching(channel: socket.socket, question: dnslib.DNSRecord) -> dnslib.DNSRecord:
+def _receive_matching(channel: socket.socket, question: dnslib.DNSRecord) -> dnslib.DNSRecord:
     """Return the first datagram that answers `question`. Raises: TimeoutError."""
     while True:
         packet = channel.recv(65_535)
@@ -122,8 +122,8 @@ def _over_tcp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
         with socket.create_connection((host, port), max(0.05, deadline - time.monotonic())) as channel:
             packet = question.pack()
             channel.sendall(len(packet).to_bytes(2, "big") + packet)
-            size = int.from_bytes(_exactly(channel, 2, deadline), "big")
-            record = dnslib.DNSRecord.parse(_exactly(channel, size, deadline))
+            size = int.from_bytes(_receive_exactly(channel, 2, deadline), "big")
+            record = dnslib.DNSRecord.parse(_receive_exactly(channel, size, deadline))
     except TimeoutError as error:
         raise TimedOutError(f"no DNS answer from {host}:{port} over TCP") from error
     except (OSError, *_MALFORMED) as error:
@@ -133,7 +133,7 @@ def _over_tcp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
     return record
 
 
-def _exactly(channel: socket.socket, size: int, deadline: float) -> bytes:
+def _receive_exactly(channel: socket.socket, size: int, deadline: float) -> bytes:
     data = b""
     while len(data) < size:
         channel.settimeout(max(0.001, deadline - time.monotonic()))

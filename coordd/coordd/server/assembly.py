@@ -33,7 +33,7 @@ class Parts:
         self.snapshots = Snapshots(
             deps,
             state=lambda: self._state_to_copy(deps.clock()),
-            doubt=lambda: self.care.scrubbing.now(),
+            on_corrupt=lambda: self.care.scrubbing.now(),
         )
         self.node = node = Node(deps, machine, snapshots or self.snapshots)
         is_new = machine.configuration is None and not deps.links.cluster_id  # the core has not started yet

@@ -43,11 +43,7 @@ from coordd.server.groups.settings import GroupSettings
 from coordd.server.groups.supervisor import Groups, start_server
 from coordd.server.listeners import Listeners
 from coordd.server.members.handshake import Handshake, introduction
-from coordd.server.members.identity_check import (
-    own_key_pair,
-    require_listed_key,
-    require_membership,
-)
+from coordd.server.members.identity_check import own_key_pair, require_listed_key, require_membership
 from coordd.server.members.server_discovery import ServerDiscovery
 from coordd.server.notices import Notices, log_config_differences
 from coordd.server.peer_handler import PeerHandler
@@ -77,7 +73,7 @@ from coordd.transport.clients import Poller, Wakeup
 from coordd.transport.pipe import Pipe
 
 _APPLY_ENTRIES = 512
-_OFTEN_SECONDS = 0.1
+_TICK_SECONDS = 0.1
 _LONGEST_SLEEP = 0.1
 _PUSH_SECONDS = 0.002
 """Poll interval for a snapshot connection whose send buffer is full."""
@@ -112,7 +108,7 @@ class Daemon:
         self,
         settings: ServerSettings,
         log: Log,
-        read_again: Callable[[], ServerSettings],
+        read_settings: Callable[[], ServerSettings],
         manager: ServiceManager,
         parent: Pipe | None = None,
     ) -> None:
@@ -145,7 +141,7 @@ class Daemon:
             self._listeners.close()
             raise
         try:
-            self._assemble(read_again, parent)
+            self._assemble(read_settings, parent)
         except BaseException:
             self._store.abandon()
             self._listeners.close()
@@ -188,7 +184,7 @@ class Daemon:
 
     # --- assembly -----------------------------------------------------------------------------------------------------
 
-    def _assemble(self, read_again: Callable[[], ServerSettings], parent: Pipe | None) -> None:
+    def _assemble(self, read_settings: Callable[[], ServerSettings], parent: Pipe | None) -> None:
         settings, identity, log = self._settings, self._store.identity, self._log
         self._me = identity.server
         recovered = self._recover()
@@ -225,7 +221,7 @@ class Daemon:
         self._bootstrap = BootstrapDriver(parts, deps, self._listeners, self._pair, recovered, self._discovery)
         self._peers = PeerHandler(parts, deps, self._store, self._handshake, self._bootstrap)
         self._notices = Notices(parts.node, deps, parts.operator)
-        self._reload = Reload(parts, deps, read_again, self._pair.public, self._manager)
+        self._reload = Reload(parts, deps, read_settings, self._pair.public, self._manager)
         self._node.start(self._me, identity.boot, recovered, clock())
         self._damaged_at_start = bool(self._state_damage) or self._node.resync.lost
         self._links.follow_roster()
@@ -241,15 +237,19 @@ class Daemon:
             send_permissions=parts.clients.send_permissions,
         )
         operator.reports.local_groups, operator.placer.transfer_group = self._groups.statuses, self._groups.transfer
-        self._belonging: Belonging | None = None
+        self._root_registration: Belonging | None = None
         if isinstance(settings, GroupSettings) and delegated_acl is not None:
-            self._belonging = Belonging(parts.node, settings, parts.clients.writes.propose_for, delegated_acl)
+            self._root_registration = Belonging(parts.node, settings, parts.clients.writes.propose_for, delegated_acl)
             delegated_acl.on_report = ParentLink(parts.node, delegated_acl, operator.exchange_with_parent).receive
 
     def _open_recovered(self, recovered: Recovered) -> Machine:
         """Open the state, replacing a damaged one with an empty one."""
         if self._state_damage:
-            self._log.error("state damaged", reason=self._state_damage, advice="it is fetched from another server")
+            self._log.error(
+                "state damaged",
+                reason=self._state_damage,
+                advice="none needed: a snapshot is fetched from another server",
+            )
             self._files.quarantine(recovered.base.state_file)
         self._files.remove_all_but({recovered.base.state_file})
         path = self._files.state_path(recovered.base)
@@ -351,7 +351,7 @@ class Daemon:
 
     def reload(self) -> None:
         """Make the loop reload the configuration file. Safe to call from a signal handler."""
-        self._reload.asked = True
+        self._reload.is_requested = True
         self._wakeup.wake()
 
     def stop(self) -> None:
@@ -375,7 +375,7 @@ class Daemon:
         try:
             self._small_writes.pass_on()  # writes left over from the last iteration
             if not self._writer.close():
-                self._log.error("the log writer hangs: its disk does not answer")
+                self._log.error("log writer is stuck: the disk does not respond")
             for completion in self._writer.completions():
                 if isinstance(completion, WriterFailed):
                     raise completion.error
@@ -418,7 +418,7 @@ class Daemon:
         if self._peer_sockets in ready:
             self._peers.take_in(clock)
         if self._wakeup in ready:
-            self._take_in_results()
+            self._handle_thread_results()
         has_backlog = self._clients.has_backlog
         if (has_backlog or not self._sources_without_requests.issuperset(ready)) and self._apply_schedule.end_delay():
             self._apply(clock())
@@ -454,12 +454,12 @@ class Daemon:
         if now >= self._care.scrubbing.next_at:
             self._care.turn(now)
         if now >= self._often_at:
-            self._often_at = now + _OFTEN_SECONDS
+            self._often_at = now + _TICK_SECONDS
             self._tick(now)
         if self._client_socket.unsent:
             self._client_socket.flush()
 
-    def _take_in_results(self) -> None:
+    def _handle_thread_results(self) -> None:
         """Handle the results of other threads, and a request to reload."""
         self._wakeup.clear()
         self._reload.turn()
@@ -478,8 +478,8 @@ class Daemon:
         if self._stopping_since is None:
             self._gateway.tick(now)
             self._groups.tick(now)
-            if self._belonging is not None:
-                self._belonging.tick(now)
+            if self._root_registration is not None:
+                self._root_registration.tick(now)
         if self._delegated_acl is not None:
             self._delegated_acl.tick()
         self._peers.pass_snapshots(now)

@@ -101,7 +101,7 @@ class GatewayProcess:
         self._process: Process | None = None
         self._version = -1
         self._joined: dict[str, tuple[DatacenterRow, gateway.Joined]] = {}
-        self._lines: dict[str, gateway.LinkStatus] = {}
+        self._link_statuses: dict[str, gateway.LinkStatus] = {}
         self._status_at = 0.0
         self._restarts = Restarts()
         self._numbers = 0
@@ -195,18 +195,20 @@ class GatewayProcess:
         for name, (row, _) in self._joined.items():
             if not groups and self._node.machine.is_colocated_with(name):
                 continue
-            line = self._lines.get(name) or gateway.LinkStatus(name, False, 0, -1, "the gateway starts", ())
+            link = self._link_statuses.get(name) or gateway.LinkStatus(
+                name, False, 0, -1, "the gateway is starting", ()
+            )
             traffic = self._traffic[name]
             datacenters.append(
                 DatacenterInfo(
                     name,
                     row.cluster_id,
-                    line.up,
-                    line.round_trip_us,
-                    line.contact_ms,
+                    link.up,
+                    link.round_trip_us,
+                    link.contact_ms,
                     traffic.passed,
                     traffic.refused,
-                    line.fault,
+                    link.fault,
                     row.create_index,
                 )
             )
@@ -229,10 +231,10 @@ class GatewayProcess:
             "groups": len(beside),
             "groups_cut": sum(not remote.up for remote in beside),
             "lost_groups": ", ".join(sorted(remote.name for remote in beside if not remote.up)),
-            **self._metrics_of_copies(),
+            **self._mirror_metrics(),
         }
 
-    def _metrics_of_copies(self) -> dict[str, int]:
+    def _mirror_metrics(self) -> dict[str, int]:
         mirrors = self._node.machine.query(ListCopies(), ALLOW_ALL).value
         copies = mirrors.copies if isinstance(mirrors, Mirrors) else ()
         current = min((mirror.current_at for mirror in copies if mirror.current_at and not mirror.in_charge), default=0)
@@ -271,7 +273,7 @@ class GatewayProcess:
             try:
                 message = gateway.from_gateway.decode(frame)
             except UNREADABLE as error:
-                self._lose(now, f"it sent an unreadable message: {error}")
+                self._restart_later(now, f"it sent an unreadable message: {error}")
                 return
             match message:
                 case gateway.Answer(number, body):
@@ -282,12 +284,12 @@ class GatewayProcess:
                     if failure.code == NoPathError.code and number in self._waiting:
                         self._waiting[number].traffic.refused += 1
                     self._answer(number, failure)
-                case gateway.StatusReport(lines):
-                    self._handle_status(lines, now)
+                case gateway.StatusReport(links):
+                    self._handle_status(links, now)
                 case gateway.GatewayRequest(number, body):
-                    self._own(number, body, now)
+                    self._handle_own_request(number, body, now)
         if self._pipe.ended:
-            self._lose(now, "it has ended")
+            self._restart_later(now, "it exited")
 
     def tick(self, now: float) -> None:
         """Pick up state changes, and supervise the process."""
@@ -299,7 +301,7 @@ class GatewayProcess:
         version = self._node.machine.topic_index((("datacenters",),))
         if version != self._version:
             self._version = version
-            self._follow()
+            self._sync_datacenters()
         if not self._joined:
             if self._pipe is not None:
                 self.close()
@@ -307,12 +309,12 @@ class GatewayProcess:
         self.flush()
         if self._pipe is None:
             if self._restarts.are_due(now):
-                self._begin(now)
+                self._start_process(now)
             return
         if self._process is not None and self._process.poll() is not None:
-            self._lose(now, "it has ended")
+            self._restart_later(now, "it exited")
         elif now - self._status_at > _SILENT_SECONDS:
-            self._lose(now, "it hangs")
+            self._restart_later(now, "it does not respond")
         late = [number for number, pending in self._waiting.items() if pending.waiter.deadline <= now]
         for number in late:
             self._pipe.send(gateway.encode_gateway(gateway.Forget(number)))
@@ -328,34 +330,34 @@ class GatewayProcess:
             self._process.kill()
             self._process.poll()
             self._process = None
-        self._lines = {}
+        self._link_statuses = {}
         for number in list(self._waiting):
             self._answer(number, error_body(OutcomeUnknownError("the gateway exited before the response arrived")))
 
-    def _begin(self, now: float) -> None:
+    def _start_process(self, now: float) -> None:
         try:
             self._pipe, self._process = self._start()
         except (OSError, TransportError) as error:
-            self._lose(now, f"it can't be started: {error}")
+            self._restart_later(now, f"it can't be started: {error}")
             return
         self.starts += 1
         self._status_at = now
         self._watch(self, True)
         self._configure()
 
-    def _lose(self, now: float, reason: str) -> None:
-        self._log.warning("gateway lost", reason=reason, pause_s=self._restarts.seconds)
+    def _restart_later(self, now: float, reason: str) -> None:
+        self._log.warning("gateway failed; restarting it", reason=reason, pause_s=self._restarts.seconds)
         self.close()
         self._restarts.lost(now)
 
-    def _follow(self) -> None:
+    def _sync_datacenters(self) -> None:
         """Update the set of joined datacenters from the state."""
         self._joined = {
             row.name: (row, gateway.Joined(row.name, row.cluster_id, servers, row.token))
             for row, servers in self._node.machine.datacenters()
         }
         self._traffic = {name: self._traffic.get(name) or _Traffic(name) for name in self._joined}
-        self._lines = {name: line for name, line in self._lines.items() if name in self._joined}
+        self._link_statuses = {name: link for name, link in self._link_statuses.items() if name in self._joined}
         self._configure()
 
     def _configure(self) -> None:
@@ -363,36 +365,36 @@ class GatewayProcess:
             joined = tuple(remote for _, remote in self._joined.values())
             self._pipe.send(gateway.encode_gateway(gateway.Configure(joined, self._leads)))
 
-    def _handle_status(self, lines: tuple[gateway.LinkStatus, ...], now: float) -> None:
+    def _handle_status(self, links: tuple[gateway.LinkStatus, ...], now: float) -> None:
         self._status_at = now
-        for line in lines:
-            unsettled = not line.up and not line.fault  # still connecting, so the link is not lost
-            if line.name not in self._joined or unsettled:
+        for link in links:
+            unsettled = not link.up and not link.fault  # still connecting, so the link is not lost
+            if link.name not in self._joined or unsettled:
                 continue
-            old, known = self._lines.get(line.name), self._joined[line.name][1]
-            kind = "cluster" if self._node.machine.is_colocated_with(line.name) else "datacenter"
-            if line.up and (old is None or not old.up):
+            old, known = self._link_statuses.get(link.name), self._joined[link.name][1]
+            kind = "cluster" if self._node.machine.is_colocated_with(link.name) else "datacenter"
+            if link.up and (old is None or not old.up):
                 self._restarts.reset()
-                self._log.info(f"{kind} reached", **{kind: line.name}, round_trip_ms=line.round_trip_us / 1000)
-            elif not line.up and (known.cluster_id if old is None else old.up):  # a new group is not bootstrapped yet
-                self._log.warning(f"{kind} lost", **{kind: line.name}, reason=line.fault)
-            self._lines[line.name] = line
+                self._log.info(f"{kind} reached", **{kind: link.name}, round_trip_ms=link.round_trip_us / 1000)
+            elif not link.up and (known.cluster_id if old is None else old.up):  # a new group is not bootstrapped yet
+                self._log.warning(f"{kind} lost", **{kind: link.name}, reason=link.fault)
+            self._link_statuses[link.name] = link
         if self._node.ready:
-            self._renew(now)
+            self._persist_addresses(now)
 
-    def _renew(self, now: float) -> None:
+    def _persist_addresses(self, now: float) -> None:
         """Persist the addresses of remote servers in the state, so that they survive a restart. A
         Raft group that was bootstrapped again (`coordctl operator recover`) has a new ID."""
         groups = {row.name for row in self._node.machine.groups()}
         elapsed = now - self._renewed_at
         for name, (row, known) in self._joined.items():
-            line, is_colocated = self._lines.get(name), self._node.machine.is_colocated_with(name)
-            if line is None or elapsed < (_RENEW_COLOCATED_SECONDS if is_colocated else _RENEW_SECONDS):
+            link, is_colocated = self._link_statuses.get(name), self._node.machine.is_colocated_with(name)
+            if link is None or elapsed < (_RENEW_COLOCATED_SECONDS if is_colocated else _RENEW_SECONDS):
                 continue
-            cluster_id = line.cluster_id or row.cluster_id
+            cluster_id = link.cluster_id or row.cluster_id
             # A link that is down knows only old addresses, unless another cluster answers there.
-            servers = line.servers if line.up or cluster_id != row.cluster_id else ()
-            if name in groups or (is_colocated and not line.up):  # the link may miss a quick replacement of all servers
+            servers = link.servers if link.up or cluster_id != row.cluster_id else ()
+            if name in groups or (is_colocated and not link.up):  # the link may miss a quick replacement of all servers
                 servers = self.colocated_servers(name, now) or servers
             is_same_cluster = cluster_id == row.cluster_id or name in groups
             if servers and is_same_cluster and (servers, cluster_id) != (known.servers, row.cluster_id):
@@ -401,7 +403,7 @@ class GatewayProcess:
                 with suppress(RequestError):  # the next round tries again
                     self._propose(renewed, Waiter(b"", 0, now + _RENEW_SECONDS, then=lambda body: None), now)
 
-    def _own(self, number: int, raw: msgspec.Raw, now: float) -> None:
+    def _handle_own_request(self, number: int, raw: msgspec.Raw, now: float) -> None:
         """Handle a request from the gateway itself, which may read the state and propose
         `PROPOSED`."""
 
@@ -419,7 +421,7 @@ class GatewayProcess:
                 case Write(encoded) if type(command := command_decoder.decode(encoded)) in PROPOSED:
                     self._propose(command, Waiter(b"", 0, now + _PROPOSAL_SECONDS, then=answer), now)
                 case _:
-                    raise InvalidError("the gateway may not ask for this")
+                    raise InvalidError("the gateway is not allowed to send this request")
         except Exception as error:
             answer(error_body(self._node.to_request_error(error)))
 

@@ -43,7 +43,7 @@ class _Lifeline:
 
 def main() -> None:
     lifeline = _Lifeline(int(sys.argv[1]))
-    server.end_with(lambda: server.run(sys.argv[2:], GroupSettings, lifeline.created, lifeline.pipe))
+    server.exit_with(lambda: server.run(sys.argv[2:], GroupSettings, lifeline.created, lifeline.pipe))
 
 
 if __name__ == "__main__":

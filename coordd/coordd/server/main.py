@@ -42,10 +42,10 @@ _SWITCH_SECONDS = 0.0005
 
 def main() -> None:
     """Run the `coordd` script and exit."""
-    end_with(lambda: run(sys.argv[1:]))
+    exit_with(lambda: run(sys.argv[1:]))
 
 
-def end_with(run: Callable[[], int]) -> None:
+def exit_with(run: Callable[[], int]) -> None:
     """Exit with the code that `run` returns. Uses `os._exit`, because a normal exit would wait for
     the helper thread, which may be copying a large state for minutes."""
     begin(signal.SIGHUP)  # before the slow imports, during which log rotation may send SIGHUP

@@ -29,7 +29,7 @@ def log_config_differences(
         log.warning("reached elsewhere", server=entry.name, raft=entry.raft_address, advice=advice)
     member = configuration.member(me) if configuration else None
     if member is not None and public_key not in keys_of(member):
-        log.warning("another key than this folder knows: the cluster is asked for it", key=public_key)
+        log.warning("server key differs from the stored key; requesting a key change", key=public_key)
 
 
 class Notices:
@@ -90,8 +90,8 @@ class Notices:
 
     def _log_next_step(self, waited: float) -> None:
         """Log the operator's next step whenever it changes."""
-        has_news = self._operator.knows_cluster or self._operator.bootstrap_refusal
-        if not has_news and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
+        has_advice = self._operator.knows_cluster or self._operator.bootstrap_refusal
+        if not has_advice and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
             return
         if (text := self._operator.next_step()) != self._next_step:
             self._next_step = text

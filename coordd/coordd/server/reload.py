@@ -15,7 +15,7 @@ from coordd.server.settings import MIB, ServerSettings, core_settings
 from coordd.settings.config import differences
 from coordd.transport.security import load_key_file
 
-_USED_AT_ONCE = (
+_RELOADABLE = (
     "log_level",
     "raft.leader_placement",
     "raft.priority",
@@ -27,12 +27,12 @@ _USED_AT_ONCE = (
     "moved",
 )
 """Settings that take effect immediately. A trailing dot selects a whole table."""
-_USED_AT_START = ("limits.connections", "limits.connections_per_address")
+_NEEDS_RESTART = ("limits.connections", "limits.connections_per_address")
 """Exceptions within those tables."""
 
 
-def _is_used_at_once(key: str) -> bool:
-    return key.startswith(_USED_AT_ONCE) and key not in _USED_AT_START
+def _is_reloadable(key: str) -> bool:
+    return key.startswith(_RELOADABLE) and key not in _NEEDS_RESTART
 
 
 class Reload:
@@ -47,7 +47,7 @@ class Reload:
         manager: ServiceManager,
     ) -> None:
         """`public_key` is the public key that the sockets use."""
-        self.asked = False
+        self.is_requested = False
         """Whether a reload is wanted. A signal handler may set this."""
         self._last = deps.settings
         """The settings as of the last reload, including those that need a restart."""
@@ -59,14 +59,14 @@ class Reload:
         self._manager = manager
 
     def turn(self) -> None:
-        if not self.asked:
+        if not self.is_requested:
             return
-        self.asked = False
+        self.is_requested = False
         self._manager.reloading()
-        self._read_and_use()
+        self._reload()
         self._manager.ready()
 
-    def _read_and_use(self) -> None:
+    def _reload(self) -> None:
         try:
             new = self._read()
             key_changed = load_key_file(new.key_file).public != self._public_key
@@ -74,17 +74,17 @@ class Reload:
         except ConfigError as error:
             self._log.error("not reloaded", reason=str(error))
             return
-        applied = [key for key in differences(self._last, new) if _is_used_at_once(key)]
-        need_restart = [key for key in differences(self._deps.settings, new) if not _is_used_at_once(key)]
+        applied = [key for key in differences(self._last, new) if _is_reloadable(key)]
+        need_restart = [key for key in differences(self._deps.settings, new) if not _is_reloadable(key)]
         if key_changed:
             need_restart.append("key_file (another key pair)")
         self._last = new
-        self._use(new)
+        self._apply(new)
         self._log.info("reloaded", changed=" ".join(applied) or "nothing")
         if need_restart:
             self._log.warning("changed in the file, but used only after a restart", settings=" ".join(need_restart))
 
-    def _use(self, settings: ServerSettings) -> None:
+    def _apply(self, settings: ServerSettings) -> None:
         set_level(settings.log_level)
         replica, core = self._parts.node.raft.replica, core_settings(settings.raft)
         replica.settings = msgspec.structs.replace(

@@ -68,7 +68,7 @@ def examine(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict
     if mark is None:
         if used:
             raise DamagedError(
-                f"{directory / HIGH_WATER} is missing or damaged: without it nothing tells whether {database} is complete;"
+                f"{directory / HIGH_WATER} is missing or damaged: without it, it is unknown whether {database} is complete;"
                 f" {RESTORE}"
             )
         mark = Mark()

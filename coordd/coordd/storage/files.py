@@ -29,7 +29,7 @@ def prepare_directory(directory: Path) -> None:
         if not is_directory(directory):
             raise StorageError(f"{directory} is not a directory: name one in the configuration")
         if who := make_private(directory, SERVER):
-            text = f"{directory} is open to {who}, and has other things in it or belongs to another user"
+            text = f"{directory} is open to {who}, and contains other files or belongs to another user"
             raise StorageError(f"{text}: use a dedicated directory")
         if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
             raise StorageError(

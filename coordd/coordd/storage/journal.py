@@ -171,8 +171,12 @@ def read_journal(path: Path, mark: Mark) -> Records:
     while (following := _record_at(content, offset, mark)) and following[0] == len(records):
         records.append(following[1])
         offset += following[2]
-    later = [each for start in range(offset, COPY_BYTES, _BLOCK_BYTES) if (each := _record_at(content, start, mark))]
-    _, newest, _ = max(later, key=lambda each: each[0], default=(0, records[-1] if records else None, 0))
+    later = [
+        candidate
+        for start in range(offset, COPY_BYTES, _BLOCK_BYTES)
+        if (candidate := _record_at(content, start, mark))
+    ]
+    _, newest, _ = max(later, key=lambda candidate: candidate[0], default=(0, records[-1] if records else None, 0))
     return Records(records, newest)
 
 

@@ -33,14 +33,7 @@ from coordd.storage.examine import DATABASE, HIGH_WATER, WAL, examine
 from coordd.storage.failures import storing
 from coordd.storage.files import DirectoryLock, free_bytes, prepare_directory
 from coordd.storage.high_water import HighWater, Mark
-from coordd.storage.identity import (
-    Identity,
-    new_identity,
-    next_boot,
-    read_identity,
-    store_start,
-    write_identity,
-)
+from coordd.storage.identity import Identity, new_identity, next_boot, read_identity, store_start, write_identity
 from coordd.storage.journal import JOURNAL, read_journal
 from coordd.storage.log_schema import store_base, store_hard_state
 from coordd.storage.log_tail import joined
@@ -126,7 +119,7 @@ class LogStore:
                 create(directory)
                 examined = examine(directory, False, tail_bytes)
             if examined is None:
-                raise StorageError(f"{directory / DATABASE} vanished as soon as it was made")
+                raise StorageError(f"{directory / DATABASE} disappeared right after it was created")
             mark, verdict = examined
             prepare(directory, verdict)
             identity = identity or new_identity(name)
@@ -136,7 +129,7 @@ class LogStore:
             lock.release()
             wal = directory / WAL
             needed = 1 + (wal.stat().st_size if exists(wal) else 0) // _MIB  # the WAL must fit into the database
-            text = f"no space left for {directory / DATABASE}: free {needed} MiB on its disk, or make that larger"
+            text = f"no space left for {directory / DATABASE}: free {needed} MiB on its disk, or enlarge the disk"
             raise DiskFullError(text) from error
         except BaseException:
             lock.release()
@@ -177,7 +170,7 @@ class LogStore:
 
     def write(self, writes: Sequence[LogWrite]) -> None:
         """Store any number of writes in one transaction."""
-        invariant(len(writes) > 0, "a write of nothing")
+        invariant(len(writes) > 0, "an empty write")
         before = self._hard_state
         self._hard_state = writes[-1].hard_state
         first, rows = self._rows(writes)

@@ -48,7 +48,7 @@ def _discard(directory: Path, name: str) -> Index:
         mark = read_certain_mark(directory / HIGH_WATER)
         if mark is None:
             raise DamagedError(
-                f"{directory / HIGH_WATER} is missing or damaged, and nothing else tells what this server has promised:"
+                f"{directory / HIGH_WATER} is missing or damaged, so this server's votes and acknowledgements are unknown:"
                 " if others have the data, remove the server from its cluster and add it again with an empty directory"
             )
         _require_others(directory)
@@ -66,7 +66,7 @@ def _require_others(directory: Path) -> None:
         examined = examine(directory, used=True, tail_bytes=0)
         known = examined[1].recovered.newest_configuration if examined is not None else None
         if known is not None and len(known.members) == 1:
-            raise StorageError(f"{directory} has the only data of its cluster: no other server could refill it")
+            raise StorageError(f"{directory} has the only data of its cluster: there is no other server to resync from")
 
 
 def _move_old_files(directory: Path) -> None:

@@ -35,7 +35,7 @@ _SCARCE = 4
 def require_version(version: tuple[int, ...] = sqlite3.sqlite_version_info) -> None:
     """Check the version of SQLite. Raises: StorageError if it is too old."""
     if version < _OLDEST_SQLITE:
-        actual, required = (".".join(map(str, each)) for each in (version, _OLDEST_SQLITE))
+        actual, required = (".".join(map(str, parts)) for parts in (version, _OLDEST_SQLITE))
         raise StorageError(
             f"this Python has SQLite {actual}, and {required} or newer is needed: install a newer SQLite"
         )

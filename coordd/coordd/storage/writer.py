@@ -235,7 +235,7 @@ class LogWriter:
     def _fail(self, error: Exception) -> None:
         self._failed = self._closing = True
         self._store.abandon()
-        known = error if isinstance(error, CoorddError) else InvariantError(f"the log writer met {error!r}")
+        known = error if isinstance(error, CoorddError) else InvariantError(f"the log writer failed: {error!r}")
         self._report(WriterFailed(known))
 
     def _report(self, completion: Completion, writes: int = 0) -> None:

@@ -13,7 +13,7 @@ import msgspec
 
 from coordd.client import request_types
 from coordd.client._async.requests import AsyncRequests
-from coordd.client._async.shell import to_its_end
+from coordd.client._async.shell import run_to_completion
 from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError, InvalidError, TimedOutError
 from coordd.messages.query import KvGet, KvPair, KvPairs
@@ -52,7 +52,7 @@ class AsyncBarrier:
         try:
             await self._wait(wait)
         except BaseException:
-            await to_its_end(self._withdraw)
+            await run_to_completion(self._withdraw)
             raise
 
     async def _wait(self, wait: float | None) -> None:

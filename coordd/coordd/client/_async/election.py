@@ -12,8 +12,8 @@ from functools import partial
 
 from coordd.client import elections
 from coordd.client._async.following import results
-from coordd.client._async.lock import PASSING, AsyncLock
-from coordd.client._async.shell import sleep, start, to_its_end
+from coordd.client._async.lock import SURVIVABLE_ERRORS, AsyncLock
+from coordd.client._async.shell import run_to_completion, sleep, start
 from coordd.client.locks import PAUSE_SECONDS, Hold
 from coordd.errors import ConflictError, CoorddError, LockLostError
 
@@ -40,7 +40,7 @@ class AsyncElection(AsyncLock):
             try:
                 await self.proclaim(self.value)
             except BaseException:
-                await to_its_end(self._resign_quietly)
+                await run_to_completion(self._resign_quietly)
                 raise
         self._watcher = start(partial(self._keep_proclaimed, self._held()), "coordd-election")
 
@@ -49,13 +49,13 @@ class AsyncElection(AsyncLock):
         leader. The lock itself stays held then."""
         while hold.tokens and not hold.guard.lost:
             try:
-                async for result in results(self._client.ask, elections.place(self.name)):
+                async for result in results(self._client.ask, elections.leader_query(self.name)):
                     if not hold.tokens or result.filtered:
                         return
                     if elections.leader_in(result) is None:
                         again = elections.proclaim(hold.fences[0], hold.session, self.value)
                         await self._client.ask(replace(again, fence=None))  # if it is refused, the lock is still held
-            except PASSING:
+            except SURVIVABLE_ERRORS:
                 await sleep(PAUSE_SECONDS)
             except CoorddError:
                 return  # no longer the leader, or another datacenter owns the key

@@ -32,7 +32,7 @@ _TRIES = 10
 """Number of attempts to set a key while others change it."""
 
 
-class _AsyncKept(ABC):
+class _AsyncEphemeral(ABC):
     """A resource that exists during a `with` block. A background worker renews it every third of
     its TTL, and recreates it if it is gone."""
 
@@ -58,7 +58,7 @@ class _AsyncKept(ABC):
     async def __aenter__(self) -> Self:
         await self._begin()
         self._process = os.getpid()
-        self._worker = start(self._keep, "coordd-kept")
+        self._worker = start(self._keep_alive, "coordd-kept")
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -69,7 +69,7 @@ class _AsyncKept(ABC):
         with suppress(CoorddError):
             await self._end()
 
-    async def _keep(self) -> None:
+    async def _keep_alive(self) -> None:
         while True:
             await wait(self._ended, self._ttl / 3)
             if self._ended.is_set():
@@ -85,7 +85,7 @@ class _AsyncKept(ABC):
                 pass  # the next renewal may succeed in time
 
 
-class AsyncEphemeralKey(_AsyncKept):
+class AsyncEphemeralKey(_AsyncEphemeral):
     """A key that is deleted at the end of the `with` block, or `ttl` seconds after its process has
     died.
 
@@ -132,7 +132,7 @@ class AsyncEphemeralKey(_AsyncKept):
         await self._client.destroy_session(self._session)
 
 
-class AsyncService(_AsyncKept):
+class AsyncService(_AsyncEphemeral):
     """An instance of a service on this host, registered at the host's agent during a `with` block.
 
     If the process dies, DNS stops returning the instance after `ttl` seconds, and it is
@@ -165,14 +165,14 @@ class AsyncService(_AsyncKept):
             status="passing",
             deregister_critical_service_after_ms=_MIN_DEREGISTER_MS,
         )
-        await self._ask(RegisterService(self._definition, (check,)))
+        await self._send(RegisterService(self._definition, (check,)))
 
     async def _renew(self) -> None:
-        await self._ask(UpdateTtlCheck(f"service:{self.id}", "passing"))
+        await self._send(UpdateTtlCheck(f"service:{self.id}", "passing"))
 
     async def _end(self) -> None:
-        await self._ask(DeregisterService(self.id))
+        await self._send(DeregisterService(self.id))
 
-    async def _ask(self, body: LocalBody) -> None:
+    async def _send(self, body: LocalBody) -> None:
         wanted: ClientRequest[ReplyBody] = request_types.request(body)  # type: ignore[arg-type]
         await self._client.ask(wanted)

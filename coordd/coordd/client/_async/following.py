@@ -13,7 +13,7 @@ from coordd.messages.query import Query
 _MAX_WAIT_SECONDS = 30.0
 
 
-async def patiently(
+async def retry_transient(
     ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], wanted: ClientRequest[ReadResult]
 ) -> ReadResult:
     """Send a read, and retry until it succeeds or fails with a permanent error."""
@@ -33,7 +33,7 @@ async def results(
     index = 0
     while True:
         wait = _MAX_WAIT_SECONDS if index else 0.0
-        result = await patiently(ask, request_types.read(query, index=index, wait=wait))
+        result = await retry_transient(ask, request_types.read(query, index=index, wait=wait))
         if result.index != index:
             yield result
         index = result.index

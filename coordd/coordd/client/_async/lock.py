@@ -17,7 +17,7 @@ from typing import Any, Protocol, Self, TypeVar
 from coordd.client import forks, lock_steps, locks, request_types, semaphores
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
-from coordd.client._async.shell import Event, Worker, notify, shielded, sleep, start, to_its_end
+from coordd.client._async.shell import Event, Worker, notify, run_to_completion, shielded, sleep, start
 from coordd.client.locks import Hold, LockSettings, LockState
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
@@ -35,7 +35,7 @@ from coordd.messages.query import KvList, KvPairs
 
 T = TypeVar("T")
 
-PASSING = (TransportError, NoPathError, OutcomeUnknownError)
+SURVIVABLE_ERRORS = (TransportError, NoPathError, OutcomeUnknownError)
 """Transient errors, which the session may survive: an agent reached over HTTP restarts, or a WAN
 link is partitioned."""
 
@@ -83,9 +83,9 @@ class AsyncLock(LockState):
                 await self._attempt(attempts)
                 return
             except CoorddError as error:
-                pause = attempts.pause_after(error)
+                delay = attempts.pause_after(error)
             self._client.agent_is_current = False  # the agent may have been replaced by another version
-            await sleep(pause)
+            await sleep(delay)
 
     async def _attempt(self, attempts: locks.Attempts) -> None:
         hold = self._hold = attempts.begin()
@@ -95,7 +95,7 @@ class AsyncLock(LockState):
             raise
         except BaseException:
             # Cancelled. The session may exist, perhaps with a long TTL.
-            await to_its_end(self._quietly, lock_steps.end_session(hold))
+            await run_to_completion(self._run_ignoring_errors, lock_steps.end_session(hold))
             raise
         self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
         try:
@@ -104,7 +104,7 @@ class AsyncLock(LockState):
                 await sleep(locks.PAUSE_SECONDS)
         except BaseException:
             self._client.renewer.remove(hold)
-            await to_its_end(self._quietly, lock_steps.give_up(hold))
+            await run_to_completion(self._run_ignoring_errors, lock_steps.give_up(hold))
             raise
         self._client.renewer.add(hold, self._notify_lost)
         if hold.settings.as_consul:
@@ -118,7 +118,7 @@ class AsyncLock(LockState):
                 hold.obstacle = await self._client.agent_obstacle()
             await self._client.follow(lock_steps.acquire(hold, clock))
         except CoorddError as error:
-            if not attempts.keeps_place(error):
+            if not attempts.keeps_queue_position(error):
                 raise
             return False
         return True
@@ -139,12 +139,12 @@ class AsyncLock(LockState):
                             else "its slot was deleted or replaced"
                         )
                         return lose(hold, why)
-            except PASSING:
+            except SURVIVABLE_ERRORS:
                 await sleep(locks.PAUSE_SECONDS)
             except CoorddError as error:
                 return lose(hold, f"its slot can't be watched: {error}")
 
-    async def _quietly(self, steps: Steps[None]) -> None:
+    async def _run_ignoring_errors(self, steps: Steps[None]) -> None:
         with suppress(CoorddError):
             await self._client.follow(steps)
 
@@ -169,7 +169,7 @@ class AsyncLock(LockState):
         try:
             await self._client.follow(lock_steps.upgrade(hold, wait, clock))
         except BaseException:
-            await to_its_end(self._quietly, lock_steps.stay_shared(hold))
+            await run_to_completion(self._run_ignoring_errors, lock_steps.stay_shared(hold))
             raise
 
     async def downgrade(self) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from coordd.client import request_types
 from coordd.client._async.lock import AsyncLock
 from coordd.client._async.requests import AsyncRequests
-from coordd.client._async.shell import to_its_end
+from coordd.client._async.shell import run_to_completion
 from coordd.errors import ConflictError, CoorddError
 from coordd.messages.lock import LockHolder
 from coordd.messages.query import ListLocks, Locks
@@ -43,7 +43,7 @@ class AsyncMembers:
             holders = [*await self._holders(0.0)]
             self._require_agreement(holders)
         except BaseException:  # otherwise the other members would leave a share of the work to this process
-            await to_its_end(self.leave)
+            await run_to_completion(self.leave)
             raise
         return self._members(holders)
 
@@ -51,7 +51,7 @@ class AsyncMembers:
         with suppress(CoorddError):
             await self.lock.release()
 
-    async def look(self, wait: float) -> tuple[str, ...]:
+    async def watch(self, wait: float) -> tuple[str, ...]:
         """Return all members after a change or `wait` seconds, in the same order for everyone."""
         return self._members(await self._holders(wait))
 

@@ -18,7 +18,7 @@ from coordd.client.settings import clock
 from coordd.errors import CoorddError, InvalidError, TimedOutError
 
 _WATCH_SECONDS = 10.0
-_PAUSE_SECONDS = 0.5
+_RETRY_SECONDS = 0.5
 
 
 class AsyncRateLimit:
@@ -66,6 +66,6 @@ class AsyncRateLimit:
     async def _follow(self) -> None:
         while self._group.lock.left:
             try:
-                self.members = max(1, len(await self._group.look(_WATCH_SECONDS)))
+                self.members = max(1, len(await self._group.watch(_WATCH_SECONDS)))
             except CoorddError:
-                await sleep(_PAUSE_SECONDS)
+                await sleep(_RETRY_SECONDS)

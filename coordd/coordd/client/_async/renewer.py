@@ -65,7 +65,7 @@ class AsyncRenewer:
         with self._mutex:
             if self._renewals and (self._worker is None or has_ended(self._worker)):
                 self._changed = Event()
-                self._renewals.forget_asked()
+                self._renewals.discard_in_flight()
                 self._worker = start(self._run, "coordd-renewals")
             if self._changed is not None:
                 self._changed.set()
@@ -81,11 +81,11 @@ class AsyncRenewer:
                 changed = self._changed
                 changed.clear()
                 holds = self._renewals.due()
-                pause = self._renewals.next_at - clock()
+                delay = self._renewals.next_at - clock()
             if holds:
                 self._renew(holds)
             else:
-                await wait(changed, min(max(pause, 0.0), _MAX_SLEEP_SECONDS))
+                await wait(changed, min(max(delay, 0.0), _MAX_SLEEP_SECONDS))
 
     def _renew(self, holds: list[Hold]) -> None:
         """Send a renewal without waiting for its answer: others may be due meanwhile."""
@@ -95,9 +95,9 @@ class AsyncRenewer:
         except CoorddError as error:
             self._answered(holds, sent_at, error)
 
-    def _ended(self, holds: list[Hold], sent_at: float, asked: Future[Renewed]) -> None:
-        if not asked.cancelled():  # cancelled because its event loop was closed
-            self._answered(holds, sent_at, asked.exception() or asked.result())
+    def _ended(self, holds: list[Hold], sent_at: float, future: Future[Renewed]) -> None:
+        if not future.cancelled():  # cancelled because its event loop was closed
+            self._answered(holds, sent_at, future.exception() or future.result())
 
     def _answered(self, holds: list[Hold], sent_at: float, answer: Renewed | BaseException) -> None:
         with self._mutex:

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from coordd.client import elections, request_types
 from coordd.client._async.election import AsyncElection
-from coordd.client._async.following import patiently, results
+from coordd.client._async.following import results, retry_transient
 from coordd.client._async.lock import AsyncLock
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.run import follow_async
@@ -18,16 +18,7 @@ from coordd.client.request_types import ClientRequest
 from coordd.client.steps import Steps
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
-from coordd.messages.command import (
-    Command,
-    DestroySession,
-    Done,
-    Fence,
-    KvDeleteTree,
-    LockGrant,
-    SessionBehavior,
-    Step,
-)
+from coordd.messages.command import Command, DestroySession, Done, Fence, KvDeleteTree, LockGrant, SessionBehavior, Step
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import Health, HealthEntry, Keys, KvList, KvPair, KvPairs, Query, ServiceHealth, Transacted
 from coordd.types import Index
@@ -145,7 +136,7 @@ class AsyncRequests(ABC):
             raise obstacle
         following = Following(prefix, await self.follow(begin(prefix, since)), previous=previous)
         while True:
-            for changes in following.take(await patiently(self.ask, following.next())):
+            for changes in following.take(await retry_transient(self.ask, following.next())):
                 yield changes
 
     async def write(
@@ -322,14 +313,13 @@ class AsyncRequests(ABC):
     async def leader(self, election: str) -> Leader | None:
         """Return the election's leader, or None. This requires only read permission on the key
         NAME/.lock."""
-        place = elections.place(election)
-        return elections.leader_in(await self.ask(request_types.read(place)))
+        return elections.leader_in(await self.ask(request_types.read(elections.leader_query(election))))
 
     async def observe(self, election: str) -> AsyncGenerator[Leader | None]:
         """Yield the leader of an election, and again after each change of the leader or of what it
         proclaims. None: there is no leader."""
         last: tuple[Leader | None, ...] = ()
-        async for result in results(self.ask, elections.place(election)):
+        async for result in results(self.ask, elections.leader_query(election)):
             leader = elections.leader_in(result)
             if last != (leader,):
                 last = (leader,)

@@ -18,11 +18,7 @@ from typing import NamedTuple, Self
 from coordd.client._async.lock import AsyncLock
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests
-from coordd.errors import (
-    ConflictError,
-    CoorddError,
-    RequestError,
-)
+from coordd.errors import ConflictError, CoorddError, RequestError
 from coordd.types import Index
 
 _WATCH_SECONDS = 5.0
@@ -81,7 +77,7 @@ class AsyncShards:
         taken = dict[int, Index]()  # not reported yet, since an error may interrupt the loop that takes them
         while True:
             try:
-                members = await self._group.look(wait)
+                members = await self._group.watch(wait)
                 self._group.lock.check()
                 wanted = {shard for shard, owner in enumerate(owners(members, self.count)) if owner == self._group.me}
                 for shard in wanted - self._held.keys():

@@ -9,7 +9,18 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
-__all__ = ["Event", "Future", "Worker", "has_ended", "notify", "shielded", "sleep", "start", "to_its_end", "wait"]
+__all__ = [
+    "Event",
+    "Future",
+    "Worker",
+    "has_ended",
+    "notify",
+    "run_to_completion",
+    "shielded",
+    "sleep",
+    "start",
+    "wait",
+]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -18,7 +29,7 @@ Worker: TypeAlias = "asyncio.Task[None]"
 """Work in the background."""
 
 _unfinished: set["asyncio.Task[Any]"] = set()
-"""Tasks of `to_its_end`. An event loop has only weak references, so they could be deleted."""
+"""Tasks of `run_to_completion`. An event loop has only weak references, so they could be deleted."""
 
 
 def start(work: Callable[[], Coroutine[Any, Any, None]], name: str) -> Worker:
@@ -41,7 +52,7 @@ def notify(callback: Callable[[], None], name: str) -> None:
     asyncio.get_running_loop().call_soon(callback)
 
 
-async def to_its_end(work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_to_completion(work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a coroutine to its end, in the background if the caller is cancelled."""
     task = asyncio.get_running_loop().create_task(work(*args, **kwargs))
     _unfinished.add(task)
@@ -49,6 +60,6 @@ async def to_its_end(work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, *
     return await asyncio.shield(task)
 
 
-shielded = to_its_end
-"""The same as `to_its_end`. They differ only for threads, where a call that nobody can cancel needs
+shielded = run_to_completion
+"""The same as `run_to_completion`. They differ only for threads, where a call that nobody can cancel needs
 no extra thread."""

@@ -17,7 +17,7 @@ from typing import Self
 from coordd.client import jobs, request_types
 from coordd.client._async.lock import AsyncLock
 from coordd.client._async.requests import AsyncRequests
-from coordd.client._async.shell import to_its_end
+from coordd.client._async.shell import run_to_completion
 from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, LockLostError, NoJobError
 from coordd.messages.query import Keys, KvList
@@ -97,13 +97,13 @@ class AsyncWorkQueue:
         self._client = client
         self._ttl = ttl
         self._tries = tries
-        self._pause = backoff
+        self._backoff = backoff
 
     @property
     def failed(self) -> "AsyncWorkQueue":
         """The dead-letter queue NAME.failed. Raises: InvalidError if its name would be too long;
         failed jobs then stay in this queue and are retried forever."""
-        return AsyncWorkQueue(self._client, f"{self.name}.failed", ttl=self._ttl, tries=None, backoff=self._pause)
+        return AsyncWorkQueue(self._client, f"{self.name}.failed", ttl=self._ttl, tries=None, backoff=self._backoff)
 
     async def put(self, value: bytes | str) -> None:
         await self._client.kv_put(jobs.new_key(self.name, time.time_ns(), uuid.uuid4().hex), value, cas=0)
@@ -112,13 +112,13 @@ class AsyncWorkQueue:
         """Wait for a job. Raises: NoJobError after `wait` seconds; NoAnswerError or NoLeaderError
         if the cluster can't be reached."""
         deadline = None if wait is None else clock() + wait
-        index, pause = 0, _MAX_WAIT_SECONDS
+        index, delay = 0, _MAX_WAIT_SECONDS
         while True:
             left = _MAX_WAIT_SECONDS if deadline is None else deadline - clock()
-            longest = max(min(left, pause, _MAX_WAIT_SECONDS), _MIN_WAIT_SECONDS)
+            longest = max(min(left, delay, _MAX_WAIT_SECONDS), _MIN_WAIT_SECONDS)
             query = KvList(f"{self.name}/", keys_only=True)
             result = await self._client.read(query, index=index, wait=longest if index else 0.0)
-            free, pause = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())
+            free, delay = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())
             for key in _shuffled(free):
                 if job := await self._try(key):
                     return job
@@ -134,7 +134,7 @@ class AsyncWorkQueue:
             with suppress(DeniedError, InvalidError):  # no permission for the queue `failed`, or its name is too long
                 await self._client.transact(jobs.dead_letter(self.failed.name, key, job.value, fence))
                 return
-        again = jobs.try_again(self.name, key, job.value, fence, failures, self._pause, time.time_ns())
+        again = jobs.try_again(self.name, key, job.value, fence, failures, self._backoff, time.time_ns())
         await self._client.transact(again)
 
     async def _try(self, key: str) -> AsyncJob | None:
@@ -146,7 +146,7 @@ class AsyncWorkQueue:
         try:
             pair = await self._client.kv_get(key)
         except BaseException as error:  # otherwise the job would stay locked
-            await to_its_end(lock.__aexit__, type(error), error, None)
+            await run_to_completion(lock.__aexit__, type(error), error, None)
             raise
         if pair is None:  # another worker has already done the job
             await lock.release()

@@ -17,10 +17,10 @@ __all__ = [
     "begin",
     "has_ended",
     "notify",
+    "run_to_completion",
     "shielded",
     "sleep",
     "start",
-    "to_its_end",
     "wait",
 ]
 
@@ -69,8 +69,8 @@ def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]
     return future
 
 
-def to_its_end(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a function on a thread of its own, where it goes on if the caller is interrupted."""
+def run_to_completion(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function on a thread of its own, where it continues if the caller is interrupted."""
     return begin(work, *args, **kwargs).result()
 
 

@@ -102,11 +102,11 @@ class BootstrapDriver:
                 pair,
                 self._participant,
                 operator,
-                here=lambda: JoinRequest(
+                join_request=lambda: JoinRequest(
                     me if hello.raft_address else self._as_reached(), links.cluster_id, hello.boot, hello.level
                 ),
                 greeted=self._greeted,
-                told=discovery.handle_servers,
+                on_servers=discovery.handle_servers,
                 absent=self._absent if is_root else list,
             )
 
@@ -124,12 +124,12 @@ class BootstrapDriver:
             self._send(self._participant.turn())
         self._advance()
 
-    def heard(self, key: str, note: BootstrapEnvelope, now: float) -> None:
+    def heard(self, key: str, envelope: BootstrapEnvelope, now: float) -> None:
         """Handle a message from the server with this key. Raises: StorageError."""
         self._now = now
-        message = note.message
+        message = envelope.message
         if not isinstance(message, BootstrapMessage):
-            self._send(self._participant.answered(server_name(note.sender), message))
+            self._send(self._participant.answered(server_name(envelope.sender), message))
         elif (answer := self._participant.heard(message)) is not None:
             self._links.send_to_key(key, BootstrapEnvelope(self._me.id, answer))
             if isinstance(message, BootstrapRequested):
@@ -171,18 +171,18 @@ class BootstrapDriver:
         host, port = (address or me.raft_address).rpartition(":")[0], me.raft_address.rpartition(":")[2]
         return replace(me, raft_address=f"{host}:{port}")
 
-    def _greeted(self, here: JoinRequest) -> str:
+    def _greeted(self, request: JoinRequest) -> str:
         """Handle a join request from a server without a leader. Return why it is not admitted, or
         "".
 
         This server connects to the address that a member advertises: if all servers have moved at
         once, there is no leader to distribute the new addresses.
         """
-        member = here.member
-        is_known = here.cluster_id == self._links.cluster_id and member.public_key in self._roster.contacts()
+        member = request.member
+        is_known = request.cluster_id == self._links.cluster_id and member.public_key in self._roster.contacts()
         if is_known and self._roster.greeted(member.id, member.public_key, member.raft_address):
             self._links.follow_roster()
-        return self._operator.admissions.greeted(here)
+        return self._operator.admissions.greeted(request)
 
     def _send(self, messages: Outgoing) -> None:
         listed = self._roster.listed()
@@ -198,12 +198,12 @@ class BootstrapDriver:
             if self._operator.bootstrap_asked:
                 self._operator.bootstrapped()
         elif self._participant.configuration is not None:
-            self._begin(self._participant.configuration)
+            self._bootstrap_node(self._participant.configuration)
         elif self._operator.bootstrap_asked:
             self._participant.wanted = True
             if self._participant.obstacles:
                 reason = "; ".join(self._participant.obstacles.values())
-                self._log.error("founding refused", reason=reason)
+                self._log.error("bootstrap refused", reason=reason)
                 self._operator.bootstrap_failed(ConflictError(reason))
                 self._participant.give_up()
 
@@ -214,7 +214,7 @@ class BootstrapDriver:
         has_voted = replica.vote is not None
         return self._links.cluster_id or ("unknown" if has_voted else "")
 
-    def _begin(self, configuration: Configuration) -> None:
+    def _bootstrap_node(self, configuration: Configuration) -> None:
         if isinstance(
             self._node.bootstrap(Bootstrapped(configuration, campaigns=self._participant.is_proposer), self._now),
             Accepted,

@@ -44,14 +44,14 @@ from coordd.types import server_name
 _MESSAGES, _BYTES = 64, 1024 * 1024
 """Maximum messages and bytes received per loop iteration."""
 _RESEND_SECONDS = 1.0
-_MAX_CALLED = 32
+_MAX_CONNECTIONS = 32
 """Maximum number of outgoing connections."""
 _ANSWER_SECONDS = 3.0
 _WARN_AFTER, _WARN_INTERVAL = 5.0, 60.0
 
 
 @dataclass(slots=True)
-class _Call:
+class _Connection:
     """A connection to one address."""
 
     name: str
@@ -74,17 +74,17 @@ class JoinPort:
         talk: BootstrapParticipant,
         operator: Operator,
         *,
-        here: Callable[[], JoinRequest],
+        join_request: Callable[[], JoinRequest],
         greeted: Callable[[JoinRequest], str],
-        told: Callable[[Servers, float], None],
+        on_servers: Callable[[Servers, float], None],
         absent: Callable[[], Sequence[tuple[str, str]]] = list,
     ) -> None:
         """The listeners must include a join port and a secret.
 
-        - `here` returns this server's join request.
+        - `join_request` returns this server's join request.
         - `greeted` handles another server's join request, and returns why it is not admitted, or
           "".
-        - `told` handles a server list received from another server.
+        - `on_servers` handles a server list received from another server.
         - `absent` returns the name and host of each server to which the cluster is announced.
         """
         assert listeners.meeting is not None
@@ -103,9 +103,9 @@ class JoinPort:
         self._context = listeners.context
         self._participant = talk
         self._operator = operator
-        self._here = here
+        self._join_request = join_request
         self._greeted = greeted
-        self._on_servers = told
+        self._on_servers = on_servers
         self._absent = absent
         self._port = self._socket.address.rpartition(":")[2]
         self._announcers: dict[str, str] = {}
@@ -113,7 +113,7 @@ class JoinPort:
         self._reported: Servers | None = None
         """The newest server list from a member, while this server belongs to no cluster."""
         self._log = deps.log
-        self._calls: dict[str, _Call] = {}
+        self._connections: dict[str, _Connection] = {}
         """Open calls by numeric address."""
         self._errors: dict[str, str] = {}
         """Why a server was unreachable, keyed by its entry in `join`."""
@@ -137,16 +137,16 @@ class JoinPort:
         if now >= self._resend_at:
             self._resend_at = now + _RESEND_SECONDS
             self._resend(now, alone=alone)
-        for address, call in list(self._calls.items()):
+        for address, call in list(self._connections.items()):
             self._advance(address, call, now)
         if alone:
             self._warn_of_unreachable_leader(now)
             self._explain(now)
 
     def hang_up(self) -> None:
-        for call in self._calls.values():
+        for call in self._connections.values():
             call.connection.close()
-        self._calls = {}
+        self._connections = {}
         self._unlisted_leader = None
 
     # --- answering ----------------------------------------------------------------------------------------------------
@@ -167,7 +167,7 @@ class JoinPort:
                 self._socket.send(connection, encode_reply(self._reply(message)))
                 continue
             if self._secret.is_proved(self._socket.sender_key(), message.proof):
-                for answer in self._hear(message.message, now):
+                for answer in self._handle_message(message.message, now):
                     self._socket.send(connection, encode_greeting(GreetingAnswer(answer)))
 
     def _reply(self, request: Request) -> Reply:
@@ -179,7 +179,7 @@ class JoinPort:
             return Reply(request.id, servers)
         return Reply(request.id, error_body(NoLeaderError(NOT_A_CLIENT_PORT)))
 
-    def _hear(
+    def _handle_message(
         self, message: BootstrapMessage | JoinRequest | Announcement, now: float
     ) -> list[BootstrapReply | Servers | JoinRejected]:
         if isinstance(message, Announcement):
@@ -201,7 +201,7 @@ class JoinPort:
         if sender is None or is_foreign or servers.cluster_name != self._settings.cluster_name:
             return
         name = server_name(sender.id)
-        has_room = name in self._announcers or len(self._announcers) < _MAX_CALLED
+        has_room = name in self._announcers or len(self._announcers) < _MAX_CONNECTIONS
         if has_room and SERVER_ADDRESS.find_error(announcement.join_address) is None:
             self._announcers[name] = announcement.join_address
         self._handle_servers(servers, now)
@@ -219,17 +219,17 @@ class JoinPort:
         absent = [(name, listed.get(name) or f"{host}:{self._port}") for name, host in self._absent()]
         leader = [self._unlisted_leader] if self._unlisted_leader else []
         # Of several entries with one address, the last one wins.
-        self._call([*absent, *leader, *self._announcers.items(), *self._seeds] if alone else absent, now)
-        for call in self._calls.values():
+        self._connect([*absent, *leader, *self._announcers.items(), *self._seeds] if alone else absent, now)
+        for call in self._connections.values():
             call.unsent = []
         if alone:
             self._enqueue(self._participant.turn())
-            self._enqueue([("", self._here())])
+            self._enqueue([("", self._join_request())])
         if absent:
-            host = self._here().member.raft_address.rpartition(":")[0]
+            host = self._join_request().member.raft_address.rpartition(":")[0]
             self._enqueue([("", Announcement(self._operator.overview.servers(), f"{host}:{self._port}"))])
 
-    def _call(self, seeds: Sequence[tuple[str, str]], now: float) -> None:
+    def _connect(self, seeds: Sequence[tuple[str, str]], now: float) -> None:
         """Open missing connections, and replace those to names that have another address now."""
         wanted: dict[str, tuple[str, str]] = {}
         self._errors = {seed: self._errors[seed] for _, seed in seeds if seed in self._errors}
@@ -238,24 +238,26 @@ class JoinPort:
             wanted |= {address: (name, seed) for address in addresses if address}
             if fault := self._resolver.error(seed):
                 self._errors[seed] = fault
-        for address in [known for known, call in self._calls.items() if wanted.get(known) != (call.name, call.seed)]:
-            self._calls.pop(address).connection.close()
-        for address, (name, seed) in list(wanted.items())[:_MAX_CALLED]:
-            if address not in self._calls:
+        for address in [
+            known for known, call in self._connections.items() if wanted.get(known) != (call.name, call.seed)
+        ]:
+            self._connections.pop(address).connection.close()
+        for address, (name, seed) in list(wanted.items())[:_MAX_CONNECTIONS]:
+            if address not in self._connections:
                 try:
                     connection = Connection.to_server(self._context, address, self._secret.pair.public, self._pair)
                 except CoorddError as error:
                     self._errors[seed] = str(error)
                     continue
-                self._calls[address] = _Call(name, seed, connection, now)
+                self._connections[address] = _Connection(name, seed, connection, now)
 
     def _enqueue(self, messages: Sequence[tuple[str, BootstrapMessage | JoinRequest | Announcement]]) -> None:
         """Queue messages, each for the server with that name. "" stands for all servers."""
-        for call in self._calls.values():
+        for call in self._connections.values():
             addressed = [message for name, message in messages if name in ("", call.name)]
             call.unsent += [encode_greeting(Greeting(self._proof, message)) for message in addressed]
 
-    def _advance(self, address: str, call: _Call, now: float) -> None:
+    def _advance(self, address: str, call: _Connection, now: float) -> None:
         connection = call.connection
         if connection.up:
             self._errors.pop(call.seed, None)
@@ -265,7 +267,7 @@ class JoinPort:
         elif connection.lost or connection.rejected:
             if connection.rejected:
                 self._errors[call.seed] = f"{address} rejected this server: check that both have the same secret"
-            del self._calls[address]
+            del self._connections[address]
             connection.close()
             self._resolver.failed(call.seed, address)
             return
@@ -276,7 +278,7 @@ class JoinPort:
             try:
                 answer = decode_greeting_answer(frame)
             except TransportError as error:
-                self._log.warning("unreadable answer", address=address, reason=str(error))
+                self._log.warning("unreadable join response", address=address, reason=str(error))
                 continue
             if isinstance(answer, Servers):
                 if any(server.leader for server in answer.servers):

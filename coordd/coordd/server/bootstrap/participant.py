@@ -63,7 +63,7 @@ class BootstrapParticipant:
         self._record = record
         self._write = write
         self._led_cluster_id = cluster_id
-        self._draw_id = draw_id
+        self._new_cluster_id = draw_id
         self.wanted = False
         """Whether an operator or another server has requested a bootstrap."""
         self.paused = False
@@ -191,7 +191,7 @@ class BootstrapParticipant:
         self._commit_message = Commit(ballot, configuration)
 
     def _make(self, members: tuple[Member, ...]) -> Configuration:
-        return Configuration(self._draw_id(), self._cluster_name, members)
+        return Configuration(self._new_cluster_id(), self._cluster_name, members)
 
     def _commits(self) -> Outgoing:
         commit = self._commit_message

@@ -48,21 +48,21 @@ class StateSpace:
 
     def __init__(self, on_full: Callable[[DiskFullError], None]) -> None:
         """`on_full` is called once each time space runs out."""
-        self._meet = on_full
+        self._on_disk_full = on_full
         self.lacking = False
         """Whether there was no space, and no later write has succeeded."""
         self.pausing = False
-        self._again_at = 0.0
+        self._retry_at = 0.0
 
     def resume_if_due(self, now: float) -> None:
-        if now >= self._again_at:
+        if now >= self._retry_at:
             self.pausing = False
 
     def refused(self, error: DiskFullError, now: float) -> None:
         if not self.lacking:
-            self._meet(error)
+            self._on_disk_full(error)
         self.lacking = self.pausing = True
-        self._again_at = now + _RETRY_SECONDS
+        self._retry_at = now + _RETRY_SECONDS
 
     def recovered(self) -> None:
         self.lacking = self.pausing = False

@@ -90,7 +90,7 @@ class Node(Role):
         self.observed = deps.server_metrics
         self.reserve = deps.reserve
         self._clock = deps.clock
-        self.clocks = Clocks(deps.server_metrics, lambda event: self.on_fact(event), deps.wall)
+        self.clocks = Clocks(deps.server_metrics, lambda event: self.on_event(event), deps.wall)
         self._staleness = Staleness()
         self._writer = deps.writer
         self._links = deps.links
@@ -109,7 +109,9 @@ class Node(Role):
         self._unreachable: frozenset[ServerId] = frozenset()
         self._log_full = False
         self._space = StateSpace(self._on_disk_full)
-        self._faults = InternalErrors("server", lambda fields: self.on_fact(LogEvent("request failed", {**fields})))
+        self._internal_errors = InternalErrors(
+            "server", lambda fields: self.on_event(LogEvent("request failed", {**fields}))
+        )
         self.committed: Index = 0
         """Index up to which entries may be applied."""
         self.next_deadline = 0.0
@@ -119,7 +121,7 @@ class Node(Role):
         self.on_reads: Callable[[list[ReadReady]], None] = lambda ready: None
         self.on_configuration: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[], None] = lambda: None
-        self.on_fact: Callable[[LogEvent], None] = deps.on_event
+        self.on_event: Callable[[LogEvent], None] = deps.on_event
         self.on_machine: Callable[[], None] = lambda: None
         """Called after the state was replaced by a snapshot, or lost."""
 
@@ -160,7 +162,7 @@ class Node(Role):
         if self.resync.lost:
             self._report_state_lost("it is older than the first log entry", now)
 
-    # --- --- events -------------------------------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------------------------
 
     def receive(self, message: RaftMessage, now: float) -> None:
         """Handle a message. The caller must have authenticated its sender."""
@@ -203,7 +205,7 @@ class Node(Role):
                 if (seconds >= SLOW_WRITE_SECONDS or self.observed.slow_writes) and (
                     event := self.observed.written(seconds)
                 ):
-                    self.on_fact(event)
+                    self.on_event(event)
                 self._persisted = sequence
                 self._step(events.Persisted(sequence), now)
                 if self._after_persist:
@@ -226,7 +228,7 @@ class Node(Role):
 
     def _on_disk_full(self, error: DiskFullError) -> None:
         self.reserve.give_up()
-        self.on_fact(LogEvent("disk full", {"error": str(error)}))
+        self.on_event(LogEvent("disk full", {"error": str(error)}))
 
     def propose(self, entries: list[bytes], now: float) -> ProposalAnswer:
         """Propose commands of clients, and return the core's answer. While `lacks_space` is true,
@@ -280,7 +282,7 @@ class Node(Role):
         if isinstance(error, CoorddError):
             raise error
         self.observed.requests_failed += 1
-        return self._faults.answer(error)
+        return self._internal_errors.answer(error)
 
     # --- applying -----------------------------------------------------------------------------------------------------
 
@@ -305,10 +307,10 @@ class Node(Role):
         if self._long_entry is not None:
             return self._continue_long_entry(self._long_entry, now)
         first = self.machine.applied + 1
-        piece = self._replay.entries(first, min(self.committed, first + max_entries - 1))
-        if piece is None:
+        log_slice = self._replay.entries(first, min(self.committed, first + max_entries - 1))
+        if log_slice is None:
             return None
-        entries = list(zip(piece.terms(), piece.entries, strict=True))
+        entries = list(zip(log_slice.terms(), log_slice.entries, strict=True))
         budget: int | None = self._budget.entry
         if self._long_command and entries[0][1].endswith(self._long_command):
             self._long_index = max(first, self._long_index)
@@ -445,7 +447,7 @@ class Node(Role):
         self._step(events.SnapshotInstalled(snapshot) if replaced else events.StateRestored(snapshot.index), now)
         self.on_machine()
 
-    # --- --- lost state ---------------------------------------------------------------------------------------------------
+    # --- lost state ---------------------------------------------------------------------------------------------------
 
     def lose_state(self, reason: str, now: float) -> None:
         """Quarantine a corrupt state, and request a new one from the leader. Raises: DamagedError
@@ -465,10 +467,10 @@ class Node(Role):
 
     def _report_state_lost(self, reason: str, now: float) -> None:
         self.observed.states_lost += 1
-        self.on_fact(LogEvent("state lost", {"reason": reason, "base": self.raft.replica.log.base_index}))
+        self.on_event(LogEvent("state lost", {"reason": reason, "base": self.raft.replica.log.base_index}))
         self._step(events.StateLost(), now)
 
-    # --- --- carrying out the core's output -------------------------------------------------------------------------------
+    # --- carrying out the core's output -------------------------------------------------------------------------------
 
     def _step(self, event: events.Event, now: float) -> Output:
         """Step the core with an event, and carry out its output."""
@@ -509,7 +511,7 @@ class Node(Role):
             self.on_reads(out.reads_ready)
         for event in out.log_events:
             self.observed.count(event)
-            self.on_fact(event)
+            self.on_event(event)
         if out.configuration_changed:
             self.clocks.keep_only([member.id for member in self.members])
             self.on_configuration()
@@ -549,7 +551,7 @@ class Node(Role):
                 self.observed.dropped += 1
                 self._lost.add(message.receiver)
 
-    # --- --- status -------------------------------------------------------------------------------------------------------
+    # --- status -------------------------------------------------------------------------------------------------------
 
     @property
     def disk_full(self) -> bool:

@@ -16,7 +16,7 @@ from coordd.server.groups.settings import GroupSettings
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Waiter
 
-_PAUSE_SECONDS = 1.0
+_CHECK_SECONDS = 1.0
 _PROPOSAL_SECONDS = 10.0
 _HAND_OVER_SECONDS = 10.0
 """Interval between leadership transfer attempts. The other servers may be cut off too."""
@@ -80,7 +80,7 @@ class Belonging:
         """Check once a second, if this server is leader."""
         if now < self._check_at or not self._node.ready:
             return
-        self._check_at = now + _PAUSE_SECONDS
+        self._check_at = now + _CHECK_SECONDS
         if self._delegated_acl.is_silent and now >= self._hand_over_at:
             self._hand_over_at = now + _HAND_OVER_SECONDS
             self._node.transfer(None, now)

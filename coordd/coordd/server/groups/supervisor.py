@@ -213,10 +213,10 @@ class _Server:
     def end(self, now: float) -> None:
         """Ask the child to transfer leadership and exit."""
         if self.child is not None and self.kill_at is None:
-            self.let_go(self.child)
+            self.release_child(self.child)
             self.kill_at = now + _END_SECONDS
 
-    def let_go(self, child: Child) -> None:
+    def release_child(self, child: Child) -> None:
         self._watch(child.pipe, False)
         child.pipe.close()
 
@@ -281,7 +281,7 @@ class Groups:
         if not (machine.has_groups or self.servers or self._left) or self._stopping:
             return
         if self._node.has_state:
-            self._follow(now)
+            self._sync_groups(now)
         for directory, server in self.servers.items():
             if server.child is not None and server.child.pipe.unsent:
                 server.child.pipe.flush()
@@ -350,11 +350,11 @@ class Groups:
         self._helper.close()
         for server in self.servers.values():
             if server.child is not None:
-                server.let_go(server.child)
+                server.release_child(server.child)
                 server.child.process.kill()
                 server.child.process.poll()
 
-    def _follow(self, now: float) -> None:
+    def _sync_groups(self, now: float) -> None:
         machine, configuration = self._node.machine, self._node.configuration
         changed = machine.topic_index((("groups",), ("datacenters",))), configuration
         if self._followed == changed and not (self._missed or self._left):
@@ -393,17 +393,19 @@ class Groups:
         self._left.discard(directory)
         del self._missed[directory]
         self._log.info("group removed", folder=directory)
-        self._helper.run(partial(shutil.rmtree, self._directory / directory), lambda done: None, self._not_deleted)
+        self._helper.run(
+            partial(shutil.rmtree, self._directory / directory), lambda done: None, self._log_delete_failure
+        )
 
-    def _not_deleted(self, error: Exception) -> None:
-        self._log.warning("the folder of a removed group can't be deleted", reason=str(error))
+    def _log_delete_failure(self, error: Exception) -> None:
+        self._log.warning("failed to delete the directory of a removed group", reason=str(error))
 
     def _supervise(self, directory: str, server: _Server, now: float) -> None:
         if server.starting:
             return
         if server.child is None:
             if directory not in self._missed and server.restarts.are_due(now):
-                self._begin(directory, server, now)
+                self._start_child(directory, server, now)
             return
         status = server.child.process.poll()
         if status is None:
@@ -412,12 +414,12 @@ class Groups:
             elif now - server.started_at >= MAX_BACKOFF_SECONDS:
                 server.restarts.reset()
             return
-        server.let_go(server.child)
+        server.release_child(server.child)
         if server.kill_at is None:
             self._lost(server, f"exited with {describe_exit(status)}", now)
         server.child = server.kill_at = None
 
-    def _begin(self, directory: str, server: _Server, now: float) -> None:
+    def _start_child(self, directory: str, server: _Server, now: float) -> None:
         plan = server.plan
 
         def started(child: Child) -> None:
@@ -435,6 +437,9 @@ class Groups:
 
     def _lost(self, server: _Server, reason: str, now: float) -> None:
         self._log.warning(
-            "group's server lost", group=server.plan.group.name, reason=reason, pause_s=server.restarts.seconds
+            "group server failed; restarting it",
+            group=server.plan.group.name,
+            reason=reason,
+            pause_s=server.restarts.seconds,
         )
         server.restarts.lost(now)

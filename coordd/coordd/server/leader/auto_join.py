@@ -96,7 +96,7 @@ def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
     voters = [peer for peer in cluster.servers if peer.voter]
     healthy = [peer for peer in voters if peer not in earlier and max(peer.silent, peer.full) < _UNHEALTHY_SECONDS]
     if 2 * len(healthy) <= len(voters):
-        return "the other healthy voters are no majority"
+        return "the other healthy voters are not a quorum"
     if any(peer.joining and peer not in earlier and peer.silent < SILENT_SECONDS for peer in cluster.servers):
         return "another server is about to become a voter"
     if not earlier and len(cluster.servers) >= _MAX_SERVERS:
@@ -130,8 +130,8 @@ def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[JoinRequest]) ->
     if not lost or 2 * len(left) > len(voters):
         return ""
     return (
-        f"{' and '.join(lost)} came back without the cluster's data, and the other voters are no majority. If the old"
-        f" disks are lost for good, type `coordctl operator recover` on {' and '.join(left) or 'a server that has the data'}"
+        f"{' and '.join(lost)} came back without the cluster's data, and the other voters are not a quorum. If the old"
+        f" disks are permanently lost, run `coordctl operator recover` on {' and '.join(left) or 'a server that has the data'}"
     )
 
 
@@ -149,13 +149,13 @@ class Admissions:
         self,
         node: Node,
         health: HealthWatch,
-        place_of: Callable[[Member, float], str],
+        address_of: Callable[[Member, float], str],
         add: Callable[[AddServerRequest, Callable[[ReplyBody], None], float], None],
     ) -> None:
         """Initialize. `add` starts adding a server, and calls back with the outcome."""
         self._node = node
         self._health = health
-        self._place_of = place_of
+        self._address_of = address_of
         self._add = add
         self._greeted: dict[str, tuple[JoinRequest, float]] = {}
         """The last greeting under each name, and its time."""
@@ -206,7 +206,7 @@ class Admissions:
         if not servers or configuration is None:
             return
         others = [member for member in members if here.member.public_key not in keys_of(member)]
-        connected = {member.id for member in others if self._place_of(member, now)}
+        connected = {member.id for member in others if self._address_of(member, now)}
         root = self._health.current_root(now)
         root_members = (*root.voters, *root.non_voters) if root is not None else None
         verdict = decide_admission(
@@ -239,4 +239,4 @@ class Admissions:
         self._reasons[name] = reason
         if reason not in self._logged:
             self._logged[reason] = now
-            self._node.on_fact(LogEvent("server not admitted", {"server": name, "reason": reason}))
+            self._node.on_event(LogEvent("server not admitted", {"server": name, "reason": reason}))

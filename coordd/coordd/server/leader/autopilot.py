@@ -81,13 +81,13 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
     advice = [
         *withdraw(servers),
         *_replace_dead(voters, standbys, ready, stable),
-        *_fill(servers, ready, settings.min_quorum),
+        *_promote_standbys(servers, ready, settings.min_quorum),
         *_remove_voters(voters, settings),
-        *_wait_for_days(voters, standbys, settings),
+        *_report_pending_removal(voters, standbys, settings),
         *_remove_standbys(standbys, settings),
     ]
     if not advice and all(_is_stable(server, settings) for server in voters):
-        advice += _improve(voters, ready, settings)
+        advice += _improve_voters(voters, ready, settings)
     return advice
 
 
@@ -148,18 +148,22 @@ def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Ad
     minimum = max(_MIN_VOTERS, settings.min_quorum)
     reason = f"{dead[0].name} has been silent for {span(dead[0].silent)}"
     if not settings.cleanup_dead_servers:
-        yield Advice(f"{reason} and stays: CleanupDeadServers is off")
+        yield Advice(f"{reason} and is not removed: CleanupDeadServers is off")
     elif len(others) < minimum:
-        yield Advice(f"{reason} and stays: there would be {len(others)} healthy voters, and {minimum} must be left")
+        yield Advice(
+            f"{reason} and is not removed: there would be {len(others)} healthy voters, and {minimum} must be left"
+        )
     elif not all(_is_stable(server, settings) for server in others):
         yield Advice(
-            f"{reason} and stays until all others have been healthy for {span(settings.stabilization_ms / 1000)}"
+            f"{reason} and is not removed until all others have been healthy for {span(settings.stabilization_ms / 1000)}"
         )
     else:
         yield Advice(f"{reason}: it is removed", RemoveServers((dead[0].id,)))
 
 
-def _wait_for_days(voters: Sequence[Server], standbys: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
+def _report_pending_removal(
+    voters: Sequence[Server], standbys: Sequence[Server], settings: Autopilot
+) -> Iterator[Advice]:
     """Report when a silent voter will be removed from a cluster without standbys."""
     for server in voters:
         due = REPLACED_SECONDS if server.followed else DEAD_SECONDS
@@ -180,7 +184,7 @@ def _remove_standbys(standbys: Sequence[Server], settings: Autopilot) -> Iterato
 # --- more voters, or better ones --------------------------------------------------------------------------------------
 
 
-def _fill(servers: Sequence[Server], ready: Sequence[Server], wanted: int) -> Iterator[Advice]:
+def _promote_standbys(servers: Sequence[Server], ready: Sequence[Server], wanted: int) -> Iterator[Advice]:
     voters = [server for server in servers if server.voter or server.joining]
     if len(voters) >= wanted or not ready:
         return
@@ -189,7 +193,7 @@ def _fill(servers: Sequence[Server], ready: Sequence[Server], wanted: int) -> It
     yield Advice(text, PromoteServer(chosen.id))
 
 
-def _improve(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
+def _improve_voters(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
     """Advise replacing healthy voters with better standbys. This terminates, because each change
     adds a zone, or keeps the zones and raises a feature level."""
     if any(server.zone is None or server.level is None for server in [*voters, *ready]):

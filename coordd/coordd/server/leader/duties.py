@@ -53,7 +53,7 @@ from coordd.types import Index, Term, server_name
 
 T = TypeVar("T")
 
-_CLIENT_LOOKS = 8
+_CLIENT_SCANS = 8
 """How many times per expiry period the registered clients are scanned."""
 _CROWDED_SHARE = 1 / 4
 """Fraction of the client limit above which `_CROWDED_EXPIRY_SECONDS` applies."""
@@ -66,7 +66,7 @@ _CRITICAL_SECONDS = 10.0
 _CLOCK_NOTED_NS = 5 * 10**9
 """Drift between the wall clock and the replicated time at which the clock is recorded again."""
 _NO_TICK = (0, 0)
-_TOKENS_AT_ONCE = 1_000
+_MAX_EXPIRED_TOKENS = 1_000
 _FOLLOWER_REPORT_SECONDS = 1.0
 """How long a follower counts as behind after it has reported that."""
 
@@ -118,7 +118,7 @@ class LeaderDuties:
         self._tokens_changed = False
         self._token_expires: int | None = None
         """When the next token expires, in nanoseconds since 1970, or None if that is unknown."""
-        self._early_losses = 0
+        self._pending_revocations = 0
         """Pending restores and forced lock releases. No session is renewed while there are any."""
         self._announced: tuple[Term, int] = (0, 0)
         """Term and clock of the last `NoteLeader` that this server has proposed."""
@@ -143,7 +143,7 @@ class LeaderDuties:
                 self._propose(announcement, now)
             return
         if changes:
-            self._follow(changes, now)
+            self._apply_changes(changes, now)
             if self._node.machine.has_ending_sessions:
                 self._grant_due_locks(now, wall)
 
@@ -160,7 +160,7 @@ class LeaderDuties:
         if not self._term or not self._node.ready:
             return
         self._ticked_at = now
-        self._follow_slowly(now)
+        self._sync_slow_changes(now)
         timed = (
             self._sessions.due(own_time),
             self._heartbeats.due(node_time),
@@ -231,7 +231,7 @@ class LeaderDuties:
         self._announced = self._term, ahead
         return NoteLeader(self._term, server_name(self._node.raft.replica.me), ahead)
 
-    def _follow(self, changes: set[Topic], now: float) -> None:
+    def _apply_changes(self, changes: set[Topic], now: float) -> None:
         if ("sessions",) in changes:  # not later, since the next request may renew a new session
             changed = {topic[1] for topic in changes if topic[0] == "session"}
             self._sessions.sync(self._node.machine.sessions_alive(changed), self._clock.read(now), changed)
@@ -265,14 +265,14 @@ class LeaderDuties:
             for name in names:
                 del self._changed_nodes[name]
 
-    def _follow_slowly(self, now: float) -> None:
+    def _sync_slow_changes(self, now: float) -> None:
         """Process changes that are expensive to read and not urgent."""
         self._sync_nodes(now)
         self._read_sessions(islice(self._unread_sessions, _ROWS_PER_TICK))
         registered, maximum = self._node.machine.clients.usage
         crowded = registered > _CROWDED_SHARE * maximum
         self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_SECONDS if crowded else math.inf)
-        if now - self._clients_read_at >= self._clients.expiry / _CLIENT_LOOKS:
+        if now - self._clients_read_at >= self._clients.expiry / _CLIENT_SCANS:
             self._clients_read_at = now
             self._scan(Machine.clients_alive, self._sync_clients)
             self._scan(Machine.session_ids, self._session_shares.sync)  # the state may have refused some
@@ -342,23 +342,25 @@ class LeaderDuties:
 
     def _expire_tokens(self, now: float, wall: float) -> None:
         machine, known = self._node.machine, self._calendar.lag
-        time = self._calendar.over(self.state_time(now, wall), now, self._clocks_show(wall))
+        time = self._calendar.over(self.state_time(now, wall), now, self._majority_wall_time(wall))
         if self._calendar.lag and not known:
-            self._node.on_fact(LogEvent("time of the cluster is wrong", {"behind_s": round(self._calendar.lag)}))
+            self._node.on_event(LogEvent("time of the cluster is wrong", {"behind_s": round(self._calendar.lag)}))
         if self._tokens_changed:
             self._tokens_changed = False
             self._token_expires = next((time for time, _, _ in machine.token_expiry(1)), None)
         if self._token_expires is None or time < self._token_expires:
             return
         self._token_expires = None  # unknown until the state has changed
-        due = tuple((accessor, index) for at, accessor, index in machine.token_expiry(_TOKENS_AT_ONCE) if at <= time)
+        due = tuple(
+            (accessor, index) for at, accessor, index in machine.token_expiry(_MAX_EXPIRED_TOKENS) if at <= time
+        )
         self._propose(AclExpireTokens(self._term, due), now)
 
-    def _clocks_show(self, wall: float) -> float:
+    def _majority_wall_time(self, wall: float) -> float:
         """Return the wall-clock time on the majority of servers, given this server's time."""
         return wall - self._node.observed.clock_ahead_seconds
 
-    # --- what others ask ----------------------------------------------------------------------------------------------
+    # --- queries -------- ----------------------------------------------------------------------------------------------
 
     def clock_lag(self, now: float, wall: float) -> int:
         """Return by how many nanoseconds the replicated time is behind the wall clock, perhaps by
@@ -374,7 +376,7 @@ class LeaderDuties:
     def date(self, now: float, wall: float) -> int:
         """Return the creation time for a new token in Unix nanoseconds (see `Calendar.today`). It
         is never behind the clocks that decide the token's expiry."""
-        clocks = self._clocks_show(wall)
+        clocks = self._majority_wall_time(wall)
         return max(self._calendar.today(self.state_time(now, wall), clocks), int(clocks * 1e9))
 
     def client_heard(self, client: int, now: float) -> None:
@@ -429,8 +431,8 @@ class LeaderDuties:
         self._heartbeats.registered(node, self._node_clock.read(now))
 
     def renew(self, session: str, now: float) -> int | None:
-        """Renew a session: see `SessionTimers`. Raises: BusyError, also after `holders_lose_early`."""
-        if self._early_losses or self._node.machine.applied < self._renew_from:
+        """Renew a session: see `SessionTimers`. Raises: BusyError, also after `begin_revocation`."""
+        if self._pending_revocations or self._node.machine.applied < self._renew_from:
             raise BusyError("a restore or forced lock release is in progress: session renewals are suspended")
         self._require_timer(session)
         return self._sessions.renew(session, self._clock.read(now))
@@ -448,14 +450,14 @@ class LeaderDuties:
         if session in self._unread_sessions:
             self._read_sessions((session,))
 
-    def holders_lose_early(self) -> None:
-        """Suspend session renewals until `early_loss_answered`, because a restore or a forced lock
+    def begin_revocation(self) -> None:
+        """Suspend session renewals until `end_revocation`, because a restore or a forced lock
         release is about to be proposed. That command measures from now the period in which holders
         may not know that they lost their locks."""
-        self._early_losses += 1
+        self._pending_revocations += 1
 
-    def early_loss_answered(self) -> None:
+    def end_revocation(self) -> None:
         """Resume session renewals once all current entries are applied. A command with an unknown
         outcome is either among them or will never be in the log."""
-        self._early_losses -= 1
+        self._pending_revocations -= 1
         self._renew_from = self._node.raft.replica.log.last

@@ -286,12 +286,12 @@ class CriticalServiceTimers:
     def is_due(self, now: float) -> bool:
         """Return whether a service was critical for too long. Call `sync` before `due` then, since
         the service may have recovered."""
-        return bool(self._ended(now))
+        return bool(self._overdue_services(now))
 
     def due(self, now: float) -> list[Deregister]:
         """Return the commands that deregister services that were critical for too long. If a
         command is rejected, the next `sync` restarts that service's timer."""
-        ended = self._ended(now)
+        ended = self._overdue_services(now)
         for service in ended:
             del self._since[service]
         return [
@@ -299,7 +299,7 @@ class CriticalServiceTimers:
             for node, service_id in dict.fromkeys((service.node, service.service_id) for service in ended)
         ]
 
-    def _ended(self, now: float) -> list[CriticalService]:
+    def _overdue_services(self, now: float) -> list[CriticalService]:
         return [service for service, since in self._since.items() if now - since >= max(MIN_S, service.after_s)]
 
 

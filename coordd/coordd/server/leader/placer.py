@@ -122,7 +122,7 @@ class Placer:
         self._decision = place(seen, self._decision.gains, now, hold, _ENABLED_RULES[self.mode])
         if (move := self._decision.move) is not None:
             self._record(move, now)
-            self._node.on_fact(LogEvent("autopilot", {"why": f"moving {describe(move)}"}))
+            self._node.on_event(LogEvent("autopilot", {"why": f"moving {describe(move)}"}))
             if self._node.machine.feature_level >= NoteLeaderMove.introduced:
                 self._propose(NoteLeaderMove(move.group, move.target, move.reason), now)
 

@@ -43,7 +43,7 @@ class HealthWatch:
         self.root_view: RootView | None = None
         """In a Raft group, the parent's last report."""
         self._term: Term = 0
-        self._turned_at, self._awake_since = math.inf, -math.inf
+        self._ticked_at, self._awake_since = math.inf, -math.inf
         """When `turn` was last called, and since when it has run without a long gap."""
         self._since: dict[ServerId, tuple[bool, float]] = {}
         """Whether each server is healthy, and since when."""
@@ -55,9 +55,9 @@ class HealthWatch:
 
     def turn(self, now: float) -> None:
         """Update the health of all servers. To be called about ten times a second."""
-        if now - self._turned_at >= MIN_SILENCE:
+        if now - self._ticked_at >= MIN_SILENCE:
             self._awake_since = now
-        self._turned_at = now
+        self._ticked_at = now
         replica = self._node.raft.replica
         if not self._node.ready:
             self._term = 0
@@ -86,7 +86,7 @@ class HealthWatch:
     def is_down(self, server: ServerId) -> bool:
         """Return whether a server had been silent for several seconds at the last update."""
         member = next((member for member in self._node.members if member.id == server), None)
-        return member is not None and self._seen(member, self._turned_at).contact >= _DOWN_SECONDS
+        return member is not None and self._seen(member, self._ticked_at).contact >= _DOWN_SECONDS
 
     def current_root(self, now: float) -> RootView | None:
         """Return the root cluster's membership, if this is a Raft group and it is known to be current."""
@@ -145,13 +145,13 @@ class HealthWatch:
         """Return the leader's view of each member, or nothing while it can't assess them."""
         if not self._can_assess or now - self._awake_since < REPLACED_SECONDS:
             return []  # This server was suspended, so it could not hear the others.
-        return [self._facts(member, now) for member in self._node.members]
+        return [self._autopilot_server(member, now) for member in self._node.members]
 
     @property
     def _can_assess(self) -> bool:
         return self._node.ready and self._term == self._node.raft.replica.term
 
-    def _facts(self, member: Member, now: float) -> Server:
+    def _autopilot_server(self, member: Member, now: float) -> Server:
         silent = self._seen(member, now).contact
         hello = self._levels.hello_of(member)
         return Server(

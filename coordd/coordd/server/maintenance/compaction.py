@@ -106,7 +106,7 @@ class Compaction:
         self._flushing = False
         self._all_bytes = 0
         """Bytes of all entries that were applied since the start."""
-        self._flushed_at = self._pass_at = self._turned_at = self._position()
+        self._flushed_at = self._pass_at = self._ticked_at = self._position()
         """Positions (`_position`) of the last WAL writeback, the last pass, and the last call of
         `turn`."""
         self._committed_at = self._last_at
@@ -139,9 +139,9 @@ class Compaction:
         if self._node.holding or self._node.is_applying_long_entry:
             return
         self._follow_state()
-        if self._is_much_since(self._flushed_at) and not self._flushing and self._node.has_state:
+        if self._needs_writeback(self._flushed_at) and not self._flushing and self._node.has_state:
             self._flush()
-        if self._waits_for_more(now):
+        if self._should_delay_commit(now):
             return
         self._committed_at = now
         committed = self._node.commit_state(now)
@@ -172,11 +172,11 @@ class Compaction:
         self._vacuum_steps += 1
         self._seen = 0  # the WAL has new pages, so a concurrent pass has work to do
 
-    def _waits_for_more(self, now: float) -> bool:
+    def _should_delay_commit(self, now: float) -> bool:
         """Return whether to delay the next commit, to coalesce changes to the same page. Never
         delay while a checkpoint needs the commit, or while the disk is full."""
-        before, self._turned_at = self._turned_at, self._position()
-        soon = before == self._turned_at or now - self._committed_at >= _COMMIT_SECONDS
+        before, self._ticked_at = self._ticked_at, self._position()
+        soon = before == self._ticked_at or now - self._committed_at >= _COMMIT_SECONDS
         return not (soon or self._passes or self._due(now) or self._node.disk_full or self._vacuum.is_active)
 
     def _follow_state(self) -> None:
@@ -211,7 +211,7 @@ class Compaction:
         """Begin the next pass of a checkpoint. Everything applied must be committed."""
         if not self._passes:
             self._node.checkpoint_began_at = self._clock()
-        little = self._passes > 0 and not self._is_much_since(self._pass_at)
+        little = self._passes > 0 and not self._needs_writeback(self._pass_at)
         if little or self._passes == _MAX_PASSES or self._node.machine.applied <= self._seen:
             self._run_pass(self._checkpoint_done, last=True)
             return
@@ -333,7 +333,7 @@ class Compaction:
     def _position(self) -> tuple[Index, int]:
         return self._node.machine.applied, self._all_bytes
 
-    def _is_much_since(self, before: tuple[Index, int]) -> bool:
+    def _needs_writeback(self, before: tuple[Index, int]) -> bool:
         """Return whether enough was applied since this position to trigger writeback, or the state
         was rolled back."""
         (index, size), (old_index, old_size) = self._position(), before

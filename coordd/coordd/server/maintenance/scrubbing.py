@@ -67,11 +67,11 @@ class Scrubbing:
             return
         self.next_at = now + _PAUSE_SECONDS
         if self._inspection is not None:
-            if self._replaced or self._takes_too_long(now):
+            if self._replaced or self._has_timed_out(now):
                 self._inspection.stop()
         elif self._replaced:
             self._finish("")
-        elif self._takes_too_long(now):
+        elif self._has_timed_out(now):
             self._abort()
         elif self._scrub is not None:
             self._advance(self._scrub)
@@ -81,7 +81,7 @@ class Scrubbing:
         """Return whether the file that is being checked is no longer the state."""
         return self._node.state_file != self._state_file or not self._node.has_state
 
-    def _takes_too_long(self, now: float) -> bool:
+    def _has_timed_out(self, now: float) -> bool:
         if self._start is None:
             return False
         began, wal = self._start
@@ -115,7 +115,7 @@ class Scrubbing:
             self.next_at = 0.0
 
     def _abort(self) -> None:
-        self._report("scrub given up", "it held up checkpoints for too long: the state is too large")
+        self._report("scrub given up", "it blocked checkpoints for too long: the state is too large")
         self._finish("its snapshot was damaged" if self._suspect == self._state_file else "")
 
     def _advance(self, scrub: Scrub) -> None:

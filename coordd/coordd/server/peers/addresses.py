@@ -95,7 +95,7 @@ class PeerAddresses:
                 if peer.current not in candidates:
                     peer.current, peer.tried_since = next(iter(candidates), ""), None
         self._seen_at = {key: host for key, host in self._seen_at.items() if key in contacts}
-        return {key: way.current for key, way in self._peers.items()}
+        return {key: peer.current for key, peer in self._peers.items()}
 
     def seen(self, key: str, host: str) -> None:
         """Record the source host of a message from the peer with this public key."""
@@ -140,23 +140,23 @@ class PeerAddresses:
         peer = self._peers.get(key)
         return peer.current if peer and peer.up_since is not None and now - peer.up_since >= _SETTLED_SECONDS else ""
 
-    def _candidates(self, key: str, way: _PeerAddress) -> list[str]:
-        candidates = list(self._resolver.addresses(way.address))
-        if way.lost_since is not None:
+    def _candidates(self, key: str, peer: _PeerAddress) -> list[str]:
+        candidates = list(self._resolver.addresses(peer.address))
+        if peer.lost_since is not None:
             candidates += [
                 place for address in self._listed.get(key, ()) for place in self._resolver.addresses(address)
             ]
         if host := self._seen_at.get(key):
-            candidates.append(with_port(host, int(way.address.rpartition(":")[2])))
+            candidates.append(with_port(host, int(peer.address.rpartition(":")[2])))
         return list(dict.fromkeys(candidates))
 
-    def _explain(self, way: _PeerAddress) -> tuple[str, str]:
+    def _explain(self, peer: _PeerAddress) -> tuple[str, str]:
         """Return why a peer is unreachable, and what to do."""
-        if not way.current:
-            reason = self._resolver.error(way.address) or "its name is still being looked up"
+        if not peer.current:
+            reason = self._resolver.error(peer.address) or "its name is still being looked up"
             return reason, "add the name to DNS or /etc/hosts, or correct the name"
-        if way.refused_at:
-            reason = f"the peer at {way.refused_at} has a different key, or does not know this server's key"
+        if peer.refused_at:
+            reason = f"the peer at {peer.refused_at} has a different key, or does not know this server's key"
             return reason, "correct the address if that is the wrong host; otherwise correct the public keys"
         advice = "start it; if it has moved, update its DNS record or run `coordctl operator raft move-peer`"
-        return f"no response from {way.current}", advice
+        return f"no response from {peer.current}", advice

@@ -124,14 +124,14 @@ class PeerLinks:
         """Return the numeric address at which a member has been reached for a second, or "". For
         this server itself, return the address at which others can reach it."""
         if self._roster.key_in_use() in keys_of(member):
-            return self._from_outside(member.raft_address, now)
+            return self._external_address(member.raft_address, now)
         return next(filter(None, (self._addresses.stable_address(key, now) for key in keys_of(member))), "")
 
     def address_of_key(self, key: str, now: float) -> str:
         """Return the numeric address at which the server with this key has been reached for a second, or ""."""
         return self._addresses.stable_address(key, now)
 
-    def _from_outside(self, known: str, now: float) -> str:
+    def _external_address(self, known: str, now: float) -> str:
         """Return the address at which peers most likely reach this server. Its host may have
         changed address, or had none at bootstrap."""
         if now >= self._refresh_at or known != self._own_address[0]:

@@ -55,7 +55,7 @@ from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, 
 
 _LONGEST_BUDGET_MS = 3_600_000
 _TOO_MANY_VALUES = InvalidError(f"the request has more than {MAX_VALUES} values: split it into smaller requests")
-_LARGEST_FOR_A_LEADER = 16 * 1024
+_MAX_HELD_REQUEST_BYTES = 16 * 1024
 """Maximum size in bytes of a request that is held until an election ends."""
 _CUT_OFF_SECONDS = 5.0
 """State age at which subscribers are redirected to another server. `client.core` relies on this
@@ -106,7 +106,7 @@ class Api:
         self._timer = RequestTimer(deps.clock)
         deps.server_metrics.durations["request_duration_seconds"] = self._timer.durations
         self.inbox = Inbox(deps.requests)
-        self.renewals = Renewals(node, deps, barrier, duties, self._must_lead)
+        self.renewals = Renewals(node, deps, barrier, duties, self._require_leader)
         self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name)
         self._position = Position(deps.me)
         self._handlers: dict[type, Callable[[wire.Request, Any, Waiter, float], wire.ReplyBody | None]] = {
@@ -128,7 +128,8 @@ class Api:
         }
         kinds = set(get_args(wire.Body))
         invariant(
-            kinds == set(self._handlers) == set(REQUEST_PERMISSIONS), "every kind of request has a handler and rights"
+            kinds == set(self._handlers) == set(REQUEST_PERMISSIONS),
+            "every kind of request has a handler and permissions",
         )
 
     def handle(self, connection: bytes, frame: bytes, now: float) -> None:
@@ -175,7 +176,7 @@ class Api:
         if not self._timer.countdown:
             waiter = self._timer.timed(waiter, request.body, now)
         try:
-            body = self._answer(request, waiter, now, may_wait=size <= _LARGEST_FOR_A_LEADER)
+            body = self._answer(request, waiter, now, may_wait=size <= _MAX_HELD_REQUEST_BYTES)
         except Exception as error:
             body = error_body(self._node.to_request_error(error))
         if body is not None:
@@ -195,7 +196,9 @@ class Api:
     def _with_audit(self, waiter: Waiter, request: wire.Request, source: str) -> Waiter:
         if self._audit is None:
             return waiter
-        return waiter._replace(audit=self._audit.asked(request, self._accessor(request.token), source), source=source)
+        return waiter._replace(
+            audit=self._audit.reply_logger(request, self._accessor(request.token), source), source=source
+        )
 
     def _accessor(self, token: str) -> str:
         try:
@@ -235,30 +238,30 @@ class Api:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     def _write(self, request: wire.Request, body: wire.Write, waiter: Waiter, now: float) -> wire.ReplyBody | None:
-        self._must_lead()
+        self._require_leader()
         return self._writes.take(request.token, body, waiter, now)
 
     def _login(self, request: wire.Request, body: Login, waiter: Waiter, now: float) -> None:
-        self._must_lead()
+        self._require_leader()
         self._writes.log_in(body, waiter, now)
 
-    def _must_lead(self) -> None:
+    def _require_leader(self) -> None:
         if not self._node.ready:
             if self._node.configuration is None:
                 raise NoLeaderError(self._operator.next_step())
-            self._operator.must_lead()
+            self._operator.require_leader()
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
     def _read(self, request: wire.Request, body: wire.Read, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         if body.consistency == "default":
-            self._must_lead()
+            self._require_leader()
         self._authority.require_state()  # the token is checked when the read is evaluated
         if self._authority.delegated_acl is not None:  # Authorize now, so that `_answer` can retry a denial.
             self._authority.require(request.token, body.query)
         query, coordinator = body.query, self._writes.coordinator
         if isinstance(query, ReadTransaction | KvList) and not body.index and coordinator.spans(query):
-            self._must_lead()
+            self._require_leader()
             must_be_snapshot = body.consistency == "consistent" or not isinstance(query, KvList)
             authorizer = self._authority.require(request.token, query)[1]
             return coordinator.read(query, waiter, authorizer, must_be_snapshot=must_be_snapshot)
@@ -316,14 +319,14 @@ class Api:
             return False
         return identity is not None and OPERATOR_READ.permission.granted(identity[1])
 
-    # --- signs of life ------------------------------------------------------------------------------------------------
+    # --- keepalives --- ------------------------------------------------------------------------------------------------
 
     def _keepalive(self, request: wire.Request, body: wire.Keepalive, waiter: Waiter, now: float) -> wire.Ok:
         """Handle a keepalive for a client's registration (on the leader) or its connection's
         subscriptions. After an error the client resubscribes on another server."""
         alive = self._watches.heard(waiter.connection, now)
         if body.client:
-            self._must_lead()
+            self._require_leader()
             if body.leaving:
                 self._duties.client_left(body.client)
             else:
@@ -355,7 +358,7 @@ class Api:
         """Log a denied part of a batch as a request of its own."""
         if self._audit is not None:
             request = wire.Request(wire.PROTOCOL_VERSION, waiter.request, token, 0, wire.RenewSession(session))
-            self._audit.asked(request, self._accessor(token), waiter.source)(error_body(error))
+            self._audit.reply_logger(request, self._accessor(token), waiter.source)(error_body(error))
 
     def _agent_heartbeat(
         self, request: wire.Request, body: wire.AgentBeat, waiter: Waiter, now: float
@@ -401,7 +404,7 @@ class Api:
             return self.saving.next_chunk(body, now)
         if body.stale:
             return self.saving.begin(now, whole=body.whole, stale=True)
-        self._must_lead()
+        self._require_leader()
         lag = self._duties.clock_lag(now, self._wall())
         begin = partial(self.saving.begin, lag=lag, whole=body.whole)
         if self._authority.delegated_acl is None:

@@ -32,7 +32,7 @@ class Audit:
         self._write = write
         self._reads = reads
 
-    def asked(self, request: wire.Request, accessor: str, source: str) -> Callable[[wire.ReplyBody], None]:
+    def reply_logger(self, request: wire.Request, accessor: str, source: str) -> Callable[[wire.ReplyBody], None]:
         """Return a callback that logs each reply to this request."""
 
         def answered(body: wire.ReplyBody) -> None:

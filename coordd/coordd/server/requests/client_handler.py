@@ -44,16 +44,16 @@ P = ParamSpec("P")
 _MESSAGES, _BYTES = 256, 1024 * 1024
 """Maximum messages and bytes read per loop iteration. Fewer are read if the time slice ends
 first."""
-_HOLD_UP_SECONDS = 1.0
+_BACKPRESSURE_SECONDS = 1.0
 """How long backpressure leaves requests unread while nothing commits. After that, reads are served
 again and new writes are rejected."""
 
-_SHOWN_FIRST = 8
+_MAX_WATCHES_FIRST = 8
 """Maximum number of watches that are notified of a change before its writer gets the reply."""
-_ANSWERED_FIRST = 20
+_REPLIES_FIRST_FACTOR = 20
 """If notifying watches first took longer than a time slice, writers get their replies first for
 this multiple of that time."""
-_LOOK_SECONDS, _LOOKS_A_TICK = 2.0, 256
+_CONNECTION_CHECK_SECONDS, _CHECKS_PER_TICK = 2.0, 256
 
 
 class ClientAnswers:
@@ -112,7 +112,7 @@ class ClientHandler:
         self._duties = duties
         self._wall = deps.wall
         self._was_leading = self._was_led = False
-        self._moved_on: tuple[Index, float] = 0, float("-inf")
+        self._last_progress: tuple[Index, float] = 0, float("-inf")
         """The applied index, and the last time it advanced or the write queue had capacity."""
         self._stuck = False
         self.caught_up = True
@@ -120,11 +120,11 @@ class ClientHandler:
         self.awake = True
         """Whether something has happened since the last `publish` that may concern waiting clients
         or the leader's duties."""
-        self._answered_first_until = 0.0
+        self._replies_first_until = 0.0
         self._changes: set[Topic] = set()
-        self._looked_for: list[bytes] = []
-        """Connections to check for disconnection. The last batch was selected at `_looked_at`."""
-        self._looked_at = 0.0
+        self._unchecked: list[bytes] = []
+        """Connections to check for disconnection. The last batch was selected at `_checked_at`."""
+        self._checked_at = 0.0
         limits = deps.settings.limits
         self.proposals = Proposals(deps.answers, limits.pending_writes)
         self.watches = Watches(limits.watches, limits.watch_idle_ms / 1000, lambda query: node.machine.topics(query))
@@ -231,18 +231,18 @@ class ClientHandler:
         self._changes |= self._node.machine.changes
         self.watches.changed(self._node.machine.changes)
         began = now = clock()
-        if len(self.watches.due.owners) <= _SHOWN_FIRST and began >= self._answered_first_until:
+        if len(self.watches.due.owners) <= _MAX_WATCHES_FIRST and began >= self._replies_first_until:
             self.reads.serve_watches(clock)
             now = clock()
             if now - began > SLICE_SECONDS:
-                self._answered_first_until = now + _ANSWERED_FIRST * (now - began)
+                self._replies_first_until = now + _REPLIES_FIRST_FACTOR * (now - began)
         self.proposals.applied(batch, now)
 
     def publish(self, clock: Callable[[], float]) -> None:
         """Do the leader's duties, wake the watches of changed data, and answer reads."""
         self.awake = False
         now = clock()
-        self._attempt(self._duties.turn, self._changes, now, self._wall())
+        self._run_duty(self._duties.turn, self._changes, now, self._wall())
         self._changes = set()
         if self._renewals.unfinished:
             self._renewals.turn(clock)
@@ -250,7 +250,7 @@ class ClientHandler:
         if self.barrier.intents.waiting and self.barrier.intents.turn():
             self.awake = True
         if self.coordinator.admitted:
-            self._attempt(self.coordinator.turn, clock())
+            self._run_duty(self.coordinator.turn, clock())
         if self.reads.turn(clock):
             self.awake = True
         if self.proposals.batch:  # writes that were denied at first, and allowed once the state had caught up
@@ -260,14 +260,14 @@ class ClientHandler:
         """Run periodic work, and time out waiting requests."""
         self.awake = True
         applied = self._node.machine.applied
-        if applied != self._moved_on[0] or len(self.proposals) < self.proposals.limit:
-            self._moved_on = applied, now
-        self._stuck = now - self._moved_on[1] >= _HOLD_UP_SECONDS
+        if applied != self._last_progress[0] or len(self.proposals) < self.proposals.limit:
+            self._last_progress = applied, now
+        self._stuck = now - self._last_progress[1] >= _BACKPRESSURE_SECONDS
         caught_up, self.caught_up = self.caught_up, False
         self._renewals.expire(now)
         waiting_since = min(self._inbox.urgent_since, self._renewals.waiting_since)
-        self._attempt(self._duties.tick, now, self._wall(), caught_up=caught_up, waiting_since=waiting_since)
-        self._attempt(self.coordinator.tick, now)
+        self._run_duty(self._duties.tick, now, self._wall(), caught_up=caught_up, waiting_since=waiting_since)
+        self._run_duty(self.coordinator.tick, now)
         self.barrier.intents.expire(now)
         self._propose(now)
         self._operator.turn(now)
@@ -275,16 +275,16 @@ class ClientHandler:
         self.reads.expire(now)
         self.watches.tick(now)
         self.api.saving.tick(now)
-        self._look_for_clients(now)
+        self._drop_disconnected(now)
         for connection in self._socket.decongested():
-            self.watches.show_again(connection)
+            self.watches.resend_views(connection)
 
-    def _look_for_clients(self, now: float) -> None:
+    def _drop_disconnected(self, now: float) -> None:
         """Drop the pending requests of disconnected clients. Connections are checked in batches."""
-        if not self._looked_for and now - self._looked_at >= _LOOK_SECONDS:
-            self._looked_at = now
-            self._looked_for = [*self.watches.in_doubt(now).union(self.gateway.waiting.connections)]
-        looked_for, self._looked_for = self._looked_for[:_LOOKS_A_TICK], self._looked_for[_LOOKS_A_TICK:]
+        if not self._unchecked and now - self._checked_at >= _CONNECTION_CHECK_SECONDS:
+            self._checked_at = now
+            self._unchecked = [*self.watches.suspect_connections(now).union(self.gateway.waiting.connections)]
+        looked_for, self._unchecked = self._unchecked[:_CHECKS_PER_TICK], self._unchecked[_CHECKS_PER_TICK:]
         for connection in looked_for:
             if not self._socket.is_connected(connection):
                 self.watches.gone(connection)
@@ -309,7 +309,7 @@ class ClientHandler:
         self.watches.wake_all()
         self._changes.clear()
 
-    def _attempt(self, duty: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    def _run_duty(self, duty: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Run a leader duty and catch its exceptions, so that data written by a client can't crash
         one leader after another."""
         try:

@@ -24,7 +24,7 @@ _MAX_BYTES = 1024 * 1024
 _OPERATOR, _FOLLOWER, _OLDEST = ServerId("log"), ServerId("follower"), ServerId("oldest")
 """Requester tags for log reads, used in place of a server name."""
 _OLDEST_BYTES = 64 * 1024
-_LOOK_SECONDS = 1.0
+_CHECK_SECONDS = 1.0
 
 
 class LogReader:
@@ -39,7 +39,7 @@ class LogReader:
         self._waiting: dict[int, tuple[Waiter, int, LogPiece | None]] = {}
         """For each pending read: the requester, the maximum number of entries, and for a log
         follower the reply to fill in."""
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._looked_behind: Index | None = None
         self._written_at: float | None = None
         """Unix time of the oldest command in the log, as given by the leader that proposed it."""
@@ -75,8 +75,8 @@ class LogReader:
             self._answers.answer(waiter, replace(reply, complete_at=at if is_current else 0))
             return
         if request.after + 1 in log:  # still in memory, so no read from the disk is needed
-            piece = log.slice(request.after + 1, _MAX_ENTRIES, _MAX_BYTES, applied)
-            self._answers.answer(waiter, _filled(reply, piece, _MAX_ENTRIES))
+            log_slice = log.slice(request.after + 1, _MAX_ENTRIES, _MAX_BYTES, applied)
+            self._answers.answer(waiter, _with_entries(reply, log_slice, _MAX_ENTRIES))
             return
         self._number += 1
         self._waiting[self._number] = (waiter, applied - request.after, reply)
@@ -93,7 +93,7 @@ class LogReader:
         elif read.peer == _FOLLOWER:
             waiter, count, reply = self._waiting.pop(read.session, (None, 0, None))
             if waiter is not None and reply is not None:
-                self._answers.answer(waiter, _filled(reply, read.slice, count))
+                self._answers.answer(waiter, _with_entries(reply, read.slice, count))
         else:
             return False
         return True
@@ -106,8 +106,8 @@ class LogReader:
                 self._answers.answer(waiter, error_body(TimedOutError("timed out reading the log from disk")))
         log = self._node.raft.replica.log
         known = self._looked_behind == log.base_index and self._written_at is not None
-        if not known and now >= self._look_at and log.durable > log.base_index:
-            self._look_at, self._looked_behind = now + _LOOK_SECONDS, log.base_index
+        if not known and now >= self._check_at and log.durable > log.base_index:
+            self._check_at, self._looked_behind = now + _CHECK_SECONDS, log.base_index
             self._submit(ReadLog(_OLDEST, 0, log.base_index + 1, _OLDEST_BYTES))
 
     def metrics(self) -> dict[str, int | float]:
@@ -117,21 +117,21 @@ class LogReader:
         return {"oldest_index": self._node.raft.replica.log.base_index + 1, "oldest_entry_age_s": round(age, 1)}
 
 
-def _records(piece: LogSlice | None, count: int) -> tuple[LogRecord, ...]:
-    if piece is None:
+def _records(log_slice: LogSlice | None, count: int) -> tuple[LogRecord, ...]:
+    if log_slice is None:
         return ()
-    rows = zip(range(piece.first, piece.last + 1), piece.terms(), piece.entries, strict=True)
+    rows = zip(range(log_slice.first, log_slice.last + 1), log_slice.terms(), log_slice.entries, strict=True)
     return tuple(log_record(index, term, entry) for index, term, entry in list(rows)[:count])
 
 
-def _filled(reply: LogPiece, piece: LogSlice | None, count: int) -> LogPiece | Error:
-    if piece is None:
+def _with_entries(reply: LogPiece, log_slice: LogSlice | None, count: int) -> LogPiece | Error:
+    if log_slice is None:
         return error_body(NotFoundError("the log was compacted during the read"))
-    return replace(reply, entries=tuple(zip(piece.terms(), piece.entries, strict=True))[:count])
+    return replace(reply, entries=tuple(zip(log_slice.terms(), log_slice.entries, strict=True))[:count])
 
 
-def _first_time(piece: LogSlice | None) -> float | None:
-    for entry in piece.entries if piece is not None else ():
+def _first_time(log_slice: LogSlice | None) -> float | None:
+    for entry in log_slice.entries if log_slice is not None else ():
         if entry[0] == COMMAND:
             return decode_command(entry)[0].state_time / 1e9
     return None

@@ -62,7 +62,7 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
 def _require_new(machine: Machine, login: Login) -> None:
     """Check that the token is new: `AclSetToken` without a hash would change an existing one."""
     if len(login.secret_hash) != HASH_BYTES:
-        raise InvalidError(f"a token's secret is given by its SHA-256, {HASH_BYTES} bytes")
+        raise InvalidError(f"the token's secret must be given as a SHA-256 hash of {HASH_BYTES} bytes")
     require_lower_case(login.accessor)
     if not machine.accessor_is_free(login.accessor):
         raise ConflictError("Provided AccessorID is already in use")

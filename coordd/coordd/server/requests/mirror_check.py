@@ -23,18 +23,18 @@ from coordd.messages.codec import decode_reply_body
 from coordd.messages.mirror import CopiedTo, FollowKeys, ReadCopy
 
 Reply = ReplyBody | msgspec.Raw
-Ask = Callable[[str, Read, Callable[[Reply], None]], None]
+Forward = Callable[[str, Read, Callable[[Reply], None]], None]
 """Sends a request to a remote datacenter with this cluster's token. Raises: RequestError."""
 
 
-def ask_source(command: FollowKeys, ask: Ask, done: Callable[[RequestError | None], None]) -> None:
+def ask_source(command: FollowKeys, forward: Forward, done: Callable[[RequestError | None], None]) -> None:
     """Request the mirror's first chunk, and call back with the error that prevents mirroring, or
     None. Raises: RequestError."""
-    question = Read(ReadCopy(command.prefix, CopiedTo()))
-    ask(command.source, question, lambda reply: done(_fault(command.source, reply)))
+    request = Read(ReadCopy(command.prefix, CopiedTo()))
+    forward(command.source, request, lambda reply: done(_error_of(command.source, reply)))
 
 
-def _fault(source: str, reply: Reply) -> RequestError | None:
+def _error_of(source: str, reply: Reply) -> RequestError | None:
     try:
         body = decode_reply_body(reply) if isinstance(reply, msgspec.Raw) else reply
     except CoorddError as error:

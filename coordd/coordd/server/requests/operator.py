@@ -75,7 +75,7 @@ class _Adding:
 
 
 @dataclass(slots=True)
-class _Until:
+class _PendingReply:
     """A request that is answered once `done` is true."""
 
     waiter: Waiter
@@ -102,7 +102,7 @@ class Operator:
         """`propose` queues a command of the leader itself."""
         self._refusal: str | None = None
         """Why the leader does not admit this server, "" if it has not answered in time, or None."""
-        self._asked_at = math.inf
+        self._admission_requested_at = math.inf
         """When this server discovered the cluster and requested admission."""
         self._node = node
         self._deps = deps
@@ -120,19 +120,19 @@ class Operator:
         self._sampler = StatusSampler(node, self._health)
         self.placer = Placer(node, deps, self.reports, StatusSampler(node, self._health), propose)
         self._adding: list[_Adding] = []
-        self._until: list[_Until] = []
+        self._pending_replies: list[_PendingReply] = []
         self.bootstrap_asked = deps.settings.bootstrap
         self.bootstrap_refusal = ""
         """Why this server does not bootstrap although it knows no member of a cluster, or ""."""
         self.awaited: Callable[[], list[str]] = list
         """Returns the names of the servers whose handshakes bootstrap is waiting for."""
-        self._founders: list[Waiter] = []
+        self._bootstrap_waiters: list[Waiter] = []
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def handle(self, body: wire.Body, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         """Handle a request. Returns None if the answer follows later. Raises: RequestError."""
-        waiting = len(self._adding) + len(self._until) + self._log.waiting + len(self._founders)
+        waiting = len(self._adding) + len(self._pending_replies) + self._log.waiting + len(self._bootstrap_waiters)
         if waiting >= _MAX_WAITING:
             raise BusyError("too many operator requests are pending: try again")
         match body:
@@ -153,10 +153,10 @@ class Operator:
             case wire.LogRequest():
                 self._log.ask(body, waiter)
             case FollowLog():
-                self.must_lead()
+                self.require_leader()
                 self._log.follow(body, waiter, self._links.cluster_id)
             case wire.HealthRequest():
-                self.must_lead()
+                self.require_leader()
                 return self._cluster_health(now)
             case _:
                 raise InvalidError("not an operator request")
@@ -204,7 +204,7 @@ class Operator:
             self._levels.hold.set(held=request.hold)
         except StorageError as error:
             raise ConflictError(f"cannot store the hold: {error}") from error
-        self._node.on_fact(LogEvent("upgrade held" if request.hold else "upgrade hold ended", {}))
+        self._node.on_event(LogEvent("upgrade held" if request.hold else "upgrade hold ended", {}))
         return wire.Ok()
 
     def _bootstrap(self, waiter: Waiter) -> None:
@@ -215,7 +215,7 @@ class Operator:
         if self.knows_cluster or self.bootstrap_refusal:
             raise ConflictError(self.next_step())
         self.bootstrap_asked = True
-        self._founders.append(waiter)
+        self._bootstrap_waiters.append(waiter)
 
     @property
     def knows_cluster(self) -> bool:
@@ -225,7 +225,7 @@ class Operator:
     def refused(self, reason: str) -> None:
         """Record why the cluster rejects this server, and log it if this server was a member."""
         if self._node.configuration is not None and reason != self._refusal:
-            self._node.on_fact(LogEvent("server not admitted", {"reason": reason}))
+            self._node.on_event(LogEvent("server not admitted", {"reason": reason}))
         self._refusal = reason
 
     def next_step(self) -> str:
@@ -237,18 +237,18 @@ class Operator:
 
     def bootstrapped(self) -> None:
         self.bootstrap_asked = False
-        self._end_bootstrap(wire.Ok(1, "the cluster is founded"))
+        self._end_bootstrap(wire.Ok(1, "the cluster is bootstrapped"))
 
     def bootstrap_failed(self, error: RequestError) -> None:
         self.bootstrap_asked = False
         self._end_bootstrap(error_body(error))
 
     def _end_bootstrap(self, body: wire.ReplyBody) -> None:
-        for waiter in self._founders:
+        for waiter in self._bootstrap_waiters:
             self._answers.answer(waiter, body)
-        self._founders = []
+        self._bootstrap_waiters = []
 
-    def must_lead(self) -> None:
+    def require_leader(self) -> None:
         """Require that this server is a ready leader. Raises: NotLeaderError, BusyError."""
         if not self._node.leading:
             raise NotLeaderError("this server does not lead", self.overview.leader_address())
@@ -259,7 +259,7 @@ class Operator:
         self._add(request, Waiter(b"", 0, now + _ADMISSION_SECONDS, then=then), automatic=True)
 
     def _add(self, request: wire.AddServerRequest, waiter: Waiter, *, automatic: bool = False) -> None:
-        self.must_lead()
+        self.require_leader()
         require_newcomer(request)
         self._require_usable(request.raft_address, request.client_address)
         if request.standby:
@@ -275,7 +275,7 @@ class Operator:
         others = [m for m in self._node.members if m.name != replaced]
         key_rotation.require_free(others, request.public_key)
         if any(adding.contact.name == request.name for adding in self._adding):
-            raise BusyError(f"server {request.name} is being added already: wait for that to finish")
+            raise BusyError(f"server {request.name} is already being added: wait for that to finish")
         self._roster.expect(contact)
         self._links.follow_roster()
         self._adding.append(_Adding(waiter, contact, request, automatic))
@@ -310,12 +310,12 @@ class Operator:
             raise ConflictError(f"{request.replaces} votes, and a standby does not: add this one without --standby")
 
     def _remove(self, request: wire.RemoveServersRequest, waiter: Waiter, now: float) -> None:
-        self.must_lead()
+        self.require_leader()
         if self._has_followed_removal(request.servers):
             self._answers.answer(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
             return
         servers = tuple(map(self._find, request.servers))
-        self._begin(self.changes.request(RemoveServers(servers), now, force=request.force))
+        self._require_accepted(self.changes.request(RemoveServers(servers), now, force=request.force))
         lost = self._lost()
 
         def remaining() -> list[Member]:
@@ -330,7 +330,9 @@ class Operator:
             return next(self.changes.advice(self._deps.clock()), "")
 
         answer = wire.Ok(0, f"removed: {', '.join(servers)}")
-        self._until.append(_Until(waiter, lambda: not remaining(), lambda: answer, is_unknown, progress))
+        self._pending_replies.append(
+            _PendingReply(waiter, lambda: not remaining(), lambda: answer, is_unknown, progress)
+        )
 
     def _has_followed_removal(self, names: tuple[str, ...]) -> bool:
         """Return whether this is a Raft group, and these servers have left both it and the root cluster."""
@@ -341,7 +343,7 @@ class Operator:
         return members.isdisjoint(server_name(ServerId(name)) for name in names)
 
     def _move(self, request: wire.MoveServerRequest, waiter: Waiter, now: float) -> None:
-        self.must_lead()
+        self.require_leader()
         server = self._find(request.server)
         members = self._node.members
         (old,) = (member for member in members if member.id == server)
@@ -354,24 +356,24 @@ class Operator:
         for member in members:
             if member.id != server and {raft, client} & {member.raft_address, member.client_address}:
                 raise ConflictError(f"server {member.name} has one of these addresses: nothing was changed")
-        self._begin(self.changes.request(MoveServer(server, raft, client), now, force=request.force))
+        self._require_accepted(self.changes.request(MoveServer(server, raft, client), now, force=request.force))
 
         def moved() -> bool:
             configuration = self._committed()
             member = configuration.member(server) if configuration else None
             return member is not None and (member.raft_address, member.client_address) == (raft, client)
 
-        self._until.append(
-            _Until(waiter, moved, lambda: wire.Ok(0, f"{server} is at {raft} and {client}"), self._lost())
+        self._pending_replies.append(
+            _PendingReply(waiter, moved, lambda: wire.Ok(0, f"{server} is at {raft} and {client}"), self._lost())
         )
 
     def _change_key(self, request: wire.ChangeKeyRequest, waiter: Waiter, now: float) -> None:
-        self.must_lead()
+        self.require_leader()
         require_key(request.public_key)
         self._levels.require_level(features.KEY_ROTATION, "another key")
         server = self._find(request.server)
         change = key_rotation.announced(self._node.members, server, request.public_key)
-        self._begin(self.changes.request(change, now))
+        self._require_accepted(self.changes.request(change, now))
         replica = self._node.raft.replica
         index = replica.configuration_index
 
@@ -385,13 +387,13 @@ class Operator:
             return replica.log.commit >= index and informed
 
         text = f"{server} may start with the key {request.public_key}"
-        self._until.append(_Until(waiter, known, lambda: wire.Ok(0, text), self._lost()))
+        self._pending_replies.append(_PendingReply(waiter, known, lambda: wire.Ok(0, text), self._lost()))
 
     def _transfer(self, request: wire.TransferRequest, waiter: Waiter, now: float) -> None:
-        self.must_lead()
+        self.require_leader()
         target = self._find(request.server) if request.server else None
         if target == self._node.raft.replica.me:
-            raise ConflictError(f"server {request.server} leads already")
+            raise ConflictError(f"server {request.server} is already the leader")
         if self._node.configuration is not None and len(self._node.configuration.voters) == 1:
             raise ConflictError("there is no other server that could lead")
         if target is not None:
@@ -418,7 +420,7 @@ class Operator:
                 return error_body(ConflictError(f"leadership was lost to another server: {leader} leads now"))
             return wire.Ok(0, f"{leader} leads now")
 
-        self._until.append(_Until(waiter, ended, outcome))
+        self._pending_replies.append(_PendingReply(waiter, ended, outcome))
 
     def _require_able_to_lead(self, target: ServerId, name: str, now: float) -> None:
         """Refuse a transfer that can't succeed, because each attempt pauses writes for an election timeout."""
@@ -429,7 +431,7 @@ class Operator:
         if all(progress.peer != target for progress in healthy):
             raise BusyError(f"server {name} is not a healthy voter at the moment: try again")
 
-    def _begin(self, answer: Accepted | Refusal) -> None:
+    def _require_accepted(self, answer: Accepted | Refusal) -> None:
         if isinstance(answer, Refusal):
             if answer in (Refusal.UNKNOWN_SERVER,):
                 raise NotFoundError(answer.value)
@@ -447,7 +449,7 @@ class Operator:
                 return member.id
         raise NotFoundError(f"no server {name} in the configuration")
 
-    # --- going on -----------------------------------------------------------------------------------------------------
+    # --- progress -----------------------------------------------------------------------------------------------------
 
     def turn(self, now: float) -> None:
         """Continue requests that wait, and make changes that are due."""
@@ -461,8 +463,8 @@ class Operator:
             self.placer.tick(now)
         self.admissions.turn(now)
         if self._roster.vouched:
-            self._asked_at = min(self._asked_at, now)
-            if self._refusal is None and now - self._asked_at >= _ANSWER_SECONDS:
+            self._admission_requested_at = min(self._admission_requested_at, now)
+            if self._refusal is None and now - self._admission_requested_at >= _ANSWER_SECONDS:
                 self._refusal = ""
         for adding in list(self._adding):
             try:
@@ -475,24 +477,24 @@ class Operator:
                 self._roster.stop_expecting(adding.contact.name)
                 self._links.follow_roster()
         still = []
-        for until in self._until:
-            if until.done():
-                self._answers.answer(until.waiter, until.answer())
-            elif until.lost():
+        for pending in self._pending_replies:
+            if pending.done():
+                self._answers.answer(pending.waiter, pending.answer())
+            elif pending.lost():
                 text = "leadership was lost before the change was known to be committed: check the list of servers"
-                self._answers.answer(until.waiter, error_body(OutcomeUnknownError(text)))
-            elif until.waiter.deadline <= now:
-                text = f"not finished in time: {until.progress() or 'the change is still in progress'}"
-                self._answers.answer(until.waiter, error_body(OutcomeUnknownError(text)))
+                self._answers.answer(pending.waiter, error_body(OutcomeUnknownError(text)))
+            elif pending.waiter.deadline <= now:
+                text = f"not finished in time: {pending.progress() or 'the change is still in progress'}"
+                self._answers.answer(pending.waiter, error_body(OutcomeUnknownError(text)))
             else:
-                still.append(until)
-        self._until = still
-        late = [waiter for waiter in self._founders if waiter.deadline <= now]
+                still.append(pending)
+        self._pending_replies = still
+        late = [waiter for waiter in self._bootstrap_waiters if waiter.deadline <= now]
         for waiter in late:
-            missing = ", ".join(self.awaited()) or "nobody"
-            text = f"still waiting for the hello of: {missing}; bootstrap completes when it arrives"
+            missing = ", ".join(self.awaited()) or "the other servers"
+            text = f"still waiting for a handshake from {missing}; bootstrap completes when it arrives"
             self._answers.answer(waiter, error_body(OutcomeUnknownError(text)))
-            self._founders.remove(waiter)
+            self._bootstrap_waiters.remove(waiter)
         self._log.turn(now)
 
     def _change_automatically(self, now: float) -> None:
@@ -501,7 +503,7 @@ class Operator:
         members = self._node.members if self._node.ready else ()
         if (change := key_rotation.completed(members, self._key_in_use)) is not None:
             if isinstance(self.changes.request(change, now), Accepted):
-                self._node.on_fact(LogEvent("key changed", {"server": change.server, "key": change.public_key}))
+                self._node.on_event(LogEvent("key changed", {"server": change.server, "key": change.public_key}))
             return
         if (move := self._move_due(members, now)) is not None:
             # Forced, since the server is already reached at the new address.
@@ -511,25 +513,25 @@ class Operator:
                     "raft": move.raft_address,
                     "client": move.client_address,
                 }
-                self._node.on_fact(LogEvent("moved", fields))
+                self._node.on_event(LogEvent("moved", fields))
             return
         for advice in self._health.advice(now):
             if advice.change is not None:
                 if isinstance(self.changes.request(advice.change, now), Accepted):
-                    self._node.on_fact(LogEvent("autopilot", {"why": advice.text}))
+                    self._node.on_event(LogEvent("autopilot", {"why": advice.text}))
                 return
 
     def _move_due(self, members: Iterable[Member], now: float) -> MoveServer | None:
         me = self._node.raft.replica.me
 
-        def said_by(member: Member) -> tuple[str, str]:
+        def advertised_by(member: Member) -> tuple[str, str]:
             hello = self._levels.hello_of(member)
             return (hello.raft_address, hello.client_address) if hello else ("", "")
 
-        def place_of(member: Member) -> str:
+        def address_of(member: Member) -> str:
             if member.id != me:
                 return self._links.address_of(member, now)
-            if own := said_by(member)[0]:
+            if own := advertised_by(member)[0]:
                 return self._resolver.choose(own)
             # This host may be on several networks, and only its peers know which address they reach
             # it at.
@@ -542,7 +544,7 @@ class Operator:
             return next(iter(known or addresses), "") or self._links.address_of(member, now)
 
         with_names = self._node.machine.feature_level >= features.HOST_NAMES
-        return address_change.due(members, place_of, said_by, self._resolver, with_names=with_names)
+        return address_change.due(members, address_of, advertised_by, self._resolver, with_names=with_names)
 
     def _key_in_use(self, member: Member) -> str | None:
         own = member.id == self._node.raft.replica.me
@@ -551,7 +553,7 @@ class Operator:
     def _continue_adding(self, adding: _Adding, now: float) -> bool:
         """Propose the new server's configuration after its handshake. Returns whether this step is
         finished. Raises: RequestError."""
-        self.must_lead()
+        self.require_leader()
         if adding.waiter.deadline <= now:
             error = self._resolver.error(adding.contact.raft_address)
             raise ConflictError(
@@ -577,7 +579,7 @@ class Operator:
         answer = self.changes.request(AddServer(member, replaces), now, force=request.force)
         if answer in (Refusal.CHANGE_PENDING, Refusal.NOT_READY, Refusal.TRANSFERRING, Refusal.UNHEARD):
             return False
-        self._begin(answer)
+        self._require_accepted(answer)
         text = f"{server} is a learner" + (" and becomes a voter when caught up" if member.promote else "")
         if member.standby:
             text = f"{server} stands by"
@@ -586,7 +588,7 @@ class Operator:
             configuration = self._committed()
             return configuration is not None and configuration.member(server) is not None
 
-        self._until.append(_Until(adding.waiter, added, lambda: wire.Ok(0, text), self._lost()))
+        self._pending_replies.append(_PendingReply(adding.waiter, added, lambda: wire.Ok(0, text), self._lost()))
         return True
 
     def _lost(self) -> Callable[[], bool]:

@@ -70,13 +70,13 @@ class Proposals:
             raise BusyError("too many writes are waiting to commit: try again")
         if before:
             first, *rest = before
-            entry, waiter = first, waiter._replace(then=partial(self._follow, entry, waiter, rest))
+            entry, waiter = first, waiter._replace(then=partial(self._propose_next, entry, waiter, rest))
         if waiter.deadline < self._deadline:
             self._deadline = waiter.deadline
         self.batch.append(entry)
         self._concerned.append(waiter)
 
-    def _follow(self, entry: bytes, waiter: Waiter, before: Sequence[bytes], body: ReplyBody) -> None:
+    def _propose_next(self, entry: bytes, waiter: Waiter, before: Sequence[bytes], body: ReplyBody) -> None:
         """Propose the next entry after a preceding command has returned `body`. An error goes to
         the client; a retry generates the preceding commands again."""
         if isinstance(body, Error):
@@ -95,7 +95,7 @@ class Proposals:
     def take_batch(self, now: float) -> list[bytes]:
         """Return the entries to propose now, without those whose client has stopped waiting."""
         if self._deadline <= now:
-            self._drop_late(now)
+            self._drop_expired(now)
         self._batch_at = now
         return self.batch
 
@@ -132,19 +132,21 @@ class Proposals:
 
     def leadership_lost(self) -> None:
         self._timed = None
-        self._give_up(list(self._waiting), "leadership was lost before the write was known to be committed")
+        self._fail_unknown_outcome(
+            list(self._waiting), "leadership was lost before the write was known to be committed"
+        )
 
     def expire(self, now: float) -> None:
         """Answer *outcome unknown* to the clients whose deadline has passed."""
         late = [index for index, (_, waiter) in self._waiting.items() if waiter.deadline <= now]
-        self._give_up(late, "the deadline passed before the write was known to be committed")
+        self._fail_unknown_outcome(late, "the deadline passed before the write was known to be committed")
 
-    def _give_up(self, indexes: Iterable[Index], reason: str) -> None:
+    def _fail_unknown_outcome(self, indexes: Iterable[Index], reason: str) -> None:
         body = error_body(OutcomeUnknownError(reason))
         for index in indexes:
             self._answers.answer(self._waiting.pop(index)[1], body)
 
-    def _drop_late(self, now: float) -> None:
+    def _drop_expired(self, now: float) -> None:
         body = error_body(TimedOutError("the deadline passed before the write was proposed"))
         kept: list[tuple[bytes, Concerned]] = []
         for entry, owner in zip(self.batch, self._concerned, strict=True):

@@ -53,15 +53,15 @@ class Renewals:
     positive ones."""
 
     def __init__(
-        self, node: Node, deps: Deps, barrier: ReadBarrier, duties: LeaderDuties, must_lead: Callable[[], None]
+        self, node: Node, deps: Deps, barrier: ReadBarrier, duties: LeaderDuties, require_leader: Callable[[], None]
     ) -> None:
-        """`must_lead` raises the error for a client unless this server is a ready leader."""
+        """`require_leader` raises the error for a client unless this server is a ready leader."""
         self._node = node
         self._answers = deps.answers
         self._authority = barrier.authority
         self._is_current = barrier.is_current
         self._duties = duties
-        self._must_lead = must_lead
+        self._require_leader = require_leader
         self._quota = RequestQuota(_MAX_WAITING, "waiting renewals")
         self._next: list[_Waiting] = []
         """Requests that will share the next read index."""
@@ -73,7 +73,7 @@ class Renewals:
     def renew(self, token: str, body: RenewSession, waiter: Waiter, now: float) -> Renewed | None:
         """Return the reply to a request without a batch, or None if it follows later. Raises:
         RequestError."""
-        self._must_lead()
+        self._require_leader()
         if len(body.others) >= MAX_SESSIONS:
             raise InvalidError(f"at most {MAX_SESSIONS - 1} additional sessions can be renewed per request")
         if body.only_look:
@@ -91,7 +91,7 @@ class Renewals:
     ) -> Renewed | None:
         """Like `renew`, for a batch. `on_denied(token, session, error)` is called for the first
         denial of each part."""
-        self._must_lead()
+        self._require_leader()
         if sum(max(1, len(part.sessions), len(part.describe)) for part in batch) > MAX_SESSIONS:
             raise InvalidError(f"at most {MAX_SESSIONS} sessions can be renewed per request")
         denials = [self._denials(part.token, part.sessions) for part in batch]
@@ -189,7 +189,7 @@ class Renewals:
                     self._confirmed.push(waiting, ("", waiting.waiter.connection))
         for waiting in until(begin_slice(clock), self._confirmed.serve(clock)):
             try:
-                self._must_lead()
+                self._require_leader()
                 outcome: Renewed | RequestError = waiting.renew(clock())
             except Exception as error:
                 outcome = self._node.to_request_error(error)

@@ -44,7 +44,7 @@ class History:
         known = replica.freshness
         return self._node.leading or (now - known.at < SAMPLE_SECONDS and replica.log.last >= known.commit)
 
-    def told(self, now: float) -> tuple[Sample, ...]:
+    def samples(self, now: float) -> tuple[Sample, ...]:
         """Return the samples, the oldest first."""
         return tuple(
             Sample(int(1000 * (now - at)), sample.last_index, sample.term, sample.write_p50_ms, sample.write_p99_ms)
@@ -93,12 +93,12 @@ class Overview:
         the host where the member is reached."""
         addresses = []
         for address in self._roster.addresses(member):
-            if self._fault(address) and (reached_at := self._deps.links.address_of(member, self._now)):
+            if self._resolve_error(address) and (reached_at := self._deps.links.address_of(member, self._now)):
                 address = f"{reached_at.rpartition(':')[0]}:{address.rpartition(':')[2]}"
             addresses.append(self.numeric(address))
         return addresses[0], addresses[1]
 
-    def _fault(self, address: str) -> str:
+    def _resolve_error(self, address: str) -> str:
         """Return why no numeric address is known, or ""."""
         return "" if self._resolver.choose(address) else self._resolver.error(address)
 
@@ -108,7 +108,7 @@ class Overview:
         return [
             f"{member.name}: {error}; clients are told {self._addresses(member)[1]}"
             for member in (configuration.members if configuration else ())
-            if (error := self._fault(self._roster.addresses(member)[1]))
+            if (error := self._resolve_error(self._roster.addresses(member)[1]))
         ]
 
     def _name(self, member: Member) -> str:
@@ -175,7 +175,7 @@ class Overview:
         metrics |= self._log.metrics()
         metrics |= self._deps.metrics()
         histograms = {name: latency.histogram() for name, latency in self._deps.server_metrics.durations.items()}
-        return wire.Info(metrics, self._peers(now), self._history.told(now) if history else (), histograms)
+        return wire.Info(metrics, self._peers(now), self._history.samples(now) if history else (), histograms)
 
     def _peers(self, now: float) -> tuple[wire.PeerInfo, ...]:
         replica = self._node.raft.replica

@@ -1,5 +1,5 @@
 """Sends snapshots and deltas to subscribers (`messages/stream.py`, and "The change stream" in
-DESIGN.md).
+DESIGN.md in this package).
 
 A subscription has a cursor while its snapshot is being sent, and a position in the feed. Both advance
 only when a delta was sent, so nothing is queued for a subscriber that is slow or has no credit.

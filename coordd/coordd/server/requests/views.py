@@ -80,12 +80,7 @@ class Views:
 
     def update(self, watch: Subscription, now: float) -> None:
         connection = watch.waiter.connection
-        if (
-            not watch.dirty
-            or watch.credit <= 0
-            or watch.is_reauthorizing
-            or not self._watches.may_have_room(connection)
-        ):
+        if not watch.dirty or watch.credit <= 0 or watch.is_reauthorizing or not self._watches.may_send(connection):
             return
         try:
             if watch.stream is not None:

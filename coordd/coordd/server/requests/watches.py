@@ -42,7 +42,7 @@ _MANY_TOPICS = 2_000
 """If more topics change at once, they are not matched to prefixes: all watches of prefixes wake."""
 MAX_WOKEN = 1_024
 """How many watches one call wakes. That takes about 3 ms."""
-_SELDOM_SECONDS = 1.0
+_TIMELINE_INTERVAL_SECONDS = 1.0
 _SILENT_SECONDS = 12.0
 """Clients send a keepalive every 10 seconds."""
 
@@ -58,7 +58,7 @@ class BlockedRead:
     until: float
     """Monotonic time at which the read times out and returns the current state."""
     standing: Standing
-    seldom: bool
+    is_timeline: bool
     """Whether the query reads the timeline."""
 
 
@@ -131,7 +131,7 @@ class Subscription:
     request: Subscribe
     topics: tuple[Topic, ...]
     standing: Standing
-    seldom: bool
+    is_timeline: bool
     credit: int
     sent: Index = 0
     """Index of the last view, or 0 if none was sent yet."""
@@ -172,7 +172,7 @@ class Watches:
         self._topics_of = topics_of
         self._by_topic: dict[Topic, dict[Watch, None]] = {}
         """Watches by topic, in the order of their arrival, in which they are woken."""
-        self._seldom_by_topic: dict[Topic, dict[Watch, None]] = {}
+        self._timeline_by_topic: dict[Topic, dict[Watch, None]] = {}
         """The same for watches of the timeline, except for the topics of their tokens."""
         self._all: dict[Watch, None] = {}
         self._backlog: dict[Watch, None] = {}
@@ -189,7 +189,7 @@ class Watches:
         self._later_at = 0.0
         self._woken_through: float | None = None
         """All changes that were committed before this time have woken their watches, except those of the timeline."""
-        self._seldom_woken_through: float | None = None
+        self._timeline_woken_through: float | None = None
         self.due: FairQueue[Watch] = FairQueue()
         """Watches that must be evaluated."""
         self.throttled: FairQueue[Subscription] = FairQueue()
@@ -200,12 +200,12 @@ class Watches:
     def __len__(self) -> int:
         return len(self.quota)
 
-    # --- coming and going ---------------------------------------------------------------------------------------------
+    # --- add and remove -- ---------------------------------------------------------------------------------------------
 
     def block(self, waiter: Waiter, token: str, read: Read, until: float, standing: Standing) -> BlockedRead:
         """Add a blocking read. Raises: BusyError."""
         topics = (*self._topics_of(read.query), token_topic(token))
-        blocked = BlockedRead(waiter, token, read, topics, until, standing, _is_seldom(read))
+        blocked = BlockedRead(waiter, token, read, topics, until, standing, _reads_timeline(read))
         self._add(blocked)
         self._timeouts.setdefault(int(until), {})[blocked] = None
         if (earlier := self._blocked.add(waiter, blocked)) is not None:
@@ -217,13 +217,13 @@ class Watches:
         client = self._clients.setdefault(waiter.connection, _Client(now))
         client.heard = now
         if client.full:
-            self.show_again(waiter.connection)
+            self.resend_views(waiter.connection)
         old = client.subscriptions.pop(request.subscription, None)
         if old is not None:
             self._remove(old)
         credit = max(0, min(request.credit, _MAX_CREDIT))
         topics = (*self._topics_of(request.query), token_topic(token))
-        subscription = Subscription(waiter, token, request, topics, standing, _is_seldom(request), credit)
+        subscription = Subscription(waiter, token, request, topics, standing, _reads_timeline(request), credit)
         if request.deltas and has_feed(request.query):
             subscription.stream = StreamState()
         self._add(subscription)
@@ -261,7 +261,7 @@ class Watches:
             return
         client.heard = now
         if client.full:  # the buffer has drained for the connection's other subscriptions too
-            self.show_again(connection)
+            self.resend_views(connection)
         subscription.credit = min(subscription.credit + max(0, credit), _MAX_CREDIT)
         if subscription.dirty:
             self.make_due(subscription)
@@ -273,10 +273,10 @@ class Watches:
         if client is None:
             return False
         client.heard = now
-        self.show_again(connection)
+        self.resend_views(connection)
         return bool(client.subscriptions)
 
-    def show_again(self, connection: bytes) -> None:
+    def resend_views(self, connection: bytes) -> None:
         """Resend views that did not fit the send buffer."""
         client = self._clients.get(connection)
         if client is None:
@@ -290,7 +290,7 @@ class Watches:
         if client := self._clients.get(connection):
             client.full = True
 
-    def may_have_room(self, connection: bytes) -> bool:
+    def may_send(self, connection: bytes) -> bool:
         client = self._clients.get(connection)
         return client is not None and not client.full
 
@@ -306,7 +306,7 @@ class Watches:
         if (blocked := self._blocked.remove(connection, request)) is not None:
             self._remove(blocked)
 
-    def in_doubt(self, now: float) -> set[bytes]:
+    def suspect_connections(self, now: float) -> set[bytes]:
         """Return the connections that may be lost: with blocking reads, or without a keepalive."""
         silent = (connection for connection, client in self._clients.items() if now - client.heard > _SILENT_SECONDS)
         return {*self._blocked.connections, *silent}
@@ -356,7 +356,7 @@ class Watches:
                     del self._prefix_lengths[len(topic[1])]
 
     def _table_of(self, watch: Watch, topic: Topic) -> dict[Topic, dict[Watch, None]]:
-        return self._seldom_by_topic if watch.seldom and topic[0] != TOKEN else self._by_topic
+        return self._timeline_by_topic if watch.is_timeline and topic[0] != TOKEN else self._by_topic
 
     # --- waking -------------------------------------------------------------------------------------------------------
 
@@ -371,14 +371,14 @@ class Watches:
         watched = self._watched(topics)
         # Sorted, so that a simulation does not depend on the hash seed.
         self._wake_groups(self._by_topic[topic] for topic in sorted(self._by_topic.keys() & watched))
-        for topic in sorted(self._seldom_by_topic.keys() & watched) if self._seldom_by_topic else ():
-            self._later.update(self._seldom_by_topic[topic])
+        for topic in sorted(self._timeline_by_topic.keys() & watched) if self._timeline_by_topic else ():
+            self._later.update(self._timeline_by_topic[topic])
 
     def _watched(self, topics: Collection[Topic]) -> Collection[Topic]:
         """Return the topics whose watches these changes may concern."""
         if len(topics) > _MANY_TOPICS:
             changed = topics if isinstance(topics, set) else set(topics)
-            watched = (*self._by_topic, *self._seldom_by_topic)
+            watched = (*self._by_topic, *self._timeline_by_topic)
             return [topic for topic in watched if topic[0] == KV_PREFIX or topic in changed]
         if not self._prefix_lengths:
             return topics
@@ -440,7 +440,7 @@ class Watches:
         if isinstance(watch, Subscription):
             if watch.is_settled:
                 watch.is_settled = False
-                watch.current_at = self._seldom_woken_through if watch.seldom else self._woken_through
+                watch.current_at = self._timeline_woken_through if watch.is_timeline else self._woken_through
             watch.dirty = True
             if watch.credit <= 0:
                 return
@@ -451,7 +451,7 @@ class Watches:
         if not self._backlog:
             self._woken_through = current_at
             if not self._later:
-                self._seldom_woken_through = current_at
+                self._timeline_woken_through = current_at
 
     def tick(self, now: float) -> None:
         """Wake blocking reads that have timed out, and expire the subscriptions of idle clients."""
@@ -461,7 +461,7 @@ class Watches:
                     self.make_due(blocked)
         if self._later and self._later_at <= now:
             later, self._later = self._later, {}
-            self._later_at = now + _SELDOM_SECONDS
+            self._later_at = now + _TIMELINE_INTERVAL_SECONDS
             self._wake_groups((later,))
         self._wake_backlog()
         for connection in [c for c, client in self._clients.items() if now - client.heard > self.idle]:
@@ -473,7 +473,7 @@ class Watches:
         return self.due.serve(clock, limit)
 
 
-def _is_seldom(request: Read | Subscribe) -> bool:
+def _reads_timeline(request: Read | Subscribe) -> bool:
     return isinstance(request.query, ListTimeline)
 
 

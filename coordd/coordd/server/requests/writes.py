@@ -74,7 +74,7 @@ from coordd.types import Index
 
 _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
 """Commands that only need authorization, once the cluster is at this version's feature level."""
-_LARGEST = (1 << 63) - 1
+_MAX_NUMBER = (1 << 63) - 1
 _MAX_ADDED_BYTES = 64 * 1024
 """Bytes that the leader may add to a client's command without exceeding the size limit."""
 _MAX_OPEN_COMMAND_BYTES = 64 * 1024
@@ -141,9 +141,9 @@ class Writes:
             return None
         if len(raw) > _MAX_OPEN_COMMAND_BYTES and _is_open(command):
             raise InvalidError(f"{type(command).__name__} has {len(raw)} bytes, {_MAX_OPEN_COMMAND_BYTES} are allowed")
-        return self._take_special(token, body, command, waiter, now)
+        return self._handle_special(token, body, command, waiter, now)
 
-    def _take_special(
+    def _handle_special(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float, *, confirmed: bool = False
     ) -> wire.ReplyBody | None:
         machine = self._node.machine
@@ -167,25 +167,25 @@ class Writes:
         # can't read. The result may be longer: a client can encode a number in one byte for which
         # this takes nine.
         raw = _require_length(encode(command), added=_MAX_ADDED_BYTES)
-        if answer := self._needless(command, authorizer, body):
+        if answer := self._reply_without_entry(command, authorizer, body):
             if confirmed or self._barrier.is_current():
                 return answer
-            self._barrier.after_read_index(waiter, partial(self._take_confirmed, token, body, requested, waiter))
+            self._barrier.after_read_index(waiter, partial(self._handle_confirmed, token, body, requested, waiter))
             return None
-        if machine.has_shard_map and not self._is_over(body):
+        if machine.has_shard_map and not self._is_duplicate_or_expired(body):
             if isinstance(command, PrepareTransaction) and self._barrier.intents.would_starve(footprint(command), now):
                 return wire.Written(Failure(machine.applied, BusyError.code, "other requests wait for these keys"))
             if isinstance(command, KvDeleteTree) and (refusal := machine.two_phase.shard_map.refusal(command)):
                 raise refusal
             if self._barrier.intents.blocks(command):
-                retry = partial(self._take_confirmed, token, body, requested, waiter)
+                retry = partial(self._handle_confirmed, token, body, requested, waiter)
                 self._barrier.intents.hold(footprint(command), waiter, retry)
                 return None
         self._require_space(command)
         special = _SPECIAL.get(type(command), _DEFAULT)
         if body.client and not special.allows_client:
             raise InvalidError("a client registration must not have a client ID")
-        if not self._is_over(body) and not OPERATOR_WRITE.permission.granted(authorizer):
+        if not self._is_duplicate_or_expired(body) and not OPERATOR_WRITE.permission.granted(authorizer):
             self._duties.charge_quota(_changes(command), accessor)
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
@@ -201,7 +201,7 @@ class Writes:
 
         def replay() -> bool:
             """Propose a duplicate as it is, which gives it the stored result."""
-            if is_duplicate := self._is_over(write.body):
+            if is_duplicate := self._is_duplicate_or_expired(write.body):
                 self._add(write.body, write.raw, write.waiter, self._clock())
             return is_duplicate
 
@@ -216,28 +216,28 @@ class Writes:
 
     def _propose_revocation(self, write: _Checked) -> None:
         """Propose a command that takes locks from their holders before their sessions expire."""
-        waiter = write.waiter._replace(then=self._after_early_loss(write.waiter))
+        waiter = write.waiter._replace(then=self._after_revocation(write.waiter))
         self._add(write.body, write.raw, waiter, write.now, write.before)
-        self._duties.holders_lose_early()
+        self._duties.begin_revocation()
 
     def _propose_mirror(self, write: _Checked) -> None:
         """Propose `FollowKeys`. For a new mirror, first check that its source can be read."""
         body, command, raw, waiter, now, _ = write
         if isinstance(command, FollowKeys) and self._node.machine.begins_to_follow(command):
-            ask = partial(self._gateway.ask_itself, deadline=waiter.deadline, now=now)
-            ask_source(command, ask, partial(self._follow, body, raw, waiter, now))
+            forward = partial(self._gateway.ask_itself, deadline=waiter.deadline, now=now)
+            ask_source(command, forward, partial(self._propose_checked_mirror, body, raw, waiter, now))
         else:
             self._propose_plain(write)
 
-    def _take_confirmed(
+    def _handle_confirmed(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
     ) -> wire.ReplyBody | None:
         """Check a write again, now that the state has all writes that were acknowledged before it."""
         if not self._node.ready:
             raise NotLeaderError("this server does not lead")
-        return self._take_special(token, body, command, waiter, now, confirmed=True)
+        return self._handle_special(token, body, command, waiter, now, confirmed=True)
 
-    def _follow(
+    def _propose_checked_mirror(
         self, body: wire.Write, command: bytes, waiter: Waiter, now: float, failure: RequestError | None
     ) -> None:
         """Propose `FollowKeys`, unless the remote datacenter can't be mirrored."""
@@ -248,9 +248,9 @@ class Writes:
         except RequestError as error:
             self._answers.answer(waiter, error_body(error))
 
-    def _after_early_loss(self, waiter: Waiter) -> Callable[[wire.ReplyBody], None]:
+    def _after_revocation(self, waiter: Waiter) -> Callable[[wire.ReplyBody], None]:
         def answered(body: wire.ReplyBody) -> None:
-            self._duties.early_loss_answered()
+            self._duties.end_revocation()
             self._answers.answer(waiter, body)
 
         return answered
@@ -260,24 +260,24 @@ class Writes:
         are in flight for an earlier attempt of the same write, because they must not take effect
         after its reply."""
         write, machine = (body.client, body.number), self._node.machine
-        if self._is_over(body):
+        if self._is_duplicate_or_expired(body):
             return ()
         preceding = machine.preceding(command, self._node.raft.replica.term)
         # The state refuses a repeated FinishRestore.
         if preceding and body.client and not isinstance(command, FinishRestore):
-            self._begun = {each: deadline for each, deadline in self._begun.items() if deadline > now}
+            self._begun = {key: deadline for key, deadline in self._begun.items() if deadline > now}
             if write in self._begun:
                 raise BusyError("this write is already in progress: try again")
             self._begun[write] = waiter.deadline
         return preceding
 
-    def _is_over(self, body: wire.Write) -> bool:
+    def _is_duplicate_or_expired(self, body: wire.Write) -> bool:
         """Return whether the write will have no effect, because it is a duplicate or its client has
         expired."""
         clients = self._node.machine.clients
         return bool(body.client) and (body.client not in clients or clients.has_result(body.client, body.number))
 
-    def _needless(self, command: Command, authorizer: Authorizer, body: wire.Write) -> wire.Written | None:
+    def _reply_without_entry(self, command: Command, authorizer: Authorizer, body: wire.Write) -> wire.Written | None:
         """Return the reply to a write that needs no log entry, or None. This keeps a client without
         write permission from filling the log. A retried write gets the result of its first
         attempt."""
@@ -294,7 +294,7 @@ class Writes:
         self, body: wire.Write, command: bytes, waiter: Waiter, now: float, before: Sequence[Command] = ()
     ) -> None:
         client, number, lowest = body.client, body.number, body.lowest
-        if not (0 <= client <= _LARGEST and 0 <= number <= _LARGEST and 0 <= lowest <= _LARGEST):
+        if not (0 <= client <= _MAX_NUMBER and 0 <= number <= _MAX_NUMBER and 0 <= lowest <= _MAX_NUMBER):
             raise InvalidError("a write's client ID and sequence numbers must be from 0 to 2^63 - 1")
         if client:
             self._duties.client_heard(client, now)
@@ -302,7 +302,7 @@ class Writes:
         self._proposals.add(
             encode_command(CommandHeader(state_time, client, number, lowest), command),
             waiter,
-            [_unnumbered(state_time, encode(earlier)) for earlier in before] if before else (),
+            [_entry_without_client(state_time, encode(earlier)) for earlier in before] if before else (),
         )
 
     def _stamped(self, command: Command, authorizer: Authorizer) -> Command:
@@ -345,7 +345,7 @@ class Writes:
         command = login_command(self._node.machine, body, self._duties.date(now, self._wall()))
         self._levels.require(command)
         self._require_space(command)
-        self._proposals.add(_unnumbered(state_time, _require_length(encode(command))), waiter)
+        self._proposals.add(_entry_without_client(state_time, _require_length(encode(command))), waiter)
 
     def propose_for(self, command: Command, waiter: Waiter, now: float) -> None:
         """Propose one of the leader's own commands, and send the outcome to `waiter`. Raises:
@@ -355,17 +355,18 @@ class Writes:
         self._levels.require(command)
         validation.require_readable(command)  # it may contain data from another cluster
         self._require_space(command)
-        self._proposals.add(_unnumbered(self._duties.state_time(now, self._wall()), encode(command)), waiter)
+        self._proposals.add(_entry_without_client(self._duties.state_time(now, self._wall()), encode(command)), waiter)
 
     def propose(self, command: Command, now: float) -> None:
         """Propose one of the leader's own commands. A rejection is reported to `LeaderDuties`."""
         invariant(
-            features.level_of(command) <= self._node.machine.feature_level, "the leader proposes what not all can read"
+            features.level_of(command) <= self._node.machine.feature_level,
+            "the leader proposed a command above the active feature level",
         )
         if self._node.lacks_space() and not frees_space(command):
             self._duties.refused(command)
             return
-        entry = _unnumbered(self._duties.state_time(now, self._wall()), encode(command))
+        entry = _entry_without_client(self._duties.state_time(now, self._wall()), encode(command))
         self._proposals.add_own(entry, lambda: self._duties.refused(command))
 
 
@@ -387,7 +388,7 @@ _SPECIAL: dict[type, _Special] = {
 }
 
 
-def _unnumbered(state_time: int, command: bytes) -> bytes:
+def _entry_without_client(state_time: int, command: bytes) -> bytes:
     """Encode the log entry of a command that is not deduplicated."""
     return encode_command(CommandHeader(state_time, 0, 0, 0), command)
 

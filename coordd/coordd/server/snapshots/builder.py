@@ -60,7 +60,7 @@ class SnapshotBuilder:
         self,
         deps: Deps,
         state: Callable[[], tuple[str, Index]],
-        doubt: Callable[[], None],
+        on_corrupt: Callable[[], None],
         failed: Callable[[], None],
     ) -> None:
         """See `Snapshots` for the parameters. `failed` is called if a build fails."""
@@ -70,7 +70,7 @@ class SnapshotBuilder:
         self._state = state
         self._report = deps.report
         self._clock = deps.clock
-        self._doubt = doubt
+        self._on_corrupt = on_corrupt
         self._failed = failed
         self._keep_seconds = deps.snapshot_keep_seconds
         self._source = ""
@@ -124,14 +124,14 @@ class SnapshotBuilder:
         self._draft = _Draft(file, position, Scrub(path))
         self._submit(FindChain(position.applied))  # now, before the log is compacted further
 
-    def chain_found(self, found: ChainFound) -> None:
+    def chain_found(self, result: ChainFound) -> None:
         """Handle the log writer's answer to `FindChain`."""
-        if self._draft is None or found.index != self._draft.position.applied:
+        if self._draft is None or result.index != self._draft.position.applied:
             return
-        if found.chain is None:
+        if result.chain is None:
             self._abort(StorageError("the log was compacted past the snapshot while it was built"))
         else:
-            self._draft.chain = found.chain
+            self._draft.chain = result.chain
 
     def turn(self, now: float, sent: Collection[BuiltSnapshot]) -> None:
         """Verify part of a new snapshot, and delete snapshots that are no longer needed."""
@@ -179,7 +179,7 @@ class SnapshotBuilder:
         self._report("snapshot failed", str(error))
         # If the state was replaced meanwhile, the new one is not suspect.
         if isinstance(error, DamagedError) and self._source == self._state()[0]:
-            self._doubt()
+            self._on_corrupt()
         self._failed()
 
     def _drop_draft(self) -> None:

@@ -83,11 +83,11 @@ class _Expected:
 class Snapshots:
     """All transfers of one server."""
 
-    def __init__(self, deps: Deps, state: Callable[[], tuple[str, Index]], doubt: Callable[[], None]) -> None:
+    def __init__(self, deps: Deps, state: Callable[[], tuple[str, Index]], on_corrupt: Callable[[], None]) -> None:
         """Create the transfer manager.
 
         - `state` returns the state file's name and its applied index.
-        - `doubt` is called if the state may be corrupt.
+        - `on_corrupt` is called if the state may be corrupt.
         """
         settings = deps.settings.raft
         self._me = deps.me
@@ -102,7 +102,7 @@ class Snapshots:
         self.quota = Budget(self._store.pace.bytes_per_second, self._chunk_bytes)
         self._open_state = deps.open_state
         self._idle_seconds = deps.snapshot_idle_seconds
-        self.builder = SnapshotBuilder(deps, state, doubt, failed=self._not_built)
+        self.builder = SnapshotBuilder(deps, state, on_corrupt, failed=self._not_built)
         # Whether `turn` must be called in every loop iteration. Otherwise ten times a second is
         # enough.
         self.active = True

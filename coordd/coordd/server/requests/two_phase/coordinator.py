@@ -34,7 +34,7 @@ from coordd.state.keys import transactions
 from coordd.state.queries import is_restricted
 
 MAX_ADMITTED = 512
-_READ_TURN_SECONDS = 0.25
+_READ_SLOT_SECONDS = 0.25
 """How long a read keeps later transactions waiting. A slower read then continues alongside them."""
 _MAX_RUN_SECONDS = 30.0
 """How long a started request may keep its slot, whatever its client's deadline."""
@@ -242,7 +242,7 @@ class Coordinator:
             elif min(deadline + TIMEOUT_SECONDS, ticket.started_at + _MAX_RUN_SECONDS) <= now:
                 error = OutcomeUnknownError if ticket.groups else TimedOutError
                 self._fail(ticket, error("the transaction across groups did not finish in time"))
-            elif not ticket.groups and now - ticket.started_at >= _READ_TURN_SECONDS:
+            elif not ticket.groups and now - ticket.started_at >= _READ_SLOT_SECONDS:
                 self._queue.remove(ticket)
         if self._node.ready and (self._is_enabled or self._node.machine.two_phase.has_commits):
             self._sweep.tick(now)

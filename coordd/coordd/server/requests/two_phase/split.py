@@ -102,7 +102,7 @@ def _changes(step: Step, shards: ShardMap) -> Iterator[tuple[str, Step]]:
     elif isinstance(change, KvPut | KvDelete) and (group := shards.of(KvGet(change.key))):
         if isinstance(change, KvPut) and (change.acquire is not None or change.release is not None):
             error = ConflictError if change.fence is None else InvalidError  # a conflict would mean a lost lock
-            raise error(f"key {change.key[:64]!a} lives in {group}, where no session can hold a key")
+            raise error(f"key {change.key[:64]!a} belongs to group {group}, where no session can hold a key")
         if change.fence is not None:
             yield ROOT, Step(change=KvDelete("", fence=change.fence))  # no key is empty, so this only checks the fence
         yield group, Step(change=replace(change, fence=None))
