@@ -563,7 +563,7 @@ class LegacyWatch(Watch):
 
 
 def print_remaining(processes: str) -> None:
-    line = f"coordctl: the command has exited, but its child processes still run: {processes}; the lock is held until they exit\n"
+    line = f"coordctl: the command has exited, but these processes must exit too: {processes}; the lock is held until then\n"
     with contextlib.suppress(OSError):
         os.write(2, line.encode(errors="replace"))
 

@@ -96,7 +96,7 @@ def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
     voters = [peer for peer in cluster.servers if peer.voter]
     healthy = [peer for peer in voters if peer not in earlier and max(peer.silent, peer.full) < _UNHEALTHY_SECONDS]
     if 2 * len(healthy) <= len(voters):
-        return "the other healthy voters are not a quorum"
+        return "the other healthy voters are no majority"
     if any(peer.joining and peer not in earlier and peer.silent < SILENT_SECONDS for peer in cluster.servers):
         return "another server is about to become a voter"
     if not earlier and len(cluster.servers) >= _MAX_SERVERS:
