@@ -1,6 +1,6 @@
-"""Benchmarks: each module is a program, `python -m tests.bench.NAME`.
+"""Benchmarks. Each module is a program: `python -m tests.bench.NAME`.
 
-Each first tells on standard error which build of Python it measures. One without optimisation makes 5 to 10 % fewer writes.
+Each first prints the Python build to standard error, since an unoptimised build writes 5 to 10 % slower.
 """
 
 import os
@@ -8,11 +8,11 @@ import platform
 import sys
 import sysconfig
 
-_TOLD = "COORDD_BENCH_TOLD"
+_ANNOUNCED = "COORDD_BENCH_ANNOUNCED"
 
 
 def build() -> str:
-    """The version of this Python, and how it was compiled as far as it can tell."""
+    """Describe the version and the optimisation of this Python."""
     if "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""):
         how = "optimised"
     elif sys.base_prefix == "/usr":
@@ -22,8 +22,6 @@ def build() -> str:
     return f"Python {platform.python_version()}, {how}"
 
 
-if (
-    sys.argv[0] == "-m" and _TOLD not in os.environ
-):  # a module of this package is about to run, and no child of another one
-    os.environ[_TOLD] = "1"
+if sys.argv[0] == "-m" and _ANNOUNCED not in os.environ:  # only once, and not again in child processes
+    os.environ[_ANNOUNCED] = "1"
     print(build(), file=sys.stderr)

@@ -14,6 +14,7 @@ from typing import Any
 
 from tests.compat.clients.kubernetes_cluster import installed
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 
 TOKEN = "admin"
 OPTIONS = (
@@ -24,7 +25,6 @@ OPTIONS = (
 )
 MAPS = "/api/v1/namespaces/default/configmaps"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
-PATIENCE_S = 60.0
 _TLS = ssl._create_unverified_context()
 
 
@@ -32,7 +32,7 @@ class Client:
     """One connection to an API server."""
 
     def __init__(self, port: int) -> None:
-        self._link = http.client.HTTPSConnection("127.0.0.1", port, context=_TLS, timeout=PATIENCE_S)
+        self._link = http.client.HTTPSConnection("127.0.0.1", port, context=_TLS, timeout=TIMEOUT_S)
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
@@ -45,7 +45,7 @@ class Client:
         return content
 
     def lines(self, path: str) -> Iterator[bytes]:
-        """Yield what a watch tells, until it ends."""
+        """Yield the lines of a watch until it ends."""
         self._link.request("GET", path, None, {"Authorization": f"Bearer {TOKEN}"})
         yield from self._link.getresponse()
 
@@ -55,7 +55,7 @@ class Workload:
 
     def __init__(self, port: int) -> None:
         self.port = port
-        self._made = count()
+        self._created = count()
         self._changes = count()
         self._client = Client(port)
         self._connections: list[Client] = []
@@ -67,7 +67,7 @@ class Workload:
         return {"metadata": {"name": name}, "data": {"change": str(next(self._changes)), "text": "x" * 1000}}
 
     def create(self, client: Client) -> None:
-        client.ask("POST", MAPS, self._map(f"many{next(self._made)}"))
+        client.ask("POST", MAPS, self._map(f"many{next(self._created)}"))
 
     def update(self, client: Client) -> None:
         name = f"one{next(self._changes) % 100}"
@@ -107,7 +107,7 @@ LOADS: tuple[tuple[str, int, Callable[[Workload, Client], None]], ...] = (
 
 
 @contextmanager
-def api_server(storage: list[str], directory: Path, timeout: float = PATIENCE_S) -> Iterator[int]:
+def api_server(storage: list[str], directory: Path, timeout: float = TIMEOUT_S) -> Iterator[int]:
     """Run an API server with these options for its storage, and yield its port."""
     (port,) = own_ports(1)
     (directory / "tokens").write_text(f'{TOKEN},admin,1,"system:masters"\n')

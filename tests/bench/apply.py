@@ -1,7 +1,7 @@
-"""How many numbered puts a second the replicated state applies: `python -m tests.bench.apply [--seconds 2] [--keys 10000]`.
+"""Measure how many deduplicated puts per second the state machine applies: `python -m tests.bench.apply`.
 
-256-byte values on random keys, from as many registered clients as there are commands in a batch, each with one
-outstanding write, in a state file on disk, committed as a server does it, one checkpoint each 200 batches.
+Values have 256 bytes, and keys are random. Each command of a batch comes from another registered client. The state
+file is on disk and is committed as a server does it, with a checkpoint every 200 batches.
 """
 
 import argparse
@@ -18,7 +18,7 @@ BATCHES_PER_CHECKPOINT = 200
 
 
 def apply_rate(path: str, batch: int, seconds: float, keys: int, rng: random.Random) -> tuple[float, float]:
-    """Applied puts a second in batches of this size, and CPU seconds for one; making the entries is not counted."""
+    """Return the puts per second and the CPU seconds per put, not counting the encoding of entries."""
     machine = Machine.open(path)
     clients = [
         applied.index
@@ -28,7 +28,9 @@ def apply_rate(path: str, batch: int, seconds: float, keys: int, rng: random.Ran
     ]
     for start in range(0, keys, 500):
         commands = [encode_put(key, rng) for key in range(start, min(start + 500, keys))]
-        machine.apply(machine.applied + 1, [(1, encode_command(CommandHeader(2, 0, 0, 0), one)) for one in commands])
+        machine.apply(
+            machine.applied + 1, [(1, encode_command(CommandHeader(2, 0, 0, 0), command)) for command in commands]
+        )
     machine.checkpoint()
     spent = cpu = 0.0
     number = 0
@@ -47,13 +49,13 @@ def apply_rate(path: str, batch: int, seconds: float, keys: int, rng: random.Ran
                     for client in clients
                 ]
             )
-        begun, begun_cpu = time.perf_counter(), time.process_time()
+        started, started_cpu = time.perf_counter(), time.process_time()
         for entries in rounds:
             first = machine.applied + 1
             machine.apply(first, machine.read_ahead(first, entries), held=True)
         machine.checkpoint()
-        spent += time.perf_counter() - begun
-        cpu += time.process_time() - begun_cpu
+        spent += time.perf_counter() - started
+        cpu += time.process_time() - started_cpu
     machine.close()
     return number * batch / spent, cpu / (number * batch)
 

@@ -1,12 +1,13 @@
-"""`python -m tests.bench.calls`: how many functions a write of a key calls in each server.
+"""Count the function calls of a write in each server: `python -m tests.bench.calls`.
 
-Three servers as users run them, in one process: their loops are turned one after the other, and their clock stands still. So
-nothing periodic happens between two writes, and the counts repeat exactly, however busy the machine is. Counted are calls of
-Python functions, calls of built-in ones, turns of the loop, and the modules of ours that a write enters.
+Three real servers run in one process. Their event loops are stepped in turn and their clock is frozen, so nothing
+periodic runs between writes, and the counts are exactly repeatable. The output shows calls of Python and built-in
+functions, loop iterations, and the coordd modules that a write enters.
 
-With `--clients N`, N writes are under way at once and arrive together. With `--history`, the cluster keeps a history of its keys.
-With `--kubernetes` the writes are transactions as its API server makes them, which waits for each change, too.
-`--functions M` lists the M functions called most.
+- `--clients N` sends N concurrent writes, which arrive together.
+- `--history` enables the key history.
+- `--kubernetes` writes transactions and watches the changes, like Kubernetes' API server.
+- `--functions M` lists the M most frequently called functions.
 """
 
 import argparse
@@ -44,27 +45,26 @@ from coordd.transport.sockets import close_context
 from tests.bench.load import Updater, Watcher, Writer
 from tests.correctness.sim.world import memory_directory
 from tests.e2e.cluster import ServerCluster
+from tests.support.waiting import TIMEOUT_S
 
 OURS = str(Path(daemons.__file__).parents[1]) + "/"
 TICK = 0.005
-"""Seconds by which the clock is moved while something must happen in time, such as an election."""
-PATIENCE = 3000
-"""Turns of all loops."""
-PATIENCE_S = 60.0
+"""The clock step, in seconds, while waiting for something that needs time, such as an election."""
+MAX_ITERATIONS = 3000
 WARM_UP = 10
 SECRET = "writer"
 
 
 @dataclass
 class Cost:
-    """What one server has done since the count began."""
+    """The calls and loop iterations of one server."""
 
     functions: Counter[str] = field(default_factory=Counter)
     built_in: Counter[str] = field(default_factory=Counter)
     turns: int = 0
 
-    def note(self, frame: FrameType, event: str, called: Any) -> None:
-        """For `sys.setprofile`."""
+    def record(self, frame: FrameType, event: str, called: Any) -> None:
+        """Count one event of `sys.setprofile`."""
         if event == "call":
             code = frame.f_code
             self.functions[f"{code.co_filename.removeprefix(OURS)}: {code.co_qualname}"] += 1
@@ -72,7 +72,7 @@ class Cost:
             self.built_in[getattr(called, "__qualname__", str(called))] += 1
 
     def modules(self, writes: int) -> int:
-        """Files of ours that at least one write in four enters."""
+        """Count the coordd modules with at least one call per four writes."""
         entered: Counter[str] = Counter()
         for name, count in self.functions.items():
             if not name.startswith(("/", "<")):
@@ -81,40 +81,40 @@ class Cost:
 
 
 class Clock:
-    """Moves only when it is told. `read` is no function of Python, as the servers' own clock is none."""
+    """A manual clock. Like the real one, `read` is a built-in, so it adds no Python call."""
 
     def __init__(self) -> None:
         self._now = [1_000_000.0]
         self.read: Callable[[], float] = partial(getitem, self._now, 0)
 
-    def next_chunk(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         self._now[0] += seconds
 
 
-class Server:
-    """One server and its loop, turned by hand."""
+class SteppedServer:
+    """A server whose event loop is stepped manually."""
 
     def __init__(self, settings: ServerSettings) -> None:
         self.name = settings.name
         self.cost: Cost | None = None
-        """None: nothing is counted."""
+        """Calls are counted only while this is set."""
         log = open_log("json", "error", name=settings.name)
         self.daemon = daemons.Daemon(settings, log, lambda: settings, ServiceManager({}))
         self._poller = Poller()
-        for thing in (self.daemon._peer_sockets, self.daemon._client_socket, self.daemon._wakeup):
-            self._poller.register(thing)
+        for source in (self.daemon._peer_sockets, self.daemon._client_socket, self.daemon._wakeup):
+            self._poller.register(source)
 
     @property
     def leads(self) -> bool:
         return self.daemon._node.ready
 
     def turn(self, wait: float, *, time_passed: bool = False) -> None:
-        """Take in what comes within so many seconds, and do all that follows from it at once."""
+        """Wait up to `wait` seconds for input, and run the loop until it is idle."""
         ready = self._poller.poll(wait)
         if not ready and not time_passed:
             return
         if self.cost is not None:
-            sys.setprofile(self.cost.note)
+            sys.setprofile(self.cost.record)
         turns = 1
         self.daemon._turn(ready)
         while not self.daemon._sleep():
@@ -128,15 +128,15 @@ class Server:
 class Cluster:
     """Three servers, of which the first leads."""
 
-    def __init__(self, servers: list[Server], clock: Clock) -> None:
+    def __init__(self, servers: list[SteppedServer], clock: Clock) -> None:
         self.servers = servers
         self._clock = clock
 
     def ask(self, connection: Connection, body: Body, token: str = "") -> ReplyBody:
-        """Time goes on until there is an answer."""
+        """Send a request, and advance the clock until it succeeds."""
         request = encode_request(Request(PROTOCOL_VERSION, 1, token, 60_000, body))
         sent = False
-        until = time.monotonic() + PATIENCE_S  # the sockets need real time
+        until = time.monotonic() + TIMEOUT_S  # the sockets need real time
         while time.monotonic() < until:
             sent = sent or (connection.up and connection.send(request))
             if sent and (frames := connection.receive(1)):
@@ -148,7 +148,7 @@ class Cluster:
         raise AssertionError(f"no answer to {body}")
 
     def pass_time(self) -> None:
-        self._clock.next_chunk(TICK)
+        self._clock.advance(TICK)
         for server in self.servers:
             server.turn(0.001, time_passed=True)
         first = self.servers[0].daemon
@@ -163,16 +163,16 @@ class Cluster:
         return self.servers[0].leads and leaders == {self.servers[0].daemon._me}
 
     def write(self, writers: Iterable[Writer]) -> None:
-        """One write of each, all sent before any server looks."""
+        """Send one write of each writer before any server runs, and step the servers until all are acknowledged."""
         waiting = set(writers)
         for writer in waiting:
             writer.send()
         if len(waiting) > 1:
-            time.sleep(0.02)  # no server can tell how many are still on their way
+            time.sleep(0.02)  # let all requests arrive, so that they form one batch
         leader, *followers = self.servers
-        for _ in range(PATIENCE):
+        for _ in range(MAX_ITERATIONS):
             leader.turn(0.05)
-            for follower in followers:  # one answers after the other, as far as the leader sees
+            for follower in followers:  # the leader sees the acknowledgements one at a time
                 follower.turn(0.05)
                 leader.turn(0.05)
             for writer in list(waiting):
@@ -188,7 +188,7 @@ class Cluster:
 def cluster_in_memory(
     clients: int, *, history: bool = False, kubernetes: bool = False
 ) -> Iterator[tuple[Cluster, list[Writer]]]:
-    """Founded, with access control on, and writers at its leader that have registered."""
+    """Yield a bootstrapped cluster with ACLs, and registered writers that are connected to its leader."""
     clock = Clock()
     context = open_context()
     with (
@@ -196,7 +196,7 @@ def cluster_in_memory(
         ServerCluster(directory / "cluster") as files,
         patch.object(daemons, "clock", clock.read),
     ):
-        servers = [Server(load(ServerSettings, process.config)) for process in files.servers]
+        servers = [SteppedServer(load(ServerSettings, process.config)) for process in files.servers]
         cluster = Cluster(servers, clock)
         first = files.servers[0]
         kinds = [*[Updater] * clients, Watcher] if kubernetes else [Writer] * clients
@@ -207,7 +207,7 @@ def cluster_in_memory(
             cluster.ask(connections[0], BootstrapRequest())
             _allow_writers(cluster, connections[0], history=history or kubernetes)
             while any(server.daemon._node.machine.feature_level < SUPPORTED for server in servers):
-                cluster.pass_time()  # before it a write takes another way
+                cluster.pass_time()  # writes take another code path at lower levels
             for connection in connections:
                 while not connection.up:
                     cluster.pass_time()
@@ -238,7 +238,7 @@ def _allow_writers(cluster: Cluster, connection: Connection, *, history: bool) -
 
 
 def count(clients: int, rounds: int, *, history: bool = False, kubernetes: bool = False) -> list[Cost]:
-    """What each server does for `clients` times `rounds` writes, the leader first."""
+    """Return the cost of `clients` times `rounds` writes for each server, the leader first."""
     with cluster_in_memory(clients, history=history, kubernetes=kubernetes) as (cluster, writers):
         costs = [Cost() for _ in cluster.servers]
         for server, cost in zip(cluster.servers, costs, strict=True):

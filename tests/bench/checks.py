@@ -1,7 +1,7 @@
-"""`python -m tests.bench.checks`: which share of a processor an agent takes for its HTTP checks.
+"""Measure the CPU share that an agent needs for HTTP checks: `python -m tests.bench.checks`.
 
-`coordctl dev` runs in processes of its own, and so does the server that all checks ask. The agent is measured idle first, then with
-the checks, once each of them has passed.
+`coordctl dev` and the checked HTTP server run in their own processes. The agent is measured idle, and again once all
+checks pass.
 """
 
 import argparse
@@ -47,7 +47,7 @@ def running(*command: str) -> Iterator[psutil.Popen]:
         process.wait(timeout=20)
 
 
-def ask(port: int, method: str, path: str, body: Any = None) -> Any:
+def request_json(port: int, method: str, path: str, body: Any = None) -> Any:
     request = urllib.request.Request(
         f"http://127.0.0.1:{port}/v1/{path}", method=method, data=json.dumps(body).encode() if body else None
     )
@@ -57,22 +57,22 @@ def ask(port: int, method: str, path: str, body: Any = None) -> Any:
 
 
 def agent_of(dev: psutil.Popen, port: int) -> psutil.Process:
-    """Once it answers."""
+    """Wait until the agent responds, and return its process."""
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError):
-            if ask(port, "GET", "status/leader"):
+            if request_json(port, "GET", "status/leader"):
                 return next(
-                    one
-                    for one in dev.children()
-                    if any("coordd_agent" in part or "coordd-agent" in part for part in one.cmdline())
+                    child
+                    for child in dev.children()
+                    if any("coordd_agent" in part or "coordd-agent" in part for part in child.cmdline())
                 )
         time.sleep(0.2)
     raise SystemExit(f"no agent answered within {START_S} s")
 
 
 def share(agent: psutil.Process, seconds: float) -> float:
-    """Of one processor, in percent."""
+    """Return the agent's CPU usage in percent of one core."""
     before, began = agent.cpu_times(), time.monotonic()
     time.sleep(seconds)
     after = agent.cpu_times()
@@ -90,10 +90,10 @@ def main() -> None:
         with contextlib.suppress(KeyboardInterrupt):
             asyncio.run(serve(options.serve))
         return
-    http, dns, asked = own_ports(3)
+    http, dns, checked_port = own_ports(3)
     with (
         tempfile.TemporaryDirectory(prefix="coordd-bench-", dir="/tmp") as directory,
-        running("tests.bench.checks", "--serve", str(asked)),
+        running("tests.bench.checks", "--serve", str(checked_port)),
         running(
             "coordd_cli.main",
             "dev",
@@ -108,9 +108,9 @@ def main() -> None:
         agent = agent_of(dev, http)
         idle = share(agent, options.seconds / 4)
         for number in range(options.checks):
-            check = {"HTTP": f"http://127.0.0.1:{asked}/", "Interval": f"{options.interval}s"}
-            ask(http, "PUT", "agent/service/register", {"Name": f"s{number}", "Check": check})
-        while any(one["Status"] != "passing" for one in ask(http, "GET", "agent/checks").values()):
+            check = {"HTTP": f"http://127.0.0.1:{checked_port}/", "Interval": f"{options.interval}s"}
+            request_json(http, "PUT", "agent/service/register", {"Name": f"s{number}", "Check": check})
+        while any(state["Status"] != "passing" for state in request_json(http, "GET", "agent/checks").values()):
             time.sleep(1)
         busy = share(agent, options.seconds)
         sys.stdout.write(

@@ -1,8 +1,8 @@
-"""`python -m tests.bench.compare --against COMMIT`: is this checkout slower at writing than another commit?
+"""Compare the write rate of this checkout with another commit: `python -m tests.bench.compare --against COMMIT`.
 
-Runs `tests.bench.writes` of both in turns, since what else a machine does changes from minute to minute, and prints the ratio of
-each pair and their median. Each commit brings its own benchmark and speaks its own protocol; the interpreter and its packages are
-this one's. The other commit lies in a worktree that is removed in the end.
+The two run `tests.bench.writes` alternately, because the machine's load varies, and the ratio of each pair and the
+median are printed. Each commit uses its own benchmark and protocol, but this interpreter and its packages. The other
+commit is checked out in a temporary worktree.
 """
 
 import argparse
@@ -58,19 +58,19 @@ def _worktree(commit: str) -> Iterator[Path]:
 
 
 def _measure(tree: Path, options: argparse.Namespace) -> float:
-    """Writes a second."""
-    path = os.pathsep.join(str(tree / room) for room in ("coordd", "agent", "cli"))
+    """Return the writes per second."""
+    path = os.pathsep.join(str(tree / package) for package in ("coordd", "agent", "cli"))
     environment = os.environ | {"PYTHONPATH": path}
-    found = _run(tree, environment, "-c", "import coordd; print(coordd.__file__)").strip()
-    if tree not in Path(found).parents:
-        raise SystemExit(f"the coordd that is measured would be {found}, not the one in {tree}")
+    imported = _run(tree, environment, "-c", "import coordd; print(coordd.__file__)").strip()
+    if tree not in Path(imported).parents:
+        raise SystemExit(f"the coordd that is measured would be {imported}, not the one in {tree}")
     seconds, clients = str(options.seconds), str(options.clients)
     text = _run(
         tree, environment, "-m", "tests.bench.writes", "--clients", clients, "--seconds", seconds, "--runs", "1"
     )
     match = re.search(r"(\d+) writes/s", text)
     if match is None:
-        raise SystemExit(f"no figure in what the benchmark of {tree} printed: {text}")
+        raise SystemExit(f"no rate in the output of the benchmark of {tree}: {text}")
     return float(match[1])
 
 

@@ -1,11 +1,12 @@
-"""`python -m tests.bench.dns`: cached answers a second of the agent's DNS under dnsperf, beside unbound with the same names.
+"""Compare the agent's cached DNS responses per second with unbound's, under dnsperf: `python -m tests.bench.dns`.
 
-Each server runs in a process of its own on a free loopback port and serves the same services: A and SRV questions for
-them in random order, one client. Rounds of the two alternate, so that a busy machine hits both; the medians are printed.
-With several numbers of `--services` these alternate as well, and the last is compared with the first. The servers have
-one processor, dnsperf has the others: where the scheduler would put its threads makes more of a difference than the
-servers do.
-Fails below 40,000 answers/s or 0.8 of unbound, unless `--no-thresholds`. Needs Debian's dnsperf and unbound.
+Each server runs in its own process on loopback, and serves the same services. One client sends A and SRV queries in
+random order. The rounds alternate between the servers, and between the values of `--services`, and the medians are
+printed. The servers are pinned to one core and dnsperf to the others, because thread placement matters more than the
+difference between the servers.
+
+The command fails below 40,000 responses per second or 0.8 of unbound's rate, unless `--no-thresholds` is given. It
+needs Debian's dnsperf and unbound.
 """
 
 import argparse
@@ -48,16 +49,16 @@ def address(service: int, instance: int) -> str:
 
 
 def catalog(services: int) -> HandmadeCatalog:
-    made = HandmadeCatalog()
+    result = HandmadeCatalog()
     for service in range(services):
         for instance in range(INSTANCES):
             host = node(f"h{service}-{instance}", address(service, instance))
-            made.add(host, ServiceDefinition(f"s{service}", f"s{service}", port=8000 + service % 1000), "passing")
-    return made
+            result.add(host, ServiceDefinition(f"s{service}", f"s{service}", port=8000 + service % 1000), "passing")
+    return result
 
 
 async def serve(port: int, services: int) -> None:
-    """The agent's DNS on `port` with a catalog made by hand, until SIGTERM."""
+    """Run the agent's DNS server with a fixed catalog until SIGTERM."""
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
     settings = DnsSettings()
@@ -93,32 +94,32 @@ def unbound_configuration(port: int, directory: Path, services: int) -> str:
 
 @contextlib.contextmanager
 def running(command: list[str], port: int) -> Iterator[psutil.Process]:
-    """The command's process from the moment it answers on `port`."""
+    """Start the command, and yield its process once it responds on `port`."""
     process = subprocess.Popen(command)
     try:
-        await_answer(port, process)
+        wait_until_serving(port, process)
         yield psutil.Process(process.pid)
     finally:
         process.terminate()
         process.wait(timeout=10)
 
 
-def await_answer(port: int, process: subprocess.Popen[bytes]) -> None:
+def wait_until_serving(port: int, process: subprocess.Popen[bytes]) -> None:
     question = b"\0\1\1\0\0\1\0\0\0\0\0\0\2s0\7service\5coord\0\0\1\0\1"
     deadline = time.monotonic() + START_S
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asker:
-        asker.settimeout(0.2)
-        asker.connect(("127.0.0.1", port))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.settimeout(0.2)
+        client.connect(("127.0.0.1", port))
         while time.monotonic() < deadline and process.poll() is None:
             with contextlib.suppress(TimeoutError, ConnectionRefusedError):
-                asker.send(question)
-                if asker.recv(4096)[7] == INSTANCES:
+                client.send(question)
+                if client.recv(4096)[7] == INSTANCES:
                     return
     raise SystemExit(f"no answer on port {port} within {START_S} s")
 
 
 def measure(server: str, process: psutil.Process, port: int, questions: Path, seconds: float) -> tuple[float, float]:
-    """Answers a second, and µs of processor time for each; every question must be answered with NOERROR."""
+    """Return the responses per second, and the CPU µs for each. Every response must be NOERROR."""
     command = [
         "dnsperf",
         "-s",
@@ -135,12 +136,12 @@ def measure(server: str, process: psutil.Process, port: int, questions: Path, se
         "2048",
     ]
     before = process.cpu_times()
-    shown = subprocess.run(command, capture_output=True, text=True, check=True, timeout=seconds + 60).stdout
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=seconds + 60).stdout
     after = process.cpu_times()
-    answered = re.search(r"Queries completed:\s+(\d+)", shown)
-    rate = re.search(r"Queries per second:\s+([\d.]+)", shown)
-    codes = re.search(r"Response codes:\s+(.*)", shown)
-    lost = re.search(r"Queries lost:\s+(\d+)", shown)
+    answered = re.search(r"Queries completed:\s+(\d+)", output)
+    rate = re.search(r"Queries per second:\s+([\d.]+)", output)
+    codes = re.search(r"Response codes:\s+(.*)", output)
+    lost = re.search(r"Queries lost:\s+(\d+)", output)
     if (
         rate is None
         or codes is None
@@ -149,7 +150,7 @@ def measure(server: str, process: psutil.Process, port: int, questions: Path, se
         or "NOERROR" not in codes[1]
         or "," in codes[1]
     ):
-        raise SystemExit(f"dnsperf did not get its answers:\n{shown}")
+        raise SystemExit(f"dnsperf did not get its answers:\n{output}")
     if int(lost[1]):
         sys.stdout.write(f"  dnsperf lost {lost[1]} questions to {server}\n")
     used = after.user + after.system - before.user - before.system
@@ -157,8 +158,8 @@ def measure(server: str, process: psutil.Process, port: int, questions: Path, se
 
 
 def compare(seconds: float, rounds: int, counts: list[int]) -> dict[tuple[str, int, str], list[tuple[float, float]]]:
-    """Answers/s and µs for an answer in each round, by type, number of services and server."""
-    found: dict[tuple[str, int, str], list[tuple[float, float]]] = {}
+    """Return the result of `measure` for each round, by query type, number of services and server."""
+    results: dict[tuple[str, int, str], list[tuple[float, float]]] = {}
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         running_on = {}
         for (services, server), port in zip(
@@ -174,13 +175,13 @@ def compare(seconds: float, rounds: int, counts: list[int]) -> dict[tuple[str, i
                 subprocess.run(warm, capture_output=True, check=True, timeout=120)
             for _ in range(rounds):
                 for (services, server), (port, process) in running_on.items():
-                    one = measure(server, process, port, questions[services], seconds)
-                    found.setdefault((qtype, services, server), []).append(one)
-    return found
+                    sample = measure(server, process, port, questions[services], seconds)
+                    results.setdefault((qtype, services, server), []).append(sample)
+    return results
 
 
 def separate(servers: list[psutil.Process]) -> None:
-    """Leave one processor to the servers, of which one works at a time."""
+    """Pin the servers to one core, and this process to the others."""
     *others, last = sorted(os.sched_getaffinity(0))
     if others:
         os.sched_setaffinity(0, others)
@@ -211,9 +212,9 @@ def _medians(values: list[tuple[float, float]]) -> tuple[float, float]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=5, help="length of each measurement")
-    parser.add_argument("--services", type=int, default=[20], nargs="+", help="how many names are asked for")
+    parser.add_argument("--services", type=int, default=[20], nargs="+", help="the number of names to query")
     parser.add_argument("--rounds", type=int, default=3, help="measurements of each server and type")
-    parser.add_argument("--no-thresholds", action="store_true", help="print, and judge nothing")
+    parser.add_argument("--no-thresholds", action="store_true", help="only print the results")
     parser.add_argument("--serve", type=int, metavar="PORT", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.serve:
@@ -224,9 +225,9 @@ def main() -> int:
         if shutil.which(program) is None:
             raise SystemExit(f"{program} is not installed: apt-get install dnsperf unbound")
     failed = False
-    found = compare(options.seconds, options.rounds, options.services)
-    for qtype, services in dict.fromkeys((qtype, services) for qtype, services, _ in found):
-        (agent, agent_us), (unbound, unbound_us) = (_medians(found[qtype, services, server]) for server in SERVERS)
+    results = compare(options.seconds, options.rounds, options.services)
+    for qtype, services in dict.fromkeys((qtype, services) for qtype, services, _ in results):
+        (agent, agent_us), (unbound, unbound_us) = (_medians(results[qtype, services, server]) for server in SERVERS)
         enough = agent >= MIN_ANSWERS and agent >= MIN_SHARE * unbound
         failed |= not enough and not options.no_thresholds
         sys.stdout.write(
@@ -235,8 +236,8 @@ def main() -> int:
         )
     few, *_, many = [options.services[0], *options.services]
     for qtype in ("A", "SRV") if many != few else ():
-        pairs = zip(found[qtype, many, SERVERS[0]], found[qtype, few, SERVERS[0]], strict=True)
-        share = statistics.median(one / other for (one, _), (other, _) in pairs)
+        pairs = zip(results[qtype, many, SERVERS[0]], results[qtype, few, SERVERS[0]], strict=True)
+        share = statistics.median(many_rate / few_rate for (many_rate, _), (few_rate, _) in pairs)
         sys.stdout.write(f"{qtype:4}{many:6,} services   {share:.2f} of the agent's answers with {few:,}\n")
     return int(failed)
 

@@ -1,9 +1,8 @@
-"""`python -m tests.bench.endurance`: does the speed of writes last: with many keys, and under full load for minutes?
+"""Measure the write rate with many keys and under sustained load: `python -m tests.bench.endurance`.
 
-First, two clusters of three servers take turns, one with 1,000 keys and one with `--keys`. Told are their writes a second, and for
-the larger one the memory of a server and how long it takes to start. Then, for each of the two, a client of its own makes one small
-write after the other, with a pause between them, while nobody else writes and while `--clients` write as fast as they can, for
-`--minutes`.
+First, two clusters of three servers alternate, one with 1,000 keys and one with `--keys`. The output shows their
+write rates, and the memory and start time of a server of the larger one. Then one client measures the latency of
+small writes in each cluster: alone, and for `--minutes` while `--clients` write at full speed.
 """
 
 import argparse
@@ -17,7 +16,6 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
 
 from coordd.client.aio import AsyncClient
 from coordd.messages.command import KvPut, Step, Transaction
@@ -30,7 +28,7 @@ from tests.support.waiting import wait_for
 FEW_KEYS = 1_000
 KEYS_AT_ONCE = 60
 PAUSE = 0.02
-"""Seconds between two writes of the client whose latency counts."""
+"""The seconds between two writes of the client that measures latency."""
 
 
 def main() -> None:
@@ -58,7 +56,7 @@ def _parse() -> argparse.Namespace:
 
 
 def _child(options: argparse.Namespace) -> dict[str, float]:
-    """A load in a process of its own. One client pauses between its writes."""
+    """Run the load in this child process. A single client pauses between its writes."""
     address, key, token = options.child.split()
     load = Load(address, key, token, options.clients, seed=1, keys=options.keys, pause=PAUSE * (options.clients == 1))
     count, latencies = load.run(1.0, options.seconds)
@@ -73,10 +71,10 @@ def start(leader: ServerProcess, token: str, clients: int, keys: int, seconds: f
 
 
 def outcome(child: "subprocess.Popen[str]") -> dict[str, float]:
-    told, _ = child.communicate()
+    output, _ = child.communicate()
     if child.returncode:
         raise SystemExit("a load has failed")
-    return dict(json.loads(told))
+    return dict(json.loads(output))
 
 
 # --- many keys --------------------------------------------------------------------------------------------------------
@@ -97,8 +95,8 @@ def _many_keys(options: argparse.Namespace) -> None:
             for keys, cluster, management, token in clusters if number % 2 else reversed(clusters):
                 child = start(cluster.leader(management), token, options.clients, keys, options.seconds)
                 rates[keys].append(outcome(child)["rate"])
-        for keys, found in rates.items():
-            print(f"{keys:9,} keys: {statistics.median(found):7,.0f} writes/s")
+        for keys, samples in rates.items():
+            print(f"{keys:9,} keys: {statistics.median(samples):7,.0f} writes/s")
         ratio = statistics.median(many / few for few, many in zip(*rates.values(), strict=True))
         print(f"ratio {ratio:.2f}", flush=True)
         _, cluster, management, _ = clusters[1]
@@ -110,19 +108,21 @@ def _many_keys(options: argparse.Namespace) -> None:
         wait_for(lambda: (cluster.info(server, management) or {}).get("applied_index"), "the restarted server")
         print(f"its start: {time.monotonic() - began:.1f} s, then {_memory_mib(server):.0f} MiB", flush=True)
         if options.minutes:
-            for one in clusters:
-                _full_load(options, *one)
+            for arguments in clusters:
+                _full_load(options, *arguments)
 
 
 async def _fill(cluster: ServerCluster, token: str, keys: int) -> None:
     rng = random.Random(1)
-    servers = [(server.client_address, server.keys.public) for server in cluster.servers]
+    servers = cluster.seeds
     async with AsyncClient(servers, timeout=60.0, token=token) as client:
 
         async def put(chunk: int) -> None:
             numbers = range(chunk * KEYS_AT_ONCE, min(keys, (chunk + 1) * KEYS_AT_ONCE))
             await client.write(
-                Transaction(tuple(Step(change=KvPut(key_name(one), rng.randbytes(VALUE_BYTES))) for one in numbers))
+                Transaction(
+                    tuple(Step(change=KvPut(key_name(number), rng.randbytes(VALUE_BYTES))) for number in numbers)
+                )
             )
 
         await in_parallel(-(-keys // KEYS_AT_ONCE), put)
@@ -138,23 +138,19 @@ def _memory_mib(server: ServerProcess) -> float:
 
 def _full_load(options: argparse.Namespace, keys: int, cluster: ServerCluster, management: str, token: str) -> None:
     leader = cluster.leader(management)
-    term = _metrics(cluster, leader, management)["term"]
-    _tell(f"{keys:,} keys, one client, nobody else", outcome(start(leader, token, 1, keys, 20.0)))
+    term = cluster.metrics(leader, management)["term"]
+    _report(f"{keys:,} keys, one client, nobody else", outcome(start(leader, token, 1, keys, 20.0)))
     seconds = 60 * options.minutes
     load = start(leader, token, options.clients, keys, seconds)
-    _tell("the same under full load", outcome(start(leader, token, 1, keys, seconds - 2)))
-    _tell(f"{options.clients} clients", outcome(load))
-    elections = _metrics(cluster, leader, management)["term"] - term
+    _report("the same under full load", outcome(start(leader, token, 1, keys, seconds - 2)))
+    _report(f"{options.clients} clients", outcome(load))
+    elections = cluster.metrics(leader, management)["term"] - term
     print(f"elections in {options.minutes:g} minutes: {elections}", flush=True)
 
 
-def _metrics(cluster: ServerCluster, server: ServerProcess, token: str) -> dict[str, Any]:
-    return wait_for(lambda: cluster.info(server, token), "figures")
-
-
-def _tell(what: str, result: dict[str, float]) -> None:
+def _report(label: str, result: dict[str, float]) -> None:
     times = f"p50 {1000 * result['p50']:.2f} ms, p99 {1000 * result['p99']:.2f} ms"
-    print(f"{what}: {result['rate']:,.0f} writes/s, {times}", flush=True)
+    print(f"{label}: {result['rate']:,.0f} writes/s, {times}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Three etcd servers of Debian's package on loopback, and the same load as `load.py` over etcd's own protocol.
+"""Runs three etcd servers on loopback, and measures their failover.
 
-Messages of its gRPC API are written by hand, since only three fields of them are needed.
+The few protobuf fields that this needs are encoded by hand.
 """
 
 import contextlib
@@ -15,8 +15,6 @@ from typing import IO
 
 import grpc
 
-from tests.bench.grpc_calls import call_in_turns
-from tests.bench.load import KEYS, VALUE_BYTES
 from tests.support.ports import own_ports
 
 START_SECONDS = 30.0
@@ -24,7 +22,7 @@ PUT, RANGE, STATUS = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdser
 
 
 def field(number: int, content: bytes) -> bytes:
-    """A protobuf field of bytes, up to 16 kB."""
+    """Encode a protobuf bytes field of up to 16 kB."""
     length = len(content)
     return (
         bytes([number << 3 | 2])
@@ -34,11 +32,11 @@ def field(number: int, content: bytes) -> bytes:
 
 
 class EtcdServer:
-    """One process, which may be killed and started again."""
+    """An etcd process that can be killed and restarted."""
 
     def __init__(self, address: str, command: list[str], log: IO[bytes]) -> None:
         self.address = address
-        """For clients."""
+        """The address for clients."""
         self._command = command
         self._log = log
         self.start()
@@ -57,7 +55,7 @@ class EtcdServer:
 
 @contextlib.contextmanager
 def etcd_servers(program: Path | str = "etcd") -> Iterator[list[EtcdServer]]:
-    """The leader first."""
+    """Yield three running servers, the leader first."""
     ports = own_ports(6)
     members = [(f"e{n}", f"http://127.0.0.1:{ports[n]}", f"127.0.0.1:{ports[n + 3]}") for n in range(3)]
     cluster = ",".join(f"{name}={peer}" for name, peer, _ in members)
@@ -81,59 +79,51 @@ def etcd_servers(program: Path | str = "etcd") -> Iterator[list[EtcdServer]]:
 
 
 def leader_first(servers: list[EtcdServer]) -> list[EtcdServer]:
-    """Wait until one leads: its status names itself as the leader (fields 4 and, in the header, 2)."""
+    """Wait until a server's status has its own id as the leader (fields 4 and 1.2), and sort that server first."""
     deadline = time.monotonic() + START_SECONDS
     while time.monotonic() < deadline:
         for server in servers:
             with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(server.address) as channel:
-                status = _numbers(channel.unary_unary(STATUS)(b"", timeout=1))
+                status = _decode(channel.unary_unary(STATUS)(b"", timeout=1))
                 header = status.get(1)
-                if isinstance(header, bytes) and status.get(4) and status[4] == _numbers(header).get(2):
+                if isinstance(header, bytes) and status.get(4) and status[4] == _decode(header).get(2):
                     return sorted(servers, key=lambda other: other is not server)
         time.sleep(0.1)
     raise RuntimeError("etcd has elected no leader")
 
 
-def _numbers(message: bytes) -> dict[int, int | bytes]:
-    """The fields of a protobuf message: numbers and bytes."""
-    found: dict[int, int | bytes] = {}
-    place = 0
+def _decode(message: bytes) -> dict[int, int | bytes]:
+    """Decode the varint and bytes fields of a protobuf message."""
+    fields: dict[int, int | bytes] = {}
+    offset = 0
 
     def number() -> int:
-        nonlocal place
+        nonlocal offset
         value = shift = 0
         while True:
-            byte = message[place]
-            place += 1
+            byte = message[offset]
+            offset += 1
             value |= (byte & 127) << shift
             shift += 7
             if byte < 128:
                 return value
 
-    while place < len(message):
+    while offset < len(message):
         key = number()
         value = number()
         if key & 7 == 2:
-            found[key >> 3] = message[place : place + value]
-            place += value
+            fields[key >> 3] = message[offset : offset + value]
+            offset += value
         else:
-            found[key >> 3] = value
-    return found
-
-
-def measure(address: str, clients: int, warm_up: float, seconds: float) -> tuple[int, list[float]]:
-    """Writes acknowledged after the warm-up, and the latency of each in seconds. Each client has one request outstanding."""
-    rng = random.Random(1)
-
-    def put() -> bytes:
-        return field(1, f"bench/{rng.randrange(KEYS)}".encode()) + field(2, rng.randbytes(VALUE_BYTES))
-
-    return call_in_turns(address, PUT, put, clients, warm_up, seconds)
+            fields[key >> 3] = value
+    return fields
 
 
 def failover(kills: int) -> Iterator[float]:
-    """Seconds from each SIGKILL of the leader to the next acknowledged write. Both others are asked every 20 ms anew, since a write
-    that was sent on to the dead leader is not answered in time."""
+    """Yield the seconds from each SIGKILL of the leader to the next acknowledged write.
+
+    Both survivors get a new write every 20 ms, since one that was forwarded to the dead leader hangs.
+    """
     with etcd_servers() as servers:
         for number in range(kills):
             leader, *others = leader_first(servers)
@@ -146,7 +136,7 @@ def failover(kills: int) -> Iterator[float]:
 def _until_written(leader: EtcdServer, others: list[EtcdServer], value: bytes) -> float:
     acknowledged = threading.Event()
 
-    def answered(done: grpc.Future) -> None:
+    def on_done(done: grpc.Future) -> None:
         if done.code() is grpc.StatusCode.OK:
             acknowledged.set()
 
@@ -159,16 +149,16 @@ def _until_written(leader: EtcdServer, others: list[EtcdServer], value: bytes) -
         while not acknowledged.wait(0.02):
             for channel in channels:
                 put = channel.unary_unary(PUT).future(field(1, b"key") + field(2, value), timeout=10)
-                put.add_done_callback(answered)
+                put.add_done_callback(on_done)
         return time.perf_counter() - killed
 
 
 def _wait_for_all(servers: list[EtcdServer]) -> None:
-    """Each knows of a leader (field 4)."""
+    """Wait until every server knows a leader (field 4 of its status)."""
     for server in servers:
         deadline = time.monotonic() + START_SECONDS
         while time.monotonic() < deadline:
             with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(server.address) as channel:
-                if _numbers(channel.unary_unary(STATUS)(b"", timeout=1)).get(4):
+                if _decode(channel.unary_unary(STATUS)(b"", timeout=1)).get(4):
                     break
             time.sleep(0.1)

@@ -1,17 +1,14 @@
-"""`python -m tests.bench.failover`: how long nobody can write when the leader dies, and when it is stopped.
+"""Measure how long writes stall when the leader is killed or stopped: `python -m tests.bench.failover`.
 
-Three real servers and eight clients with default settings, each with one write under way. The leader gets SIGKILL, again and
-again at a random moment; what is measured is the time from there to the next acknowledged write. Then it gets SIGTERM as often;
-there it is the longest silence around it. An acknowledgement that was already on its way when the leader died does not count:
-the silence that is measured is the longest one behind the kill, and it ends at its end.
+Three real servers serve eight clients with default settings, each with one write in flight. After a SIGKILL of the
+leader at a random moment, the outage lasts until the end of the longest gap between acknowledgements, so that
+acknowledgements already in flight don't count. For a SIGTERM, it is the longest gap around the shutdown.
 
-`--busy SECONDS` begins with something else: nobody is killed, but twice as many processes as there are cores want all of their
-time, and the elections meanwhile are counted.
+- `--busy SECONDS` first counts elections while twice as many busy processes run as there are cores.
+- `--etcd N` finally kills the leader of three etcd servers N times.
+- `--thresholds` fails if a result is above its target.
 
-`--etcd N` ends with the same for three servers of etcd, which are killed N times.
-
-In the end every acknowledged write must be there, and have taken effect once. `--thresholds` makes figures above the targets
-fail too.
+The command always fails if an acknowledged write is lost or duplicated.
 """
 
 import argparse
@@ -32,13 +29,13 @@ from tests.e2e.writers import Writers, violations
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 _DEFAULT = "[storage]\nreserve_mib = 64"
-"""Clusters of tests hold less back."""
+"""The default reserve, which test clusters otherwise reduce."""
 _AROUND = 0.5
-"""Seconds: a silence that begins so long before a graceful stop, or after its end, is part of it."""
+"""A gap within this many seconds of a graceful stop is attributed to it."""
 
 
 class Outage(NamedTuple):
-    """Seconds. `everybody`: until any client could write again; `each`: until every client had, one by one."""
+    """The seconds until any client could write again (`everybody`), and until each client could (`each`)."""
 
     everybody: float
     each: list[float]
@@ -86,30 +83,30 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--stops", type=int, default=100)
     parser.add_argument("--etcd", type=int, default=0, metavar="KILLS", help="the same for etcd")
-    parser.add_argument("--busy", type=float, default=0.0, metavar="SECONDS", help="first: so long under full load")
-    parser.add_argument("--thresholds", action="store_true", help="figures above the targets fail")
-    parser.add_argument("--folder", default=None, help="where the servers' data lie")
-    parser.add_argument("--seed", type=int, default=None, help="of the moments; what else happens, chance decides")
+    parser.add_argument(
+        "--busy", type=float, default=0.0, metavar="SECONDS", help="first count elections under full CPU load"
+    )
+    parser.add_argument("--thresholds", action="store_true", help="fail if a result is above its target")
+    parser.add_argument("--folder", default=None, help="the directory for the servers' data")
+    parser.add_argument("--seed", type=int, default=None, help="for the moments of the kills and stops")
     return parser.parse_args()
 
 
 class Bench:
-    """A cluster under load whose leader goes and comes back."""
+    """A cluster under load whose leader is repeatedly killed or stopped, and restarted."""
 
     def __init__(self, cluster: ServerCluster, rng: random.Random) -> None:
         self._cluster = cluster
         self._rng = rng
-        self._writers = Writers(
-            [(server.client_address, server.keys.public) for server in cluster.servers], pause=0.003
-        )
+        self._writers = Writers(cluster.seeds, pause=0.003)
         self._writers.start()
         self._all_have_written(0.0)
 
     def repeat(self, count: int, once: Callable[[ServerProcess], Outage]) -> list[Outage]:
         outages = []
         for number in range(1, count + 1):
-            leader = self._cluster.whole()
-            time.sleep(self._rng.uniform(0.5, 1.0))  # the moment is random: nothing is waited for
+            leader = self._cluster.wait_until_caught_up()
+            time.sleep(self._rng.uniform(0.5, 1.0))  # strike at a random moment
             outages.append(once(leader))
             print(f"{number:4}: {1000 * outages[-1].everybody:5.0f} ms", flush=True)
             leader.start()
@@ -124,14 +121,14 @@ class Bench:
         return Outage(end_of_silence(killed, everybody), [end_of_silence(killed, each) for each in moments.values()])
 
     def stop(self, leader: ServerProcess) -> Outage:
-        asked = time.monotonic()
+        signalled = time.monotonic()
         leader.signal(signal.SIGTERM)
         code = leader.process.wait(TIMEOUT_S)
         if code != 0:
             raise SystemExit(f"{leader.name} ended with {code} after SIGTERM")
         ended = time.monotonic()
         self._all_have_written(ended + _AROUND)
-        moments = self._writers.moments(asked - _AROUND)
+        moments = self._writers.moments(signalled - _AROUND)
         everybody = sorted(moment for each in moments.values() for moment in each)
         return Outage(longest_silence(everybody), [longest_silence(each) for each in moments.values()])
 
@@ -147,35 +144,35 @@ class Bench:
         return self._term() - before
 
     def _term(self) -> int:
-        metrics = self._cluster.info(self._cluster.whole())
+        metrics = self._cluster.info(self._cluster.wait_until_caught_up())
         assert metrics is not None
         return int(metrics["term"])
 
     def end(self) -> list[str]:
-        """What is wrong with what was written."""
-        books = self._writers.finish()
+        """Stop the writers, and return all violations."""
+        records = self._writers.finish()
         metrics = self._cluster.converged()
         with self._cluster.client(timeout=TIMEOUT_S) as client:
-            # In pieces: a long run writes more than fits into one answer.
-            prefixes = sorted({key[: key.rindex("/") + 2] for key in books})
-            found = [pair for prefix in prefixes for pair in client.kv_list(prefix, consistency="consistent")]
-            wrong = violations(books, found)
+            # A long run writes more than fits into one reply.
+            prefixes = sorted({key[: key.rindex("/") + 2] for key in records})
+            pairs = [pair for prefix in prefixes for pair in client.kv_list(prefix, consistency="consistent")]
+            problems = violations(records, pairs)
         if len({each["state_digest"] for each in metrics}) != 1:
-            wrong.append("the servers' states differ")
-        acknowledged = sum(len(book.acknowledged) for book in books.values())
-        unknown = sum(len(book.unknown) for book in books.values())
-        print(f"{acknowledged} writes acknowledged, {unknown} with unknown outcome, {len(wrong)} things wrong")
-        return wrong
+            problems.append("the servers' states differ")
+        acknowledged = sum(len(record.acknowledged) for record in records.values())
+        unknown = sum(len(record.unknown) for record in records.values())
+        print(f"{acknowledged} writes acknowledged, {unknown} with unknown outcome, {len(problems)} things wrong")
+        return problems
 
     def _all_have_written(self, since: float) -> None:
-        """Also some more than once, so that a late acknowledgement of the dead is not taken for one of the living."""
+        """Wait for three writes of each client, so that a late acknowledgement of the dead leader is not enough."""
         wait_for(
             lambda: all(len(each) >= 3 for each in self._writers.moments(since).values()), "writes of every client"
         )
 
 
 def end_of_silence(begin: float, moments: list[float]) -> float:
-    """From `begin` to the end of the longest silence behind it."""
+    """Return the time from `begin` to the end of the longest gap after it."""
     return max(pairwise([begin, *moments]), key=lambda pair: pair[1] - pair[0])[1] - begin
 
 
@@ -184,7 +181,7 @@ def longest_silence(moments: list[float]) -> float:
 
 
 def quantile(values: list[float], share: float) -> float:
-    """The smallest value that so large a share does not exceed."""
+    """Return the smallest value that at least this share of the values does not exceed."""
     return sorted(values)[max(0, -(-len(values) * int(1000 * share) // 1000) - 1)]
 
 

@@ -1,7 +1,7 @@
-"""Clients of a gRPC server that send one small call after the other, each over a connection of its own.
+"""Minimal gRPC clients that each send one small call at a time on their own connection.
 
-The usual library for Python needs more time for a call than the server, and shares the machine with it. So only what such a
-client needs of HTTP/2 is spoken: one stream at a time, headers that are encoded in advance, and windows that never close.
+grpcio needs more CPU time for a call than the server under test. These clients implement only a subset of HTTP/2:
+one stream at a time, pre-encoded headers, and maximal flow-control windows.
 """
 
 import random
@@ -32,11 +32,11 @@ def _text(text: str) -> bytes:
 
 
 BEGINNING = _PREFACE + _frame(_SETTINGS, 0, 0, _WIDE_STREAMS) + _frame(_WINDOW, 0, 0, _WIDEST)
-"""What a client sends first."""
+"""The connection preface, with the settings and a window update."""
 
 
 def headers_of(address: str, method: str) -> bytes:
-    # POST and http are in HPACK's table; the others are literals, of which nothing is remembered.
+    # POST and http are in HPACK's static table. The other fields are literals without indexing.
     fields = [(4, method), (1, address), (31, "application/grpc")]
     headers = b"\x83\x86" + b"".join(_name(index) + _text(value) for index, value in fields)
     return headers + b"\x00" + _text("te") + _text("trailers")
@@ -56,15 +56,13 @@ def headers_with_timeouts(address: str, method: str) -> tuple[bytes, ...]:
 
 
 def request(stream: int, headers: bytes, message: bytes, *, ended: bool = True) -> bytes:
-    """The frames of a call with one message."""
+    """Return the frames of a call with one message."""
     body = b"\0" + struct.pack(">I", len(message)) + message
     flags = _END_STREAM if ended else 0
     return _frame(_HEADERS, _END_HEADERS, stream, headers) + _frame(_DATA, flags, stream, body)
 
 
 class _Caller:
-    """One client."""
-
     def __init__(self, address: str, method: str, *, timeouts: bool = False) -> None:
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)))
@@ -72,7 +70,7 @@ class _Caller:
         self._headers = cycle(headers_with_timeouts(address, method) if timeouts else [headers_of(address, method)])
         self._stream = -1
         self._unread = b""
-        self._answer = b""
+        self._response = b""
         self.sent_at = 0.0
         self.socket.sendall(BEGINNING)
 
@@ -82,64 +80,66 @@ class _Caller:
         self.socket.sendall(request(self._stream, next(self._headers), message, ended=ended))
 
     def receive(self) -> bytes | None:
-        """The answer, when its end has come. Raises: RuntimeError, if there is none."""
+        """Return the response once it is complete, or None. Raise RuntimeError if the call has failed."""
         ended = False
         for kind, flags, payload in self._frames():
             if kind == _DATA:
-                self._answer += payload
+                self._response += payload
             ended = ended or bool(kind == _HEADERS and flags & _END_STREAM)
         if not ended:
             return None
-        answer, self._answer = self._answer, b""
-        if not answer:
+        response, self._response = self._response, b""
+        if not response:
             raise RuntimeError("the server answered with an error")
-        return answer[5:]
+        return response[5:]
 
     def messages(self) -> Iterator[bytes]:
-        """Of a stream, those that have come whole. Raises: RuntimeError if it has ended."""
-        parts = [self._answer]
+        """Yield the complete messages of a stream. Raise RuntimeError if the stream has ended."""
+        parts = [self._response]
         for kind, flags, payload in self._frames():
             if kind in (_DATA, _HEADERS) and flags & _END_STREAM:
                 raise RuntimeError("the server has ended the stream")
             if kind == _DATA:
                 parts.append(payload)
-        data, place = b"".join(parts), 0
-        while len(data) - place >= 5 and len(data) >= (end := place + 5 + int.from_bytes(data[place + 1 : place + 5])):
-            yield data[place + 5 : end]
-            place = end
-        self._answer = data[place:]
+        data, offset = b"".join(parts), 0
+        while len(data) - offset >= 5 and len(data) >= (
+            end := offset + 5 + int.from_bytes(data[offset + 1 : offset + 5])
+        ):
+            yield data[offset + 5 : end]
+            offset = end
+        self._response = data[offset:]
 
     def _frames(self) -> Iterator[tuple[int, int, bytes]]:
-        """Raises: RuntimeError."""
-        data, place = self._unread + self.socket.recv(1 << 20), 0
-        while len(data) - place >= _FRAME_HEADER:
-            size, kind, flags = int.from_bytes(data[place : place + 3]), data[place + 3], data[place + 4]
-            end = place + _FRAME_HEADER + size
+        """Yield the kind, flags and payload of each received frame. Raise RuntimeError on a reset."""
+        data, offset = self._unread + self.socket.recv(1 << 20), 0
+        while len(data) - offset >= _FRAME_HEADER:
+            size, kind, flags = int.from_bytes(data[offset : offset + 3]), data[offset + 3], data[offset + 4]
+            end = offset + _FRAME_HEADER + size
             if end > len(data):
                 break
-            payload = data[place + _FRAME_HEADER : end]
-            place = end
+            payload = data[offset + _FRAME_HEADER : end]
+            offset = end
             if kind in (_RESET, _GO_AWAY):
                 raise RuntimeError(f"the server ended a call: {payload!r}")
             if kind in (_SETTINGS, _PING) and not flags & _ACK:
                 self.socket.sendall(_frame(kind, _ACK, 0, payload if kind == _PING else b""))
             yield kind, flags, payload
-        self._unread = data[place:]
+        self._unread = data[offset:]
 
 
 def _name(index: int) -> bytes:
-    """A literal that is not remembered, its name from HPACK's table."""
+    """Encode a literal without indexing, whose name is in HPACK's static table."""
     return bytes([index]) if index < 15 else bytes([15, index - 15])
 
 
 def call(address: str, method: str, message: bytes) -> bytes:
-    """One. Raises: RuntimeError without an answer."""
+    """Make one call, and return the response."""
     caller = _Caller(address, method)
     caller.send(message)
-    while (answer := caller.receive()) is None:
+    while (response := caller.receive()) is None:
         pass
     caller.socket.close()
-    return answer
+    return response
 
 
 def call_in_turns(
@@ -151,7 +151,7 @@ def call_in_turns(
     seconds: float = 60.0,
     calls: int = 1 << 40,
 ) -> tuple[int, list[float]]:
-    """Answers after the warm-up, and the latency of each in seconds. It ends with the time, or after so many calls."""
+    """Call for `seconds` or up to `calls` times. Return the number of responses after the warm-up, and their latencies."""
     latencies: list[float] = []
     callers = [_Caller(address, method, timeouts=True) for _ in range(clients)]
     began = time.perf_counter() + warm_up
@@ -181,7 +181,7 @@ def call_in_turns(
 def follow(
     address: str, method: str, message: bytes, clients: int, count: Callable[[bytes], int], maximum: int
 ) -> float:
-    """Seconds until each client has got so many things of the stream that answers this message. `count`: those in one answer."""
+    """Return the seconds until each client has received `maximum` items on its stream. `count` counts those of a response."""
     callers = [_Caller(address, method) for _ in range(clients)]
     left = dict.fromkeys(callers, maximum)
     began = time.perf_counter()

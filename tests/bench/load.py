@@ -1,7 +1,6 @@
-"""Independent clients in one process: each with its own connection, one request outstanding; writers register too.
+"""Independent clients in one process, each with its own connection and one request in flight.
 
-Speaks the public client protocol (messages/client.py) as any other client would; what it measures is the servers, so it does no
-more for each write than it must.
+They speak the client protocol of messages/client.py directly, to leave as much CPU time as possible to the servers.
 """
 
 import random
@@ -39,7 +38,7 @@ def key_name(number: int) -> str:
 
 
 class Writer:
-    """One client. `registered` is 0 until its registration is answered."""
+    """A client that writes random keys. `registered` is its client id, or 0 before its registration."""
 
     def __init__(self, connection: Connection, token: str, rng: random.Random) -> None:
         self.connection = connection
@@ -47,7 +46,7 @@ class Writer:
         self._rng = rng
         self.keys = KEYS
         self.pause = 0.0
-        """Seconds between an answer and the next request."""
+        """The seconds between a reply and the next request."""
         self.registered = 0
         self.number = 0
         self.sent_at = 0.0
@@ -74,7 +73,7 @@ class Writer:
         return KvPut(key, value)
 
     def take(self, frame: bytes) -> bool:
-        """True: a write was acknowledged."""
+        """Handle a reply, and return whether it acknowledges a write."""
         body = decode_reply(frame).body
         if isinstance(body, Error):
             raise RuntimeError(f"the server answered {body.code}: {body.text}")
@@ -87,7 +86,7 @@ class Writer:
 
 
 class Updater(Writer):
-    """One client that changes keys as Kubernetes' API server does: unless another one has changed them."""
+    """A client that updates keys conditionally, like Kubernetes' API server."""
 
     def _command(self, key: str, value: bytes) -> Command:
         unchanged = Compare(key, "modify", "<", AFTER_ALL_REVISIONS)
@@ -95,7 +94,7 @@ class Updater(Writer):
 
 
 class Watcher(Writer):
-    """One client that waits for the next change of any key."""
+    """A client that waits for the next change of any key."""
 
     _position = AFTER_ALL_REVISIONS
 
@@ -117,7 +116,7 @@ class Watcher(Writer):
 
 
 class Reader(Writer):
-    """One client that reads one key after the other."""
+    """A client that reads random keys."""
 
     consistency: Consistency = "default"
 
@@ -138,7 +137,7 @@ class Reader(Writer):
 
 
 class Load:
-    """`count` clients at one server: writers, or readers of this consistency."""
+    """Several clients of one server: writers, or readers with the consistency level `reads`."""
 
     def __init__(
         self,
@@ -172,33 +171,33 @@ class Load:
             self._poller.register(writer)
 
     def run(self, warm_up: float, seconds: float) -> tuple[int, list[float]]:
-        """Answers after the warm-up, and the latency of each in seconds."""
+        """Return the number of replies after the warm-up, and their latencies in seconds."""
         for writer in self._writers:
             writer.send()
         began = time.perf_counter() + warm_up
         end = began + seconds
         latencies: list[float] = []
         while time.perf_counter() < end:
-            for thing in self._poller.poll(0.1):
-                assert isinstance(thing, Writer)
-                self._turn(thing, began, latencies)
+            for ready in self._poller.poll(0.1):
+                assert isinstance(ready, Writer)
+                self._turn(ready, began, latencies)
         return len(latencies), latencies
 
-    def stretch(self, seconds: float) -> float:
-        """Writes a second in a short time, after which nothing is outstanding: so several loads may take turns."""
+    def run_briefly(self, seconds: float) -> float:
+        """Return the requests per second of a short run. It leaves nothing in flight, so that several loads can alternate."""
         began = time.perf_counter()
         waiting, count = set(self._writers), 0
         for writer in self._writers:
             writer.send()
         while waiting:
-            for thing in self._poller.poll(0.1):
-                assert isinstance(thing, Writer)
-                for frame in thing.connection.receive(16):
-                    count += thing.take(frame)
+            for ready in self._poller.poll(0.1):
+                assert isinstance(ready, Writer)
+                for frame in ready.connection.receive(16):
+                    count += ready.take(frame)
                     if time.perf_counter() - began < seconds:
-                        thing.send()
+                        ready.send()
                     else:
-                        waiting.discard(thing)
+                        waiting.discard(ready)
         return count / (time.perf_counter() - began)
 
     def close(self) -> None:
@@ -207,7 +206,7 @@ class Load:
         close_context(self._context)
 
     def _turn(self, writer: Writer, began: float, latencies: list[float]) -> None:
-        """One request is under way, so there is one answer; the next may come before this one's successor is awaited."""
+        """Handle one reply and send the next request. Repeat if its reply has already arrived, which the poller would miss."""
         for frame in writer.connection.receive(1):
             now = time.perf_counter()
             if writer.take(frame) and now >= began:

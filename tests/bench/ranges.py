@@ -24,8 +24,8 @@ def seconds_per_range(key_at: Callable[[int], bytes], keys: int) -> float:
     numbers = [rng.randrange(keys) for _ in range(READS)]
     ranges = [ReadRange(*range_of(key_at(number), key_at(number + 1))) for number in numbers]
     started = time.process_time()
-    for one in ranges:
-        assert len(read(world, one).pairs) == 1
+    for query in ranges:
+        assert len(read(world, query).pairs) == 1
     spent = time.process_time() - started
     world.close()
     return spent / READS

@@ -1,16 +1,16 @@
-"""The count is exact, so it may be asserted. A change that needs 5 % more says why, and writes the new figures down."""
+"""Tests the exact number of function calls per write. A change that needs 5 % more must update these numbers."""
 
 from coordd.server.consensus.apply_schedule import MAX_DELAYED_ENTRIES
 from tests.bench.calls import count
 
 LEADER, FOLLOWER = 328, 128
-"""Python functions for one write of one client."""
+"""The calls of Python functions for one write of one client."""
 KUBERNETES_FOLLOWER = 185
 _MARGIN = 1.05
 
 
-def test_a_write_calls_no_more_than_is_written_down() -> None:
-    rounds = MAX_DELAYED_ENTRIES  # followers apply once in so many writes
+def test_write_stays_within_its_call_count() -> None:
+    rounds = MAX_DELAYED_ENTRIES  # followers apply once per this many writes
     leader, *followers = [cost.functions.total() / rounds for cost in count(1, rounds)]
     assert leader <= _MARGIN * LEADER
     assert max(followers) <= _MARGIN * FOLLOWER

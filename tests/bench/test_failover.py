@@ -1,12 +1,11 @@
-"""The figures of a fail-over, from when acknowledgements came."""
+"""Tests how the failover benchmark computes its results from the times of acknowledgements."""
 
 import pytest
 
 from tests.bench.failover import above_targets, end_of_silence, longest_silence, quantile
 
 
-def test_an_acknowledgement_on_its_way_does_not_end_an_outage() -> None:
-    """The dead leader's last words come a moment after its death; what counts is the silence behind them."""
+def test_acknowledgement_in_flight_does_not_end_an_outage() -> None:
     assert end_of_silence(10.0, [10.01, 10.02, 10.5, 10.51, 10.6]) == pytest.approx(0.5)
     assert end_of_silence(10.0, [10.4, 10.41]) == pytest.approx(0.4)
 
@@ -22,7 +21,7 @@ def test_quantiles_are_values_that_occurred() -> None:
     assert quantile([1.0, 2.0, 3.0], 0.5) == 2.0
 
 
-def test_targets() -> None:
+def test_results_above_the_targets_are_reported() -> None:
     assert above_targets([0.5] * 99 + [2.0]) == []
     assert len(above_targets([0.5] * 98 + [2.0] * 2)) == 1
     assert len(above_targets([0.7] * 99 + [3.1])) == 2

@@ -1,10 +1,11 @@
-"""`python -m tests.bench.window`: what the window of appends to a follower is worth, in a model. Deterministic, a few seconds.
+"""Compare fixed and adaptive append windows in a deterministic model: `python -m tests.bench.window`.
 
-Clients, each with one write outstanding and a pause of chance length (seeded) behind it, write through a leader to one
-follower, whose acknowledgement is the commit. The way has a latency and a bandwidth, the follower a time for each message
-and a disk that writes everything that waits as one group.
-The windows are the shipped ones: fixed ones are such whose floor is their ceiling. Printed for each: writes a second, median and
-p99 of a write, and the p99 of how long a heartbeat takes to get through behind the appends.
+Clients, each with one write in flight and a random think time, write through a leader to one follower, whose
+acknowledgement commits. The link has a latency and a bandwidth. The follower has a cost per message, and a disk with
+group commit.
+
+The model uses the real `Window`, which is fixed if its minimum equals its maximum. It prints writes per second,
+their median and p99 latency, and the p99 latency of heartbeats, which queue behind appends.
 """
 
 import heapq
@@ -21,11 +22,11 @@ MAX_BYTES = 4 * 1024 * 1024
 APPEND_BYTES = 256 * 1024
 APPEND_ENTRIES = 1024
 TURN = 0.0003
-"""Seconds between two turns of the leader's loop: what came meanwhile is one batch."""
+"""The seconds between two iterations of the leader's loop, each of which sends one batch."""
 HEARTBEAT = 0.060
 
 
-class Way(NamedTuple):
+class Scenario(NamedTuple):
     name: str
     clients: int
     pause: float
@@ -37,19 +38,19 @@ class Way(NamedTuple):
     bandwidth: float
     """Bytes a second."""
     message: float
-    """Seconds that the follower needs for a message, whatever is in it."""
+    """The follower's fixed cost per message, in seconds."""
     sync: float
     disk: float
-    """Bytes a second behind the sync."""
+    """The disk's bytes per second, in addition to the time of the sync."""
 
 
-WAYS = (
-    Way("same rack", 256, 0.005, 256, 0.0001, 1e9, 0.0001, 0.0015, 200e6),
-    Way("slow disk", 256, 0.005, 256, 0.0001, 1e9, 0.0001, 0.020, 200e6),
-    Way("busy follower", 1024, 0.005, 256, 0.0001, 1e9, 0.001, 0.0015, 200e6),
-    Way("large values, slow disk", 256, 0.2, 16_384, 0.0001, 1e9, 0.0001, 0.005, 10e6),
-    Way("other continent", 2048, 0.05, 1_024, 0.050, 100e6, 0.0001, 0.002, 200e6),
-    Way("narrow way", 256, 0.05, 4_096, 0.010, 1.25e6, 0.0001, 0.002, 200e6),
+SCENARIOS = (
+    Scenario("same rack", 256, 0.005, 256, 0.0001, 1e9, 0.0001, 0.0015, 200e6),
+    Scenario("slow disk", 256, 0.005, 256, 0.0001, 1e9, 0.0001, 0.020, 200e6),
+    Scenario("busy follower", 1024, 0.005, 256, 0.0001, 1e9, 0.001, 0.0015, 200e6),
+    Scenario("large values, slow disk", 256, 0.2, 16_384, 0.0001, 1e9, 0.0001, 0.005, 10e6),
+    Scenario("other continent", 2048, 0.05, 1_024, 0.050, 100e6, 0.0001, 0.002, 200e6),
+    Scenario("narrow link", 256, 0.05, 4_096, 0.010, 1.25e6, 0.0001, 0.002, 200e6),
 )
 
 
@@ -57,19 +58,19 @@ class Result(NamedTuple):
     rate: float
     median: float
     p99: float
-    beat: float
+    heartbeat_p99: float
 
 
 class Model:
-    def __init__(self, way: Way, window: Window) -> None:
-        self.route = way
+    def __init__(self, scenario: Scenario, window: Window) -> None:
+        self.scenario = scenario
         self.window = window
         self.now = 0.0
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
         self._order = 0
         self._rng = random.Random(1)
         self._waiting: deque[float] = deque()
-        """When each write that is not yet sent was made."""
+        """The creation time of each unsent write."""
         self._sent: deque[tuple[int, list[float]]] = deque()
         self._last = 0
         self._link_free = 0.0
@@ -80,7 +81,7 @@ class Model:
         self.heartbeats: list[float] = []
 
     def run(self) -> Result:
-        for _ in range(self.route.clients):
+        for _ in range(self.scenario.clients):
             self._pause()
         self._at(TURN, self._turn)
         self._at(HEARTBEAT, self._heartbeat)
@@ -100,7 +101,7 @@ class Model:
         heapq.heappush(self._agenda, (when, self._order, action))
 
     def _pause(self) -> None:
-        when = self.now + self._rng.expovariate(1 / self.route.pause)
+        when = self.now + self._rng.expovariate(1 / self.scenario.pause)
         self._at(when, lambda: self._waiting.append(when))
 
     def _turn(self) -> None:
@@ -108,39 +109,39 @@ class Model:
         self._at(self.now + TURN, self._turn)
 
     def _flush(self) -> None:
-        """As `raft.replication` streams."""
+        """Send appends as `raft.replication` does."""
         while self._waiting:
             if self.window.full:
                 self.window.hold()
                 return
-            count = min(len(self._waiting), APPEND_ENTRIES, max(1, APPEND_BYTES // self.route.size))
-            made = [self._waiting.popleft() for _ in range(count)]
+            count = min(len(self._waiting), APPEND_ENTRIES, max(1, APPEND_BYTES // self.scenario.size))
+            created = [self._waiting.popleft() for _ in range(count)]
             self._last += count
-            size = count * self.route.size
+            size = count * self.scenario.size
             self.window.sent(self._last, size, self.now)
-            self._sent.append((self._last, made))
+            self._sent.append((self._last, created))
             last = self._last
             self._at(self._through_link(size), lambda last=last, size=size: self._arrived(last, size))  # type: ignore[misc]
 
     def _through_link(self, size: int) -> float:
-        self._link_free = max(self._link_free, self.now) + size / self.route.bandwidth
-        return self._link_free + self.route.latency
+        self._link_free = max(self._link_free, self.now) + size / self.scenario.bandwidth
+        return self._link_free + self.scenario.latency
 
     def _heartbeat(self) -> None:
         sent = self.now
 
-        def taken() -> None:
+        def delivered() -> None:
             if sent > WARM_UP:
                 self.heartbeats.append(max(self.now, self._follower_free) - sent)
 
-        self._at(self._through_link(50), taken)
+        self._at(self._through_link(50), delivered)
         self._at(self.now + HEARTBEAT, self._heartbeat)
 
     def _arrived(self, last: int, size: int) -> None:
-        self._follower_free = max(self._follower_free, self.now) + self.route.message
-        self._at(self._follower_free, lambda: self._taken(last, size))
+        self._follower_free = max(self._follower_free, self.now) + self.scenario.message
+        self._at(self._follower_free, lambda: self._received(last, size))
 
-    def _taken(self, last: int, size: int) -> None:
+    def _received(self, last: int, size: int) -> None:
         self._to_disk.append((last, size))
         if not self._writing:
             self._write()
@@ -149,35 +150,35 @@ class Model:
         group, self._to_disk = self._to_disk, []
         self._writing = bool(group)
         if group:
-            took = self.route.sync + sum(size for _, size in group) / self.route.disk
+            took = self.scenario.sync + sum(size for _, size in group) / self.scenario.disk
             self._at(self.now + took, lambda: self._written(group))
 
     def _written(self, group: list[tuple[int, int]]) -> None:
         for last, _ in group:
-            self._at(self.now + self.route.latency, lambda last=last: self._acknowledged(last))  # type: ignore[misc]
+            self._at(self.now + self.scenario.latency, lambda last=last: self._acknowledged(last))  # type: ignore[misc]
         self._write()
 
     def _acknowledged(self, last: int) -> None:
         self.window.acknowledged(last, self.now)
         while self._sent and self._sent[0][0] <= last:
-            for made in self._sent.popleft()[1]:
-                if made > WARM_UP:
-                    self.latencies.append(self.now - made)
+            for created in self._sent.popleft()[1]:
+                if created > WARM_UP:
+                    self.latencies.append(self.now - created)
                 self._pause()
         self._flush()
 
 
-def measure(way: Way, minimum: int, maximum: int) -> Result:
-    return Model(way, Window(minimum, maximum, MAX_BYTES, APPEND_BYTES)).run()
+def measure(scenario: Scenario, minimum: int, maximum: int) -> Result:
+    return Model(scenario, Window(minimum, maximum, MAX_BYTES, APPEND_BYTES)).run()
 
 
 def main() -> None:
     print(f"{'':<26} {'window':>8} {'writes/s':>9} {'p50 ms':>8} {'p99 ms':>8} {'heartbeat p99 ms':>17}")
-    for way in WAYS:
+    for scenario in SCENARIOS:
         for name, minimum, maximum in (("2", 2, 2), ("64", 64, 64), ("adaptive", 2, 64)):
-            rate, median, p99, heartbeat = measure(way, minimum, maximum)
+            rate, median, p99, heartbeat = measure(scenario, minimum, maximum)
             print(
-                f"{way.name:<26} {name:>8} {rate:>9,.0f} {median * 1e3:>8.1f} {p99 * 1e3:>8.1f} {heartbeat * 1e3:>17.1f}"
+                f"{scenario.name:<26} {name:>8} {rate:>9,.0f} {median * 1e3:>8.1f} {p99 * 1e3:>8.1f} {heartbeat * 1e3:>17.1f}"
             )
 
 

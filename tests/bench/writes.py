@@ -1,8 +1,8 @@
-"""`python -m tests.bench.writes`: acknowledged writes a second of a real three-server cluster.
+"""Measure the acknowledged writes per second of a real three-server cluster: `python -m tests.bench.writes`.
 
-N independent clients in a process of their own, each with one outstanding write of 256 bytes to one of 10,000 random keys, one
-write a message, CURVE, ACLs on, numbered writes. Prints writes/s, p50 and p99 latency and each server's fdatasyncs, and fails if
-a server made none: a number without a sync would be worth nothing.
+Independent clients in another process each keep one write of 256 bytes in flight, to one of 10,000 random keys. Each
+write is its own message, with CURVE, ACLs and deduplication. The output shows the rate, the p50 and p99 latency, and
+each server's fdatasyncs. The command fails if a server made no fdatasync.
 """
 
 import argparse
@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
-from tests.e2e.cluster import ServerCluster, ServerProcess
-from tests.support.waiting import wait_for
+from tests.e2e.cluster import ServerCluster
 
 
 def main() -> None:
@@ -40,15 +39,15 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--warm-up", type=float, default=3.0)
     parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--folder", default=None, help="where the servers' data lie")
-    # Address, key and token; a key may begin with "-".
+    parser.add_argument("--folder", default=None, help="the directory for the servers' data")
+    # `--child` has the address, key and token in one argument, since a key may begin with "-".
     parser.add_argument("--reads", default="", choices=("", "default", "consistent", "stale"), help=argparse.SUPPRESS)
     parser.add_argument("--child", default="", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
 def tokens(cluster: ServerCluster) -> tuple[str, str]:
-    """ACLs on: a management secret, and the secret of a token that may write below bench/."""
+    """Enable ACLs, and return a management secret and a secret that may write under bench/."""
     management, token = "management-secret-of-the-bench", "writer-secret-of-the-bench"
     with cluster.client(timeout=30) as client:
         client.write(AclBootstrap("management", hashlib.sha256(management.encode()).digest()))
@@ -93,11 +92,8 @@ def _child(options: argparse.Namespace) -> None:
 
 
 def _syncs(cluster: ServerCluster, management: str) -> dict[str, int]:
-    def ask(server: ServerProcess) -> int:
-        metrics = wait_for(lambda: cluster.info(server, management), "figures")
-        return int(metrics["fdatasyncs"])
 
-    return {server.name: ask(server) for server in cluster.servers}
+    return {server.name: int(cluster.metrics(server, management)["fdatasyncs"]) for server in cluster.servers}
 
 
 def _show(count: int, runs: list[dict[str, Any]]) -> None:

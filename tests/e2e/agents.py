@@ -1,4 +1,4 @@
-"""Real `coordd-agent` processes beside the servers of `cluster.py`. Each has a folder, and ports of its own on loopback."""
+"""Real `coordd-agent` processes for the clusters of end-to-end tests, and helpers that run coordctl."""
 
 import json
 import os
@@ -6,7 +6,8 @@ import shutil
 import signal
 import subprocess
 import tomllib
-from typing import Any, cast
+from pathlib import Path
+from typing import Any, Self, cast
 
 from coordd.client import Client, request_types
 from coordd.errors import CoorddError
@@ -26,15 +27,29 @@ from tests.support.waiting import TIMEOUT_S
 def coordctl(
     cluster: ServerCluster | Cluster, *arguments: str, agent: "AgentProcess | None" = None
 ) -> "subprocess.CompletedProcess[str]":
-    """Of the servers, or of an agent."""
+    """Run coordctl against the servers, or against `agent`."""
     environment = {**cluster.environment, "COORD_TIMEOUT_S": f"{TIMEOUT_S:g}"}
     if agent is not None:
         environment = {**environment, "COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
     return fork_server.run("coordctl", arguments, environment, timeout=2 * TIMEOUT_S)
 
 
+def run_coordctl(cluster: ServerCluster | Cluster, *arguments: str | Path, agent: "AgentProcess | None" = None) -> str:
+    """Run a command that must succeed, and return its standard output."""
+    result = coordctl(cluster, *map(str, arguments), agent=agent)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def coordctl_output(cluster: ServerCluster | Cluster, *arguments: str | Path, status: int = 0) -> str:
+    """Run a command that must exit with `status`, and return its standard output and standard error."""
+    result = coordctl(cluster, *map(str, arguments))
+    assert result.returncode == status, result
+    return result.stdout + result.stderr
+
+
 class AgentProcess(LocalAgent):
-    """`name` tells agents apart in a test; `node` is what the agent calls itself."""
+    """An agent with its own directory and ports. Its node name defaults to `name`, and a `with` block kills it on exit."""
 
     def __init__(
         self,
@@ -43,29 +58,39 @@ class AgentProcess(LocalAgent):
         *,
         node: str = "",
         address: str = "127.0.0.1",
-        compare_s: int = 5,
+        sync_interval_s: int = 5,
     ) -> None:
-        """`compare_s`: how often it compares itself with the catalog."""
         dns_port, http_port = own_ports(2)
         super().__init__(cluster.directory / f"agent-{name}", name, (dns_port, http_port))
         self.cluster = cluster
         self.node, self.address = node or name, address
-        self.compare_s = compare_s
+        self.sync_interval_s = sync_interval_s
         self.services_dir = self.directory / "services.d"
         self.services_dir.mkdir()
         self.configure()
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.started:
+            self.kill()
+
     def configure(self, extra: str = "") -> None:  # type: ignore[override]
         own = {"node": self.node, "address": self.address, "services_dir": self.services_dir}
-        super().configure(self.cluster.servers, own | {"sync": {"interval_s": self.compare_s}} | tomllib.loads(extra))
+        super().configure(
+            self.cluster.servers, own | {"sync": {"interval_s": self.sync_interval_s}} | tomllib.loads(extra)
+        )
 
     def copy_data_of(self, other: "AgentProcess") -> None:
-        """As when a host's disk is copied while it runs. A file that is just being written may be gone before its turn comes."""
+        """Copy another agent's data, as if its disk were cloned. Temporary files may vanish during the copy, and are
+        skipped.
+        """
         shutil.copytree(other.data, self.data, ignore=shutil.ignore_patterns("*.new"))
 
     def start(self, first: str = "") -> None:  # type: ignore[override]
-        """`first`: Python code that runs in its process before the agent. Its modules may be loaded already."""
-        assert not self.running, f"{self.name} runs already"
+        """Start the agent after the Python code in `first`, and wait until it is ready. Its modules may already be imported."""
+        assert not self.running, f"{self.name} is already running"
         self.launcher = None if self.wrapper else python_launcher(os.environ, preload=[first])
         super().start()
         self.wait_ready()
@@ -74,9 +99,9 @@ class AgentProcess(LocalAgent):
         self.process.send_signal(signal.SIGHUP)
 
     def events(self, level: str = "") -> list[str]:
-        """What the log says, oldest first."""
-        whole, _, _ = self.log.rpartition("\n")
-        lines = [json.loads(line) for line in whole.splitlines() if line.startswith("{")]
+        """Return the logged events of this level, or of all levels, oldest first."""
+        complete_lines, _, _ = self.log.rpartition("\n")
+        lines = [json.loads(line) for line in complete_lines.splitlines() if line.startswith("{")]
         return [line["event"] for line in lines if level in ("", line["level"])]
 
     def ask(self, body: Body | LocalBody, timeout: float = TIMEOUT_S) -> ReplyBody:
@@ -84,16 +109,16 @@ class AgentProcess(LocalAgent):
             return client.ask(request_types.request(cast(Body, body)))
 
     def register(self, service: str, *checks: CheckSpec, port: int = 0, status: CheckStatus | None = None) -> ReplyBody:
-        """`status`: with a TTL check that begins so."""
+        """Register a service. With `status`, add a TTL check that has this initial status."""
         specs = (CheckSpec(ttl_ms=600_000, status=status),) if status else ()
         return self.ask(RegisterService(ServiceDefinition(service, service, port=port), (*specs, *checks)))
 
     def services(self) -> dict[str, RegisteredService]:
-        """What it has itself, by id."""
+        """Return the agent's local services by id."""
         reply = self.ask(ListLocalServices(with_owners=True))
         assert isinstance(reply, ReadResult)
         assert isinstance(reply.value, Registered)
-        return {one.service.id: one for one in reply.value.services}
+        return {entry.service.id: entry for entry in reply.value.services}
 
     def metrics(self) -> dict[str, Any]:
         try:

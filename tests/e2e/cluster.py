@@ -1,19 +1,22 @@
 """A cluster of real `coordd` processes on loopback, for tests and benchmarks.
 
-    with ServerCluster(folder) as cluster:
+    with ServerCluster(directory) as cluster:
         cluster.bootstrap()
         with cluster.client() as client: ...
 
-Ports are the cluster's own, keys are thrown away, processes are ended by their pid.
+Like `coordd.testing.Cluster`, it consists of `LocalServer`s. It has no relays, and leaves the settings, the
+bootstrap and membership changes to the test.
 """
 
 import contextlib
 import os
+import random
+import subprocess
 import sys
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import zmq
 
@@ -27,8 +30,10 @@ from coordd.errors import (
     OutcomeUnknownError,
     TimedOutError,
 )
+from coordd.messages import levels
 from coordd.messages.client import (
     PROTOCOL_VERSION,
+    AddServerRequest,
     Body,
     BootstrapRequest,
     Info,
@@ -39,45 +44,82 @@ from coordd.messages.client import (
     ServerInfo,
     Servers,
     ServersRequest,
+    TransferRequest,
 )
 from coordd.messages.codec import decode_reply, encode_request
-from coordd.processes.children import clean_environment, hold_port
+from coordd.messages.query import KvPair
+from coordd.processes.children import TEST_PORTS, ProcessError, clean_environment, hold_port
 from coordd.testing.programs import LocalProgram, LocalServer
 from coordd.transport.security import generate, secure_client
 from coordd.transport.sockets import Context, Socket, close_context, endpoint, open_context, open_socket, writable
-from tests.e2e.launchers import python_launcher
-from tests.support import waiting
-from tests.support.waiting import TIMEOUT_S
+from tests.e2e.launchers import python_command, python_launcher
+from tests.support.waiting import TIMEOUT_S, wait_for
 
-FOR_NOW = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
-"""What a test that waits for something else gets over: on a busy machine there may be an election at any time."""
+T = TypeVar("T")
 
-PATIENCE = TIMEOUT_S
-
-
-def wait_for(condition: Callable[[], Any], what: str, timeout_s: float = TIMEOUT_S) -> Any:
-    return waiting.wait_for(condition, what, timeout_s=timeout_s)
+TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
+"""The errors that an election causes. On a busy machine there may be one at any time."""
 
 
-def await_log(process: LocalProgram, *strings: str) -> None:
-    """A running process writes its log in a thread of its own, some time after what it tells of."""
+def retry(request: Callable[[], T], what: str = "") -> T:
+    """Repeat a request until it raises no transient error, and return its result."""
+
+    def attempt() -> list[T]:
+        with contextlib.suppress(*TRANSIENT_ERRORS):
+            return [request()]
+        return []
+
+    return wait_for(attempt, what)[0]
+
+
+def put(client: Client, key: str, value: bytes) -> None:
+    """Write a key, retrying across elections."""
+    assert retry(lambda: client.kv_put(key, value), f"a put of {key}").ok
+
+
+def get_value(client: Client, key: str, **options: Any) -> bytes | None:
+    pair = client.kv_get(key, **options)
+    return None if pair is None else pair.value
+
+
+def seeded_rng() -> random.Random:
+    """Return a generator with a random seed, which pytest shows if the test fails."""
+    seed = random.SystemRandom().getrandbits(32)
+    print(f"seed {seed}")
+    return random.Random(seed)
+
+
+def hold_port_block(held: contextlib.ExitStack, offsets: Sequence[int]) -> int:
+    """Reserve the ports at these offsets from a random first port, and return that port."""
+    candidates = TEST_PORTS[: -max(offsets)]
+    for first in random.sample(candidates, len(candidates)):
+        with contextlib.suppress(ProcessError), contextlib.ExitStack() as attempt:
+            for offset in offsets:
+                hold_port(attempt, range(first + offset, first + offset + 1))
+            held.push(attempt.pop_all())
+            return first
+    raise ProcessError("no free block of ports")
+
+
+def wait_for_log(process: LocalProgram, *strings: str) -> None:
+    """Wait until the log contains each string. A process writes its log asynchronously."""
     for text in strings:
         wait_for(lambda text=text: text in process.log, f"{process.name} to log {text!r}")  # type: ignore[misc]
 
 
 class ServerProcess(LocalServer):
-    """With settings that a test writes, and a process that is ready sooner."""
+    """A server whose launcher a test controls: preloaded code, environment variables and standard error."""
 
     def __init__(self, directory: Path, name: str, raft_port: int, client_port: int) -> None:
         super().__init__(directory, name, (raft_port, client_port))
         self.environment: dict[str, str] = {}
-        """For its process, beside what this one has."""
+        """Additional environment variables. PYTHONPATH selects another version."""
         self.error_output: int | None = None
-        """A descriptor for its standard error, in place of its log file."""
+        """A file descriptor for standard error, in place of the log file."""
 
     def start(self, preload: list[str] | None = None) -> None:  # type: ignore[override]
-        """`preload`: Python statements of a test to run in the server's process first. Its modules may be loaded already."""
-        assert not self.running, f"{self.name} runs already"
+        """Start the server after the Python statements in `preload`. Its modules may already be imported."""
+        assert not self.running, f"{self.name} is already running"
         self.launcher = python_launcher(
             os.environ | self.environment,
             preload=preload or (),
@@ -88,22 +130,29 @@ class ServerProcess(LocalServer):
         )
         super().start()
 
+    def run(self, *options: str) -> "subprocess.CompletedProcess[str]":
+        """Run `coordd` with this server's configuration until it exits."""
+        command = python_command(self.command, ["--config", str(self.config), *options])
+        return subprocess.run(command, capture_output=True, text=True, timeout=3 * TIMEOUT_S, check=False)
+
+    def add_request(self, replaces: str = "") -> AddServerRequest:
+        return AddServerRequest(self.name, self.raft_address, self.client_address, self.public_key, replaces=replaces)
+
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
 
 
 class ServerCluster:
-    """Some servers that found one cluster, and servers that join it later."""
+    """Servers that bootstrap one cluster, and servers that join it later."""
 
     name = "test"
 
     def __init__(self, directory: Path, count: int = 3, extra: str = "") -> None:
-        """`extra`: TOML for every server's configuration, such as "[raft]\\nelection_ms = 500"."""
+        """`extra` is TOML for the configuration of every server."""
         self.directory = directory
         self.settings = tomllib.loads(extra)
-        self.settings.setdefault("storage", {}).setdefault(
-            "reserve_mib", 1
-        )  # files of many clusters are kept for a while
+        # pytest keeps the files of many clusters, so they reserve little disk space.
+        self.settings.setdefault("storage", {}).setdefault("reserve_mib", 1)
         self._held = contextlib.ExitStack()
         ports = self.new_ports(2 * count)
         self.servers = [
@@ -112,17 +161,22 @@ class ServerCluster:
         self.configure()
 
     def new_ports(self, count: int) -> list[int]:
-        """Nobody else gets them while the cluster lives."""
+        """Reserve ports until the cluster is closed."""
         return [hold_port(self._held) for _ in range(count)]
 
-    def configure(self, **more: Any) -> None:
-        """Write every server's file. `more`: settings beside those given at construction."""
+    def configure(self, **settings: Any) -> None:
+        """Write the configuration of every server, with these additional settings."""
         for server in self.servers:
-            server.configure(self.name, {"servers": self.entries} | self.settings | more)
+            server.configure(self.name, {"servers": self.entries} | self.settings | settings)
 
     @property
     def entries(self) -> list[dict[str, str]]:
         return [server.entry for server in self.servers]
+
+    @property
+    def seeds(self) -> list[tuple[str, str]]:
+        """The client address and the public key of each server."""
+        return [(server.client_address, server.public_key) for server in self.servers]
 
     def __enter__(self) -> "ServerCluster":
         return self
@@ -134,22 +188,22 @@ class ServerCluster:
         self._held.close()
         if exception[0] is not None:
             for server in self.servers:
-                print(f"--- log of {server.name}, its end ---\n{server.log[-4000:]}", file=sys.stderr)
+                print(f"--- end of the log of {server.name} ---\n{server.log[-4000:]}", file=sys.stderr)
 
     def start(self, **options: Any) -> None:
         for server in self.servers:
             server.start(**options)
 
     def bootstrap(self, **options: Any) -> None:
-        """Start everything and found the cluster on the first server. Afterwards all have heard of it."""
+        """Start all servers, bootstrap at the first, and wait until all know the cluster id."""
         self.start(**options)
         with self.client(only=self.servers[0]) as client:
             client.request(BootstrapRequest(), timeout=TIMEOUT_S)
         self.leader()
-        wait_for(lambda: all((self.info(each) or {}).get("cluster_id") for each in self.servers), "all to hear of it")
+        wait_for(lambda: all((self.info(each) or {}).get("cluster_id") for each in self.servers), "the cluster id")
 
     def join(self, name: str) -> ServerProcess:
-        """A new server, configured to join and started; `add-peer` is still to come."""
+        """Start a new server that is configured to join. The caller must still add it as a peer."""
         server = ServerProcess(self.directory / name, name, *self.new_ports(2))
         member = self.servers[0]
         join = {"address": member.client_address, "public_key": member.public_key}
@@ -159,35 +213,37 @@ class ServerCluster:
         return server
 
     def client(self, only: ServerProcess | None = None, timeout: float = TIMEOUT_S, token: str = "") -> Client:
-        """`timeout`: less only where a request is to fail."""
-        return Client([one.address for one in ([only] if only else self.servers)], timeout=timeout, token=token)
+        return Client([server.address for server in ([only] if only else self.servers)], timeout=timeout, token=token)
 
     def info(self, server: ServerProcess, token: str = "", timeout: float = 2.0) -> dict[str, Any] | None:
-        """The server's own figures; None while it does not answer."""
-        answer = ask_once(server, InfoRequest(), token, timeout)
-        return dict(answer.figures) if isinstance(answer, Info) else None
+        """Return the server's metrics, or None if it does not respond."""
+        reply = request_once(server, InfoRequest(), token, timeout)
+        return dict(reply.figures) if isinstance(reply, Info) else None
+
+    def metrics(self, server: ServerProcess, token: str = "") -> dict[str, Any]:
+        """Wait until the server responds, and return its metrics."""
+        return wait_for(lambda: self.info(server, token), f"the metrics of {server.name}")
 
     def leader(self, token: str = "") -> ServerProcess:
-        """Wait until one leads, and say which."""
+        """Wait for a leader, and return it."""
 
-        def found() -> ServerProcess | None:
+        def find_leader() -> ServerProcess | None:
             for server in self.servers:
                 if server.running and (metrics := self.info(server, token)) and metrics["role"] == "leader":
                     return server
             return None
 
-        return wait_for(found, "a leader")
+        return wait_for(find_leader, "a leader")
 
     @property
     def environment(self) -> dict[str, str]:
-        """For programs that find the cluster by themselves."""
+        """The environment for coordctl and other programs that use this cluster."""
         servers = ",".join(server.address for server in self.servers)
         return clean_environment(
             self.directory, COORD_SERVERS=servers, COORD_TIMEOUT_S=f"{TIMEOUT_S:g}", PYTHONUNBUFFERED="1"
         )
 
     def followers(self) -> list[ServerProcess]:
-        """The running servers that do not lead."""
         leader = self.leader()
         return [server for server in self.servers if server.running and server is not leader]
 
@@ -195,41 +251,68 @@ class ServerCluster:
         return next(server for server in self.servers if server.name == name)
 
     def operate(self, body: Body, token: str = "") -> Ok:
-        """An operator's request, begun again when an election came between: then it may have been done already."""
-        begun_again = False
+        """Send an operator's request, and retry it across elections.
+
+        After a retry, a conflict or "not found" counts as success, since an earlier attempt may have taken effect.
+        """
+        is_retry = False
 
         def attempt() -> Ok | None:
-            nonlocal begun_again
+            nonlocal is_retry
             with self.client(token=token) as client:
                 try:
-                    answer = client.request(body, timeout=10.0)
-                except FOR_NOW:
-                    begun_again = True
+                    reply = client.request(body, timeout=10.0)
+                except TRANSIENT_ERRORS:
+                    is_retry = True
                     return None
                 except ConflictError as error:
                     if "healthy voters" in str(error) or "has not said hello" in str(error):
-                        return None  # a leader that was just elected has not heard everybody yet, nor a server that just starts
-                    if begun_again:
+                        return None  # the leader or the server has only just started
+                    if is_retry:
                         return Ok(0, str(error))
                     raise
                 except NotFoundError as error:
-                    if begun_again:
+                    if is_retry:
                         return Ok(0, error.text)
                     raise
-            assert isinstance(answer, Ok)
-            return answer
+            assert isinstance(reply, Ok)
+            return reply
 
-        return wait_for(attempt, f"an answer to {body}")
+        return wait_for(attempt, f"a reply to {body}")
 
     def members(self) -> dict[str, ServerInfo]:
-        """Name → member, as the cluster's present leader tells it."""
+        """Return the leader's list of members, by name."""
         with self.client(only=self.leader()) as client:
-            answer = client.request(ServersRequest())
-        assert isinstance(answer, Servers)
-        return {member.id.partition("#")[0]: member for member in answer.servers}
+            reply = client.request(ServersRequest())
+        assert isinstance(reply, Servers)
+        return {member.id.partition("#")[0]: member for member in reply.servers}
 
-    def whole(self) -> ServerProcess:
-        """Wait until every server has applied what is committed now, also while clients write; the leader."""
+    def is_voter(self, server: ServerProcess) -> bool:
+        member = self.members().get(server.name)
+        return member is not None and member.voter and member.public_key == server.public_key
+
+    def make_leader(self, server: ServerProcess) -> None:
+        def has_taken_over() -> bool:
+            if self.leader() is server:
+                return True
+            with contextlib.suppress(ConflictError):  # it was elected meanwhile
+                self.operate(TransferRequest(server.name))
+            return self.leader() is server
+
+        wait_for(has_taken_over, f"{server.name} to lead")
+
+    def wait_for_feature_level(self, level: int = levels.SUPPORTED) -> None:
+        wait_for(lambda: (self.info(self.leader()) or {}).get("feature_level", 0) >= level, f"feature level {level}")
+
+    def read_all(self, prefix: str = "") -> tuple[KvPair, ...]:
+        with self.client() as client:
+            return client.kv_list(prefix, consistency="consistent")
+
+    def assert_equal_states(self) -> None:
+        assert len({metrics["state_digest"] for metrics in self.converged()}) == 1, "the servers' states differ"
+
+    def wait_until_caught_up(self) -> ServerProcess:
+        """Wait until every server has applied the leader's commit index, and return the leader. Writes may continue."""
 
         def attempt() -> ServerProcess | None:
             leader = self.leader()
@@ -242,10 +325,10 @@ class ServerCluster:
                     return None
             return leader
 
-        return wait_for(attempt, "a whole cluster")
+        return wait_for(attempt, "all servers to catch up")
 
     def converged(self, token: str = "") -> list[dict[str, Any]]:
-        """Wait until all running servers have applied the same index, and give their figures."""
+        """Wait until all running servers have applied the same index, and return their metrics."""
 
         def equal() -> list[dict[str, Any]] | None:
             metrics = [self.info(server, token) for server in self.servers if server.running]
@@ -258,16 +341,15 @@ class ServerCluster:
 
 
 def open_dealer(context: Context, server: LocalServer, queue: int, address: str = "") -> Socket:
-    """`address`: another one that leads to the server."""
+    """Connect to the server, at `address` if that is given."""
     dealer = open_socket(context, zmq.DEALER, queue=queue)
     secure_client(dealer, server.public_key, generate())
     dealer.connect(endpoint(dealer, address or server.client_address))
     return dealer
 
 
-def ask_once(server: LocalServer, body: Body, token: str, timeout: float) -> ReplyBody | None:
-    """None if no answer comes in time, or the server ends. Takes half the processor time of a `Client`, which has a thread and
-    asks for servers."""
+def request_once(server: LocalServer, body: Body, token: str, timeout: float) -> ReplyBody | None:
+    """Send one request, and return the reply, or None on a timeout. This takes half the CPU time of a new `Client`."""
     context = open_context()
     try:
         dealer = open_dealer(context, server, queue=1)
@@ -276,16 +358,16 @@ def ask_once(server: LocalServer, body: Body, token: str, timeout: float) -> Rep
             return None
         dealer.send(encode_request(Request(PROTOCOL_VERSION, 1, token, milliseconds, body)), zmq.NOBLOCK)
         return decode_reply(dealer.recv()).body if dealer.poll(milliseconds) else None
-    except zmq.Again:  # the connection was lost between two lines
+    except zmq.Again:  # the connection was lost after the poll
         return None
     finally:
         close_context(context)
 
 
-class Straight:
-    """A connection to one server and no other, without a client's cleverness: each answer as it comes.
+class DirectConnection:
+    """A connection to one server, without the retries and redirects of a `Client`.
 
-    What it sends to a stopped server waits there until the server goes on.
+    Requests to a paused server are queued until it resumes.
     """
 
     def __init__(self, server: LocalServer, address: str = "") -> None:
@@ -294,32 +376,32 @@ class Straight:
         self._last = 0
         wait_for(lambda: writable(self._dealer) or not server.running, f"a connection to {server.name}")
 
-    def __enter__(self) -> "Straight":
+    def __enter__(self) -> "DirectConnection":
         return self
 
     def __exit__(self, *exception: object) -> None:
         close_context(self._context)
 
     def send(self, body: Body, budget: float = TIMEOUT_S) -> int:
-        """The request's number."""
+        """Send a request, and return its id."""
         self._last += 1
         frame = encode_request(Request(PROTOCOL_VERSION, self._last, "", int(budget * 1000), body))
         self._dealer.send(frame, zmq.NOBLOCK)
         return self._last
 
-    def answers(self, count: int, given_up: Callable[[], bool] = lambda: False) -> dict[int, ReplyBody]:
-        """Wait for so many, by number; for less only if given up."""
-        found: dict[int, ReplyBody] = {}
+    def replies(self, count: int, given_up: Callable[[], bool] = lambda: False) -> dict[int, ReplyBody]:
+        """Wait until `count` replies have arrived or `given_up` returns true, and return the replies by request id."""
+        replies: dict[int, ReplyBody] = {}
 
         def complete() -> bool:
             while self._dealer.poll(0):
                 reply = decode_reply(self._dealer.recv())
-                found[reply.id] = reply.body
-            return len(found) >= count or given_up()
+                replies[reply.id] = reply.body
+            return len(replies) >= count or given_up()
 
-        wait_for(complete, f"{count} answers")
-        return found
+        wait_for(complete, f"{count} replies")
+        return replies
 
     def ask(self, body: Body, budget: float = TIMEOUT_S) -> ReplyBody:
         number = self.send(body, budget)
-        return self.answers(1)[number]
+        return self.replies(1)[number]

@@ -1,4 +1,4 @@
-"""Clusters that the tests of this folder share in shape, not in life: each test has its own."""
+"""Fixtures for end-to-end tests."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,14 +11,14 @@ from tests.e2e.systemd import installed
 
 @pytest.fixture(scope="session")
 def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """For `installed_hosts`: what is installed once."""
+    """Install coordd once, as a file system layer for `installed_hosts`."""
     with installed.programs(tmp_path_factory.mktemp("programs") / "installed") as layer:
         yield layer
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
-    """Three servers, founded."""
+    """Yield a new, bootstrapped cluster of three servers."""
     with ServerCluster(tmp_path / "cluster") as servers:
         servers.bootstrap()
         yield servers

@@ -1,12 +1,7 @@
-"""Clients that write under all circumstances and keep book, and what their books must agree with afterwards.
+"""Concurrent writers that record the outcome of each write, and a checker for their records.
 
-A writer has keys of its own and one write under way, so it knows what its keys may hold:
-
-- `Putter` overwrites one key, and makes a new one each time too.
-- `Chainer` puts a number behind the numbers that its key holds, by compare-and-set. What the key holds in the end is the
-  history of all that took effect.
-
-Books are judged by `violations`, which is pure but for reading the keys it is given.
+Each writer has its own keys and one write in flight, so it knows which values its keys may have. `violations`
+compares these records with the final keys.
 """
 
 import threading
@@ -16,34 +11,41 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from coordd.client import Client
-from coordd.errors import BusyError, CoorddError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError
+from coordd.errors import CoorddError
 from coordd.messages.query import KvPair
+from tests.support.waiting import TIMEOUT_S, wait_for
 
-_NO_EFFECT = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
 PAUSE_SECONDS = 0.01
-"""Between two writes of one writer: with eight of them some are always under way, and the processor is left to others."""
+"""The delay between writes. Eight writers then keep some write in flight without saturating the CPU."""
 _CHAIN_LENGTH = 150
 
 
 @dataclass
-class Book:
-    """What one writer was told about one key. Numbers are those it wrote."""
+class WriteRecord:
+    """The outcomes of the writes to one key. Each write is identified by the number that it wrote."""
 
     acknowledged: list[int] = field(default_factory=list)
     unknown: list[int] = field(default_factory=list)
     refused: list[int] = field(default_factory=list)
-    """Answered with ok=False."""
+    """Writes whose reply had ok=False."""
     chained: bool = False
-    wrong: list[str] = field(default_factory=list)
-    """What the answers themselves said that can't be."""
+    violations: list[str] = field(default_factory=list)
+    """Violations that a reply alone has shown."""
+
+    def record_failure(self, number: int, error: CoorddError) -> None:
+        """Record a write with an unknown outcome, and raise the error unless it is transient."""
+        if not error.retryable:
+            raise error
+        if error.may_have_taken_effect:
+            self.unknown.append(number)
 
 
 class _Writer(threading.Thread):
     def __init__(self, name: str, servers: list[tuple[str, str]], pause: float) -> None:
         super().__init__(name=name, daemon=True)
-        self.books: dict[str, Book] = {}
+        self.records: dict[str, WriteRecord] = {}
         self.moments: list[float] = []
-        """When each acknowledgement came, by the monotonic clock."""
+        """The monotonic time of each acknowledgement."""
         self.failure: Exception | None = None
         self._servers = servers
         self._pause = pause
@@ -52,7 +54,7 @@ class _Writer(threading.Thread):
 
     @property
     def count(self) -> int:
-        """Acknowledged writes."""
+        """The number of acknowledged writes."""
         return len(self.moments)
 
     def finish(self) -> None:
@@ -75,7 +77,7 @@ class _Writer(threading.Thread):
 
 
 class Putter(_Writer):
-    """See the module."""
+    """Alternates between overwriting one key and creating a new key."""
 
     def __init__(self, name: str, servers: list[tuple[str, str]], pause: float, size: int = 0) -> None:
         super().__init__(name, servers, pause)
@@ -85,59 +87,56 @@ class Putter(_Writer):
         number = self._next()
         again = f"{self.name}/again"
         for key in (again, f"{self.name}/new/{number}"):
-            book = self.books.setdefault(key, Book())
+            record = self.records.setdefault(key, WriteRecord())
             try:
                 done = client.kv_put(key, b"%*d" % (self._size if key == again else 0, number))
-            except OutcomeUnknownError:
-                book.unknown.append(number)
-            except _NO_EFFECT:
-                continue
+            except CoorddError as error:
+                record.record_failure(number, error)
             else:
-                book.acknowledged.append(number)
+                record.acknowledged.append(number)
                 self.moments.append(time.monotonic())
                 if not done.ok:
-                    book.wrong.append(f"put {number} without a condition was refused")
+                    record.violations.append(f"put {number} without a condition was refused")
 
 
 class Chainer(_Writer):
-    """See the module."""
+    """Appends a number to a key by compare-and-swap, so that the value lists every write that took effect."""
 
     def __init__(self, name: str, servers: list[tuple[str, str]], pause: float) -> None:
         super().__init__(name, servers, pause)
         self._chain = 0
         self._held: list[int] = []
         self._index = 0
-        self._sure = True
-        """No earlier write can still change what the key holds."""
+        self._is_certain = True
+        """Whether no earlier write can still change the key."""
 
     def write(self, client: Client) -> None:
-        if len(self._held) >= _CHAIN_LENGTH and self._sure:
+        if len(self._held) >= _CHAIN_LENGTH and self._is_certain:
             self._chain, self._held, self._index = self._chain + 1, [], 0
         key = f"{self.name}/chain/{self._chain}"
-        book = self.books.setdefault(key, Book(chained=True))
+        record = self.records.setdefault(key, WriteRecord(chained=True))
         number = self._next()
         value = [*self._held, number]
         try:
             done = client.kv_put(key, _text(value), cas=self._index)
-        except OutcomeUnknownError:
-            book.unknown.append(number)
-            self._sure = False
-            self._look(client, key)
-        except _NO_EFFECT:
-            return
+        except CoorddError as error:
+            record.record_failure(number, error)
+            if error.may_have_taken_effect:
+                self._is_certain = False
+                self._reload(client, key)
         else:
             if done.ok:
-                book.acknowledged.append(number)
+                record.acknowledged.append(number)
                 self.moments.append(time.monotonic())
-                self._held, self._index, self._sure = value, done.index, True
+                self._held, self._index, self._is_certain = value, done.index, True
                 return
-            book.refused.append(number)
-            if self._sure:
-                book.wrong.append(f"compare-and-set {number} was refused though nobody else writes the key")
-            self._look(client, key)
+            record.refused.append(number)
+            if self._is_certain:
+                record.violations.append(f"compare-and-set {number} was refused though nobody else writes the key")
+            self._reload(client, key)
 
-    def _look(self, client: Client, key: str) -> None:
-        """Learn what the key holds. Only the next success makes sure that nothing older comes behind it."""
+    def _reload(self, client: Client, key: str) -> None:
+        """Read the key's value. A write with an unknown outcome may still follow, until the next write succeeds."""
         while not self._ending.is_set():
             try:
                 pair = client.kv_get(key)
@@ -148,7 +147,7 @@ class Chainer(_Writer):
 
 
 class Writers:
-    """Some of each kind, at work from `start` to `finish`, on keys that begin with `prefix`."""
+    """Writers of both kinds, on keys under `prefix`."""
 
     def __init__(
         self,
@@ -158,7 +157,7 @@ class Writers:
         pause: float = PAUSE_SECONDS,
         size: int = 0,
     ) -> None:
-        """`size`: bytes of the values that are written again and again."""
+        """Create `each` writers of each kind. `size` is the length of the values that are overwritten."""
         self._all: list[_Writer] = [Putter(f"{prefix}putter-{n}", servers, pause, size) for n in range(each)]
         self._all += [Chainer(f"{prefix}chainer-{n}", servers, pause) for n in range(each)]
 
@@ -168,69 +167,73 @@ class Writers:
 
     @property
     def count(self) -> int:
-        """Acknowledged writes of all."""
+        """The total number of acknowledged writes."""
         return sum(writer.count for writer in self._all)
 
+    def wait_for_progress(self, count: int = 50, timeout_s: float = TIMEOUT_S) -> None:
+        target = self.count + count
+        wait_for(lambda: self.count >= target, "acknowledged writes", timeout_s=timeout_s)
+
     def moments(self, since: float) -> dict[str, list[float]]:
-        """When each writer's acknowledgements came, from then on."""
+        """Return the times of each writer's acknowledgements after `since`."""
         return {writer.name: writer.moments[bisect_left(writer.moments, since) :] for writer in self._all}
 
     def stop(self) -> None:
-        """End them, whatever they were doing came to."""
+        """Stop the writers, and ignore their errors."""
         for writer in self._all:
             writer.finish()
         for writer in self._all:
             writer.join(120)
             assert not writer.is_alive(), f"{writer.name} hangs"
 
-    def finish(self) -> dict[str, Book]:
-        """Stop them, and give back all their books by key. Raises: what a writer did not expect."""
+    def finish(self) -> dict[str, WriteRecord]:
+        """Stop the writers, raise any unexpected error, and return the records by key."""
         self.stop()
         for writer in self._all:
             if writer.failure is not None:
                 raise writer.failure
-        return {key: book for writer in self._all for key, book in writer.books.items()}
+        return {key: record for writer in self._all for key, record in writer.records.items()}
 
 
-def violations(books: Mapping[str, Book], pairs: Iterable[KvPair]) -> list[str]:
-    """What can't be, if each acknowledged write is there and each took effect at most once."""
-    found = {pair.key: pair for pair in pairs}
-    wrong = [f"{key} was never written" for key in found if key not in books]
-    for key, book in books.items():
-        wrong += [f"{key}: {text}" for text in book.wrong]
-        wrong += [f"{key}: {text}" for text in _of_key(book, found.get(key))]
-    return wrong
+def violations(records: Mapping[str, WriteRecord], pairs: Iterable[KvPair]) -> list[str]:
+    """Return the violations of the guarantee that each acknowledged write is durable and took effect exactly once."""
+    stored = {pair.key: pair for pair in pairs}
+    problems = [f"{key} was never written" for key in stored if key not in records]
+    for key, record in records.items():
+        problems += [f"{key}: {text}" for text in record.violations]
+        problems += [f"{key}: {text}" for text in _key_violations(record, stored.get(key))]
+    return problems
 
 
-def _of_key(book: Book, pair: KvPair | None) -> list[str]:
+def _key_violations(record: WriteRecord, pair: KvPair | None) -> list[str]:
     if pair is None:
-        return [f"{len(book.acknowledged)} acknowledged writes are lost"] if book.acknowledged else []
-    wrong = []
-    minimum, maximum = len(book.acknowledged), len(book.acknowledged) + len(book.unknown)
+        return [f"{len(record.acknowledged)} acknowledged writes are lost"] if record.acknowledged else []
+    problems = []
+    minimum, maximum = len(record.acknowledged), len(record.acknowledged) + len(record.unknown)
     if not minimum <= pair.version <= maximum:
-        wrong.append(
+        problems.append(
             f"changed {pair.version} times, {minimum} writes were acknowledged and {maximum - minimum} are unknown"
         )
-    if book.chained:
-        return wrong + _of_chain(book, _numbers(pair.value), pair.version)
-    last = book.acknowledged[-1] if book.acknowledged else 0
-    allowed = {last, *(number for number in book.unknown if number > last)}
+    if record.chained:
+        return problems + _chain_violations(record, _numbers(pair.value), pair.version)
+    last = record.acknowledged[-1] if record.acknowledged else 0
+    allowed = {last, *(number for number in record.unknown if number > last)}
     if int(pair.value) not in allowed:
-        wrong.append(f"holds {int(pair.value)}, allowed are {sorted(allowed)}")
-    return wrong
+        problems.append(f"holds {int(pair.value)}, allowed are {sorted(allowed)}")
+    return problems
 
 
-def _of_chain(book: Book, held: list[int], version: int) -> list[str]:
-    wrong = []
-    if lost := set(book.acknowledged) - set(held):
-        wrong.append(f"acknowledged, but not there: {sorted(lost)}")
-    if told := set(book.refused) & set(held):
-        wrong.append(f"reported as failed, but there: {sorted(told)}")
-    if surplus := set(held) - {*book.acknowledged, *book.unknown, *book.refused}:
-        wrong.append(f"there, but had no effect: {sorted(surplus)}")
-    if held != sorted(set(held)) or len(held) != version:
-        wrong.append(f"changed {version} times, in the order {held}")
-    return wrong
+def _chain_violations(record: WriteRecord, stored: list[int], version: int) -> list[str]:
+    problems = []
+    if lost := set(record.acknowledged) - set(stored):
+        problems.append(f"acknowledged, but not there: {sorted(lost)}")
+    if refused := set(record.refused) & set(stored):
+        problems.append(f"reported as failed, but there: {sorted(refused)}")
+    if surplus := set(stored) - {*record.acknowledged, *record.unknown, *record.refused}:
+        problems.append(f"there, but had no effect: {sorted(surplus)}")
+    if stored != sorted(set(stored)) or len(stored) != version:
+        problems.append(f"changed {version} times, in the order {stored}")
+    return problems
 
 
 def _text(numbers: list[int]) -> bytes:

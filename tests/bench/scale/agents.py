@@ -95,7 +95,7 @@ class Loop:
                 handler()
 
 
-class Agent:
+class SimulatedAgent:
     def __init__(self, loop: Loop, number: int, seeds: Mapping[str, str], has_token: bool, fleet_size: int) -> None:
         """Connect to the servers. `fleet_size` is what an agent that has run for long would know."""
         self.number = number

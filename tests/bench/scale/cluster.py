@@ -58,7 +58,7 @@ class Cost:
         return max(self.cpu.values()) / self.seconds
 
 
-class Cluster(contextlib.ExitStack):
+class MeasuredCluster(contextlib.ExitStack):
     """Servers with default settings. All processes exit with the block."""
 
     def __init__(self, count: int = 1, slowdown: float | None = None) -> None:
@@ -73,7 +73,7 @@ class Cluster(contextlib.ExitStack):
         self._agent: LocalAgent | None = None
         self._client: AsyncClient | None = None
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> "MeasuredCluster":
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
             self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="scale-")))

@@ -14,9 +14,9 @@ from typing import Any
 from coordd.messages.query import ServiceHealth
 from coordd.processes.children import wait_for
 from tests.bench.scale import hosts
-from tests.bench.scale.agents import Agent, Loop, skip_entries_of_deltas
+from tests.bench.scale.agents import Loop, SimulatedAgent, skip_entries_of_deltas
 from tests.bench.scale.clock import SharedClock
-from tests.bench.scale.cluster import Cluster
+from tests.bench.scale.cluster import MeasuredCluster
 
 _DESCRIPTORS_PER_CONNECTION = 5
 _MAX_AGENTS_PER_WORKER = 2_500
@@ -29,7 +29,7 @@ class Worker:
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        self._agents: list[Agent] = []
+        self._agents: list[SimulatedAgent] = []
 
     def serve(self, pipe: Connection) -> None:
         def handle() -> None:
@@ -43,13 +43,13 @@ class Worker:
 
     def connect(self, numbers: range, seeds: Mapping[str, str], has_tokens: bool, fleet_size: int) -> None:
         def connect_agent(number: int) -> None:
-            self._agents.append(Agent(self._loop, number, seeds, has_tokens, fleet_size))
+            self._agents.append(SimulatedAgent(self._loop, number, seeds, has_tokens, fleet_size))
 
         for number in numbers:
             self._loop.call_at(self._loop.now() + number / _CONNECTS_PER_SECOND, partial(connect_agent, number))
 
     def start(self, heartbeats: bool, seconds: float) -> None:
-        def start_agent(agent: Agent) -> None:
+        def start_agent(agent: SimulatedAgent) -> None:
             agent.follow_acl_changes()
             if heartbeats:
                 agent.send_heartbeats()
@@ -57,7 +57,7 @@ class Worker:
         self._spread(seconds, start_agent)
 
     def start_periodic_requests(self, seconds: float) -> None:
-        self._spread(seconds, Agent.start_periodic_requests)
+        self._spread(seconds, SimulatedAgent.start_periodic_requests)
 
     def subscribe(self, services: Mapping[int, list[str]], seconds: float) -> None:
         """Subscribe each agent to the services listed for its number."""
@@ -66,7 +66,7 @@ class Worker:
     def deploy(self, seconds: float) -> None:
         """Restart the shared service on every host: its check is critical for a second."""
 
-        def restart(agent: Agent) -> None:
+        def restart(agent: SimulatedAgent) -> None:
             agent.write(hosts.registration(agent.number, [hosts.SHARED_SERVICE], "critical"))
             recovery = hosts.registration(agent.number, [hosts.SHARED_SERVICE])
             self._loop.call_at(self._loop.now() + 1.0, partial(agent.write, recovery))
@@ -74,10 +74,10 @@ class Worker:
         self._spread(seconds, restart)
 
     def postpone_keepalives(self) -> None:
-        self._spread(0.0, Agent.postpone_keepalives)
+        self._spread(0.0, SimulatedAgent.postpone_keepalives)
 
     def reconnect(self) -> None:
-        self._spread(0.0, Agent.reconnect)
+        self._spread(0.0, SimulatedAgent.reconnect)
 
     def lose_third(self) -> None:
         for agent in self._agents:
@@ -107,7 +107,7 @@ class Worker:
     def count_by_server(self) -> Counter[str]:
         return Counter(agent.server for agent in self._agents)
 
-    def _spread(self, seconds: float, action: Callable[[Agent], object]) -> None:
+    def _spread(self, seconds: float, action: Callable[[SimulatedAgent], object]) -> None:
         for agent in self._agents:
             self._loop.call_at(self._loop.now() + random.uniform(0, seconds), partial(action, agent))
 
@@ -121,7 +121,7 @@ def _run_worker(pipe: Connection, clock: Path, worker: int | None, descriptors: 
 class Fleet:
     """Agents for the hosts 0 to `size` - 1. Without `heartbeats`, they only subscribe."""
 
-    def __init__(self, cluster: Cluster, size: int, *, heartbeats: bool = True) -> None:
+    def __init__(self, cluster: MeasuredCluster, size: int, *, heartbeats: bool = True) -> None:
         self.size = size
         self._cluster = cluster
         self._heartbeats = False

@@ -11,7 +11,7 @@ from coordd.processes.children import wait_for
 from coordd.server.leader.detection import heartbeat_interval
 from coordd.server.settings import ClientSettings
 from tests.bench.scale import hosts, server
-from tests.bench.scale.cluster import Cluster, Cost
+from tests.bench.scale.cluster import Cost, MeasuredCluster
 from tests.bench.scale.fleet import Fleet, Worker
 from tests.bench.scale.report import TARGET_FLEET, Row, Sizes, ms, size
 
@@ -21,7 +21,7 @@ _WRITES_PER_SECOND = 600
 _TOKENS = 20
 
 
-def _start_fleet(cluster: Cluster, agents: int, services: int, *, shared: bool = False) -> Fleet:
+def _start_fleet(cluster: MeasuredCluster, agents: int, services: int, *, shared: bool = False) -> Fleet:
     """Start agents that have a token, register `services` services each and watch as many. With
     `shared`, every host also runs the shared service."""
     names = [f"service-{number}" for number in range(max(services, agents * services // _INSTANCES_PER_SERVICE))]
@@ -51,7 +51,7 @@ def _speed(cost: Cost) -> str:
 def idle(sizes: Sizes) -> Iterator[Row]:
     """An idle fleet with a token for each agent, on three servers of which one is lost."""
     agents = sizes.idle_agents
-    with Cluster(3, sizes.slowdown) as cluster:
+    with MeasuredCluster(3, sizes.slowdown) as cluster:
         leader = cluster.leader()
         next(other for other in cluster.servers if other is not leader).kill()
         with cluster.measure() as empty:
@@ -100,7 +100,7 @@ def token(sizes: Sizes) -> Iterator[Row]:
 
 
 def _token_cost(agents: int) -> float:
-    with Cluster() as cluster:
+    with MeasuredCluster() as cluster:
         cluster.enable_acls()
         cluster.write(map(hosts.agent_token, range(agents)))
         fleet = Fleet(cluster, agents, heartbeats=False)
@@ -116,7 +116,7 @@ def _token_cost(agents: int) -> float:
 class _Scenarios:
     """One fleet that goes through several failures."""
 
-    def __init__(self, cluster: Cluster, sizes: Sizes) -> None:
+    def __init__(self, cluster: MeasuredCluster, sizes: Sizes) -> None:
         self._cluster, self._seconds = cluster, sizes.seconds
         self._fleet = _start_fleet(cluster, sizes.scenario_agents, services=4, shared=True)
         self._lost = 0
@@ -208,5 +208,5 @@ def _describe(cost: Cost) -> str:
 
 def scenarios(sizes: Sizes) -> Iterator[Row]:
     """Overload the servers, kill the leader, reconnect all agents, deploy everywhere, lose hosts."""
-    with Cluster(3, sizes.slowdown) as cluster:
+    with MeasuredCluster(3, sizes.slowdown) as cluster:
         yield from _Scenarios(cluster, sizes).rows()

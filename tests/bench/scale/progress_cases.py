@@ -23,7 +23,7 @@ from coordd.messages.node_check import NODE_CHECK
 from coordd.processes.children import wait_for
 from coordd.testing.programs import LocalAgent
 from tests.bench.scale import hosts
-from tests.bench.scale.cluster import TIMEOUT, Cluster
+from tests.bench.scale.cluster import TIMEOUT, MeasuredCluster
 from tests.bench.scale.report import Row, Sizes, ms
 from tests.bench.scale.server import Counter
 
@@ -44,7 +44,7 @@ def _instance(host: int, tag: str, first_check: str = "memory") -> Register:
 
 
 @contextlib.contextmanager
-def _deploying(cluster: Cluster, numbers: range) -> Iterator[Callable[[], float]]:
+def _deploying(cluster: MeasuredCluster, numbers: range) -> Iterator[Callable[[], float]]:
     """Give these hosts new tags in turn during the block. Yield a function for the achieved rate."""
     stop, sequence, started, done = Event(), itertools.count(), time.monotonic(), [0]
 
@@ -84,7 +84,7 @@ def _seconds_until(agent: LocalAgent, tag: str, *, resolves: bool = True) -> flo
     return time.monotonic() - started
 
 
-def _commit_to_dns(cluster: Cluster, agent: LocalAgent, probes: int) -> list[float]:
+def _commit_to_dns(cluster: MeasuredCluster, agent: LocalAgent, probes: int) -> list[float]:
     delays = []
     for number in range(probes):
         cluster.write([_instance(_PROBE_HOST, f"probe{number}")])
@@ -93,7 +93,7 @@ def _commit_to_dns(cluster: Cluster, agent: LocalAgent, probes: int) -> list[flo
     return delays
 
 
-def _after_pause(cluster: Cluster, agent: LocalAgent) -> float:
+def _after_pause(cluster: MeasuredCluster, agent: LocalAgent) -> float:
     os.kill(agent.pid, signal.SIGSTOP)
     try:
         time.sleep(_PAUSE_SECONDS)
@@ -103,7 +103,7 @@ def _after_pause(cluster: Cluster, agent: LocalAgent) -> float:
     return _seconds_until(agent, "latest")
 
 
-def _snapshots_for_rack(cluster: Cluster, agent: LocalAgent, rack: range) -> int:
+def _snapshots_for_rack(cluster: MeasuredCluster, agent: LocalAgent, rack: range) -> int:
     """Give the rack's nodes a passing `serfHealth`. They send no heartbeats, so the leader fails them."""
     before = cluster.total(Counter.SNAPSHOTS)
     cluster.write(_instance(host, "rack", NODE_CHECK) for host in rack)
@@ -115,7 +115,7 @@ def _snapshots_for_rack(cluster: Cluster, agent: LocalAgent, rack: range) -> int
 def churn(sizes: Sizes) -> Iterator[Row]:
     """DNS follows a large service that keeps changing, after a pause and a failed rack too."""
     rack = range(1, 1 + sizes.instances // 10)
-    with Cluster(3) as cluster:
+    with MeasuredCluster(3) as cluster:
         cluster.write(_instance(host, "first") for host in range(sizes.instances))
         agent = cluster.start_agent()
         _seconds_until(agent, "first")

@@ -8,7 +8,7 @@ import dns.rcode
 
 from coordd.messages.command import CheckStatus
 from tests.bench.scale import hosts
-from tests.bench.scale.cluster import TIMEOUT, Cluster, Cost
+from tests.bench.scale.cluster import TIMEOUT, Cost, MeasuredCluster
 from tests.bench.scale.fleet import Fleet, Worker
 from tests.bench.scale.report import Row, Sizes, ms, size
 
@@ -18,7 +18,7 @@ _OUTPUT_BYTES = 4_000
 
 
 class _WatchedService:
-    def __init__(self, cluster: Cluster, instances: int, watchers: int) -> None:
+    def __init__(self, cluster: MeasuredCluster, instances: int, watchers: int) -> None:
         self._cluster = cluster
         cluster.write(hosts.registration(host, [hosts.SHARED_SERVICE]) for host in range(instances))
         self._fleet = Fleet(cluster, watchers, heartbeats=False)
@@ -33,7 +33,7 @@ class _WatchedService:
 
 
 def _flip_cost(instances: int, watchers: int) -> Cost:
-    with Cluster() as cluster:
+    with MeasuredCluster() as cluster:
         service = _WatchedService(cluster, instances, watchers)
         with cluster.measure() as cost:
             for host in range(_FLIPS):
@@ -62,7 +62,7 @@ def flip(sizes: Sizes) -> Iterator[Row]:
 
 
 def _deployment_cost(instances: int) -> Cost:
-    with Cluster() as cluster:
+    with MeasuredCluster() as cluster:
         service, step = _WatchedService(cluster, instances, _DEPLOYMENT_WATCHERS), instances // 10
         with cluster.measure() as cost:
             for first in range(0, instances, step):
@@ -88,7 +88,7 @@ def deployment(sizes: Sizes) -> Iterator[Row]:
 def large_view(sizes: Sizes) -> Iterator[Row]:
     """A new agent resolves a service whose checks have long outputs."""
     instances = sizes.large_view_instances
-    with Cluster() as cluster:
+    with MeasuredCluster() as cluster:
         services = [hosts.SHARED_SERVICE]
         cluster.write(hosts.registration(host, services, output_bytes=_OUTPUT_BYTES) for host in range(instances))
         port = cluster.start_agent().dns_port

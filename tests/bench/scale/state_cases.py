@@ -16,7 +16,7 @@ from coordd.messages import acl, keyspace
 from coordd.messages.command import AclPutPolicy, Command
 from coordd_agent.etcd.connection import wire
 from tests.bench.scale import hosts
-from tests.bench.scale.cluster import TIMEOUT, Cluster
+from tests.bench.scale.cluster import TIMEOUT, MeasuredCluster
 from tests.bench.scale.fleet import Fleet
 from tests.bench.scale.report import Row, Sizes, ms, size
 from tests.support.ports import own_ports
@@ -44,7 +44,7 @@ def _puts(keys: Iterable[str]) -> Iterator[Command]:
         yield keyspace.KvChange(keyspace.Choice((), tuple(keyspace.Put(key, bytes(_VALUE_BYTES)) for key in batch)))
 
 
-def _add_policies(cluster: Cluster, numbers: range) -> None:
+def _add_policies(cluster: MeasuredCluster, numbers: range) -> None:
     """Add policies, and a token for each."""
     cluster.write(AclPutPolicy(f"p{n}", json.dumps({"key_prefix": {f"app/{n}/": "write"}})) for n in numbers)
     cluster.write(
@@ -53,7 +53,7 @@ def _add_policies(cluster: Cluster, numbers: range) -> None:
     )
 
 
-def _policy_costs(cluster: Cluster, label: str) -> tuple[float, float]:
+def _policy_costs(cluster: MeasuredCluster, label: str) -> tuple[float, float]:
     """Return the CPU time of server and agent to read one policy, and to create one."""
     cluster.http("GET", "/v1/acl/policy/name/p0")
     with cluster.measure() as reading:
@@ -68,7 +68,7 @@ def _policy_costs(cluster: Cluster, label: str) -> tuple[float, float]:
 
 def policies(sizes: Sizes) -> Iterator[Row]:
     """Read and create one policy over HTTP, among few and among many."""
-    with Cluster() as cluster:
+    with MeasuredCluster() as cluster:
         cluster.start_agent()
         cluster.enable_acls()
         _add_policies(cluster, range(100))
@@ -85,7 +85,7 @@ def policies(sizes: Sizes) -> Iterator[Row]:
 
 def progress(sizes: Sizes) -> Iterator[Row]:
     """An etcd progress request after many changes of keys that no watch covers."""
-    with Cluster() as cluster:
+    with MeasuredCluster() as cluster:
         address = f"127.0.0.1:{own_ports(1)[0]}"
         cluster.write([keyspace.SetHistory()])
         cluster.start_agent(etcd={"address": address})
@@ -111,7 +111,7 @@ def progress(sizes: Sizes) -> Iterator[Row]:
         )
 
 
-def _large_request(cluster: Cluster, method: str, path: str) -> Row:
+def _large_request(cluster: MeasuredCluster, method: str, path: str) -> Row:
     with cluster.measure() as cost:
         try:
             outcome = size(len(cluster.http(method, path)))
@@ -122,7 +122,7 @@ def _large_request(cluster: Cluster, method: str, path: str) -> Row:
     return Row(f"longest turn: `{method} {path}`", measured, "30 ms", cost.longest_turn <= 0.03)
 
 
-def _growth(cluster: Cluster, count: int, what: str, add: Callable[[], object]) -> Row:
+def _growth(cluster: MeasuredCluster, count: int, what: str, add: Callable[[], object]) -> Row:
     """Report what each added item costs the server."""
 
     def state_bytes() -> int:
@@ -145,7 +145,7 @@ def _growth(cluster: Cluster, count: int, what: str, add: Callable[[], object]) 
 
 def state(sizes: Sizes) -> Iterator[Row]:
     """The size of instances, keys and watches, and the longest turn for requests that touch them all."""
-    with Cluster() as cluster:
+    with MeasuredCluster() as cluster:
         yield Row("an empty server", size(cluster.memory()))
         services = [hosts.SHARED_SERVICE, "a", "b", "c"]
         registrations = (hosts.registration(host, services) for host in range(sizes.instances))

@@ -114,7 +114,7 @@ async def _repeat(cycles: list[Cycle], seconds: float) -> float:
 
 async def native_locks(cluster: ServerCluster, token: str, seconds: float) -> float:
     """Acquire and release 64 locks, each in its own session, through one client of the library."""
-    servers = [(server.client_address, server.keys.public) for server in cluster.servers]
+    servers = cluster.seeds
     async with AsyncClient(servers, token=token, timeout=60) as client:
 
         async def prepare() -> Cycle:

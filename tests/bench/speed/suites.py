@@ -64,11 +64,13 @@ def native() -> Iterator[Case]:
         for clients in (1, 64, 256):
             with connect(clients) as load:
                 theirs = _target(peer, partial(loads.etcd_puts, clients=clients))
-                yield Case(f"native write, {clients} client{'s' * (clients > 1)}", Target(load.stretch, roles), theirs)
+                yield Case(
+                    f"native write, {clients} client{'s' * (clients > 1)}", Target(load.run_briefly, roles), theirs
+                )
         for consistency in ("default", "stale"):
             with connect(64, consistency) as load:
                 theirs = _target(peer, partial(loads.etcd_ranges, keys=1, serializable=consistency == "stale"))
-                yield Case(f"native {consistency} read, 64 clients", Target(load.stretch, roles), theirs)
+                yield Case(f"native {consistency} read, 64 clients", Target(load.run_briefly, roles), theirs)
         yield Case(
             "native lock and unlock, 64 clients",
             Target(lambda seconds: asyncio.run(loads.native_locks(cluster, management, seconds)), roles),

@@ -17,7 +17,7 @@ from tests.compat.clients.packages import debian_program
 from tests.correctness.etcd_guarantees.activity import COORDD_MINIMUM, MINIMUM, REPLICA_MINIMUM
 from tests.correctness.etcd_guarantees.admin import ADMIN_TOKEN, Admin
 from tests.correctness.etcd_guarantees.network import Network
-from tests.e2e.cluster import ask_once
+from tests.e2e.cluster import request_once
 from tests.e2e.launchers import command_launcher
 from tests.support.ports import own_ports
 
@@ -119,7 +119,7 @@ class Coordd(Target):
         await self.admin.prepare()
 
     def _is_leader(self, index: int) -> bool:
-        reply = ask_once(self._servers[index], InfoRequest(), ADMIN_TOKEN, _STATUS_TIMEOUT_S)
+        reply = request_once(self._servers[index], InfoRequest(), ADMIN_TOKEN, _STATUS_TIMEOUT_S)
         return isinstance(reply, Info) and reply.figures["role"] == "leader"
 
 

@@ -1,1 +1,1 @@
-"""Backups of real clusters, and their restores."""
+"""Tests of backup and restore on real clusters."""

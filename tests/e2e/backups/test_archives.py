@@ -1,4 +1,4 @@
-"""An archive is saved during writes and restored into a running cluster, also while a server dies."""
+"""Tests that an archive saved during writes can be restored into a running cluster while a server dies."""
 
 import io
 import threading
@@ -8,18 +8,18 @@ from coordd.client import Client
 from coordd.client.archives import restore, save
 from coordd.errors import NotFoundError
 from coordd.messages.archive import ArchiveInfo
-from tests.e2e.cluster import FOR_NOW, ServerCluster
+from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, get_value
 from tests.support.waiting import wait_for
 
 
-def packed(cluster: ServerCluster) -> tuple[ArchiveInfo, bytes]:
-    """Begun anew if the leader changes meanwhile."""
+def save_archive(cluster: ServerCluster) -> tuple[ArchiveInfo, bytes]:
+    """Save an archive, and start again if the leader changes."""
 
     def attempt() -> tuple[ArchiveInfo, bytes] | None:
         writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
         try:
             info = client.follow(save(writer))
-        except (NotFoundError, *FOR_NOW):
+        except (NotFoundError, *TRANSIENT_ERRORS):
             return None
         writer.finish(info, out)
         return info, out.getvalue()
@@ -28,7 +28,7 @@ def packed(cluster: ServerCluster) -> tuple[ArchiveInfo, bytes]:
         return wait_for(attempt, "an archive")
 
 
-def test_a_state_saved_during_writes_is_that_of_its_index(cluster: ServerCluster) -> None:
+def test_archive_saved_during_writes_has_the_state_at_its_index(cluster: ServerCluster) -> None:
     stop, written = threading.Event(), []
 
     def write() -> None:
@@ -41,7 +41,7 @@ def test_a_state_saved_during_writes_is_that_of_its_index(cluster: ServerCluster
     writer.start()
     try:
         wait_for(lambda: len(written) > 20, "some writes")
-        info, data = packed(cluster)
+        info, data = save_archive(cluster)
         saved = len(written)
         wait_for(lambda: len(written) > saved + 1, "another write")
     finally:
@@ -56,9 +56,7 @@ def test_a_state_saved_during_writes_is_that_of_its_index(cluster: ServerCluster
         killer.start()
         wait_for(lambda: _restored(client, archive), "a restore")
         killer.join()
-        found = client.kv_get("count")
-        assert found is not None
-        assert found.value == str(expected).encode() * 1000
+        assert get_value(client, "count") == str(expected).encode() * 1000
     victim.start()
     cluster.converged()
 
@@ -66,6 +64,6 @@ def test_a_state_saved_during_writes_is_that_of_its_index(cluster: ServerCluster
 def _restored(client: Client, archive: Archive) -> bool:
     try:
         client.follow(restore(archive.meta.info, archive.chunks()))
-    except (NotFoundError, *FOR_NOW):
+    except (NotFoundError, *TRANSIENT_ERRORS):
         return False
     return True

@@ -1,6 +1,6 @@
-"""Backups of a cluster that is written to while its leader dies, and the log beside them, give the exact state of a moment.
+"""Tests point-in-time restore of a cluster whose leader dies under load.
 
-COORDD_BACKUP_SECONDS: for how long it is written to, 3 by default.
+COORDD_BACKUP_SECONDS sets the duration of the load (default 3).
 """
 
 import io
@@ -23,13 +23,13 @@ from coordd.errors import CoorddError
 from coordd.processes.children import program
 from coordd.state.backups.loading import load
 from coordd.state.machine import Machine
-from tests.e2e.agents import coordctl
-from tests.e2e.cluster import FOR_NOW, ServerCluster
+from tests.e2e.agents import run_coordctl
+from tests.e2e.cluster import ServerCluster, get_value, put
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECONDS = float(os.environ.get("COORDD_BACKUP_SECONDS", "3"))
 APART_SECONDS = 2.5
-"""Twice what a server that stands still between two looks at its clocks can be wrong by unnoticed (`ClockSteps`)."""
+"""Twice the largest clock error that a stalled server can fail to detect (`ClockSteps`)."""
 
 
 def backups(directory: Path) -> list[Path]:
@@ -37,48 +37,32 @@ def backups(directory: Path) -> list[Path]:
 
 
 def keep_writing(cluster: ServerCluster, name: str, written: list[int], ended: threading.Event) -> None:
-    """Keys and a lock, by a registered client."""
     with cluster.client(timeout=5) as client:
         for number in itertools.takewhile(lambda _: not ended.is_set(), itertools.count()):
-            with suppress(CoorddError):  # a lock may be lost, too
+            with suppress(CoorddError):  # includes the loss of the lock
                 written.append(client.kv_put(f"{name}/{number % 200}", b"%d" % number).index)
                 if number % 20 == 0:
                     with client.lock(f"lock-{name}", wait=5):
                         client.kv_put(f"{name}/held", b"%d" % number)
 
 
-def go_on_writing(written: list[int]) -> None:
+def wait_for_writes(written: list[int]) -> None:
     enough, until = len(written) + 50, time.monotonic() + SECONDS / 2
     wait_for(lambda: len(written) > enough and time.monotonic() > until, "writes", timeout_s=SECONDS + TIMEOUT_S)
 
 
-def mark_two(client: Client) -> str:
-    """The time between two writes. They are as far apart as times are exact."""
-    put(client, b"first")
+def write_two_marks(client: Client) -> str:
+    """Write the key `mark` twice, and return a time that is safely between the writes."""
+    put(client, "mark", b"first")
     time.sleep(APART_SECONDS / 2)
     between = datetime.now(UTC).isoformat()
     time.sleep(APART_SECONDS / 2)
-    put(client, b"second")
+    put(client, "mark", b"second")
     return between
 
 
-def put(client: Client, value: bytes) -> None:
-    def done() -> bool:
-        with suppress(*FOR_NOW):
-            client.kv_put("mark", value)
-            return True
-        return False
-
-    wait_for(done, "a write")
-
-
-def ask(cluster: ServerCluster, *arguments: str) -> None:
-    done = coordctl(cluster, *arguments)
-    assert done.returncode == 0, done.stderr
-
-
 @pytest.mark.promised
-def test_the_state_of_a_moment_under_load_while_a_leader_dies(cluster: ServerCluster, tmp_path: Path) -> None:
+def test_point_in_time_restore_is_exact_after_a_leader_dies_under_load(cluster: ServerCluster, tmp_path: Path) -> None:
     directory, ended = tmp_path / "backups", threading.Event()
     directory.mkdir()
     written = list[int]()
@@ -90,14 +74,14 @@ def test_the_state_of_a_moment_under_load_while_a_leader_dies(cluster: ServerClu
             wait_for(lambda: len(backups(directory)) == 1, "the first backup")
             for writer in writers:
                 writer.start()
-            go_on_writing(written)
+            wait_for_writes(written)
             victim = cluster.leader()
             victim.kill()
             with cluster.client() as client:
-                between = mark_two(client)
+                between = write_two_marks(client)
             victim.start()
-            go_on_writing(written)
-            ask(cluster, "backup", "save", "--keep", "9", str(directory))
+            wait_for_writes(written)
+            run_coordctl(cluster, "backup", "save", "--keep", "9", str(directory))
             wait_for(lambda: log_of(backups(directory)[-1]).exists(), "a log beside the second backup")
         finally:
             ended.set()
@@ -105,18 +89,16 @@ def test_the_state_of_a_moment_under_load_while_a_leader_dies(cluster: ServerClu
                 writer.join()
             follower.kill()
     first, last = backups(directory)
-    begun, expected = (read(io.BytesIO(one.read_bytes()), io.BytesIO()) for one in (first, last))
+    base, expected = (read(io.BytesIO(file.read_bytes()), io.BytesIO()) for file in (first, last))
     (work := tmp_path / "work").mkdir()
-    found = state_at(Moment(index=expected.meta.index), first, begun, work, io.BytesIO())
-    assert list(found.chunks()) == list(expected.chunks())
+    replayed = state_at(Moment(index=expected.meta.index), first, base, work, io.BytesIO())
+    assert list(replayed.chunks()) == list(expected.chunks())
     with (
         closing(Machine.open(str(work / "state.db"))) as rolled,
         closing(load(tmp_path / "saved.db", expected.chunks(others=True))) as saved,
     ):
         assert rolled.digests == saved.digests
-    ask(cluster, "backup", "restore", str(directory), "--at", between)
+    run_coordctl(cluster, "backup", "restore", str(directory), "--at", between)
     with cluster.client() as client:
-        mark = client.kv_get("mark")
-    assert mark is not None
-    assert mark.value == b"first"
+        assert get_value(client, "mark") == b"first"
     cluster.converged()

@@ -1,21 +1,19 @@
-"""A backup with access control in a new cluster: the token that restores it is gone afterwards."""
+"""Tests restoring a backup with ACLs into a new cluster, which deletes the token that the restore uses."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.agents import coordctl
+from tests.e2e.agents import run_coordctl
 from tests.e2e.cluster import ServerCluster
 
 
 @pytest.mark.parametrize("secured", [False, True])
-def test_the_past_comes_with_a_backup_whose_tokens_replace_the_present_ones(tmp_path: Path, secured: bool) -> None:
+def test_restore_includes_the_timeline_although_it_replaces_the_tokens(tmp_path: Path, secured: bool) -> None:
     saved, roots = tmp_path / "a.snap", [tmp_path / "first", tmp_path / "second"]
 
     def run(cluster: ServerCluster, root: Path, *arguments: str) -> str:
-        done = coordctl(cluster, *(["--token-file", str(root)] if root.exists() else []), *arguments)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        return run_coordctl(cluster, *(["--token-file", str(root)] if root.exists() else []), *arguments)
 
     with ServerCluster(tmp_path / "lost", count=1) as lost:
         lost.bootstrap()
@@ -27,5 +25,5 @@ def test_the_past_comes_with_a_backup_whose_tokens_replace_the_present_ones(tmp_
         if secured:
             run(new, roots[1], "acl", "bootstrap", "--out", str(roots[1]))
         run(new, roots[1], "backup", "restore", str(saved))
-        happened = run(new, roots[0], "timeline")
-        assert happened.count("leads") == 2, happened
+        timeline = run(new, roots[0], "timeline")
+        assert timeline.count("leads") == 2, timeline

@@ -1,25 +1,23 @@
-"""An agent's token is not in the state that is restored: it was made later."""
+"""Tests an agent whose token was created after the backup that is restored."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.agents import AgentProcess, run_coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 
 @pytest.mark.parametrize("way", ["its join token is in the state", "another join token", "another token"])
-def test_an_agent_that_joined_after_the_backup_comes_back(tmp_path: Path, way: str) -> None:
+def test_agent_that_joined_after_the_backup_rejoins(tmp_path: Path, way: str) -> None:
     with ServerCluster(tmp_path / "cluster", count=1) as cluster:
         cluster.bootstrap()
         root, file, saved = tmp_path / "root", tmp_path / "token", tmp_path / "a.snap"
         by_join = way != "another token"
 
         def run(*arguments: str) -> str:
-            done = coordctl(cluster, *(["--token-file", str(root)] if root.exists() else []), *arguments)
-            assert done.returncode == 0, done.stderr
-            return done.stdout
+            return run_coordctl(cluster, *(["--token-file", str(root)] if root.exists() else []), *arguments)
 
         def make_token() -> None:
             file.unlink(missing_ok=True)
@@ -39,24 +37,22 @@ def test_an_agent_that_joined_after_the_backup_comes_back(tmp_path: Path, way: s
             make_token()
         agent = AgentProcess(cluster, "h1")
 
-        def is_there() -> bool:
+        def is_registered() -> bool:
             with cluster.client(token=root.read_text().strip()) as client:
                 return bool(client.instances("web"))
 
         agent.configure(f'{"join_" if by_join else ""}token_file = "{file}"')
-        try:
+        with agent:
             agent.start()
             agent.register("web")
-            wait_for(is_there, "the service")
+            wait_for(is_registered, "the service")
             run("backup", "restore", str(saved))
             if way != "its join token is in the state":
                 wait_for(lambda: agent.metrics().get("token") == "denied", "the agent to be refused")
                 agent.reload()
-                wait_for(lambda: any(f"to {file}" in event for event in agent.events("warning")), "what is to be done")
+                wait_for(lambda: any(f"to {file}" in event for event in agent.events("warning")), "advice in the log")
                 make_token()
                 if not by_join:
                     agent.reload()
-            wait_for(is_there, "the service to be back")
+            wait_for(is_registered, "the service to be back")
             wait_for(lambda: agent.metrics().get("token") == "valid", "a valid token")
-        finally:
-            agent.kill()

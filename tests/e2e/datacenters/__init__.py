@@ -1,1 +1,1 @@
-"""Joined clusters, with real servers on both sides."""
+"""Tests of joined datacenters, with real servers on both sides."""

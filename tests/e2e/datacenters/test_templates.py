@@ -4,25 +4,25 @@ from pathlib import Path
 
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.testing import Cluster
-from tests.e2e.datacenters.test_datacenters import coordctl, named, soon, there
+from tests.e2e.agents import coordctl_output
+from tests.e2e.datacenters.support import datacenter, get_remote, join, wait_for_remote
 from tests.support.waiting import TIMEOUT_S
 
 
 def test_templates_list_datacenters_and_servers(tmp_path: Path) -> None:
     def render(cluster: Cluster, template: str, *options: str) -> str:
         (tmp_path / "in").write_text(template)
-        return coordctl(cluster, "template", "--once", *options, f"{tmp_path / 'in'}:-")
+        return coordctl_output(cluster, "template", "--once", *options, f"{tmp_path / 'in'}:-")
 
-    with named("dc1") as dc1, named("dc2") as dc2:
-        coordctl(dc1, "datacenter", "invite", "--out", str(tmp_path / "invitation"))
-        coordctl(dc2, "datacenter", "join", str(tmp_path / "invitation"))
+    with datacenter("dc1") as dc1, datacenter("dc2") as dc2:
+        join(dc1, dc2, tmp_path / "invitation")
         server = dc2.servers[0].name
         for cluster in (dc1, dc2):
             with cluster.client(timeout=TIMEOUT_S) as client:
                 client.write(Register(server, "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
                 client.kv_put("a", "1")
         with dc2.client(timeout=TIMEOUT_S) as client:
-            soon(lambda: there(client, "dc1"), b"1")
+            wait_for_remote(lambda: get_remote(client, "dc1"), b"1")
 
         lines = {
             '{{range $dc := datacenters}}{{range service (print "web@" $dc)}}{{$dc}} {{end}}{{end}}': "dc1 dc2 ",

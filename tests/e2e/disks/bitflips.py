@@ -1,11 +1,13 @@
-"""`python -m tests.e2e.disks.bitflips --flips 40`:
-single bits flip in a server's files, and it must never tell a wrong value.
+"""Flip single bits in a server's files, and check that it never returns a wrong value.
 
-For each kind of file so many flips, one at a time, half of them while the server is stopped and half while it runs. Only bits
-that mean something are flipped (`flips.py`); what is asked, and what the words mean, says `injuries.py`. A snapshot is hurt where
-it arrives, in a server that was killed meanwhile, and where it is sent from. Ends with 1 if anything was wrong.
+    python -m tests.e2e.disks.bitflips --flips 40
 
-`--control` flips bits of the state alone, with its check planted off, and ends with 1 if no wrong value was told.
+Each kind of file gets this many flips, one at a time: half while the server is stopped, and half while it runs. Only
+bits in use are flipped (`flips.py`), and `corruption.py` classifies the outcomes. Snapshots are corrupted both at
+the sender and at a receiver that was killed during the transfer. The command exits with 1 if a trial fails.
+
+`--control` disables the state's checksums and corrupts only the state. It exits with 1 if no wrong value is
+returned.
 """
 
 import argparse
@@ -18,8 +20,8 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from tests.e2e.disks.corruption import OUTCOMES, CorruptionHarness, Verdict
 from tests.e2e.disks.flips import allocated, choose, flip
-from tests.e2e.disks.injuries import OUTCOMES, Patient, Verdict
 from tests.support.waiting import wait_for
 
 SETTINGS = """
@@ -31,7 +33,7 @@ trailing_entries = 100
 wal_limit_bytes = 1048576
 state_checkpoint_ms = 200
 """
-"""A log that is cut, so that a lost state has to come from elsewhere, and checkpoints at every moment."""
+"""Frequent compaction, so that a lost state needs a snapshot, and frequent checkpoints."""
 _SNAPSHOTS = """
 [raft]
 compact_after_entries = 50
@@ -51,65 +53,67 @@ KINDS = {
     "identity": "data/identity.json",
     "key": "key",
 }
-"""Kind → path in the server's folder. One more is `snapshot`."""
+"""The path of each kind of file in the server's directory. The kind `snapshot` is handled separately."""
 UNCHECKED = (
     "import coordd.state.machine as machine, coordd.state.file.tables as tables; machine.Machine.verify = lambda self: True; "
     "tables.Table._verified = lambda self, found: (self.row._make(found[:-1]), self._hash(found[:-1]))"
 )
-"""For the victim's process: what the disk made of the state's rows is served."""
-_CUT_OFF = (
+"""Disables the checksums of the state's rows."""
+_DIE_DURING_SNAPSHOT = (
     "import os, signal, coordd.storage.snapshot_store as store; write = store.IncomingSnapshot.write; left = [{chunks}]; "
     "store.IncomingSnapshot.write = lambda self, offset, chunk: (left.append(left.pop() - 1), "
     "os.kill(os.getpid(), signal.SIGKILL) if left[0] < 0 else None, write(self, offset, chunk))[-1]"
 )
-"""The process ends while a snapshot arrives."""
+"""Kills the process while it receives a snapshot."""
 
 
-class NothingToHurtError(Exception):
-    """No byte of the file means anything now."""
+class NoBytesInUseError(Exception):
+    """The file has no bytes in use."""
 
 
 class Campaign:
-    """Flips by chance, and what came of them."""
+    """Runs trials with random bit flips, and counts their outcomes."""
 
-    def __init__(self, patient: Patient, rng: random.Random, told: Callable[[str], None] = print) -> None:
-        self._patient = patient
+    def __init__(self, harness: CorruptionHarness, rng: random.Random, report: Callable[[str], None] = print) -> None:
+        self._harness = harness
         self._rng = rng
-        self._told = told
+        self._report = report
         self.counts: dict[str, Counter[str]] = {}
 
     def flip(self, kind: str, count: int) -> None:
-        """So many, half of them stopped, in one kind of file."""
+        """Run `count` trials on one kind of file, alternating between a stopped and a running server."""
         for number in range(count):
             if number % 2:
-                self._try(kind, "running", lambda: self._patient.hurt_running(partial(self._flipped, kind)))
+                self._try(kind, "running", lambda: self._harness.corrupt_running(partial(self._flipped, kind)))
             else:
-                self._try(kind, "stopped", lambda: self._patient.hurt_stopped(lambda at: self._flipped(kind, at, at)))
+                self._try(
+                    kind, "stopped", lambda: self._harness.corrupt_stopped(lambda at: self._flipped(kind, at, at))
+                )
 
     def _try(self, kind: str, when: str, trial: Callable[[], Verdict]) -> None:
-        """All that counts in a database may lie in its write-ahead log: then the victim writes more, and it is tried once more."""
+        """Run a trial. If all data of the database is still in its WAL, write more and try again."""
         for _ in range(5):
-            with suppress(NothingToHurtError):
-                self.note(kind, when, trial())
+            with suppress(NoBytesInUseError):
+                self.record(kind, when, trial())
                 return
-            self._patient.outdated = True
+            self._harness.outdated = True
         raise AssertionError(f"{kind} never holds anything")
 
     def flip_snapshots(self, count: int) -> None:
-        """Half of them in what has arrived, half in what is sent. The patient is one of `snapshot_patient`."""
+        """Alternate between corrupting the received and the sent snapshot. The cluster must come from `snapshot_harness`."""
         for number in range(count):
-            when, injury = ("sent", self._flipped_source) if number % 2 else ("arrived", self._flipped_arrival)
-            self._try("snapshot", when, partial(self._patient.hurt_stopped, injury))
+            when, corruption = ("sent", self._flipped_source) if number % 2 else ("arrived", self._flipped_arrival)
+            self._try("snapshot", when, partial(self._harness.corrupt_stopped, corruption))
 
-    def _flipped(self, kind: str, looked_at: Path, directory: Path) -> str:
-        """`refreshed_at` is the folder, or a copy that stands still."""
-        [path] = looked_at.glob(KINDS[kind])
-        return self._flip_one(path, directory / path.relative_to(looked_at))
+    def _flipped(self, kind: str, inspected: Path, directory: Path) -> str:
+        """Flip a bit in `directory`, chosen by inspecting `inspected`: the same directory or a stable copy of it."""
+        [path] = inspected.glob(KINDS[kind])
+        return self._flip_one(path, directory / path.relative_to(inspected))
 
-    def _flip_one(self, looked_at: Path, path: Path) -> str:
-        ranges = allocated(looked_at)
+    def _flip_one(self, inspected: Path, path: Path) -> str:
+        ranges = allocated(inspected)
         if not any(start < end for start, end in ranges):
-            raise NothingToHurtError
+            raise NoBytesInUseError
         offset, bit = choose(ranges, self._rng)
         flip(path, offset, bit)
         return f"{path.name} byte {offset} bit {bit}"
@@ -119,24 +123,26 @@ class Campaign:
         return self._flip_one(path, path)
 
     def _flipped_source(self, directory: Path) -> str:
-        """The leader has kept the file since the trial before, or builds one for a first, unhurt start of the victim."""
-        patient = self._patient
-        sender = patient.cluster.leader()
+        """Corrupt the leader's snapshot file. If there is none yet, start the intact victim once so that the leader
+        builds one.
+        """
+        harness = self._harness
+        sender = harness.cluster.leader()
         if not list(sender.data.glob("snapshot-*.db")):
-            patient.victim.start()
-            wait_for(lambda: patient.metric("snapshots_installed") > 0, "a snapshot to be installed")
-            patient.restore()
-            sender = patient.cluster.leader()
+            harness.victim.start()
+            wait_for(lambda: harness.metric("snapshots_installed") > 0, "a snapshot to be installed")
+            harness.restore()
+            sender = harness.cluster.leader()
         for part in directory.glob("data/incoming-*.part"):
             part.unlink()
         paths = list(sender.data.glob("snapshot-*.db"))
         if not paths:
-            raise NothingToHurtError  # another server leads than the one that sent
+            raise NoBytesInUseError  # the leader has changed
         return self._flip_one(paths[0], paths[0])
 
-    def note(self, kind: str, when: str, verdict: Verdict) -> None:
+    def record(self, kind: str, when: str, verdict: Verdict) -> None:
         self.counts.setdefault(kind, Counter())[verdict.outcome] += 1
-        self._told(f"{kind:12} {when:8} {verdict.outcome:9} {verdict.detail}")
+        self._report(f"{kind:12} {when:8} {verdict.outcome:9} {verdict.detail}")
 
     def table(self) -> str:
         rows = [f"{'':12}" + "".join(f"{outcome:>10}" for outcome in OUTCOMES)]
@@ -146,32 +152,32 @@ class Campaign:
 
     @property
     def errors(self) -> int:
-        """Flips after which something was wrong."""
-        return self.wrong + sum(counts["untidy"] for counts in self.counts.values())
+        """The number of trials that returned a wrong value or crashed."""
+        return self.wrong + sum(counts["crashed"] for counts in self.counts.values())
 
     @property
     def wrong(self) -> int:
-        """Flips after which a wrong value was told."""
+        """The number of trials that returned a wrong value."""
         return sum(counts["wrong"] for counts in self.counts.values())
 
 
 @contextmanager
-def snapshot_patient(directory: Path, rng: random.Random) -> Iterator[Patient]:
-    """Its victim was away for long, and was killed while a snapshot arrived."""
-    with Patient.bootstrapped(directory, _SNAPSHOTS, renewing=False) as patient:
-        behind = patient.metric("last_index")
-        patient.victim.kill()
+def snapshot_harness(directory: Path, rng: random.Random) -> Iterator[CorruptionHarness]:
+    """Yield a cluster whose victim was killed while it received a snapshot."""
+    with CorruptionHarness.bootstrapped(directory, _SNAPSHOTS, renewing=False) as harness:
+        behind = harness.metric("last_index")
+        harness.victim.kill()
 
-        def cut() -> bool:
-            patient.noise(60)
-            metrics = [patient.cluster.info(server) for server in patient.others]
+        def is_compacted() -> bool:
+            harness.write_filler(60)
+            metrics = [harness.cluster.info(server) for server in harness.others]
             return all(each is not None and int(each["base_index"]) > behind for each in metrics)
 
-        wait_for(cut, "logs cut behind what the victim has")
-        patient.victim.start(preload=[_CUT_OFF.format(chunks=rng.randrange(5, 40))])
-        wait_for(lambda: not patient.victim.running, "an end in the middle of a snapshot")
-        patient.keep()
-        yield patient
+        wait_for(is_compacted, "compaction past the victim's log")
+        harness.victim.start(preload=[_DIE_DURING_SNAPSHOT.format(chunks=rng.randrange(5, 40))])
+        wait_for(lambda: not harness.victim.running, "the victim to die during the snapshot")
+        harness.save_files()
+        yield harness
 
 
 def main() -> None:
@@ -180,7 +186,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=[*KINDS, "snapshot"], default=[*KINDS, "snapshot"])
     parser.add_argument("--control", action="store_true", help="with the check of the state off")
     parser.add_argument("--seed", type=int, default=None)
-    parser.add_argument("--folder", default=None, help="where the servers' data lie")
+    parser.add_argument("--folder", default=None, help="the directory for the servers' data")
     options = parser.parse_args()
     seed = options.seed if options.seed is not None else random.SystemRandom().getrandbits(32)
     print(f"seed {seed}", flush=True)
@@ -192,39 +198,39 @@ def main() -> None:
 
 
 def _control(directory: Path, rng: random.Random, flips: int) -> int:
-    with Patient.bootstrapped(directory / "files", SETTINGS, [UNCHECKED]) as patient:
-        patient.keep()
-        campaign = Campaign(patient, rng, _told)
+    with CorruptionHarness.bootstrapped(directory / "files", SETTINGS, [UNCHECKED]) as harness:
+        harness.save_files()
+        campaign = Campaign(harness, rng, _report)
         campaign.flip("state", flips)
-        _closed(campaign, patient)
+        _finish(campaign, harness)
     return int(not campaign.wrong)
 
 
 def _main(directory: Path, rng: random.Random, options: argparse.Namespace) -> int:
-    faults = 0
+    errors = 0
     if kinds := [kind for kind in options.only if kind != "snapshot"]:
-        with Patient.bootstrapped(directory / "files", SETTINGS) as patient:
-            patient.keep()
-            campaign = Campaign(patient, rng, _told)
+        with CorruptionHarness.bootstrapped(directory / "files", SETTINGS) as harness:
+            harness.save_files()
+            campaign = Campaign(harness, rng, _report)
             for kind in kinds:
                 campaign.flip(kind, options.flips)
-            faults += _closed(campaign, patient)
+            errors += _finish(campaign, harness)
     if "snapshot" in options.only:
-        with snapshot_patient(directory / "snapshots", rng) as patient:
-            campaign = Campaign(patient, rng, _told)
+        with snapshot_harness(directory / "snapshots", rng) as harness:
+            campaign = Campaign(harness, rng, _report)
             campaign.flip_snapshots(options.flips)
-            faults += _closed(campaign, patient)
-    return int(faults > 0)
+            errors += _finish(campaign, harness)
+    return int(errors > 0)
 
 
-def _told(text: str) -> None:
+def _report(text: str) -> None:
     print(text, flush=True)
 
 
-def _closed(campaign: Campaign, patient: Patient) -> int:
-    infected = patient.contagion()
-    print(campaign.table(), *infected, sep="\n", flush=True)
-    return campaign.errors + len(infected)
+def _finish(campaign: Campaign, harness: CorruptionHarness) -> int:
+    problems = harness.check_peers()
+    print(campaign.table(), *problems, sep="\n", flush=True)
+    return campaign.errors + len(problems)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""A disk whose power can be cut: an ext4 file system in a file, and the file system's own shutdown call.
+"""A disk whose power can be cut: an ext4 file system on a loop device. It needs root.
 
-The call stops all I/O at once and, without a flush of its journal, forgets whatever was not synced, which a SIGKILL never
-shows. Needs root.
+The ext4 shutdown ioctl stops all I/O at once and discards unsynced data, which a SIGKILL does not.
 """
 
 import contextlib
@@ -21,7 +20,7 @@ _BYTES = 512 * 1024 * 1024
 
 
 class LoopDisk:
-    """Mounted while in its `with`."""
+    """The disk is mounted during a `with` block."""
 
     def __init__(self, directory: Path) -> None:
         self._image = directory / "disk.img"
@@ -42,7 +41,7 @@ class LoopDisk:
         self._mounts.close()
 
     def _format(self, mounts: contextlib.ExitStack) -> None:
-        """Make the image. `mounts`: what is to be undone at the end."""
+        """Create the image, and register any cleanup in `mounts`."""
         with self._image.open("wb") as image:
             image.truncate(_BYTES)
         subprocess.run(["mkfs.ext4", "-q", "-F", str(self._image)], check=True)
@@ -51,7 +50,7 @@ class LoopDisk:
         subprocess.run(["mount", "-o", "loop", str(self._image), str(self.path)], check=True)
 
     def unmount(self) -> None:
-        """A process that has just been killed may still hold it for a moment."""
+        """Unmount the disk, with retries, since a killed process may hold it briefly."""
 
         def gone() -> bool:
             if not self.path.is_mount():
@@ -62,7 +61,7 @@ class LoopDisk:
         wait_for(gone, "the disk to be unmounted")
 
     def cut(self) -> None:
-        """The power fails."""
+        """Cut the power."""
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))

@@ -1,14 +1,13 @@
-"""Which bytes of a server's files mean something: a bit that flips elsewhere proves nothing.
+"""Finds the bytes of a server's files that are in use, since a bit flip anywhere else proves nothing.
 
-- A SQLite database: of the pages that belong to a table, an index or the schema, and that no frame of the write-ahead log
-  replaces, the page header, the cell pointers and the cells; not the gap between those, free blocks, or pages of the free list.
-  Overflow pages: what they carry. Of the file's header all but its reserved bytes.
-- A write-ahead log: everything up to the end of its last commit; what follows was left over by an earlier round.
-- `high_water`: both slots, of which the checksum is the end.
-- `journal`: the records of the one that the mark names, in both copies.
-- Any other file: all of it.
+- SQLite database: the page header, cell pointers and cells of each page in use that no WAL frame supersedes, the
+payload of overflow pages, and the file header without its reserved bytes.
+- WAL: everything up to the end of the last commit.
+- `high_water`: both slots, up to the end of the checksum.
+- `journal`: both copies of the records in the generation that the high-water mark names.
+- Any other file: every byte.
 
-`allocated` is given a folder that nobody changes meanwhile.
+The directory must not change while `allocated` reads it.
 """
 
 import random
@@ -24,14 +23,14 @@ from coordd.storage.journal import JOURNAL
 from tests.unit.storage.wal import read_frames
 
 Ranges = list[tuple[int, int]]
-"""Half-open, in order."""
+"""Sorted half-open byte ranges."""
 
 _HEADER = [(0, 72), (92, 100)]
 _LEAVES = (0x0A, 0x0D)
 
 
 def choose(ranges: Ranges, rng: random.Random) -> tuple[int, int]:
-    """Offset and bit number of one bit, each as likely as any other."""
+    """Return the offset and number of a uniformly chosen bit."""
     at = rng.randrange(sum(end - start for start, end in ranges))
     for start, end in ranges:
         if at < end - start:
@@ -49,26 +48,26 @@ def flip(path: Path, offset: int, bit: int) -> None:
 
 
 def allocated(path: Path) -> Ranges:
-    """The bytes that mean something."""
+    """Return the ranges of the file that are in use."""
     if path.name.endswith("-wal"):
         return [(0, read_frames(path).end)]
     if path.name.endswith(".db"):
-        return _of_database(path)
+        return _database_ranges(path)
     if path.name == JOURNAL:
-        return _of_journal(path)
+        return _journal_ranges(path)
     if path.name == "high_water":
         return [(start, start + 512) for start in (0, 4096)]
     return [(0, path.stat().st_size)]
 
 
-def _of_journal(path: Path) -> Ranges:
+def _journal_ranges(path: Path) -> Ranges:
     mark, content = read_mark(path.with_name("high_water")), path.read_bytes()
     begin = b"coordJN1" + (mark.journal if mark else 0).to_bytes(8, "big")
-    found = [start for start in range(0, len(content), 4096) if content.startswith(begin, start)]
-    return [(start, start + 28 + int.from_bytes(content[start + 20 : start + 24], "big")) for start in found]
+    starts = [start for start in range(0, len(content), 4096) if content.startswith(begin, start)]
+    return [(start, start + 28 + int.from_bytes(content[start + 20 : start + 24], "big")) for start in starts]
 
 
-def _of_database(path: Path) -> Ranges:
+def _database_ranges(path: Path) -> Ranges:
     wal = read_frames(path.with_name(path.name + "-wal"))
     kinds, page_size = _pages(path)
     content = path.read_bytes()
@@ -83,14 +82,14 @@ def _of_database(path: Path) -> Ranges:
         if number == 1:
             ranges += _HEADER
         page = content[start : start + page_size]
-        ranges += [(start + first, start + end) for first, end in _of_page(page, 100 if number == 1 else 0)]
+        ranges += [(start + first, start + end) for first, end in _page_ranges(page, 100 if number == 1 else 0)]
     return ranges
 
 
 def _pages(path: Path) -> tuple[dict[int, tuple[str, int]], int]:
-    """Page number → (kind, bytes of payload) of all pages in use, as of the last commit; and the size of a page."""
-    with tempfile.TemporaryDirectory() as aside:
-        copy = Path(aside) / path.name
+    """Return the kind and payload size of each page in use by its number, and the page size."""
+    with tempfile.TemporaryDirectory() as scratch:
+        copy = Path(scratch) / path.name
         for suffix in ("", "-wal"):
             if (source := path.with_name(path.name + suffix)).exists():
                 shutil.copyfile(source, copy.with_name(copy.name + suffix))
@@ -100,8 +99,8 @@ def _pages(path: Path) -> tuple[dict[int, tuple[str, int]], int]:
     return {number: (kind, payload) for number, kind, payload in rows}, page_size
 
 
-def _of_page(page: bytes, header: int) -> Ranges:
-    """Of a b-tree page; https://www.sqlite.org/fileformat2.html section 1.6."""
+def _page_ranges(page: bytes, header: int) -> Ranges:
+    """Return the used ranges of a b-tree page (https://www.sqlite.org/fileformat2.html, section 1.6)."""
     kind, free, cells, content = struct.unpack_from(">BHHH", page, header)
     length = 8 if kind in _LEAVES else 12
     ranges = [(header, header + length + 2 * cells)]

@@ -1,11 +1,9 @@
-"""Disks that fail, tear, lie or hang under one real process: `shim.c`, compiled and steered.
+"""Injects disk faults into one process through the LD_PRELOAD library `shim.c`, which describes the rules.
 
-    shim = Shim(library, folder / "rule")
-    server.environment = shim.environment
-    server.start()
-    shim.rule("sync", "raft.db-wal", "EIO")
-
-What a rule is, says shim.c. One `Shim` for each process; the rule may change while it runs.
+shim = Shim(library, directory / "rule")
+server.environment = shim.environment
+server.start()
+shim.rule("sync", "raft.db-wal", "EIO")
 """
 
 import mmap
@@ -19,7 +17,7 @@ _COUNT_AT = 4088
 
 
 def build(directory: Path) -> Path:
-    """The library, compiled."""
+    """Compile the library, and return its path."""
     library = directory / "shim.so"
     warnings = ["-Wall", "-Wextra", "-Werror"]
     subprocess.run(["gcc", "-shared", "-fPIC", "-O1", *warnings, "-o", str(library), str(_SOURCE), "-ldl"], check=True)
@@ -27,7 +25,7 @@ def build(directory: Path) -> Path:
 
 
 class Shim:
-    """The rule of one process."""
+    """The fault rule of one process. It can change while the process runs."""
 
     def __init__(self, library: Path, path: Path) -> None:
         path.write_bytes(bytes(_BYTES))
@@ -47,5 +45,5 @@ class Shim:
 
     @property
     def hits(self) -> int:
-        """Calls that matched the rule, those that it let pass included."""
+        """The number of calls that matched the rule, including skipped ones."""
         return int.from_bytes(self._shared[_COUNT_AT:_BYTES], sys.byteorder)

@@ -1,11 +1,8 @@
-"""Real servers on disks that fail: what can't be made durable ends the process, a full disk is waited out, and nothing
-acknowledged is lost meanwhile.
+"""Tests that a server exits when a write can't be made durable, and that no acknowledged write is lost.
 
-One cluster serves all tests of a kind. Each has writers of its own, whose books must agree in the end, and leaves the cluster
-whole. The faults are those of `shim.c`.
+`shim.c` injects the faults. All tests share one cluster; each has its own writers, and leaves the cluster healthy.
 """
 
-import random
 import re
 import signal
 import time
@@ -15,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.e2e.cluster import ServerCluster, ServerProcess, seeded_rng
 from tests.e2e.disks import shim
 from tests.e2e.disks.shim import Shim
 from tests.e2e.writers import Writers, violations
@@ -26,12 +23,12 @@ SETTINGS = """
 wal_limit_bytes = 1048576
 state_checkpoint_ms = 200
 """
-"""So that databases are written to every moment, not only their write-ahead logs."""
+"""Frequent checkpoints, so that the database files are written as well as their WALs."""
 
 LARGE = 32 * 1024
-"""Bytes: few writes fill the journal and the write-ahead log, behind which the databases are written to."""
+"""A value size with which a few writes fill the journal and the WAL."""
 
-STORAGE = 3
+STORAGE_EXIT_CODE = 3
 
 pytestmark = [
     pytest.mark.needs("gcc"),
@@ -40,8 +37,8 @@ pytestmark = [
 ]
 
 
-class Faulty:
-    """A cluster whose disks are at our mercy."""
+class FaultyCluster:
+    """A cluster with a `Shim` for each server."""
 
     def __init__(self, cluster: ServerCluster, library: Path) -> None:
         self.cluster = cluster
@@ -55,44 +52,36 @@ class Faulty:
         return self._shims[server.name]
 
     def server(self, role: str) -> ServerProcess:
-        """The leader, or a follower."""
-        leader = self.cluster.whole()
+        """Return the leader or a follower."""
+        leader = self.cluster.wait_until_caught_up()
         return leader if role == "leader" else next(each for each in self.cluster.servers if each is not leader)
 
     @contextmanager
     def load(self) -> Iterator[Writers]:
-        """Writers at work; behind the block everything is mended, and their books must agree with what is there."""
+        """Run writers during the block. Afterwards clear all faults, and check that no acknowledged write is lost."""
         self._tests += 1
         prefix = f"test{self._tests}/"
-        servers = [(s.client_address, s.keys.public) for s in self.cluster.servers]
-        writers = Writers(servers, each=2, prefix=prefix, pause=0.05, size=LARGE)
+        writers = Writers(self.cluster.seeds, each=2, prefix=prefix, pause=0.05, size=LARGE)
         writers.start()
         try:
-            progress(writers)
+            writers.wait_for_progress(10)
             yield writers
-            self.reconnect()
-            progress(writers)
+            self.heal()
+            writers.wait_for_progress(10)
         finally:
             writers.stop()
-        books = writers.finish()
-        metrics = self.cluster.converged()
-        assert len({each["state_digest"] for each in metrics}) == 1
+        records = writers.finish()
+        self.cluster.assert_equal_states()
         with self.cluster.client(timeout=30.0) as client:
-            assert not violations(books, client.kv_list(prefix, consistency="consistent"))
+            assert not violations(records, client.kv_list(prefix, consistency="consistent"))
 
-    def reconnect(self) -> None:
+    def heal(self) -> None:
         for each in self._shims.values():
             each.clear()
         for server in self.cluster.servers:
             if not server.running:
                 server.start()
-        self.cluster.whole()
-
-
-def progress(writers: Writers, count: int = 10) -> None:
-    """The cluster takes writes."""
-    before = writers.count
-    wait_for(lambda: writers.count >= before + count, "acknowledged writes")
+        self.cluster.wait_until_caught_up()
 
 
 @pytest.fixture(scope="module")
@@ -101,25 +90,25 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def shared(library: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Faulty]:
+def shared(library: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with ServerCluster(tmp_path_factory.mktemp("faulty") / "cluster", extra=SETTINGS) as cluster:
-        faulty = Faulty(cluster, library)
+        faulty = FaultyCluster(cluster, library)
         cluster.bootstrap()
         yield faulty
 
 
 @pytest.fixture
-def faulty(shared: Faulty) -> Faulty:
-    shared.reconnect()
+def faulty(shared: FaultyCluster) -> FaultyCluster:
+    shared.heal()
     return shared
 
 
-def ended(server: ServerProcess, since: int, *words: str) -> None:
-    """The process has ended by itself, with the storage's exit code and a line that says why."""
-    assert server.process.wait(2 * TIMEOUT_S) == STORAGE
-    told = server.log[since:]
-    assert "Traceback" not in told
-    [line] = [line for line in told.splitlines() if re.search(r"\bstopped\b", line)]
+def assert_storage_exit(server: ServerProcess, since: int, *words: str) -> None:
+    """Check that the server exits with the storage exit code, and logs one line with these words."""
+    assert server.process.wait(2 * TIMEOUT_S) == STORAGE_EXIT_CODE
+    log = server.log[since:]
+    assert "Traceback" not in log
+    [line] = [line for line in log.splitlines() if re.search(r"\bstopped\b", line)]
     for word in words:
         assert word in line
 
@@ -145,66 +134,62 @@ def ended(server: ServerProcess, since: int, *words: str) -> None:
         ("leader", "write", "state-*.db", "tear", 2),
     ],
 )
-def test_what_cannot_be_stored_ends_the_process(
-    faulty: Faulty, role: str, operation: str, pattern: str, action: str, skip: int
+def test_failed_write_or_sync_exits_the_process(
+    faulty: FaultyCluster, role: str, operation: str, pattern: str, action: str, skip: int
 ) -> None:
     with faulty.load() as writers:
         victim = faulty.server(role)
         since = len(victim.log)
         faulty.shim(victim).rule(operation, pattern, action, skip)
-        ended(victim, since, pattern.removesuffix("-wal").partition("-")[0])
-        progress(writers)
+        assert_storage_exit(victim, since, pattern.removesuffix("-wal").partition("-")[0])
+        writers.wait_for_progress(10)
 
 
-def test_storage_failure_at_shutdown_is_reported(faulty: Faulty) -> None:
+def test_storage_failure_at_shutdown_is_reported(faulty: FaultyCluster) -> None:
     with faulty.load():
         victim = faulty.server("follower")
         since = len(victim.log)
         faulty.shim(victim).rule("sync", "raft.db", "EIO")
         victim.signal(signal.SIGTERM)
-        ended(victim, since, "raft.db")
+        assert_storage_exit(victim, since, "raft.db")
 
 
 @pytest.mark.parametrize(
-    ("pattern", "most"),
+    ("pattern", "max_skip"),
     [
         ("journal", 20),
         ("raft.db-wal", 20),
         ("raft.db", 20),
-        ("high_water", 4),  # it is written seldom, and the same each time
+        ("high_water", 4),  # this file is rarely written
         ("state-*.db-wal", 20),
         ("state-*.db", 20),
     ],
 )
-def test_a_write_torn_by_a_kill_loses_nothing(faulty: Faulty, pattern: str, most: int) -> None:
-    """Half of some write is there, and the process is gone; three times, at moments of chance."""
-    seed = random.SystemRandom().getrandbits(32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+def test_write_torn_by_a_kill_loses_nothing(faulty: FaultyCluster, pattern: str, max_skip: int) -> None:
+    rng = seeded_rng()
     with faulty.load() as writers:
         for _ in range(3):
             victim = faulty.server(rng.choice(["leader", "follower"]))
-            faulty.shim(victim).rule("write", pattern, "die", rng.randrange(most))
+            faulty.shim(victim).rule("write", pattern, "die", rng.randrange(max_skip))
             assert victim.process.wait(2 * TIMEOUT_S) == -signal.SIGKILL
             faulty.shim(victim).clear()
             victim.start()
-            progress(writers)
+            writers.wait_for_progress(10)
 
 
 @pytest.mark.parametrize("pattern", ["journal", "raft.db-wal", "high_water"])
-def test_a_leader_whose_disk_hangs_is_replaced(faulty: Faulty, pattern: str) -> None:
-    """Its process lives and its network works; only its fsync does not return. Afterwards it goes on as a follower."""
+def test_leader_whose_fsync_hangs_is_replaced(faulty: FaultyCluster, pattern: str) -> None:
     with faulty.load() as writers:
         victim = faulty.server("leader")
         faulty.shim(victim).rule("sync", pattern, "stall")
         began = time.monotonic()
         wait_for(lambda: faulty.shim(victim).hits > 0, "a sync that hangs")
-        progress(writers)
+        writers.wait_for_progress(10)
         print(f"written again {time.monotonic() - began:.2f} s after the disk hung")
         assert victim.running
-        wait_for(lambda: faulty.cluster.leader() is not victim, "the victim to hear that another one leads")
+        wait_for(lambda: faulty.cluster.leader() is not victim, "the victim to step down")
         faulty.shim(victim).clear()
-        faulty.cluster.whole()
+        faulty.cluster.wait_until_caught_up()
         assert victim.running
 
 
@@ -219,15 +204,15 @@ def test_a_leader_whose_disk_hangs_is_replaced(faulty: Faulty, pattern: str) -> 
         ("read", "identity.json"),
     ],
 )
-def test_unreadable_file_prevents_the_start(faulty: Faulty, operation: str, pattern: str) -> None:
+def test_unreadable_file_prevents_the_start(faulty: FaultyCluster, operation: str, pattern: str) -> None:
     with faulty.load():
         victim = faulty.server("follower")
         victim.kill()
         since = len(victim.log)
         faulty.shim(victim).rule(operation, pattern, "EIO")
         victim.start()
-        assert victim.process.wait(2 * TIMEOUT_S) == STORAGE, victim.log[since:]
-        told = victim.log[since:]
-        [sentence] = [line for line in told.splitlines() if line.startswith("coordd: ")]
-        assert pattern.removesuffix("-wal").partition("*")[0] in sentence
-        assert "Traceback" not in told
+        assert victim.process.wait(2 * TIMEOUT_S) == STORAGE_EXIT_CODE, victim.log[since:]
+        log = victim.log[since:]
+        [message] = [line for line in log.splitlines() if line.startswith("coordd: ")]
+        assert pattern.removesuffix("-wal").partition("*")[0] in message
+        assert "Traceback" not in log

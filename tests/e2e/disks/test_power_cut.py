@@ -1,28 +1,23 @@
-"""The promise under a power cut of all servers at once: what was acknowledged was synced, on a majority.
+"""Tests that acknowledged writes survive a power failure of all servers.
 
-A SIGKILL leaves the kernel's cache alive and can't show a missing fsync; this can. COORDD_CUTS=20 makes it a longer run.
+Unlike a SIGKILL, this discards the page cache, and so reveals a missing fsync. COORDD_CUTS=20 makes a longer run.
 """
 
 import os
 import random
-import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from coordd.storage.log_store import LogStore
-from tests.e2e.cluster import ServerCluster
+from tests.e2e.cluster import seeded_rng
 from tests.e2e.disks.disk import LoopDisk
+from tests.e2e.disks.power_cut import SMALL_JOURNAL, cluster_on, cut_power, find_losses
+from tests.e2e.kill_workload import KillWorkload
 from tests.e2e.logs import differences
-from tests.e2e.processes.test_kills import Storm, read_all
 from tests.e2e.writers import violations
 
 CUTS = int(os.environ.get("COORDD_CUTS", "5"))
-SMALL_JOURNAL = "import coordd.storage.journaled_log as log; log.JournaledLog.__init__.__defaults__ = (1,)"
-"""Each group goes from the journal into raft.db at once."""
 NOT_SYNCED = (
     f"{SMALL_JOURNAL}; "
     "import coordd.storage.log_store as store; opened = store.open_database; "
@@ -32,83 +27,43 @@ NOT_SYNCED = (
 pytestmark = pytest.mark.needs("mounts", "mkfs.ext4")
 
 
-@contextmanager
-def cluster_on(disk: LoopDisk, directory: Path, preload: list[str] | None = None) -> Iterator[ServerCluster]:
-    """All data folders lie on that disk; keys and logs do not."""
-    with ServerCluster(directory / "cluster") as cluster:
-        for server in cluster.servers:
-            (disk.path / server.name).mkdir(mode=0o700)
-            server.data.symlink_to(disk.path / server.name)
-        os.sync()
-        cluster.bootstrap(preload=preload)
-        yield cluster
-        for server in cluster.servers:
-            server.kill()
-
-
-def cut(disk: LoopDisk, cluster: ServerCluster) -> None:
-    """Power off, and on again; the servers are not started yet."""
-    disk.cut()
-    for server in cluster.servers:
-        server.kill()
-    disk.unmount()
-    disk.mount()
-
-
-def forgetful(cluster: ServerCluster, directory: Path) -> list[str]:
-    """Servers whose log lacks what their high-water mark says they acknowledged."""
-    found = []
-    for server in cluster.servers:
-        copy = directory / f"look-{server.name}"
-        shutil.copytree(server.data, copy)
-        store = LogStore.open(copy, server.name)
-        recovered = store.recover()
-        if recovered.promised > recovered.tail.last:
-            found.append(f"{server.name} promised {recovered.promised}, has {recovered.tail.last}")
-        store.close()
-        shutil.rmtree(copy)
-    return found
-
-
 @pytest.mark.timeout(300 + 30 * CUTS)
 def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
-    seed = random.SystemRandom().getrandbits(32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     with LoopDisk(tmp_path) as disk, cluster_on(disk, tmp_path) as cluster:
-        storm = Storm(cluster, rng)
-        storm.begin()
+        workload = KillWorkload(cluster, rng)
+        workload.begin()
         for _ in range(CUTS):
-            time.sleep(rng.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
-            cut(disk, cluster)
-            assert forgetful(cluster, tmp_path) == []
+            time.sleep(rng.uniform(0.2, 1.0))  # cut the power at a random moment
+            cut_power(disk, cluster)
+            assert find_losses(cluster, tmp_path) == []
             cluster.start()
-            storm.progress()
-        books = storm.end()
+            workload.writers.wait_for_progress()
+        records = workload.writers.finish()
         cluster.converged()
-        assert not violations(books, read_all(cluster))
-        print(f"{sum(len(book.acknowledged) for book in books.values())} writes acknowledged, {CUTS} cuts")
+        assert not violations(records, cluster.read_all())
+        print(f"{sum(len(record.acknowledged) for record in records.values())} writes acknowledged, {CUTS} cuts")
         committed = min(int(each["commit_index"]) for each in cluster.converged())
         for server in cluster.servers:
             assert server.stop() == 0
         assert not differences([server.data for server in cluster.servers], committed)
 
 
-def test_the_check_sees_a_log_that_is_not_synced(tmp_path: Path) -> None:
-    """synchronous=NORMAL is planted: commits stay in the kernel's cache, and a majority forgets what was acknowledged."""
+def test_checker_detects_a_log_that_is_not_synced(tmp_path: Path) -> None:
+    """With synchronous=NORMAL, commits stay in the page cache, and a majority loses acknowledged writes."""
     rng = random.Random(1)
     with LoopDisk(tmp_path) as disk, cluster_on(disk, tmp_path, [NOT_SYNCED]) as cluster:
-        storm = Storm(cluster, rng, [NOT_SYNCED])
-        storm.begin()
-        found: list[str] = []
+        workload = KillWorkload(cluster, rng, [NOT_SYNCED])
+        workload.begin()
+        losses: list[str] = []
         for _ in range(5):
-            time.sleep(rng.uniform(0.2, 1.0))  # the moment is random: nothing is waited for
-            cut(disk, cluster)
-            found = forgetful(cluster, tmp_path)
-            if len(found) >= 2:
+            time.sleep(rng.uniform(0.2, 1.0))  # cut the power at a random moment
+            cut_power(disk, cluster)
+            losses = find_losses(cluster, tmp_path)
+            if len(losses) >= 2:
                 break
             cluster.start(preload=[NOT_SYNCED])
-            storm.progress()
-        storm.abandon()
-    print("\n".join(found))
-    assert len(found) >= 2
+            workload.writers.wait_for_progress()
+        workload.writers.stop()
+    print("\n".join(losses))
+    assert len(losses) >= 2

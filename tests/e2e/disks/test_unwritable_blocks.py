@@ -1,8 +1,8 @@
-"""A disk of which some blocks can't be written for a while, like a volume whose pool is used up until somebody extends it.
+"""Tests disks on which some blocks temporarily can't be written, like a thin volume with an exhausted pool.
 
-The kernel finds out late, tells it once to each descriptor that was open, and keeps in its cache what the disk does not have.
-The process ends, as it must. Whoever comes after it reads from that cache, and syncs it without an error; so nothing may be
-built on it, or it is gone, or undoes what is newer, after the next reboot.
+The kernel reports a failed writeback once to each open descriptor, and keeps the unwritten pages in its cache. The
+server exits, but the next process reads those pages and syncs without an error. It must not build on them, because
+they vanish at the next reboot.
 """
 
 import os
@@ -35,8 +35,8 @@ ENTRIES = 1000
 STATE = "state-0-" + "0" * 32 + ".db"
 
 
-class Disk(LoopDisk):
-    """Its image is held in memory, where blocks that are taken away can't be had again before `reconnect`."""
+class ThinDisk(LoopDisk):
+    """A disk whose image is on a small tmpfs, so that punched-out blocks can't be written until `repair`."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -51,10 +51,10 @@ class Disk(LoopDisk):
         mounts.callback(_run, "umount", self._memory)
         self._image.write_bytes(bytes(IMAGE_MIB << 20))
         _run("mkfs.ext4", "-q", "-F", "-b", BLOCK, "-E", "nodiscard,lazy_itable_init=0", self._image)
-        self._image.write_bytes(self._image.read_bytes())  # what was punched out as empty is there again
+        self._image.write_bytes(self._image.read_bytes())  # allocate the holes that mkfs has punched
 
-    def spoil(self, file: Path, kept: int = 0) -> None:
-        """Nothing can be written to the blocks of `file` any more, but for the first few."""
+    def break_blocks(self, file: Path, kept: int = 0) -> None:
+        """Make the blocks of `file` unwritable, except for the first `kept`."""
         os.sync()
         for line in _run("filefrag", "-v", f"-b{BLOCK}", file).splitlines():
             extent = re.match(r"\s*\d+:\s*(\d+)\.\.\s*(\d+):\s*(\d+)\.\.", line)
@@ -67,19 +67,18 @@ class Disk(LoopDisk):
                 _run("fallocate", "--punch-hole", "--offset", offset, "--length", length, self._image)
         _fill(self._rest)
 
-    def spoil_free(self) -> None:
-        """Nor to any that no file has yet."""
+    def break_free_blocks(self) -> None:
         filler = self.path / "filler"
         _fill(filler)
-        self.spoil(filler)
+        self.break_blocks(filler)
         filler.unlink()
         os.sync()
 
-    def reconnect(self) -> None:
+    def repair(self) -> None:
         self._rest.unlink()
 
     def reboot(self) -> None:
-        """What only the kernel knew is gone."""
+        """Remount the disk, which discards the page cache."""
         self.unmount()
         self.mount()
 
@@ -96,15 +95,15 @@ def _run(*command: object) -> str:
     return done.stdout.strip()
 
 
-def _life(function: str, disk: Disk) -> str:
-    """Of a process that ends without closing anything, as a server does whose disk has failed."""
-    script = f"import {__name__} as test, os, sys; test.{function}(test.Disk(test.Path(sys.argv[1]))); os._exit(0)"
+def _run_in_child(function: str, disk: ThinDisk) -> str:
+    """Run a function of this module in a process that exits without cleanup, like a server after a disk error."""
+    script = f"import {__name__} as test, os, sys; test.{function}(test.ThinDisk(test.Path(sys.argv[1]))); os._exit(0)"
     return _run(sys.executable, "-c", script, disk.path.parent)
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[Disk]:
-    with Disk(tmp_path) as disk:
+def disk(tmp_path: Path) -> Iterator[ThinDisk]:
+    with ThinDisk(tmp_path) as disk:
         yield disk
 
 
@@ -118,26 +117,26 @@ def apply_up_to(machine: Machine, last: int) -> None:
         machine.apply(index, [(1, entry)])
 
 
-def state_fails(disk: Disk) -> None:
-    """A third of the changes reaches the kernel's cache only."""
+def state_fails(disk: ThinDisk) -> None:
+    """Apply three rounds of changes, of which the last only reaches the page cache."""
     LogStore.open(disk.data, NAME)
     store = SnapshotStore(disk.data)
     machine = Machine.open(str(store.path(STATE)))
-    for round_ in (1, 2):  # after two the write-ahead log has all its blocks, and begins anew
+    for round_ in (1, 2):  # after two rounds the WAL has all its blocks, and restarts
         apply_up_to(machine, round_ * KEYS)
         assert machine.checkpoint()
-    disk.spoil(store.path(f"{STATE}-wal"), kept=64)
+    disk.break_blocks(store.path(f"{STATE}-wal"), kept=64)
     apply_up_to(machine, 3 * KEYS)
     store.start_writeback(STATE)
-    os.sync()  # whatever was begun has failed by now
+    os.sync()  # all pending writeback has failed after this
     try:
         checkpoint_file(store.path(STATE))
     except StorageError as error:
         print(error, flush=True)
 
 
-def state_goes_on(disk: Disk) -> None:
-    """From where it is on the disk: the log has the rest."""
+def state_resumes(disk: ThinDisk) -> None:
+    """Resume from the index that is on disk, as a server does by replaying its log."""
     LogStore.open(disk.data, NAME)
     path = disk.data / STATE
     machine = Machine.open(str(path))
@@ -148,10 +147,12 @@ def state_goes_on(disk: Disk) -> None:
 
 
 @pytest.mark.parametrize("reader", [False, True])
-def test_rule_8_a_state_that_could_not_be_synced_is_not_built_on(disk: Disk, reader: bool) -> None:
-    """Nor does an operator's shell, connected all the while, keep an index of what is gone."""
-    assert "can't be written" in _life("state_fails", disk), "a checkpoint must be told what has failed before it"
-    disk.reconnect()
+def test_rule_8_state_that_could_not_be_synced_is_not_built_on(disk: ThinDisk, reader: bool) -> None:
+    """An operator's open SQLite shell must not keep the WAL index of the lost pages alive."""
+    assert "can't be written" in _run_in_child("state_fails", disk), (
+        "a checkpoint must report an earlier writeback error"
+    )
+    disk.repair()
     with (
         closing(sqlite3.connect(f"{(disk.data / STATE).as_uri()}?mode=ro", uri=True))
         if reader
@@ -159,7 +160,7 @@ def test_rule_8_a_state_that_could_not_be_synced_is_not_built_on(disk: Disk, rea
     ):
         if shell is not None:
             shell.execute("SELECT count(*) FROM digests").fetchone()
-        assert 2 * KEYS <= int(_life("state_goes_on", disk)) < 3 * KEYS
+        assert 2 * KEYS <= int(_run_in_child("state_resumes", disk)) < 3 * KEYS
     disk.reboot()
     machine = Machine.open(str(disk.data / STATE))
     applied = machine.applied
@@ -175,21 +176,21 @@ def write_up_to(store: LogStore, last: int) -> None:
         store.write([append(store.last + 1, store.last + 1, ["entry"] * 10, size=3000)])
 
 
-def log_fails(disk: Disk) -> None:
-    """What is acknowledged lies in the write-ahead log, and raft.db can't grow."""
+def log_fails(disk: ThinDisk) -> None:
+    """Leave acknowledged entries in the WAL, while raft.db can't grow."""
     store = LogStore.open(disk.data, NAME)
     store.recover()
     write_up_to(store, ENTRIES // 2)
     store.checkpoint()
     write_up_to(store, ENTRIES)
-    disk.spoil_free()
+    disk.break_free_blocks()
     try:
         store.checkpoint()
     except StorageError as error:
         print(error, flush=True)
 
 
-def log_goes_on(disk: Disk) -> None:
+def log_resumes(disk: ThinDisk) -> None:
     try:
         store = LogStore.open(disk.data, NAME)
     except StorageError as error:
@@ -199,15 +200,13 @@ def log_goes_on(disk: Disk) -> None:
     write_up_to(store, ENTRIES + 10)
 
 
-def test_rule_8_a_log_that_could_not_be_moved_into_its_file_loses_nothing(disk: Disk) -> None:
-    assert "can't be used" in _life("log_fails", disk)
-    disk.reconnect()
-    if refusal := _life(
-        "log_goes_on", disk
-    ):  # some kernels read no block that they could not write, until the next mount
+def test_rule_8_failed_log_checkpoint_loses_nothing(disk: ThinDisk) -> None:
+    assert "can't be used" in _run_in_child("log_fails", disk)
+    disk.repair()
+    if refusal := _run_in_child("log_resumes", disk):  # some kernels can't read such a block until the next mount
         assert refusal.startswith(f"{disk.data}/raft.db can't be used (Input/output error)")
         disk.reboot()
-        assert not _life("log_goes_on", disk)
+        assert not _run_in_child("log_resumes", disk)
     disk.reboot()
     store = LogStore.open(disk.data, NAME)
     recovered = store.recover()

@@ -130,7 +130,7 @@ class Bank:
         if self.failures:
             raise self.failures[0]
 
-    def await_progress(self, *outcomes: str) -> None:
+    def wait_for_progress(self, *outcomes: str) -> None:
         before = self.counts.copy()
 
         def has_progressed() -> bool:
@@ -244,7 +244,7 @@ def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
         backups = [directory / f"{number}.snap" for number in range(rounds)]
         with bank.running(bank.transfer, bank.transfer, bank.audit):
             with bank.archiving(archive):
-                bank.await_progress("transferred")
+                bank.wait_for_progress("transferred")
                 moments = [now()]
                 show = ("backup", "show", archive, ACCOUNTS[0], "--at", moments[0])
                 wait_for(lambda: coordctl(cluster, bank.admin, *show), "all logs to reach the first moment")
@@ -257,9 +257,9 @@ def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
                         bank.inject(FAULTS[(seed + number) % 3], at_leader=number % 4 < 3)
                         moments.append(now())
                         commands.result()
-                        bank.await_progress("transferred", "audited", "fenced")
+                        bank.wait_for_progress("transferred", "audited", "fenced")
             bank.operate("backup", "restore", backups[0])
-            bank.await_progress("transferred", "audited")
+            bank.wait_for_progress("transferred", "audited")
     with Cluster(1) as fresh:
         for number, backup in enumerate(backups):
             token = bank.admin if number else ""

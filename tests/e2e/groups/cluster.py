@@ -1,41 +1,30 @@
-"""Real servers that run groups beside themselves, for tests."""
+"""A cluster of real servers with Raft groups, and a writer for keys that move between them."""
 
 import contextlib
-import random
 import threading
 from pathlib import Path
 
 from coordd.client import Client
 from coordd.errors import ConflictError, CoorddError
 from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups, RemoveGroup
-from coordd.processes.children import TEST_PORTS, ProcessError, hold_port
 from coordd.state.groups import address_of
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.e2e.cluster import ServerCluster, ServerProcess, hold_port_block
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECRET = "0123456789abcdef" * 4
 
 
 class GroupCluster(ServerCluster):
-    """Servers whose next ports, ten and twenty above their own, are free too."""
+    """A cluster that also reserves the ports of two Raft groups for each server."""
 
     def __init__(self, directory: Path, count: int = 3, extra: str = "") -> None:
         super().__init__(directory, count, extra)
         self._numbers: dict[str, int] = {}
-        """Those of the groups that were reached."""
+        """The number of each group that `wait_for_group` has seen."""
 
     def new_ports(self, count: int) -> list[int]:
-        return [port for _ in range(0, count, 2) for port in self._hold_tens()]
-
-    def _hold_tens(self) -> tuple[int, int]:
-        """Return the ports of one server."""
-        for first in random.sample(TEST_PORTS[:-30], len(TEST_PORTS) - 30):
-            with contextlib.suppress(ProcessError), contextlib.ExitStack() as attempt:
-                for port in (first, first + 1, *range(first + 10, first + 13), *range(first + 20, first + 23)):
-                    hold_port(attempt, range(port, port + 1))
-                self._held.push(attempt.pop_all())
-                return first, first + 1
-        raise ProcessError("no tens of ports are free")
+        firsts = [hold_port_block(self._held, (0, 1, 10, 11, 12, 20, 21, 22)) for _ in range(0, count, 2)]
+        return [first + offset for first in firsts for offset in (0, 1)]
 
     def add_group(self, name: str, leader: str = "", token: str = "") -> None:
         with self.client(token=token) as client:
@@ -43,23 +32,23 @@ class GroupCluster(ServerCluster):
 
     def groups(self, token: str = "") -> dict[str, GroupInfo]:
         with self.client(token=token) as client:
-            found = client.read(ListGroups()).value
-        assert isinstance(found, Groups)
-        return {one.name: one for one in found.groups}
+            result = client.read(ListGroups()).value
+        assert isinstance(result, Groups)
+        return {group.name: group for group in result.groups}
 
-    def reached(self, name: str, token: str = "") -> GroupInfo:
-        """Wait until this cluster knows the group's id."""
+    def wait_for_group(self, name: str, token: str = "") -> GroupInfo:
+        """Wait until the root cluster knows the group's cluster id."""
 
-        def look() -> GroupInfo | None:
-            found = self.groups(token)[name]
-            return found if found.cluster_id else None
+        def find_group() -> GroupInfo | None:
+            info = self.groups(token)[name]
+            return info if info.cluster_id else None
 
-        found = wait_for(look, f"{name} to be reached")
-        self._numbers[name] = found.number
-        return found
+        group = wait_for(find_group, f"{name} to be reached")
+        self._numbers[name] = group.number
+        return group
 
     def group_client(self, name: str, only: str = "", timeout: float = TIMEOUT_S, token: str = "") -> Client:
-        """A client of a group's own servers, or of the one on a certain host."""
+        """Return a client of the group's servers, or only of the one on the host `only`."""
         servers = [server for server in self.servers if server.name == only or not only]
         addresses = [f"{self._address(name, server)}@{server.public_key}" for server in servers]
         return Client(addresses, timeout=timeout, token=token)
@@ -76,8 +65,8 @@ class GroupCluster(ServerCluster):
         return ""
 
 
-def removed(client: Client, group: str) -> bool:
-    """Whether it could be removed: not while keys are still on their way from there."""
+def try_remove_group(client: Client, group: str) -> bool:
+    """Try to remove a group, which fails while keys are still moving out of it."""
     try:
         client.write(RemoveGroup(group))
     except ConflictError:
@@ -85,9 +74,8 @@ def removed(client: Client, group: str) -> bool:
     return True
 
 
-class Chains(threading.Thread):
-    """Writes to one key after the other, wherever it lives. Each key holds all numbers that were written
-    to it, so a write that is lost, or done twice, shows."""
+class ChainWriter(threading.Thread):
+    """Appends numbers to keys by compare-and-swap, so that a lost or duplicated write shows in the values."""
 
     def __init__(self, client: Client, prefix: str) -> None:
         super().__init__(daemon=True)
@@ -110,15 +98,14 @@ class Chains(threading.Thread):
             self.failure = error
 
     def _write(self, key: str, number: int) -> bool:
-        """Put the number behind the others. Returns False if the key has moved in between, and has
-        another index."""
-        held = self._client.kv_get(key)
-        if held is None:
+        """Append the number. Return False if the key has moved since the read, which changes its index."""
+        pair = self._client.kv_get(key)
+        if pair is None:
             return self._client.kv_put(key, str(number), cas=0).ok
-        return self._client.kv_put(key, f"{held.value.decode()} {number}", cas=held.modify_index).ok
+        return self._client.kv_put(key, f"{pair.value.decode()} {number}", cas=pair.modify_index).ok
 
     def finish(self) -> dict[str, str]:
-        """Stop writing, and return what the keys must hold."""
+        """Stop writing, and return the expected values."""
         self._ending.set()
         self.join()
         assert self.failure is None, self.failure

@@ -55,7 +55,7 @@ _VARIABLE_TEXT = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|(?<=modify index )\d+")
 _REFUSAL_TEXT = re.compile(r"lives? in [ab]\b")
 
 
-class Side:
+class Deployment:
     """One server with ACLs, and an agent."""
 
     def __init__(self, stack: ExitStack, groups: Iterable[str]) -> None:
@@ -132,7 +132,7 @@ def comparable(value: object) -> object:
 
 class Request(NamedTuple):
     description: str
-    send: Callable[[Side, str], object]
+    send: Callable[[Deployment, str], object]
     difference: str = ""
     """The reason for which the groups may refuse it."""
 
@@ -206,7 +206,7 @@ def _consul_request(rng: random.Random) -> Request:
     key, prefix, value = rng.choice(KEYS), rng.choice(PREFIXES), str(rng.randrange(100))
 
     def request(method: str, path: str, body: str = "", difference: str = "") -> Request:
-        def send(side: Side, token: str) -> object:
+        def send(side: Deployment, token: str) -> object:
             def filled(text: str) -> str:
                 current = re.sub(r'"?<index of (.*?)>"?', lambda match: str(side.modify_index(match[1])), text)
                 return current.replace("<session>", side.session)
@@ -262,13 +262,13 @@ def _etcd_request(rng: random.Random) -> Request:
 
 
 @contextmanager
-def clusters() -> Iterator[tuple[Side, Side]]:
+def clusters() -> Iterator[tuple[Deployment, Deployment]]:
     """Run a cluster with groups, and one without."""
     with ExitStack() as stack:
-        yield Side(stack, GROUPS), Side(stack, ())
+        yield Deployment(stack, GROUPS), Deployment(stack, ())
 
 
-def compare(grouped: Side, plain: Side, seed: int, count: int) -> tuple[list[str], Counter[str]]:
+def compare(grouped: Deployment, plain: Deployment, seed: int, count: int) -> tuple[list[str], Counter[str]]:
     """Return the responses that differ, and how often each of `REFUSALS` occurred."""
     rng, mismatches, refusals = random.Random(seed), [], Counter[str]()
     for number in range(count):

@@ -1,13 +1,14 @@
-"""One backup has the keys of all groups, and brings each back to where it lives then."""
+"""Tests that one backup covers the keys of all Raft groups."""
 
 import json
 import re
 import subprocess
 import sys
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
-from tests.e2e.agents import coordctl
+from tests.e2e.agents import coordctl, coordctl_output, run_coordctl
 from tests.e2e.groups.cluster import GroupCluster
 from tests.support.waiting import wait_for
 
@@ -22,66 +23,58 @@ with mock.patch("coordd_cli.connect.Link.to_group", side_effect=NoLeaderError("n
 """Fails at once where the real command waits a minute for a group that has no quorum."""
 
 
-def test_one_file_has_all_keys_and_each_comes_back_to_its_place(tmp_path: Path) -> None:
+def test_backup_restores_each_key_to_its_current_group(tmp_path: Path) -> None:
     all_keys, before, of_group = (str(tmp_path / f"{name}.snap") for name in ("all", "before", "group"))
 
-    def run(cluster: GroupCluster, *arguments: str, status: int = 0) -> str:
-        done = coordctl(cluster, *arguments)
-        assert done.returncode == status, done.stderr
-        return done.stdout + done.stderr
-
     def keys(cluster: GroupCluster) -> dict[str, str]:
-        return {one["key"]: one["value"] for one in json.loads(run(cluster, "kv", "list", "-o", "json"))}
+        return {row["key"]: row["value"] for row in json.loads(coordctl_output(cluster, "kv", "list", "-o", "json"))}
 
     def change(cluster: GroupCluster) -> None:
         for key in keys(cluster):
-            run(cluster, "kv", "delete", key)
-        run(cluster, "kv", "put", "metrics/new", "1")
+            coordctl_output(cluster, "kv", "delete", key)
+        coordctl_output(cluster, "kv", "put", "metrics/new", "1")
 
     expected = {"app/a": "1", "metrics/a": "1"}
     with GroupCluster(tmp_path / "one", 1) as cluster:
         cluster.bootstrap()
         for key in expected:
-            run(cluster, "kv", "put", key, "1")
-        run(cluster, "operator", "history", "on", "--keep", "3600")
-        run(cluster, "backup", "save", before)
-        run(cluster, "group", "add", "metrics", "--prefix", "metrics/")
-        run(cluster, "backup", "save", all_keys)
-        assert run(cluster, "backup", "show", all_keys, "metrics/a") == "1"
-        assert "metrics (1 keys)" in run(cluster, "backup", "check", all_keys)
+            coordctl_output(cluster, "kv", "put", key, "1")
+        coordctl_output(cluster, "operator", "history", "on", "--keep", "3600")
+        coordctl_output(cluster, "backup", "save", before)
+        coordctl_output(cluster, "group", "add", "metrics", "--prefix", "metrics/")
+        coordctl_output(cluster, "backup", "save", all_keys)
+        assert coordctl_output(cluster, "backup", "show", all_keys, "metrics/a") == "1"
+        assert "metrics (1 keys)" in coordctl_output(cluster, "backup", "check", all_keys)
         for file in (before, all_keys):
             change(cluster)
-            run(cluster, "backup", "restore", file)
+            coordctl_output(cluster, "backup", "restore", file)
             assert keys(cluster) == expected
         change(cluster)
-        run(cluster, "backup", "restore", all_keys, "--prefix", "metrics/")
+        coordctl_output(cluster, "backup", "restore", all_keys, "--prefix", "metrics/")
         assert keys(cluster) == {"metrics/a": "1", "metrics/new": "1"}
 
-        (group,) = json.loads(run(cluster, "group", "list", "-o", "json"))
-        run(cluster, "backup", "save", of_group, "--server", group["addresses"][0])
-        run(cluster, "kv", "put", "app/a", "2")
-        assert "only the keys of the group metrics" in run(cluster, "backup", "restore", of_group, status=1)
+        (group,) = json.loads(coordctl_output(cluster, "group", "list", "-o", "json"))
+        coordctl_output(cluster, "backup", "save", of_group, "--server", group["addresses"][0])
+        coordctl_output(cluster, "kv", "put", "app/a", "2")
+        assert "only the keys of the group metrics" in coordctl_output(cluster, "backup", "restore", of_group, status=1)
         assert keys(cluster)["app/a"] == "2"
     with GroupCluster(tmp_path / "two", 1) as cluster:
         cluster.bootstrap()
-        assert "only the keys of the group metrics" in run(cluster, "backup", "restore", of_group, status=1)
-        run(cluster, "backup", "restore", all_keys)
+        assert "only the keys of the group metrics" in coordctl_output(cluster, "backup", "restore", of_group, status=1)
+        coordctl_output(cluster, "backup", "restore", all_keys)
         assert keys(cluster) == expected
-        happened = [one["index"] for one in json.loads(run(cluster, "timeline", "-o", "json"))]
-        assert happened[-1] == 0  # what the first cluster has seen
-        assert json.loads(run(cluster, "operator", "history", "-o", "json"))["keep_ms"] == 3_600_000
+        indexes = [row["index"] for row in json.loads(coordctl_output(cluster, "timeline", "-o", "json"))]
+        assert indexes[-1] == 0  # an event of the backed-up cluster
+        assert json.loads(coordctl_output(cluster, "operator", "history", "-o", "json"))["keep_ms"] == 3_600_000
 
 
-def test_the_log_of_a_group_is_kept_too(tmp_path: Path) -> None:
+def test_backup_follow_archives_the_log_of_a_group(tmp_path: Path) -> None:
     directory = tmp_path / "backups"
     directory.mkdir()
     with GroupCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
 
-        def run(*arguments: str) -> str:
-            done = coordctl(cluster, *arguments)
-            assert done.returncode == 0, done.stderr
-            return done.stdout
+        run = partial(run_coordctl, cluster)
 
         command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]
         with subprocess.Popen(command, env=cluster.environment) as follower:
@@ -90,7 +83,7 @@ def test_the_log_of_a_group_is_kept_too(tmp_path: Path) -> None:
             run("kv", "put", "metrics/a", "1")
             between = datetime.now(UTC).isoformat()
             run("kv", "put", "metrics/a", "2")
-            run("kv", "put", "app/a", "1")  # tells that the log of the first cluster has reached the moment
+            run("kv", "put", "app/a", "1")  # advances the root cluster's log past that time
             at = ("backup", "restore", str(directory), "--at", between)
             wait_for(lambda: coordctl(cluster, *at, "--prefix", "metrics/", "--dry-run").returncode == 0, "the log")
             run(*at)
@@ -115,7 +108,7 @@ def test_point_in_time_restore_refuses_a_gap_in_the_log_of_a_group(tmp_path: Pat
                 client.kv_put("r", value)
             return datetime.now(UTC).isoformat()
 
-        assert coordctl(cluster, "group", "add", "m", "--prefix", "m/").returncode == 0
+        run_coordctl(cluster, "group", "add", "m", "--prefix", "m/")
         command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]
         with subprocess.Popen(command, env=cluster.environment) as follower:
             try:
@@ -130,7 +123,7 @@ def test_point_in_time_restore_refuses_a_gap_in_the_log_of_a_group(tmp_path: Pat
         for file, content in kept.items():  # as if only the group's log had been compacted meanwhile
             file.write_bytes(content)
         put_both("4")
-        assert coordctl(cluster, "backup", "save", "--keep", "5", str(directory)).returncode == 0
+        run_coordctl(cluster, "backup", "save", "--keep", "5", str(directory))
         after = put_both("5")
 
         refused = show("r", in_gap)
@@ -146,15 +139,12 @@ def test_point_in_time_restore_refuses_a_gap_in_the_log_of_a_group(tmp_path: Pat
 
 
 def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
-    nightly, partial, directory = tmp_path / "nightly.snap", tmp_path / "nightly.snap.partial", tmp_path / "backups"
+    nightly, incomplete, directory = tmp_path / "nightly.snap", tmp_path / "nightly.snap.partial", tmp_path / "backups"
     directory.mkdir()
     with GroupCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
 
-        def run(*arguments: str | Path, status: int = 0) -> str:
-            done = coordctl(cluster, *map(str, arguments))
-            assert done.returncode == status, done.stderr
-            return done.stdout + done.stderr
+        run = partial(coordctl_output, cluster)
 
         def save_without_the_group(*arguments: str | Path) -> None:
             command = [sys.executable, "-c", COORDCTL_WITHOUT_GROUPS, "backup", "save", *arguments]
@@ -174,11 +164,11 @@ def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
         assert nightly.read_bytes() == complete
         assert sorted(file.suffix for file in directory.iterdir()) == [".partial", ".snap"]
         assert kept.exists()
-        assert "lacks the keys of group g" in run("backup", "check", partial, status=1)
-        assert "lacks the keys of group g" in run("backup", "show", partial, "m/a", status=1)
-        assert run("backup", "show", partial, "app/a") == "1"
-        assert "lacks the keys of group g" in run("backup", "restore", partial, "--prefix", "")
-        assert "lacks the keys of group g" in run("backup", "restore", partial)
+        assert "lacks the keys of group g" in run("backup", "check", incomplete, status=1)
+        assert "lacks the keys of group g" in run("backup", "show", incomplete, "m/a", status=1)
+        assert run("backup", "show", incomplete, "app/a") == "1"
+        assert "lacks the keys of group g" in run("backup", "restore", incomplete, "--prefix", "")
+        assert "lacks the keys of group g" in run("backup", "restore", incomplete)
         assert run("kv", "get", "m/a").strip() == "1"
         run("backup", "save", "--keep", "1", directory)
         assert [file.suffix for file in directory.iterdir()] == [".snap"]

@@ -1,4 +1,4 @@
-"""Programs whose keys move to a group and back, with a real server and agent: each client follows them by itself."""
+"""Tests that every kind of client follows keys that move to a Raft group and back."""
 
 import contextlib
 import json
@@ -16,29 +16,29 @@ from coordd.messages.client import View
 from coordd.messages.groups import Groups, ListGroups, MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys
-from tests.e2e.groups.cluster import GroupCluster, removed
-from tests.e2e.keys.test_etcd import Api
+from tests.e2e.etcd_agent import EtcdAgent
+from tests.e2e.groups.cluster import GroupCluster, try_remove_group
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 MOVED = "metrics/"
 
 
-class World:
-    """A server with the group metrics, and an agent."""
+class GroupDeployment:
+    """A server with the group `metrics`, an agent, and clients of each."""
 
     def __init__(self, directory: Path) -> None:
         self.cluster = GroupCluster(directory, 1)
 
-    def __enter__(self) -> "World":
+    def __enter__(self) -> "GroupDeployment":
         self.cluster.__enter__()
         self.cluster.bootstrap()
         self.cluster.add_group("metrics")
-        self.cluster.reached("metrics")
+        self.cluster.wait_for_group("metrics")
         self.main = self.cluster.client(timeout=TIMEOUT_S)
         self.group = self.cluster.group_client("metrics")
         for client in (self.main, self.group):
             client.write(SetHistory(first_use=True))
-        self.api = Api(self.cluster)
+        self.api = EtcdAgent(self.cluster)
         self.agent = self.api.agent
         self.local = Client(agent=f"ipc://{self.agent.socket}", timeout=TIMEOUT_S)
         return self
@@ -49,168 +49,187 @@ class World:
         self.agent.kill()
         self.cluster.__exit__(*exception)
 
-    def home(self) -> str:
-        found = self.main.read(ListGroups()).value
-        assert isinstance(found, Groups)
-        return next((one.cluster for one in found.homes if one.prefix == MOVED and one.stage == 2), "")
+    def owner(self) -> str:
+        groups = self.main.read(ListGroups()).value
+        assert isinstance(groups, Groups)
+        return next((shard.cluster for shard in groups.homes if shard.prefix == MOVED and shard.stage == 2), "")
 
     def move(self, *, back: bool = False) -> None:
         source, target = (self.group, self.main) if back else (self.main, self.group)
         names = ("metrics", "test") if back else ("test", "metrics")
         target.write(FollowKeys(MOVED, names[0], deletions=True))
 
-        def let_go() -> bool:
-            with contextlib.suppress(ConflictError):  # it may still be busy with the move before
+        def start_move() -> bool:
+            with contextlib.suppress(ConflictError):  # the previous move may still be running
                 source.write(MoveKeys(MOVED, names[1]))
                 return True
             return False
 
-        wait_for(let_go, "the keys to leave")
-        wait_for(lambda: self.home() == ("" if back else "metrics"), "the keys to live there alone")
+        wait_for(start_move, "the keys to leave")
+        wait_for(lambda: self.owner() == ("" if back else "metrics"), "the move to finish")
 
     def http(self, method: str, path: str, body: bytes | None = None) -> tuple[str, str]:
-        """The content and index of an answer."""
+        """Return the body and the index of the response."""
         request = urllib.request.Request(self.agent.http + path, data=body, method=method)
-        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
-            return answer.read().decode(), answer.headers.get("X-Consul-Index", "")
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+            return response.read().decode(), response.headers.get("X-Consul-Index", "")
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    with World(tmp_path) as world:
-        yield world
+def deployment(tmp_path: Path) -> Iterator[GroupDeployment]:
+    with GroupDeployment(tmp_path) as deployment:
+        yield deployment
 
 
 class Writer(threading.Thread):
-    """Adds numbers to a key of its own, whose last one must stand there in the end."""
+    """Writes increasing numbers to one key."""
 
     def __init__(self, put: Callable[[str, bytes], object], key: str) -> None:
         super().__init__(daemon=True)
         self.put, self.key = put, key
         self.number = 0
-        self.suffix = threading.Event()
+        self.stopping = threading.Event()
         self.failure: Exception | None = None
 
     def run(self) -> None:
         try:
-            while not self.suffix.wait(0.002):
+            while not self.stopping.wait(0.002):
                 self.put(self.key, b"%d" % (self.number + 1))
                 self.number += 1
         except Exception as error:
             self.failure = error
 
 
-def test_moving_keys_is_invisible_to_clients(world: World) -> None:
-    world.main.kv_put("app/1", b"stays")
-    ways: list[Callable[[str, bytes], object]] = [
-        world.main.kv_put,
-        world.local.kv_put,
-        lambda key, value: world.http("PUT", f"/v1/kv/{key}", value),
-        lambda key, value: world.api.put(key, value.decode()),
+def test_moving_keys_is_invisible_to_clients(deployment: GroupDeployment) -> None:
+    deployment.main.kv_put("app/1", b"stays")
+    puts: list[Callable[[str, bytes], object]] = [
+        deployment.main.kv_put,
+        deployment.local.kv_put,
+        lambda key, value: deployment.http("PUT", f"/v1/kv/{key}", value),
+        lambda key, value: deployment.api.put(key, value.decode()),
     ]
-    writers = [Writer(way, f"{MOVED}{number}") for number, way in enumerate(ways)]
+    writers = [Writer(put, f"{MOVED}{number}") for number, put in enumerate(puts)]
     for writer in writers:
         writer.start()
-    more(writers)
-    world.move()
-    more(writers)
+    wait_for_writes(writers)
+    deployment.move()
+    wait_for_writes(writers)
     expected = finish(writers)
-    for client in (world.main, world.local):
+    for client in (deployment.main, deployment.local):
         assert {pair.key: pair.value for pair in client.kv_list(MOVED)} == expected
         assert client.kv_keys() == ("app/1", *expected)
         assert client.kv_keys(separator="/") == ("app/", MOVED)
-    assert json.loads(world.http("GET", "/v1/kv/?keys")[0]) == ["app/1", *expected]
-    assert {pair.key: pair.value for pair in world.group.kv_list(MOVED)} == expected
+    assert json.loads(deployment.http("GET", "/v1/kv/?keys")[0]) == ["app/1", *expected]
+    assert {pair.key: pair.value for pair in deployment.group.kv_list(MOVED)} == expected
 
-    writers = [Writer(way, f"{MOVED}{number}") for number, way in enumerate(ways)]
+    writers = [Writer(put, f"{MOVED}{number}") for number, put in enumerate(puts)]
     for writer in writers:
         writer.start()
-    more(writers)
-    world.move(back=True)
-    more(writers)
-    wait_for(lambda: removed(world.main, "metrics"), "the last of the keys to arrive")
-    more(writers)
+    wait_for_writes(writers)
+    deployment.move(back=True)
+    wait_for_writes(writers)
+    wait_for(lambda: try_remove_group(deployment.main, "metrics"), "the last of the keys to arrive")
+    wait_for_writes(writers)
     expected = finish(writers)
-    for client in (world.main, world.local):
+    for client in (deployment.main, deployment.local):
         assert {pair.key: pair.value for pair in client.kv_list(MOVED)} == expected
 
 
-def more(writers: list[Writer]) -> None:
-    """Wait until each has written some times more, or has failed."""
+def wait_for_writes(writers: list[Writer]) -> None:
+    """Wait until each writer has written 20 more values or has failed."""
     minimum = [writer.number + 20 for writer in writers]
     wait_for(
-        lambda: all(one.number > maximum or one.failure for one, maximum in zip(writers, minimum, strict=True)),
+        lambda: all(writer.number > target or writer.failure for writer, target in zip(writers, minimum, strict=True)),
         "writes",
     )
 
 
 def finish(writers: list[Writer]) -> dict[str, bytes]:
-    """Return what the keys must hold now."""
+    """Stop the writers, and return the expected values."""
     for writer in writers:
-        writer.suffix.set()
+        writer.stopping.set()
         writer.join()
         assert writer.failure is None, (writer.key, writer.failure)
     return {writer.key: b"%d" % writer.number for writer in writers}
 
 
-def test_blocking_read_sees_a_change_in_the_group(world: World) -> None:
+def test_blocking_read_sees_a_change_in_the_group(deployment: GroupDeployment) -> None:
     key = f"{MOVED}1"
-    world.main.kv_put(key, b"old")
+    deployment.main.kv_put(key, b"old")
     views: list[View] = []
-    subscribed = [client.subscribe(KvGet(key), views.append) for client in (world.main, world.local)]  # type: ignore[arg-type]
-    _, index = world.http("GET", f"/v1/kv/{key}?raw")
-    told: list[str] = []
+    subscribed = [client.subscribe(KvGet(key), views.append) for client in (deployment.main, deployment.local)]  # type: ignore[arg-type]
+    _, index = deployment.http("GET", f"/v1/kv/{key}?raw")
+    values: list[str] = []
 
     def wait() -> None:
-        found, at = "old", index
-        while found == "old":
-            found, at = world.http("GET", f"/v1/kv/{key}?raw&index={at}&wait=50s")
-        told.append(found)
+        value, at = "old", index
+        while value == "old":
+            value, at = deployment.http("GET", f"/v1/kv/{key}?raw&index={at}&wait=50s")
+        values.append(value)
 
     watching = threading.Thread(target=wait)
     watching.start()
-    world.move()
-    world.http("PUT", f"/v1/kv/{key}", b"new")
+    deployment.move()
+    deployment.http("PUT", f"/v1/kv/{key}", b"new")
     watching.join(TIMEOUT_S)
-    assert told == ["new"]
+    assert values == ["new"]
     wait_for(lambda: sum(view.value.pairs[0].value == b"new" for view in views) == 2, "both subscriptions")  # type: ignore[union-attr]
-    assert cluster_of(int(world.http("GET", f"/v1/kv/{key}?cached")[1])) == 1
-    for one in subscribed:
-        one.close()
+    assert cluster_of(int(deployment.http("GET", f"/v1/kv/{key}?cached")[1])) == 1
+    for subscription in subscribed:
+        subscription.close()
 
 
-def test_change_follower_is_notified_that_the_keys_moved(world: World) -> None:
-    changes = [client.changes(MOVED) for client in (world.main, world.local)]
-    told: list[object] = []
+def test_change_follower_is_notified_that_the_keys_moved(deployment: GroupDeployment) -> None:
+    changes = [client.changes(MOVED) for client in (deployment.main, deployment.local)]
+    hints: list[object] = []
 
     def follow(events: Iterator[object]) -> None:
         try:
             for _ in events:
                 pass
         except CompactedError as error:
-            told.append(int(error.hint))
+            hints.append(int(error.hint))
         except Exception as error:
-            told.append(error)
+            hints.append(error)
 
-    followers = [threading.Thread(target=follow, args=(one,), daemon=True) for one in changes]
+    followers = [threading.Thread(target=follow, args=(stream,), daemon=True) for stream in changes]
     for follower in followers:
         follower.start()
-    watch = world.api.watch(MOVED, world.api.put(f"{MOVED}1", "1").header.revision)
+    watch = deployment.api.watch(MOVED, deployment.api.put(f"{MOVED}1", "1").header.revision)
     next(watch)
-    world.move()
+    deployment.move()
     for follower in followers:
         follower.join(TIMEOUT_S)
     with pytest.raises(AssertionError, match="compact_revision"):
         next(watch)
-    world.main.kv_put(f"{MOVED}1", b"2")
-    for client, since in zip((world.main, world.local), told, strict=True):
+    deployment.main.kv_put(f"{MOVED}1", b"2")
+    for client, since in zip((deployment.main, deployment.local), hints, strict=True):
         assert isinstance(since, int)
         assert next(iter(client.changes(MOVED, since=since))).events[0].pair.value == b"2"
 
 
-def test_lease_is_renewed_and_lists_its_keys_while_a_group_exists(world: World) -> None:
-    world.move()
-    lease = world.api.ask("lease/grant", {"TTL": 600})["ID"]
-    world.api.put("leased", "v", lease=int(lease))
-    assert world.api.ask("lease/keepalive", {"ID": lease})["result"]["TTL"] == "600"
-    assert world.api.ask("lease/timetolive", {"ID": lease, "keys": True})["keys"] == ["bGVhc2Vk"]
+def test_lease_is_renewed_and_lists_its_keys_while_a_group_exists(deployment: GroupDeployment) -> None:
+    deployment.move()
+    lease = deployment.api.ask("lease/grant", {"TTL": 600})["ID"]
+    deployment.api.put("leased", "v", lease=int(lease))
+    assert deployment.api.ask("lease/keepalive", {"ID": lease})["result"]["TTL"] == "600"
+    assert deployment.api.ask("lease/timetolive", {"ID": lease, "keys": True})["keys"] == ["bGVhc2Vk"]
+
+
+def test_watch_gets_the_events_of_a_group_until_the_keys_move_back(deployment: GroupDeployment) -> None:
+    deployment.move()
+    watch = deployment.api.watch(MOVED, deployment.api.put(f"{MOVED}1", "1").header.revision)
+    assert next(watch).kv.value == b"1"
+    deployment.api.put(f"{MOVED}1", "2")
+    assert next(watch).kv.value == b"2"
+    deployment.move(back=True)
+    with pytest.raises(AssertionError, match="compact_revision"):
+        next(watch)
+
+
+def test_watch_is_cancelled_when_a_part_of_its_range_moves(deployment: GroupDeployment) -> None:
+    watch = deployment.api.watch(MOVED[:-1], deployment.api.put(f"{MOVED}1", "1").header.revision)
+    assert next(watch).kv.value == b"1"
+    deployment.move()
+    with pytest.raises(AssertionError, match="live in metrics"):
+        next(watch)

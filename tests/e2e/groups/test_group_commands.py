@@ -1,36 +1,34 @@
-"""`coordctl group` and `members` with three real servers and an agent, while programs write."""
+"""Tests `coordctl group` and `coordctl members` with three real servers and an agent, under load."""
 
 import json
 from pathlib import Path
 from typing import Any
 
 from coordd.client import Client
-from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.groups.cluster import Chains, GroupCluster
+from tests.e2e.agents import AgentProcess, run_coordctl
+from tests.e2e.groups.cluster import ChainWriter, GroupCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-def written(chains: Chains) -> int:
+def written(chains: ChainWriter) -> int:
     return sum(map(len, list(chains.acknowledged.values())))
 
 
-def test_keys_move_there_and_back_while_an_agents_program_writes(tmp_path: Path) -> None:
-    """The program writes keys that move and keys that stay, by one client."""
+def test_group_add_and_merge_lose_no_write_through_an_agent(tmp_path: Path) -> None:
+    """One client writes both keys that move and keys that stay."""
     with GroupCluster(tmp_path) as cluster:
         cluster.bootstrap()
         agent = AgentProcess(cluster, "a")
 
         def run(*arguments: str) -> Any:
-            done = coordctl(cluster, *arguments, "--output", "json", agent=agent)
-            assert done.returncode == 0, done.stderr
-            return json.loads(done.stdout)
+            return json.loads(run_coordctl(cluster, *arguments, "--output", "json", agent=agent))
 
-        try:
+        with agent:
             agent.start()
             with Client(agent=f"ipc://{agent.socket}", timeout=TIMEOUT_S) as client:
-                chains = [Chains(client, prefix) for prefix in ("metrics/", "app/")]
-                for one in chains:
-                    one.start()
+                chains = [ChainWriter(client, prefix) for prefix in ("metrics/", "app/")]
+                for writer in chains:
+                    writer.start()
                 before = run("members")
                 assert not any("group" in row for row in before)
                 run("group", "add", "metrics", "--prefix", "metrics/")
@@ -40,13 +38,12 @@ def test_keys_move_there_and_back_while_an_agents_program_writes(tmp_path: Path)
                 rows = run("members")
                 assert sorted(row["name"] for row in rows if row["group"] == "metrics") == ["s1", "s2", "s3"]
                 assert [row["role"] for row in rows if row["group"] == "metrics"].count("leader") == 1
-                counts = [written(one) for one in chains]
+                counts = [written(writer) for writer in chains]
                 wait_for(
-                    lambda: all(written(one) > count + 20 for one, count in zip(chains, counts, strict=True)), "writes"
+                    lambda: all(written(writer) > count + 20 for writer, count in zip(chains, counts, strict=True)),
+                    "writes",
                 )
                 run("group", "merge", "metrics")
                 assert run("group", "list") == []
-                expected = {key: value for one in chains for key, value in one.finish().items()}
+                expected = {key: value for writer in chains for key, value in writer.finish().items()}
                 assert {pair.key: pair.value.decode() for pair in client.kv_list("")} == expected
-        finally:
-            agent.kill()

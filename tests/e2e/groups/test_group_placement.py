@@ -1,13 +1,14 @@
 """Autopilot spreads the leaders of busy groups over real servers."""
 
 import json
+from functools import partial
 from pathlib import Path
 
-from tests.e2e.agents import coordctl
-from tests.e2e.groups.cluster import Chains, GroupCluster
+from tests.e2e.agents import coordctl, run_coordctl
+from tests.e2e.groups.cluster import ChainWriter, GroupCluster
 from tests.support.waiting import wait_for
 
-IMPATIENT = [
+FAST_PLACEMENT = [
     "from coordd.server.leader import placement as p",
     "p.LASTING_SECONDS = p.INTERVAL_SECONDS = 3.0",
     "p.BUSY_WRITES_PER_SECOND = 1.0",
@@ -16,12 +17,9 @@ IMPATIENT = [
 
 def test_two_busy_groups_get_different_leaders(tmp_path: Path) -> None:
     with GroupCluster(tmp_path) as cluster:
-        cluster.bootstrap(preload=IMPATIENT)
+        cluster.bootstrap(preload=FAST_PLACEMENT)
 
-        def run(*arguments: str) -> str:
-            done = coordctl(cluster, *arguments)
-            assert done.returncode == 0, done.stderr
-            return done.stdout
+        run = partial(run_coordctl, cluster)
 
         def move_to_s1(name: str) -> bool:
             address = next(row for row in json.loads(run("group", "list", "-o", "json")) if row["name"] == name)
@@ -30,10 +28,10 @@ def test_two_busy_groups_get_different_leaders(tmp_path: Path) -> None:
 
         for name in "ab":
             run("group", "add", name, "--prefix", f"{name}/")
-            cluster.reached(name)
+            cluster.wait_for_group(name)
         wait_for(lambda: all(map(move_to_s1, "ab")), "s1 to lead both groups")
         with cluster.client() as client:
-            writers = [Chains(client, f"{name}/") for name in "ab"]
+            writers = [ChainWriter(client, f"{name}/") for name in "ab"]
             for writer in writers:
                 writer.start()
             wait_for(lambda: len({cluster.group_leader(name) for name in "ab"} - {""}) == 2, "different leaders")

@@ -4,9 +4,10 @@ import gzip
 import io
 import tarfile
 import urllib.request
+from functools import partial
 from pathlib import Path
 
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.agents import AgentProcess, run_coordctl
 from tests.e2e.groups.cluster import GroupCluster
 
 
@@ -14,10 +15,7 @@ def test_consul_snapshot_saves_and_restores_the_keys_of_a_group(tmp_path: Path) 
     with GroupCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
 
-        def run(*arguments: str) -> str:
-            done = coordctl(cluster, *arguments)
-            assert done.returncode == 0, done.stderr
-            return done.stdout
+        run = partial(run_coordctl, cluster)
 
         def snapshot(content: bytes | None = None) -> bytes:
             url = f"http://127.0.0.1:{agent.http_port}/v1/snapshot"
@@ -27,8 +25,7 @@ def test_consul_snapshot_saves_and_restores_the_keys_of_a_group(tmp_path: Path) 
 
         run("kv", "put", "m/a", "1")
         run("group", "add", "g", "--prefix", "m/")
-        agent = AgentProcess(cluster, "h1")
-        try:
+        with AgentProcess(cluster, "h1") as agent:
             agent.start()
             file = tmp_path / "consul.snap"
             file.write_bytes(snapshot())
@@ -36,8 +33,6 @@ def test_consul_snapshot_saves_and_restores_the_keys_of_a_group(tmp_path: Path) 
             run("kv", "put", "m/a", "2")
             snapshot(file.read_bytes())
             assert run("kv", "get", "m/a").strip() == "1"
-        finally:
-            agent.kill()
     # Consul's CLI accepts only these files, and nothing after the end of the tar.
     unpacked = gzip.decompress(file.read_bytes())
     with tarfile.open(fileobj=io.BytesIO(unpacked)) as tar:

@@ -7,7 +7,7 @@ from coordd.errors import CoorddError
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest, ServersRequest
 from coordd.messages.client import Servers as ServerList
 from coordd.types import server_name
-from tests.e2e.agents import coordctl
+from tests.e2e.agents import coordctl, run_coordctl
 from tests.e2e.groups.cluster import GroupCluster
 from tests.support.waiting import wait_for
 
@@ -37,7 +37,7 @@ def health(cluster: GroupCluster) -> ClusterHealth | None:
 
 
 def group_voters(cluster: GroupCluster) -> set[str]:
-    """Ask the group's own servers."""
+    """Return the voters according to the group's own servers."""
     with cluster.group_client("g", timeout=5) as client, contextlib.suppress(CoorddError):
         reply = client.request(ServersRequest())
         assert isinstance(reply, ServerList)
@@ -45,7 +45,7 @@ def group_voters(cluster: GroupCluster) -> set[str]:
     return set()
 
 
-def await_voters(cluster: GroupCluster, tolerance: int) -> None:
+def wait_for_voters(cluster: GroupCluster, tolerance: int) -> None:
     """Wait until all servers vote in the group, and check that a new client can use its keys."""
     names = {server.name for server in cluster.servers}
     wait_for(lambda: group_voters(cluster) == names, f"the group's voters to be {sorted(names)}")
@@ -68,36 +68,35 @@ def survive(cluster: GroupCluster, failures: int) -> None:
     require_keys(cluster)
     for server in victims:
         server.start()
-    await_voters(cluster, failures)
+    wait_for_voters(cluster, failures)
 
 
 def start_with_group(cluster: GroupCluster) -> None:
     cluster.bootstrap()
     for command in (("kv", "put", "m/a", "1"), ("group", "add", "g", "--prefix", "m/")):
-        done = coordctl(cluster, *command)
-        assert done.returncode == 0, done.stderr
-    cluster.reached("g")
+        run_coordctl(cluster, *command)
+    cluster.wait_for_group("g")
 
 
 def test_group_follows_growth_replacement_and_shrinking(tmp_path: Path) -> None:
     with GroupCluster(tmp_path, 1) as cluster:
         start_with_group(cluster)
         add(cluster, "s2", "s3")
-        await_voters(cluster, 1)
+        wait_for_voters(cluster, 1)
         survive(cluster, 1)
         add(cluster, "s4", "s5")
-        await_voters(cluster, 2)
+        wait_for_voters(cluster, 2)
         survive(cluster, 2)
         for number in range(1, 6):
             old = f"s{number}"
             add(cluster, f"n{number}", replaces=old)
             wait_for(lambda: old not in cluster.members(), f"{old} to leave")  # noqa: B023  called at once
             kill(cluster, old)
-            await_voters(cluster, 2)
+            wait_for_voters(cluster, 2)
         survive(cluster, 2)
         cluster.operate(RemoveServersRequest(("n1", "n2")))
         kill(cluster, "n1", "n2")
-        await_voters(cluster, 1)
+        wait_for_voters(cluster, 1)
         survive(cluster, 1)
 
 
@@ -107,7 +106,7 @@ def test_group_follows_the_replacement_of_the_only_voter(tmp_path: Path) -> None
         add(cluster, "s2", replaces="s1")
         wait_for(lambda: "s1" not in cluster.members(), "s1 to leave")
         kill(cluster, "s1")
-        await_voters(cluster, 0)
+        wait_for_voters(cluster, 0)
 
 
 def test_only_voter_may_stop_as_soon_as_it_is_removed(tmp_path: Path) -> None:
@@ -115,10 +114,9 @@ def test_only_voter_may_stop_as_soon_as_it_is_removed(tmp_path: Path) -> None:
         start_with_group(cluster)
         add(cluster, "s2")
         wait_for(lambda: cluster.members()["s2"].voter, "s2 to vote")
-        done = coordctl(cluster, "operator", "raft", "remove-peer", "s1")
-        assert done.returncode == 0, done.stderr
+        run_coordctl(cluster, "operator", "raft", "remove-peer", "s1")
         kill(cluster, "s1")
-        await_voters(cluster, 0)
+        wait_for_voters(cluster, 0)
         with cluster.group_client("g") as client:  # the step that earlier versions required still succeeds
             client.request(RemoveServersRequest(("s1",)))
 
@@ -129,10 +127,10 @@ def test_group_follows_a_standby_swap_and_the_return_of_a_removed_server(tmp_pat
         add(cluster, "s4", standby=True)
         s3 = cluster.named("s3")
         kill(cluster, "s3")
-        await_voters(cluster, 1)
+        wait_for_voters(cluster, 1)
         cluster.operate(RemoveServersRequest(("s3",)))
         wait_for(lambda: "s3" not in coordctl(cluster, "group", "list").stdout, "s3 to leave the group")
         cluster.servers.append(s3)
         s3.start()
         cluster.operate(AddServerRequest("s3", s3.raft_address, s3.client_address, s3.public_key))
-        await_voters(cluster, 1)
+        wait_for_voters(cluster, 1)

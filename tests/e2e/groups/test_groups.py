@@ -1,4 +1,4 @@
-"""Groups with three real servers: founding, moving a prefix under load, tokens, deaths, restarts and removal."""
+"""Tests the life cycle of Raft groups on real servers: bootstrap, moves under load, ACLs, kills and removal."""
 
 import hashlib
 import shutil
@@ -12,38 +12,38 @@ import pytest
 from coordd.backups.recovery import force_new_cluster, inspect_server
 from coordd.client import Client, request_types
 from coordd.errors import DeniedError
-from coordd.messages.client import AddServerRequest, Error, Read, Servers, ServersRequest
+from coordd.messages.client import Error, Read, Servers, ServersRequest
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
 from coordd.messages.groups import Groups, ListGroups, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, Mirrors
 from coordd.messages.query import KvGet
-from tests.e2e.cluster import ask_once
-from tests.e2e.datacenters.test_datacenters import processes
-from tests.e2e.groups.cluster import Chains, GroupCluster, removed
+from tests.e2e.cluster import request_once
+from tests.e2e.datacenters.support import child_pids
+from tests.e2e.groups.cluster import ChainWriter, GroupCluster, try_remove_group
 from tests.support.ended import has_ended
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 METRICS = "metrics/"
 
 
-def lives_in(client: Client) -> tuple[str, int]:
-    """The cluster in which the keys live, and the stage of their move, as the first cluster sees it."""
-    found = client.read(ListGroups()).value
-    assert isinstance(found, Groups)
-    return next(((home.cluster, home.stage) for home in found.homes if home.prefix == METRICS), ("", 0))
+def owner(client: Client) -> tuple[str, int]:
+    """Return the cluster that owns the keys and the stage of their move, according to the root cluster."""
+    groups = client.read(ListGroups()).value
+    assert isinstance(groups, Groups)
+    return next(((shard.cluster, shard.stage) for shard in groups.homes if shard.prefix == METRICS), ("", 0))
 
 
-def has_everything(one: Client) -> bool:
-    """Whether this server of the group knows that the keys live there, and nothing is left of them elsewhere."""
-    homes, copies = (one.read(query, consistency="stale").value for query in (ListGroups(), ListCopies()))
-    assert isinstance(homes, Groups)
-    assert isinstance(copies, Mirrors)
-    return METRICS in [home.prefix for home in homes.homes] and not copies.copies
+def has_finished_move(client: Client) -> bool:
+    """Return whether this server of the group knows that it owns the keys, and has no mirror left."""
+    groups, mirrors = (client.read(query, consistency="stale").value for query in (ListGroups(), ListCopies()))
+    assert isinstance(groups, Groups)
+    assert isinstance(mirrors, Mirrors)
+    return METRICS in [shard.prefix for shard in groups.homes] and not mirrors.copies
 
 
 def move(source: Client, target: Client, names: tuple[str, str], meanwhile: Callable[[], None] = lambda: None) -> None:
-    """Move the keys while programs go on. `names` are those of the two clusters."""
+    """Move the keys between the two clusters in `names`, and call `meanwhile` halfway."""
     for client in (source, target):
         client.write(SetHistory(first_use=True))
     target.write(FollowKeys(METRICS, names[0], deletions=True))
@@ -52,52 +52,53 @@ def move(source: Client, target: Client, names: tuple[str, str], meanwhile: Call
 
 
 @pytest.mark.promised
-def test_a_prefix_moves_there_and_back_while_a_client_writes(tmp_path: Path) -> None:
+def test_prefix_moves_to_a_group_and_back_under_load(tmp_path: Path) -> None:
     with GroupCluster(tmp_path, extra="[raft]\npriority_hold_ms = 500\n") as cluster:
         cluster.bootstrap()
         cluster.add_group("metrics", leader="s2")
-        assert cluster.reached("metrics").number == 1
+        assert cluster.wait_for_group("metrics").number == 1
         wait_for(lambda: cluster.group_leader("metrics") == "s2", "the named server to lead")
         with cluster.client() as main, cluster.group_client("metrics") as group:
-            writer = Chains(main, METRICS)
+            writer = ChainWriter(main, METRICS)
             writer.start()
             wait_for(lambda: len(writer.acknowledged) == 20, "some keys")
             move(main, group, ("test", "metrics"))
-            wait_for(lambda: lives_in(main) == ("metrics", 2), "the keys to live in the group alone")
-            refused = ask_once(cluster.leader(), Read(KvGet("metrics/1")), "", TIMEOUT_S)
+            wait_for(lambda: owner(main) == ("metrics", 2), "the move to the group")
+            refused = request_once(cluster.leader(), Read(KvGet("metrics/1")), "", TIMEOUT_S)
             assert isinstance(refused, Error)
             assert refused.code == "moved"
             move(group, main, ("metrics", "test"))
-            wait_for(lambda: not lives_in(main)[0], "the keys to live in the first cluster again")
+            wait_for(lambda: not owner(main)[0], "the move back to the root cluster")
             expected = writer.finish()
             assert {pair.key: pair.value.decode() for pair in main.kv_list(METRICS)} == expected
-            wait_for(lambda: removed(main, "metrics"), "the last of the keys to arrive")
-        wait_for(lambda: not any(list((one.data / "groups").iterdir()) for one in cluster.servers), "no group's files")
+            wait_for(lambda: try_remove_group(main, "metrics"), "the last of the keys to arrive")
+        wait_for(
+            lambda: not any(list((server.data / "groups").iterdir()) for server in cluster.servers), "no group's files"
+        )
 
 
-def test_nothing_is_lost_when_servers_die_or_all_start_again(tmp_path: Path) -> None:
-    """A group's server dies with the server beside it, and comes back with it."""
+def test_group_loses_no_write_when_servers_are_killed_or_restarted(tmp_path: Path) -> None:
     with GroupCluster(tmp_path) as cluster:
         cluster.bootstrap()
         cluster.add_group("metrics")
-        cluster.servers[2].kill()  # while the group is founded
+        cluster.servers[2].kill()  # during the group's bootstrap
         cluster.servers[2].start()
-        cluster.reached("metrics")
+        cluster.wait_for_group("metrics")
 
         def die_in_turn() -> None:
             for server in cluster.servers:
                 server.kill()
                 time.sleep(0.5)
                 server.start()
-                cluster.whole()
+                cluster.wait_until_caught_up()
                 wait_for(lambda: cluster.group_leader("metrics"), "the group to have a leader")
 
         with cluster.client() as main, cluster.group_client("metrics") as group:
-            writer = Chains(main, METRICS)
+            writer = ChainWriter(main, METRICS)
             writer.start()
             move(main, group, ("test", "metrics"), die_in_turn)
             die_in_turn()
-            wait_for(lambda: lives_in(main) == ("metrics", 2), "the keys to live in the group alone")
+            wait_for(lambda: owner(main) == ("metrics", 2), "the move to the group")
             expected = writer.finish()
             for server in cluster.servers:
                 assert server.stop() == 0
@@ -113,10 +114,10 @@ def test_root_cluster_decides_permissions_in_a_group(tmp_path: Path) -> None:
             main.write(AclPutPolicy("metrics", '{"key_prefix": {"metrics/": "write"}}'))
             main.write(AclPutToken("user", hashlib.sha256(b"user").digest(), ("metrics",)))
             cluster.add_group("metrics", token="root")
-            cluster.reached("metrics", token="root")
+            cluster.wait_for_group("metrics", token="root")
             with cluster.group_client("metrics", token="root") as group:
                 move(main, group, ("test", "metrics"))
-                wait_for(lambda: lives_in(main) == ("metrics", 2), "the keys to live in the group alone")
+                wait_for(lambda: owner(main) == ("metrics", 2), "the move to the group")
             with cluster.group_client("metrics", token="user") as user:
                 user.kv_put("metrics/a", "1")
                 with pytest.raises(DeniedError):
@@ -136,42 +137,42 @@ def test_root_cluster_decides_permissions_in_a_group(tmp_path: Path) -> None:
                     nobody.kv_put("metrics/a", "3")
 
 
-def test_a_server_that_comes_later_has_a_part_in_the_group_too(tmp_path: Path) -> None:
+def test_added_server_also_joins_the_group(tmp_path: Path) -> None:
     with GroupCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
         cluster.add_group("metrics")
-        cluster.reached("metrics")
+        cluster.wait_for_group("metrics")
         late = cluster.join("s2")
-        cluster.operate(AddServerRequest(late.name, late.raft_address, late.client_address, late.public_key))
+        cluster.operate(late.add_request())
         with cluster.group_client("metrics", only="s1") as group:
             wait_for(lambda: len(request_types.expect(group.request(ServersRequest()), Servers).servers) == 2, "both")
 
 
-def test_a_groups_server_ends_with_its_parent_however_that_ends(tmp_path: Path) -> None:
+def test_group_server_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     with GroupCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
         cluster.add_group("metrics")
-        cluster.reached("metrics")
-        children = processes(cluster)
-        assert len(children) == 2  # the other one is the gateway
+        cluster.wait_for_group("metrics")
+        children = child_pids(cluster)
+        assert len(children) == 2  # the group's server and the gateway
         cluster.servers[0].kill()
         wait_for(lambda: not any(Path(f"/proc/{child}").exists() for child in children), "the end of the children")
 
 
 def test_group_is_rebootstrapped_like_its_root_cluster(tmp_path: Path) -> None:
-    """Two of three disks are gone, and both clusters go on from the third. The keys can still move back."""
+    """Two of three disks are lost. Both clusters recover from the third, and the keys can still move back."""
     with GroupCluster(tmp_path) as cluster:
         cluster.bootstrap()
         cluster.add_group("metrics")
-        before = cluster.reached("metrics")
+        before = cluster.wait_for_group("metrics")
         with cluster.client() as main, cluster.group_client("metrics") as group:
             main.kv_put("metrics/a", "1")
             move(main, group, ("test", "metrics"))
-            wait_for(lambda: lives_in(main) == ("metrics", 2), "the keys to live in the group alone")
+            wait_for(lambda: owner(main) == ("metrics", 2), "the move to the group")
         cluster.converged()
         for server in cluster.servers:  # each may be a moment behind
-            with cluster.group_client("metrics", only=server.name) as one:
-                wait_for(lambda one=one: has_everything(one), f"{server.name} to know the end of the move")  # type: ignore[misc]
+            with cluster.group_client("metrics", only=server.name) as client:
+                wait_for(lambda client=client: has_finished_move(client), f"{server.name} to know the end of the move")  # type: ignore[misc]
         left, *lost = cluster.servers
         children = [child.pid for server in cluster.servers for child in psutil.Process(server.pid).children()]
         for server in cluster.servers:
@@ -188,5 +189,5 @@ def test_group_is_rebootstrapped_like_its_root_cluster(tmp_path: Path) -> None:
             wait_for(lambda: cluster.groups()["metrics"].cluster_id != before.cluster_id, "the group's new id")
             main.kv_put("metrics/b", "2")
             move(group, main, ("metrics", "test"))
-            wait_for(lambda: not lives_in(main)[0], "the keys to live in the first cluster again")
+            wait_for(lambda: not owner(main)[0], "the move back to the root cluster")
             assert [pair.key for pair in main.kv_list(METRICS)] == ["metrics/a", "metrics/b"]

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.xdist_group("two-phase")
 RULES = {"key_prefix": {"": "read", "a/mine": "write", "b/mine": "write", "b/secret": "deny"}}
 
 
-class World:
+class GroupDeployment:
     """One server with the groups a and b, and an agent."""
 
     def __init__(self, stack: ExitStack) -> None:
@@ -77,9 +77,9 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world() -> Iterator[World]:
+def deployment() -> Iterator[GroupDeployment]:
     with ExitStack() as stack:
-        yield World(stack)
+        yield GroupDeployment(stack)
 
 
 def transacted(client: Client, *steps: c.Step) -> Transacted:
@@ -88,59 +88,64 @@ def transacted(client: Client, *steps: c.Step) -> Transacted:
     return next(result for result in results if isinstance(result, Transacted))
 
 
-def test_all_steps_take_effect_or_none(world: World) -> None:
+def test_all_steps_take_effect_or_none(deployment: GroupDeployment) -> None:
     keys = ("a/all", "b/all", "all")
-    world.run("txn", *(f"put {key} 1" for key in keys))
+    deployment.run("txn", *(f"put {key} 1" for key in keys))
     for condition in keys:
-        result = transacted(world.client, *(txn.put(key, "2") for key in keys), txn.if_key(condition, exists=False))
+        result = transacted(
+            deployment.client, *(txn.put(key, "2") for key in keys), txn.if_key(condition, exists=False)
+        )
         assert [(error.step, error.code) for error in result.errors] == [(3, "conflict")]
-    assert [world.value(key) for key in keys] == [b"1"] * 3
+    assert [deployment.value(key) for key in keys] == [b"1"] * 3
 
 
-def test_consul_results_have_indexes_for_compare_and_swap(world: World) -> None:
+def test_consul_results_have_indexes_for_compare_and_swap(deployment: GroupDeployment) -> None:
     keys = ("b/consul", "consul", "a/consul")
-    status, body = world.consul(*({"Verb": "set", "Key": key, "Value": "MQ=="} for key in keys))
+    status, body = deployment.consul(*({"Verb": "set", "Key": key, "Value": "MQ=="} for key in keys))
     assert (status, [row["KV"]["Key"] for row in body["Results"]]) == (200, [*keys])
     swaps = [
         {"Verb": "cas", "Key": row["KV"]["Key"], "Value": "Mg==", "Index": row["KV"]["ModifyIndex"]}
         for row in body["Results"]
     ]
-    assert world.consul(*swaps)[0] == 200
-    status, body = world.consul(*swaps)
+    assert deployment.consul(*swaps)[0] == 200
+    status, body = deployment.consul(*swaps)
     assert (status, [error["OpIndex"] for error in body["Errors"]]) == (409, [0, 1, 2])
-    status, body = world.consul(*({"Verb": "get", "Key": key} for key in keys))
+    status, body = deployment.consul(*({"Verb": "get", "Key": key} for key in keys))
     assert (status, [row["KV"]["Value"] for row in body["Results"]]) == (200, ["Mg=="] * 3)
-    assert world.consul({"Verb": "delete-tree", "Key": ""})[0] == 200
-    status, body = world.consul({"Verb": "get-tree", "Key": "a"})
+    assert deployment.consul({"Verb": "delete-tree", "Key": ""})[0] == 200
+    status, body = deployment.consul({"Verb": "get-tree", "Key": "a"})
     assert (status, body["Results"]) == (200, [])
 
 
-def test_fenced_writes(world: World) -> None:
-    client = world.client
+def test_fenced_writes(deployment: GroupDeployment) -> None:
+    client = deployment.client
     with client.lock("fence") as lock:
         fence = lock.fence
         done = client.kv_put("a/fenced", "1", fence=fence)
         assert not client.kv_put("a/fenced", "2", cas=0, fence=fence).ok
         client.kv_put("b/fenced", "1", fence=fence)
         client.kv_delete("b/fenced", fence=fence)
-    with world.cluster.client(token=world.admin, timeout=TIMEOUT_S) as late:
+    with deployment.cluster.client(token=deployment.admin, timeout=TIMEOUT_S) as late:
         with pytest.raises(ConflictError, match="is not held"):
             late.kv_put("a/fenced", "3", fence=fence)
         assert transacted(late, txn.delete("a/fenced", fence=fence)).errors
-    assert (done.ok, world.value("a/fenced"), world.value("b/fenced")) == (True, b"1", None)
+    assert (done.ok, deployment.value("a/fenced"), deployment.value("b/fenced")) == (True, b"1", None)
 
 
-def test_sessions_still_cannot_hold_keys_in_a_group(world: World) -> None:
+def test_sessions_still_cannot_hold_keys_in_a_group(deployment: GroupDeployment) -> None:
     with pytest.raises(ConflictError, match="no session can hold"):
-        world.client.transact((c.Step(change=c.KvPut("a/held", b"", acquire="session")),))
+        deployment.client.transact((c.Step(change=c.KvPut("a/held", b"", acquire="session")),))
 
 
-def test_permissions_cover_every_part(world: World) -> None:
-    transacted(world.client, txn.put("a/open", "1"), txn.put("b/secret", "1"))
+def test_permissions_cover_every_part(deployment: GroupDeployment) -> None:
+    transacted(deployment.client, txn.put("a/open", "1"), txn.put("b/secret", "1"))
     looks = (txn.get("a/open"), c.Step(look=c.Look("key", "b/s", prefix=True)))
-    with world.cluster.client(token=world.app, timeout=TIMEOUT_S) as app:
+    with deployment.cluster.client(token=deployment.app, timeout=TIMEOUT_S) as app:
         denied = transacted(app, txn.put("a/mine", "1"), txn.put("b/other", "1"))
-        assert ([(error.step, error.code) for error in denied.errors], world.value("a/mine")) == ([(1, "denied")], None)
+        assert ([(error.step, error.code) for error in denied.errors], deployment.value("a/mine")) == (
+            [(1, "denied")],
+            None,
+        )
         for result in (transacted(app, txn.put("b/mine", "1"), *looks), app.read(ReadTransaction(looks)).value):
             assert isinstance(result, Transacted)
             assert [pair.key for _, pair in result.keys] == ["a/open"]
@@ -151,8 +156,8 @@ def test_permissions_cover_every_part(world: World) -> None:
             app.write(PauseCommits("mine", 1000))
 
 
-def test_not_even_a_management_token_takes_part_in_the_protocol(world: World) -> None:
-    with world.in_group("a", world.admin) as group:
+def test_management_token_cannot_send_two_phase_commit_messages(deployment: GroupDeployment) -> None:
+    with deployment.in_group("a", deployment.admin) as group:
         for command in (c.PrepareTransaction("t", (txn.put("a/x", ""),)), ResolveIntent("t", 1)):
             with pytest.raises(DeniedError):
                 group.write(command)
@@ -160,44 +165,47 @@ def test_not_even_a_management_token_takes_part_in_the_protocol(world: World) ->
             with pytest.raises(DeniedError):
                 group.read(query)
     with pytest.raises(DeniedError):
-        world.client.write(c.DecideTransaction("t", 1, 1, (("a", 1),)))
+        deployment.client.write(c.DecideTransaction("t", 1, 1, (("a", 1),)))
 
 
-def test_orphaned_intent_is_aborted_and_only_stale_reads_pass_it(world: World) -> None:
-    world.client.kv_put("a/orphan", "old")
+def test_orphaned_intent_is_aborted_and_only_stale_reads_pass_it(deployment: GroupDeployment) -> None:
+    deployment.client.kv_put("a/orphan", "old")
     prepare = c.PrepareTransaction("orphan", (txn.put("a/orphan", "new"),))
-    with world.in_group("a", world.secret("a")) as coordinator, world.in_group("a", world.admin) as group:
+    with (
+        deployment.in_group("a", deployment.secret("a")) as coordinator,
+        deployment.in_group("a", deployment.admin) as group,
+    ):
         coordinator.request(request_types.write_body(prepare))  # as a leader that dies after preparing
         stale = group.read(KvGet("a/orphan"), consistency="stale").value
         assert isinstance(stale, KvPairs)
         assert stale.pairs[0].value == b"old"
-        assert world.value("a/orphan") == b"old"
+        assert deployment.value("a/orphan") == b"old"
         assert coordinator.read(ListIntents()).value == Keys(())
         coordinator.request(request_types.write_body(prepare))
-        assert world.client.kv_put("a/orphan", "later").ok
+        assert deployment.client.kv_put("a/orphan", "later").ok
         assert coordinator.read(ListIntents()).value == Keys(())
-    assert world.value("a/orphan") == b"later"
+    assert deployment.value("a/orphan") == b"later"
 
 
-def test_pause_holds_back_only_what_spans_groups(world: World) -> None:
-    world.client.write(PauseCommits("backup", 60_000))
+def test_commit_pause_delays_only_transactions_across_groups(deployment: GroupDeployment) -> None:
+    deployment.client.write(PauseCommits("backup", 60_000))
     with ThreadPoolExecutor(1) as pool:
-        held = pool.submit(world.client.transact, (txn.put("a/paused", "1"), txn.put("b/paused", "1")))
-        transacted(world.client, txn.put("a/paused", "0"), txn.put("a/local", "0"))
-        assert (world.value("a/paused"), held.done()) == (b"0", False)
-        assert world.client.write(ResumeCommits("backup")).ok
+        held = pool.submit(deployment.client.transact, (txn.put("a/paused", "1"), txn.put("b/paused", "1")))
+        transacted(deployment.client, txn.put("a/paused", "0"), txn.put("a/local", "0"))
+        assert (deployment.value("a/paused"), held.done()) == (b"0", False)
+        assert deployment.client.write(ResumeCommits("backup")).ok
         held.result()
-    assert [world.value(key) for key in ("a/paused", "b/paused")] == [b"1", b"1"]
+    assert [deployment.value(key) for key in ("a/paused", "b/paused")] == [b"1", b"1"]
 
 
-def test_conflicting_transactions_all_commit_in_one_order(world: World) -> None:
+def test_conflicting_transactions_all_commit_in_one_order(deployment: GroupDeployment) -> None:
     def write(number: int) -> None:
         keys = ("a/hot", "b/hot") if number % 2 else ("b/hot", "a/hot")
-        world.client.transact(tuple(txn.put(key, str(number)) for key in keys))
+        deployment.client.transact(tuple(txn.put(key, str(number)) for key in keys))
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(write, range(24)))
-    first, second = (world.client.kv_get(key) for key in ("a/hot", "b/hot"))
+    first, second = (deployment.client.kv_get(key) for key in ("a/hot", "b/hot"))
     assert first is not None
     assert second is not None
     assert (first.value, first.version, second.version) == (second.value, 24, 24)

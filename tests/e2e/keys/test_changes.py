@@ -1,4 +1,4 @@
-"""Following the changes of keys, with real servers: each once and in order, whoever leads. COORDD_CHANGES=3000 follows so many."""
+"""Tests that the change stream delivers each change once and in order. COORDD_CHANGES=3000 makes a longer run."""
 
 import asyncio
 import itertools
@@ -30,47 +30,50 @@ def cluster() -> Iterator[Cluster]:
 
 
 def follow(connect: Callable[[], Client], since: int, seen: list[Changes]) -> None:
-    """Begins anew after every few changes, as a program does that is restarted."""
+    """Follow the changes, and reconnect after every 20 like a program that restarts."""
     while True:
         with connect() as client:
-            for number, one in enumerate(client.changes("app/", since=since), 1):
-                seen.append(one)
-                since = one.index
-                if one.events[-1].pair.key == LAST:
+            for number, batch in enumerate(client.changes("app/", since=since), 1):
+                seen.append(batch)
+                since = batch.index
+                if batch.events[-1].pair.key == LAST:
                     return
                 if number == 20:
                     break
 
 
 def write(client: Client, key: str, value: bytes) -> None:
-    """Once."""
+    """Write the value exactly once, even if the first outcome is unknown."""
     try:
         client.kv_put(key, value)
     except OutcomeUnknownError:
-        found = client.kv_get(key)
-        if found is None or found.value != value:
+        pair = client.kv_get(key)
+        if pair is None or pair.value != value:
             client.kv_put(key, value)
 
 
 @pytest.mark.timeout(300 + CHANGES)
 def test_every_change_arrives_once_and_in_order_under_faults(cluster: Cluster) -> None:
-    """Leaders are killed, cut off and stopped, and the agent through which one program follows is killed."""
+    """Leaders are killed, partitioned and paused, and the agent of one follower is killed."""
     agent = AgentProcess(cluster, "a")
     agent.start()
-    ways = [
+    connectors = [
         lambda: cluster.client(timeout=TIMEOUT_S),
         lambda: Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=TIMEOUT_S),
     ]
-    stories: list[list[Changes]] = [[] for _ in ways]
-    hurts = itertools.cycle(["kill", "cut", "pause"])
+    histories: list[list[Changes]] = [[] for _ in connectors]
+    faults = itertools.cycle(["kill", "cut", "pause"])
     with cluster.client(timeout=TIMEOUT_S) as client:
         since = client.kv_put("app/first", b"").index
-        followers = [Thread(target=follow, args=(way, since, seen)) for way, seen in zip(ways, stories, strict=True)]
+        followers = [
+            Thread(target=follow, args=(connect, since, seen))
+            for connect, seen in zip(connectors, histories, strict=True)
+        ]
         for follower in followers:
             follower.start()
         for number in range(CHANGES):
             if number % 40 == 10:
-                getattr(cluster.leader(), next(hurts))()
+                getattr(cluster.leader(), next(faults))()
             if number % 40 == 30:
                 cluster.heal()
                 agent.kill()
@@ -82,22 +85,21 @@ def test_every_change_arrives_once_and_in_order_under_faults(cluster: Cluster) -
             follower.join(2 * TIMEOUT_S)
             assert not follower.is_alive()
     agent.kill()
-    for seen in stories:
+    for seen in histories:
         *changes, last = seen
-        assert [one.events[0].pair.value for one in changes] == [b"%d" % number for number in range(CHANGES)]
+        assert [batch.events[0].pair.value for batch in changes] == [b"%d" % number for number in range(CHANGES)]
         assert [(event.pair.key, event.deleted) for event in last.events] == [("app/first", True), (LAST, False)]
-        assert [one.index for one in seen] == sorted({one.index for one in seen})
+        assert [batch.index for batch in seen] == sorted({batch.index for batch in seen})
 
 
-def test_a_program_reads_and_then_follows(cluster: Cluster) -> None:
-    """The index of a read is where to go on, in asyncio too."""
+def test_async_changes_continue_from_the_index_of_a_read(cluster: Cluster) -> None:
 
     async def run() -> None:
         async with AsyncClient(cluster.addresses, timeout=TIMEOUT_S) as client:
             await client.kv_put("quiet/a", b"1")
-            found = await client.read(KvList("quiet/"))
+            result = await client.read(KvList("quiet/"))
             await client.kv_put("loud", b"1")
-            changes = client.changes("quiet/", since=found.index, previous=True)
+            changes = client.changes("quiet/", since=result.index, previous=True)
             following = asyncio.ensure_future(anext(aiter(changes)))
             await client.kv_put("quiet/a", b"2")
             (event,) = (await following).events
@@ -107,7 +109,7 @@ def test_a_program_reads_and_then_follows(cluster: Cluster) -> None:
     asyncio.run(run())
 
 
-def test_the_end_of_the_history_says_from_where_to_begin(cluster: Cluster) -> None:
+def test_compacted_history_reports_the_first_available_revision(cluster: Cluster) -> None:
     with cluster.client(timeout=TIMEOUT_S) as client:
         client.kv_put("old", b"1")
         client.write(SetHistory(enabled=False))

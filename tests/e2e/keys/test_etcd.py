@@ -1,4 +1,4 @@
-"""etcd's API of a real agent: the same keys for all, and watches that miss nothing whatever ends."""
+"""Tests etcd's API of a real agent: shared keys, watches under faults, TLS and users."""
 
 import contextlib
 import itertools
@@ -8,9 +8,7 @@ import ssl
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import grpc
 import pytest
@@ -23,102 +21,33 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import ListPolicies, ListTokens, ResolveToken
 from coordd.testing import Cluster
 from coordd_agent.etcd.connection import wire
-from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import ServerCluster, Straight
-from tests.support.ports import own_ports
+from tests.e2e.agents import coordctl, run_coordctl
+from tests.e2e.cluster import DirectConnection, ServerCluster
+from tests.e2e.etcd_agent import EtcdAgent
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))
 
 
-class Api:
-    """An agent with etcd's API, and a client of each kind."""
-
-    def __init__(self, cluster: ServerCluster | Cluster, name: str = "a", more: str = "") -> None:
-        """`more`: lines for the end of its settings, which begin in the table of this API."""
-        self.agent = AgentProcess(cluster, name)
-        (port,) = own_ports(1)
-        self.address = f"127.0.0.1:{port}"
-        config = self.agent.directory / "agent.toml"
-        config.write_text(f'{config.read_text()}[etcd]\naddress = "{self.address}"\n{more}')
-        self.agent.start()
-        self.channel = grpc.insecure_channel(self.address)
-
-    def method(self, name: str, response: str, *, stream: bool = False) -> Callable[..., Any]:
-        make = self.channel.stream_stream if stream else self.channel.unary_unary
-        return make(  # type: ignore[no-any-return]
-            f"/etcdserverpb.{name}",
-            request_serializer=lambda message: message.SerializeToString(),
-            response_deserializer=wire.message_class(response).FromString,
-        )
-
-    def put(self, key: str, value: str, **more: Any) -> Any:
-        request = wire.PutRequest(key=key.encode(), value=value.encode(), **more)
-        return self.method("KV/Put", "PutResponse")(request, timeout=TIMEOUT_S)
-
-    def watch(self, key: str, start: int = 0) -> Iterator[Any]:
-        """Each event of all keys that begin so."""
-        end = key[:-1] + chr(ord(key[-1]) + 1)
-        wanted = wire.WatchCreateRequest(key=key.encode(), range_end=end.encode(), start_revision=start)
-        open_end = threading.Event()
-
-        def requests() -> Iterator[Any]:
-            yield wire.WatchRequest(create_request=wanted)
-            open_end.wait(10 * TIMEOUT_S)
-
-        try:
-            for response in self.method("Watch/Watch", "WatchResponse", stream=True)(
-                requests(), timeout=10 * TIMEOUT_S, wait_for_ready=True
-            ):
-                assert not response.canceled, response
-                yield from response.events
-        finally:
-            open_end.set()
-
-    def ask(self, path: str, document: Any, token: str = "") -> Any:
-        """The JSON gateway. Raises: HTTPError."""
-        headers = {"Authorization": token} if token else {}
-        url = f"http://{self.address}/v3/{path}"
-        request = urllib.request.Request(url, json.dumps(document).encode(), headers, method="POST")
-        with urllib.request.urlopen(request, timeout=4 * TIMEOUT_S) as reply:  # a lock may be waited for
-            return json.load(reply)
-
-
-@pytest.fixture
-def api(cluster: ServerCluster) -> Iterator[Api]:
-    found = Api(cluster)
-    wait_for(lambda: _works(found), "the history of keys")
-    yield found
-    found.channel.close()
-    found.agent.kill()
-
-
-def _works(api: Api) -> bool:
-    try:
-        api.ask("kv/range", {"key": "YQ=="})
-    except urllib.error.HTTPError as error:
-        error.close()
-        return False
-    except OSError:  # no answer in time
-        return False
-    return True
-
-
 @pytest.mark.promised
-def test_all_ways_in_lead_to_the_same_keys(cluster: ServerCluster, api: Api) -> None:
+def test_all_apis_see_the_same_keys(cluster: ServerCluster, api: EtcdAgent) -> None:
     api.put("app/limit", "10")
     assert coordctl(cluster, "kv", "get", "app/limit").stdout.strip() == "10"
     with urllib.request.urlopen(f"{api.agent.http}/v1/kv/app/limit?raw", timeout=TIMEOUT_S) as reply:
         assert reply.read() == b"10"
     with cluster.client() as client:
         client.kv_put("app/limit", b"11")
-        found = api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"app/limit"), timeout=TIMEOUT_S)
+        response = api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"app/limit"), timeout=TIMEOUT_S)
         pair = client.kv_get("app/limit")
     assert pair is not None
-    assert (found.kvs[0].value, found.kvs[0].mod_revision, found.kvs[0].version) == (b"11", pair.modify_index, 2)
+    assert (response.kvs[0].value, response.kvs[0].mod_revision, response.kvs[0].version) == (
+        b"11",
+        pair.modify_index,
+        2,
+    )
 
 
-def test_a_lease_is_a_session_and_takes_its_keys_along(cluster: ServerCluster, api: Api) -> None:
+def test_lease_is_a_session_whose_revocation_deletes_its_keys(cluster: ServerCluster, api: EtcdAgent) -> None:
     lease = api.ask("lease/grant", {"TTL": 600})["ID"]
     api.put("live/a", "1", lease=int(lease))
     with urllib.request.urlopen(f"{api.agent.http}/v1/session/list", timeout=TIMEOUT_S) as reply:
@@ -132,24 +61,23 @@ def test_a_lease_is_a_session_and_takes_its_keys_along(cluster: ServerCluster, a
 
 @pytest.mark.timeout(300 + CHANGES)
 def test_watch_sends_every_change_once_under_faults() -> None:
-    """The leader is killed, and cut off from everybody; the agent is cut off from the leader, and killed. Only then the client
-    begins anew, behind what it has seen."""
+    """The leader is killed or partitioned, and the agent is partitioned or killed. Only the last may break the watch."""
     seen, breaks = list[tuple[int, str]](), set[int]()
-    hurts = itertools.cycle(["kill", "cut", "cut from agents"])
+    faults = itertools.cycle(["kill", "cut", "cut from agents"])
     with Cluster(3) as cluster, cluster.client(timeout=60) as client:
-        api = Api(cluster)
-        wait_for(lambda: _works(api), "the history of keys")
+        api = EtcdAgent(cluster)
+        api.wait_until_serving()
         start = client.kv_put("w/begin", b"").index + 1
         follower = threading.Thread(target=_follow, args=(api, start, seen, breaks), daemon=True)
         follower.start()
         for number in range(CHANGES):
             if number % 40 == 10:
-                hurt = next(hurts)
-                if hurt == "cut from agents":
-                    wait_for(lambda: _written_unseen(cluster, api), "a write while the agent is cut off")
-                    wait_for(lambda: seen[-1][1] == "past", "what others have written meanwhile")
+                fault = next(faults)
+                if fault == "cut from agents":
+                    wait_for(lambda: _write_past_agent(cluster, api), "a write while the agent is cut off")
+                    wait_for(lambda: seen[-1][1] == "past", "the event of that write")
                 else:
-                    getattr(cluster.leader(), hurt)()
+                    getattr(cluster.leader(), fault)()
             if number % 40 == 30:
                 cluster.heal()
                 api.agent.kill()
@@ -157,8 +85,7 @@ def test_watch_sends_every_change_once_under_faults() -> None:
             client.kv_put("w/number", str(number).encode())
         client.kv_put("w/number", b"last")
         follower.join(TIMEOUT_S)
-        api.channel.close()
-        api.agent.kill()
+        api.close()
         assert not follower.is_alive()
     assert [value for _, value in seen if value != "past"] == [*map(str, range(CHANGES)), "last"]
     assert [revision for revision, _ in seen] == sorted({revision for revision, _ in seen})
@@ -167,23 +94,22 @@ def test_watch_sends_every_change_once_under_faults() -> None:
 
 def test_watch_and_serializable_transaction_need_no_quorum() -> None:
     with Cluster(3) as cluster:
-        api = Api(cluster)
+        api = EtcdAgent(cluster)
         try:
-            wait_for(lambda: _works(api), "the history of keys")
+            api.wait_until_serving()
             revision = api.put("w/a", "1").header.revision
             survivor = cluster.leader()
             for server in cluster.servers:
                 if server is not survivor:
                     server.kill()
-            with contextlib.suppress(grpc.RpcError):  # until the leader's lease is over
+            with contextlib.suppress(grpc.RpcError):  # until the leader's lease expires
                 while True:
                     api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"a"), timeout=1)
             assert next(api.watch("w/", revision)).kv.value == b"1"
             txn = wire.TxnRequest(success=[{"request_range": {"key": b"w/a", "serializable": True}}])
             assert api.method("KV/Txn", "TxnResponse")(txn, timeout=TIMEOUT_S).responses[0].response_range.count == 1
         finally:
-            api.channel.close()
-            api.agent.kill()
+            api.close()
 
 
 def test_large_revocation_reaches_its_watch_and_spares_other_waiters() -> None:
@@ -191,7 +117,7 @@ def test_large_revocation_reaches_its_watch_and_spares_other_waiters() -> None:
     keys = [f"big/{number}".encode() for number in range(8_320)]
     with Cluster(1) as cluster, cluster.client(timeout=TIMEOUT_S) as client, ThreadPoolExecutor(1) as pool:
         client.write(SetHistory(keep_bytes=1 << 20))
-        api = Api(cluster)
+        api = EtcdAgent(cluster)
         try:
             big, holder, waiter = (int(api.ask("lease/grant", {"TTL": 600})["ID"]) for _ in range(3))
             held = api.ask("lock/lock", {"name": "am9i", "lease": holder})
@@ -215,17 +141,16 @@ def test_large_revocation_reaches_its_watch_and_spares_other_waiters() -> None:
             api.ask("lock/unlock", {"key": held["key"]})
             assert waiting.result(TIMEOUT_S)["key"] != held["key"]
         finally:
-            api.channel.close()
-            api.agent.kill()
+            api.close()
 
 
-def _written_unseen(cluster: Cluster, api: Api) -> bool:
-    """To a leader that this agent does not reach. False: another one was elected meanwhile, whom it reaches."""
+def _write_past_agent(cluster: Cluster, api: EtcdAgent) -> bool:
+    """Write to the leader while the agent is partitioned from it. Return False if the leader changed meanwhile."""
     leader = cluster.leader()
     write = Write(Raw(encode(KvPut("w/unseen", b"past"))))
     cluster.links.cut(leader.links[:1], cut=True)
-    with Straight(leader, f"127.0.0.1:{leader.ports[1]}") as way:
-        before, works, after = way.ask(write), _works(api), way.ask(write)
+    with DirectConnection(leader, f"127.0.0.1:{leader.ports[1]}") as connection:
+        before, works, after = connection.ask(write), api.is_serving(), connection.ask(write)
     cluster.heal()
     if not (isinstance(before, Written) and isinstance(after, Written)):
         return False
@@ -233,9 +158,8 @@ def _written_unseen(cluster: Cluster, api: Api) -> bool:
     return True
 
 
-def _follow(api: Api, position: int, seen: list[tuple[int, str]], breaks: set[int]) -> None:
-    """Watch until the end. `breaks` gets the positions at which the watch broke off: a client that tries again at once may
-    meet the same dying agent twice."""
+def _follow(api: EtcdAgent, position: int, seen: list[tuple[int, str]], breaks: set[int]) -> None:
+    """Watch until the last value, and record where the watch broke. `breaks` is a set, since one kill may break it twice."""
     while True:
         try:
             for event in api.watch("w/", position):
@@ -249,45 +173,44 @@ def _follow(api: Api, position: int, seen: list[tuple[int, str]], breaks: set[in
             breaks.add(position)
 
 
-def test_hosts_without_an_agent_ask_those_beside_the_servers(cluster: ServerCluster) -> None:
-    """With certificates, and while one of these hosts is down."""
+def test_tls_client_fails_over_between_agents(cluster: ServerCluster) -> None:
     files = str(cluster.directory)
     for words in (("ca", "create"), ("cert", "create", "host"), ("cert", "create", "app", "--client")):
-        assert not coordctl(cluster, "tls", *words, "--dir", files).returncode
+        run_coordctl(cluster, "tls", *words, "--dir", files)
     names = {"cert_file": "host.pem", "key_file": "host-key.pem", "client_ca_file": "ca.pem"}
     tls = "tls = true\n[http.tls]\n" + "".join(f'{name} = "{files}/{file}"\n' for name, file in names.items())
-    agents = [Api(cluster, name, tls) for name in ("a", "b")]
-    target = "ipv4:" + ",".join(one.address for one in agents)
-    ca, key, shown = ((cluster.directory / name).read_bytes() for name in ("ca.pem", "app-key.pem", "app.pem"))
+    agents = [EtcdAgent(cluster, name, tls) for name in ("a", "b")]
+    target = "ipv4:" + ",".join(api.address for api in agents)
+    ca, key, certificate = ((cluster.directory / name).read_bytes() for name in ("ca.pem", "app-key.pem", "app.pem"))
     options = [("grpc.ssl_target_name_override", "localhost")]
     client = agents[0]
-    client.channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, shown), options)
+    client.channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, certificate), options)
     wait_for(lambda: _is_put(client), "the first write")
     agents[0].agent.kill()
     cluster.servers[0].kill()
-    wait_for(lambda: _is_put(client), "the other host to answer")
+    wait_for(lambda: _is_put(client), "the other agent to respond")
     client.channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca), options)
     with pytest.raises(grpc.RpcError):
         client.put("a", "3")
     host, _, port = agents[1].address.partition(":")
-    shown = ssl.get_server_certificate((host, int(port)))
-    assert not coordctl(cluster, "tls", "cert", "create", "new", "--dir", files).returncode
+    certificate = ssl.get_server_certificate((host, int(port)))
+    run_coordctl(cluster, "tls", "cert", "create", "new", "--dir", files)
     for file in ("new.pem", "new-key.pem"):
         (cluster.directory / file).replace(cluster.directory / file.replace("new", "host"))
     agents[1].agent.reload()
-    wait_for(lambda: ssl.get_server_certificate((host, int(port))) != shown, "the new certificate")
+    wait_for(lambda: ssl.get_server_certificate((host, int(port))) != certificate, "the new certificate")
     agents[1].agent.kill()
 
 
-def _is_put(api: Api) -> bool:
+def _is_put(api: EtcdAgent) -> bool:
     try:
         return bool(api.put("a", "2"))
     except grpc.RpcError:
         return False
 
 
-def test_users_have_the_permissions_of_their_roles(api: Api) -> None:
-    """And so have their tokens everywhere else."""
+def test_users_have_the_permissions_of_their_roles(api: EtcdAgent) -> None:
+    """A user's token has the same permissions in Consul's API."""
     api.put("conf/a", "1")
     for path, document in (
         ("auth/role/add", {"name": "root"}),
@@ -320,8 +243,8 @@ def test_users_have_the_permissions_of_their_roles(api: Api) -> None:
         assert reply.read() == b"1"
 
 
-def test_what_others_have_set_about_access_stays(cluster: ServerCluster, api: Api) -> None:
-    """The default policy, and what a role's policy says about other things than ranges of keys."""
+def test_auth_api_preserves_acl_settings_made_elsewhere(cluster: ServerCluster, api: EtcdAgent) -> None:
+    """The default policy stays, and so do the rules of a role that are not key ranges."""
     for path, document in (
         ("auth/role/add", {"name": "root"}),
         ("auth/user/add", {"name": "root", "password": "r"}),
@@ -337,28 +260,29 @@ def test_what_others_have_set_about_access_stays(cluster: ServerCluster, api: Ap
         (policy,) = client.read(ListPolicies("etcd-reader")).value.policies
         rules = {**json.loads(policy.rules), "service": {"web": "read"}}
         client.write(AclSetPolicy(policy.id, policy.name, json.dumps(rules), description="by hand", here=True))
-        span = {"key": "YQ==", "range_end": "Yw=="}  # from a on, before c
+        span = {"key": "YQ==", "range_end": "Yw=="}  # the range [a, c)
         api.ask("auth/role/grant", {"name": "reader", "perm": span}, root)
         (policy,) = client.read(ListPolicies("etcd-reader")).value.policies
         assert json.loads(policy.rules) == {**rules, "key_range": {"a\0c": "read"}}
         assert policy.description == "by hand"
         assert "header" in api.ask("kv/range", span, ann), "exactly what the role may read"
         client.write(AclSetPolicy("first", "a-policy", "{}", here=False))
-        (user,) = (one for one in client.read(ListTokens()).value.tokens if one.description == "ann")
+        (user,) = (token for token in client.read(ListTokens()).value.tokens if token.description == "ann")
         grants = Grants((*user.policies, "a-policy"))
         client.write(AclSetToken(user.accessor, b"", "ann", grants=grants, method=user.details.method))
-        assert api.ask("auth/role/get", {"role": "reader"}, ann)["perm"] == [span], "the own role, and none beside it"
+        assert api.ask("auth/role/get", {"role": "reader"}, ann)["perm"] == [span], (
+            "only the permissions of the user's own role"
+        )
 
         client.write(AclConfigure("allow"))
         api.ask("auth/disable", {}, root)
         assert not client.read(ResolveToken()).value.enabled
         api.ask("auth/enable", {})
-        found = client.read(ResolveToken()).value
-        assert (found.enabled, found.default) == (True, "allow")
+        resolved = client.read(ResolveToken()).value
+        assert (resolved.enabled, resolved.default) == (True, "allow")
 
 
-def test_concurrently_granted_permissions_are_all_kept(api: Api) -> None:
-    """To one role, and to one user."""
+def test_concurrently_granted_permissions_are_all_kept(api: EtcdAgent) -> None:
     roles = [f"r{number}" for number in range(4)]
     for role in roles:
         api.ask("auth/role/add", {"name": role})
@@ -369,4 +293,9 @@ def test_concurrently_granted_permissions_are_all_kept(api: Api) -> None:
         for _ in pool.map(lambda change: api.ask(f"auth/{change[0]}", change[1]), changes):
             pass
     assert api.ask("auth/user/get", {"name": "ann"})["roles"] == roles
-    assert [one["key"] for one in api.ask("auth/role/get", {"role": "r0"})["perm"]] == ["YQ==", "Yg==", "Yw==", "ZA=="]
+    assert [permission["key"] for permission in api.ask("auth/role/get", {"role": "r0"})["perm"]] == [
+        "YQ==",
+        "Yg==",
+        "Yw==",
+        "ZA==",
+    ]

@@ -7,17 +7,16 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from coordd.testing import Cluster
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
 from tests.e2e.cluster import ServerCluster
-from tests.e2e.keys.test_etcd import Api
+from tests.e2e.etcd_agent import EtcdAgent
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-def start_api(stack: ExitStack, cluster: ServerCluster | Cluster, name: str = "a") -> Api:
-    api = Api(cluster, name)
-    stack.callback(lambda: api.agent.kill() if api.agent.running else None)
-    stack.callback(api.channel.close)
+def start_api(stack: ExitStack, cluster: ServerCluster | Cluster, name: str = "a") -> EtcdAgent:
+    api = EtcdAgent(cluster, name)
+    stack.callback(api.close)
     return api
 
 
@@ -30,7 +29,7 @@ def status_of(request: str | urllib.request.Request) -> int:
         return error.code
 
 
-def client_urls(api: Api) -> set[str]:
+def client_urls(api: EtcdAgent) -> set[str]:
     return {url for member in api.ask("cluster/member/list", {})["members"] for url in member["clientURLs"]}
 
 
@@ -66,7 +65,7 @@ def test_newly_enrolled_agent_is_healthy_only_once_it_accepts_puts() -> None:
         root, join = cluster.directory / "root", cluster.directory / "join"
         root.touch(0o600)
         root.write_text(json.loads(coordctl(cluster, "acl", "bootstrap", "-o", "json").stdout)["secret"])
-        assert not coordctl(cluster, "--token-file", str(root), "acl", "join-token", "--out", str(join)).returncode
+        run_coordctl(cluster, "--token-file", str(root), "acl", "join-token", "--out", str(join))
         agent, address = AgentProcess(cluster, "a"), f"127.0.0.1:{own_ports(1)[0]}"
         agent.configure(f'join_token_file = "{join}"\n[etcd]\naddress = "{address}"')
         agent.start()

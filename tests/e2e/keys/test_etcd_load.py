@@ -1,4 +1,4 @@
-"""etcd's API of a real agent takes bursts that etcd takes."""
+"""Tests that etcd's API of a real agent accepts the same bursts as etcd."""
 
 import signal
 from collections import Counter
@@ -6,13 +6,11 @@ from collections import Counter
 import grpc
 
 from coordd_agent.etcd.connection import wire
-from tests.e2e.keys.test_etcd import Api, api
+from tests.e2e.etcd_agent import EtcdAgent
 from tests.support.waiting import TIMEOUT_S
 
-__all__ = ["api"]
 
-
-def test_2000_concurrent_puts_are_not_refused(api: Api) -> None:
+def test_2000_concurrent_puts_are_not_refused(api: EtcdAgent) -> None:
     put = api.method("KV/Put", "PutResponse")
     api.put("first", "opens the connection")
     api.agent.process.send_signal(signal.SIGSTOP)  # so that all calls arrive at once

@@ -1,4 +1,4 @@
-"""Writes over an agent's HTTP API while a leader is frozen: they reach the next one, and take effect once."""
+"""Tests that HTTP writes sent to a paused leader reach the next leader, and take effect once."""
 
 import json
 import signal
@@ -6,21 +6,12 @@ import urllib.request
 from contextlib import closing
 from functools import partial
 
-from coordd.client import Client, KvPair
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import FOR_NOW, ServerCluster
+from tests.e2e.cluster import ServerCluster, retry
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-def read(client: Client) -> KvPair | None:
-    """Key a, or None while nobody leads."""
-    try:
-        return client.kv_get("a")
-    except FOR_NOW:
-        return None
-
-
-def test_a_write_that_meets_a_frozen_leader_is_sent_again(cluster: ServerCluster) -> None:
+def test_write_to_a_paused_leader_is_retried_exactly_once(cluster: ServerCluster) -> None:
     agent = AgentProcess(cluster, "h1")
 
     def put(path: str, body: bytes) -> object:
@@ -28,7 +19,7 @@ def test_a_write_that_meets_a_frozen_leader_is_sent_again(cluster: ServerCluster
         with closing(urllib.request.urlopen(request, timeout=TIMEOUT_S)) as reply:
             return json.load(reply)
 
-    try:
+    with agent:
         agent.start()
         assert put("/v1/kv/a", b"1") is True
         for number, (path, body) in enumerate(
@@ -45,7 +36,5 @@ def test_a_write_that_meets_a_frozen_leader_is_sent_again(cluster: ServerCluster
             finally:
                 leader.signal(signal.SIGCONT)
             with cluster.client() as client:
-                pair = wait_for(partial(read, client), "an answer")
+                pair = wait_for(partial(retry, partial(client.kv_get, "a")), "the key")
             assert (pair.value, pair.version) == (b"%d" % number, number), "it was written twice"
-    finally:
-        agent.kill()

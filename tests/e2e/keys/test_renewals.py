@@ -66,10 +66,8 @@ def start_agent(cluster: ServerCluster, wrapper: Sequence[str] = ()) -> Iterator
     agent.configure(f'[etcd]\naddress = "127.0.0.1:{port}"')
     agent.wrapper = list(wrapper)
     agent.start()
-    try:
+    with agent:
         yield agent, port
-    finally:
-        agent.kill()
 
 
 def test_sessions_of_a_restricted_token_are_renewed_across_a_leader_change(cluster: ServerCluster) -> None:

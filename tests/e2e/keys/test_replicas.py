@@ -11,13 +11,11 @@ from coordd.messages.keyspace import KeyChange
 from coordd_agent.etcd.connection import wire
 from coordd_agent.keys.feeds import Feeds, KeyRange
 from tests.e2e.cluster import ServerCluster
-from tests.e2e.keys.test_etcd import Api, api
+from tests.e2e.etcd_agent import EtcdAgent
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-__all__ = ["api"]
 
-
-def test_both_apis_read_writes_that_bypass_the_agent(cluster: ServerCluster, api: Api) -> None:
+def test_both_apis_read_writes_that_bypass_the_agent(cluster: ServerCluster, api: EtcdAgent) -> None:
     read_range = api.method("KV/Range", "RangeResponse")
     with cluster.client() as client:
 

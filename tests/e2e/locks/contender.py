@@ -1,4 +1,4 @@
-"""A program that takes locks of all kinds again and again, and keeps a diary, by which `lock_diary` judges what it relied on."""
+"""A program that repeatedly acquires locks of all kinds, and records a history for `history.py` to check."""
 
 import asyncio
 import itertools
@@ -17,58 +17,58 @@ from coordd.errors import CoorddError
 from coordd.messages.client import Write as WriteRequest
 from coordd.messages.command import command_decoder
 from coordd.messages.lock import AcquiredLocks, AcquireLocks
-from tests.e2e.locks.lock_diary import Claim, Diary, Write
+from tests.e2e.locks.history import Claim, HistoryWriter, Write
 
 T = TypeVar("T")
 
 TTL = 3.0
-HANDS = 10
-"""Locks that one program wants at a time."""
-PLACES = 2
+TASKS = 10
+"""The number of concurrent lock attempts in one program."""
+SEMAPHORE_LIMIT = 2
 NAMES = "abcdef"
-"""Of the locks that are taken alone, shared and several at once."""
+"""The names of the exclusive, shared and multi-lock acquisitions."""
 KINDS = ("alone", "shared", "shared", "upgraded", "counted", "several", "elected")
 
 
 class QueuingClient(AsyncClient):
-    """Knows of each session the indexes of its first and its last request for a lock, and when the last one was answered."""
+    """Records for each session the indexes of its first and last lock request, and the time of the last reply."""
 
-    def __init__(self, *given: Any, **named: Any) -> None:
-        super().__init__(*given, **named)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
         self.queued: dict[str, tuple[int, int, float]] = {}
 
     async def ask(self, ask: ClientRequest[T]) -> T:
-        answer = await super().ask(ask)
-        if isinstance(answer, AcquiredLocks) and isinstance(ask.body, WriteRequest):
+        reply = await super().ask(ask)
+        if isinstance(reply, AcquiredLocks) and isinstance(ask.body, WriteRequest):
             command = command_decoder.decode(ask.body.command)
             assert isinstance(command, AcquireLocks)
-            first, *_ = self.queued.get(command.session, (answer.index,))
-            self.queued[command.session] = first, answer.index, clock()
-        return answer
+            first, *_ = self.queued.get(command.session, (reply.index,))
+            self.queued[command.session] = first, reply.index, clock()
+        return reply
 
 
-class Turn:
-    """One lock, or several together, from the first request until they were held once."""
+class Acquisition:
+    """One use of a lock or of several locks, from the first request to the release."""
 
-    def __init__(self, client: QueuingClient, diary: Diary, name: str, rng: random.Random) -> None:
-        self._client, self._diary, self._name, self._rng = client, diary, name, rng
+    def __init__(self, client: QueuingClient, history: HistoryWriter, name: str, rng: random.Random) -> None:
+        self._client, self._history, self._name, self._rng = client, history, name, rng
         self._kind = rng.choice(KINDS)
         first, second = rng.sample(NAMES, 2)
         self._wanted: tuple[WantedLock, ...] = {
-            "counted": (WantedLock("counted", places=PLACES),),
+            "counted": (WantedLock("counted", places=SEMAPHORE_LIMIT),),
             "elected": (WantedLock("elected"),),
             "several": (WantedLock(first), WantedLock(second, shared=True)),
         }.get(self._kind, (WantedLock(first, shared=self._kind != "alone"),))
         self._claims: list[Claim] = []
 
-    async def take(self) -> None:
-        """Errors are passed over: it asks again, and has waited since the first time."""
-        asked = clock()
+    async def run_once(self) -> None:
+        """Acquire, hold and release, and retry after errors. The waiting time counts from the first attempt."""
+        requested_at = clock()
         for attempt in itertools.count():
             lock = self._lock()
             with suppress(CoorddError):
                 await lock.acquire()
-                await self._hold(lock, f"{self._name}.{attempt}", asked)
+                await self._hold(lock, f"{self._name}.{attempt}", requested_at)
                 return
             await asyncio.sleep(0.1)
 
@@ -80,88 +80,100 @@ class Turn:
             return client.locks(self._wanted, ttl=TTL)
         return client.lock(first.name, ttl=TTL, shared=first.shared, limit=first.places or 1, fenced=True)
 
-    async def _hold(self, lock: AsyncLock, name: str, asked: float) -> None:
+    async def _hold(self, lock: AsyncLock, name: str, requested_at: float) -> None:
         try:
-            self._begin(lock, f"{name}/", asked)
+            self._begin(lock, f"{name}/", requested_at)
             await self._work(lock)
             if self._kind == "upgraded":
-                with suppress(CoorddError):  # another one wants the same
-                    await self._hold_alone(lock, name)
+                with suppress(CoorddError):  # another holder may be upgrading too
+                    await self._upgrade_and_downgrade(lock, name)
         finally:
             self._end(lock)
             await lock.release()
-        await self._write(given_back=True)
+        await self._write(after_release=True)
 
-    async def _hold_alone(self, lock: AsyncLock, name: str) -> None:
-        shared, asked = self._wanted, clock()
+    async def _upgrade_and_downgrade(self, lock: AsyncLock, name: str) -> None:
+        shared, requested_at = self._wanted, clock()
         await lock.upgrade(wait=TTL)
         self._end(lock)
         self._wanted = (WantedLock(lock.name),)
-        self._begin(lock, f"{name}/alone/", asked)
+        self._begin(lock, f"{name}/alone/", requested_at)
         await self._work(lock)
         self._end(lock)
         await lock.downgrade()
         self._wanted = shared
-        self._begin(lock, f"{name}/again/", asked)
+        self._begin(lock, f"{name}/again/", requested_at)
 
-    # --- the diary ----------------------------------------------------------------------------------------------------
+    # --- the history ---
 
-    def _begin(self, lock: AsyncLock, name: str, asked: float) -> None:
+    def _begin(self, lock: AsyncLock, name: str, requested_at: float) -> None:
         now = clock()
         until, tokens = now + lock.left, lock.tokens
         queued = self._client.queued[lock.session]
         self._claims = [
-            Claim(name + one.name, one.name, tokens[one.name], one.shared, one.places, asked, now, until, *queued)
-            for one in self._wanted
+            Claim(
+                name + wanted.name,
+                wanted.name,
+                tokens[wanted.name],
+                wanted.shared,
+                wanted.places,
+                requested_at,
+                now,
+                until,
+                *queued,
+            )
+            for wanted in self._wanted
         ]
-        self._note()
+        self._record()
 
-    def _resume(self, lock: AsyncLock) -> None:
-        """Until when it may rely on the lock now."""
+    def _extend(self, lock: AsyncLock) -> None:
+        """Record the later deadline after a renewal."""
         now = clock()
         if left := lock.left:
             self._claims = [replace(claim, until=now + left) for claim in self._claims]
-            self._note()
+            self._record()
 
     def _end(self, lock: AsyncLock) -> None:
-        """Before anybody is told that the lock is given back. One that was lost was relied on as long as was promised."""
+        """End the claims before the release is sent. The claim on a lost lock has already ended at its deadline."""
         now = clock()
         self._claims = [replace(claim, until=min(claim.until, now)) for claim in self._claims]
-        self._note()
+        self._record()
 
-    def _note(self) -> None:
+    def _record(self) -> None:
         for claim in self._claims:
-            self._diary.write(claim)
+            self._history.write(claim)
 
-    # --- what it does with the lock -------------------------------------------------------------------------------------
+    # --- work under the lock ---
 
     async def _work(self, lock: AsyncLock) -> None:
-        """Now and then for longer than the TTL. It does not look whether it has the lock still: that is for the fence."""
+        """Write under the lock, sometimes after longer than the TTL. The holder relies on fencing, and never checks
+        the lock.
+        """
         if self._rng.random() < 0.01:
             for _ in range(self._rng.randrange(20)):
                 await asyncio.sleep(TTL / 10)
-                self._resume(lock)
+                self._extend(lock)
         await self._write()
 
-    async def _write(self, *, given_back: bool = False) -> None:
+    async def _write(self, *, after_release: bool = False) -> None:
         for claim in self._claims:
             with suppress(CoorddError):
                 fence = Fence(claim.lock, claim.token)
                 done = await self._client.kv_put(f"written/{claim.lock}", claim.id, fence=fence)
-                self._diary.write(Write(claim.id, done.index, given_back))
+                self._history.write(Write(claim.id, done.index, after_release))
 
 
 async def _run(path: Path, name: str) -> None:
-    diary, rng = Diary(path), random.Random(name)
+    history, rng = HistoryWriter(path), random.Random(name)
 
-    async def go_on(client: QueuingClient, hand: int) -> None:
+    async def contend(client: QueuingClient, task: int) -> None:
         for number in itertools.count():
-            await Turn(client, diary, f"{name}.{hand}.{number}", rng).take()
+            await Acquisition(client, history, f"{name}.{task}.{number}", rng).run_once()
 
     async with QueuingClient.from_environment(timeout=5) as client:
-        await asyncio.gather(*(go_on(client, hand) for hand in range(HANDS)))
+        await asyncio.gather(*(contend(client, task) for task in range(TASKS)))
 
 
 def run(path: str, name: str) -> None:
-    """Until it is killed. `path`: the diary. Finds the cluster by its environment."""
+    """Contend until killed, and record the history at `path`. The environment names the cluster."""
     asyncio.run(_run(Path(path), name))

@@ -1,4 +1,4 @@
-"""Locks under processes that stand still: neither a stopped leader nor a stopped holder may do harm when it goes on."""
+"""Tests that a paused leader or a paused lock holder does no harm when it resumes."""
 
 import signal
 import subprocess
@@ -19,65 +19,55 @@ from coordd.messages.client import Body, Error, Read, Renewed, RenewSession, Rep
 from coordd.messages.command import Command, LockAcquire, LockGrant, encode
 from coordd.messages.query import KvGet, KvPairs, ListLocks, Locks
 from coordd.testing import Cluster
-from tests.e2e.cluster import FOR_NOW, ServerCluster, Straight
+from tests.e2e.cluster import DirectConnection, ServerCluster, get_value, put
 from tests.support.ended import has_ended
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 TTL = 20.0
-"""A busy machine keeps a holder from renewing for up to ten seconds."""
+"""A busy machine can delay a renewal by ten seconds."""
 SHORT_TTL = 4.0
-"""Of a holder that is to lose its lock."""
-STANDSTILL = 1.25 * TTL
-GOES_WITHOUT = {"not-leader", "no-leader", "busy", "timed-out", "outcome-unknown", "not-found"}
-"""What a deposed leader may answer: nothing of it promises anything."""
+"""The TTL of a holder that must lose its lock."""
+PAUSE_S = 1.25 * TTL
+HARMLESS_ERRORS = {"not-leader", "no-leader", "busy", "timed-out", "outcome-unknown", "not-found"}
+"""The errors that a deposed leader may return."""
 
 
 def write(command: Command) -> Write:
     return Write(msgspec.Raw(encode(command)))
 
 
-def newest_value(client: Client, key: str, value: bytes) -> None:
-    def attempt() -> bool:
-        try:
-            return client.kv_put(key, value).ok
-        except FOR_NOW:
-            return False
-
-    wait_for(attempt, f"a put of {key}")
-
-
 def test_paused_leader_gives_no_stale_value_or_grant_when_it_resumes(cluster: ServerCluster) -> None:
     with cluster.client() as client, cluster.client() as second:
-        newest_value(client, "a", b"old")
+        put(client, "a", b"old")
         first = client.lock("job", ttl=TTL, wait=TIMEOUT_S)
         first.acquire()
         waiter = second.lock("job", ttl=TTL, wait=TIMEOUT_S)
         leader = cluster.leader()
-        with Straight(leader) as straight:
+        with DirectConnection(leader) as connection:
             leader.signal(signal.SIGSTOP)
             stopped_at = time.monotonic()
             try:
-                newest_value(client, "a", b"new")  # hence another one leads
+                put(client, "a", b"new")  # succeeds only under a new leader
                 session = first.session
                 first.release()
                 waiter.acquire()
                 assert waiter.token > 0
-                early = ask_for_everything(straight, session)
-                wait_for(lambda: time.monotonic() >= stopped_at + STANDSTILL, "the standstill's end")
+                early = send_requests(connection, session)
+                wait_for(lambda: time.monotonic() >= stopped_at + PAUSE_S, "the end of the pause")
             finally:
                 leader.signal(signal.SIGCONT)
-            late = [number for _ in range(20) for number in ask_for_everything(straight, session)]
-            answers = straight.answers(len(early) + len(late))
+            late = [number for _ in range(20) for number in send_requests(connection, session)]
+            answers = connection.replies(len(early) + len(late))
         assert len(answers) == len(early) + len(late)
-        wrong = [answer for answer in answers.values() if is_stale(answer, waiter.session)]
+        wrong = [reply for reply in answers.values() if is_stale(reply, waiter.session)]
         assert not wrong
         waiter.check()
         waiter.release()
     cluster.converged()
 
 
-def ask_for_everything(straight: Straight, session: str) -> list[int]:
-    """Requests that an old leader must not answer from what it knows; their numbers."""
+def send_requests(connection: DirectConnection, session: str) -> list[int]:
+    """Send requests that a deposed leader must not serve from its own state, and return their ids."""
     bodies: list[Body] = [
         Read(KvGet("a")),
         Read(KvGet("a"), "consistent"),
@@ -86,28 +76,28 @@ def ask_for_everything(straight: Straight, session: str) -> list[int]:
         write(LockAcquire("job", session, 0)),
         write(LockAcquire("other", session, 0)),
     ]
-    return [straight.send(body) for body in bodies]
+    return [connection.send(body) for body in bodies]
 
 
-def is_stale(answer: ReplyBody, holder: str) -> bool:
-    match answer:
+def is_stale(reply: ReplyBody, holder: str) -> bool:
+    match reply:
         case Error(code=code):
-            return code not in GOES_WITHOUT
+            return code not in HARMLESS_ERRORS
         case Renewed():
             return True  # the session has ended
         case Written(result=LockGrant()):
-            return True  # and can be granted nothing
-    value = getattr(answer, "value", None)
+            return True  # so it can't be granted a lock
+    value = getattr(reply, "value", None)
     if isinstance(value, KvPairs):
         return [pair.value for pair in value.pairs] != [b"new"]
     if isinstance(value, Locks):
         return [lock.holder for lock in value.locks] != [holder]
-    return not isinstance(answer, Written)
+    return not isinstance(reply, Written)
 
 
 @pytest.fixture
 def holder(cluster: ServerCluster, tmp_path: Path) -> Iterator["subprocess.Popen[str]"]:
-    """`coordctl lock` with a command that goes on writing under its fence, and keeps a diary of it."""
+    """Yield a `coordctl lock` whose command keeps writing under its fencing token, and logs each outcome."""
     script = tmp_path / "work.py"
     script.write_text(WORK)
     process = subprocess.Popen(
@@ -148,14 +138,14 @@ with open(sys.argv[1], "a", buffering=1) as diary, Client.from_environment() as 
 
 
 @pytest.mark.promised
-def test_a_stopped_holder_loses_lock_command_and_writes(
+def test_paused_holder_loses_its_lock_and_is_fenced_off(
     cluster: ServerCluster, holder: "subprocess.Popen[str]", tmp_path: Path
 ) -> None:
     """The guard kills the command while coordctl is stopped, and the fence refuses a late write."""
-    diary = tmp_path / "diary"
+    outcomes = tmp_path / "diary"
 
     def lines() -> list[str]:
-        return diary.read_text().splitlines() if diary.exists() else []
+        return outcomes.read_text().splitlines() if outcomes.exists() else []
 
     wait_for(lambda: "wrote" in lines(), "the command to write")
     _, pid, token = lines()[0].split()
@@ -169,20 +159,18 @@ def test_a_stopped_holder_loses_lock_command_and_writes(
         assert client.kv_put("work", b"mine", fence=Fence("job", waiter.token)).ok
         with pytest.raises(ConflictError):
             client.kv_put("work", b"late", fence=Fence("job", int(token)))
-        wait_for(lambda: time.monotonic() >= stopped_at + STANDSTILL, "the standstill's end")
+        wait_for(lambda: time.monotonic() >= stopped_at + PAUSE_S, "the end of the pause")
         holder.send_signal(signal.SIGCONT)
         assert holder.wait(TIMEOUT_S) == 6
         waiter.check()
-        pair = client.kv_get("work")
-        assert pair is not None
-        assert pair.value == b"mine"
+        assert get_value(client, "work") == b"mine"
         waiter.release()
 
 
-def test_a_stopped_program_learns_that_its_lock_is_gone(cluster: ServerCluster) -> None:
-    """The library's own answer: `check` looks at the clock, not at a message."""
+def test_paused_program_detects_the_loss_of_its_lock(cluster: ServerCluster) -> None:
+    """`check` uses the local clock, and needs no message from a server."""
     with cluster.client() as client, cluster.client() as second:
-        newest_value(client, "a", b"1")
+        put(client, "a", b"1")
         process = subprocess.Popen(
             [sys.executable, "-c", PROGRAM],
             env=cluster.environment,
@@ -205,12 +193,12 @@ def test_a_stopped_program_learns_that_its_lock_is_gone(cluster: ServerCluster) 
             process.communicate()
 
 
-def test_the_queue_keeps_its_order_while_no_server_answers_for_longer_than_the_ttl() -> None:
-    """The holder gives up by its own clock. Who waits has nothing to lose, and keeps its place."""
+def test_lock_queue_keeps_its_order_through_an_outage_longer_than_the_ttl() -> None:
+    """The holder gives up by its own clock, while the waiters keep their positions."""
     order: list[str] = []
 
     def wait(client: Client, name: str) -> None:
-        with client.lock("job", ttl=STANDSTILL / 2):
+        with client.lock("job", ttl=PAUSE_S / 2):
             order.append(name)
 
     def queued() -> int:
@@ -227,7 +215,7 @@ def test_the_queue_keeps_its_order_while_no_server_answers_for_longer_than_the_t
             wait_for(lambda number=number: queued() == number, f"{number} in the queue")
         cluster.servers[0].kill()
         assert held.lost.wait(TIMEOUT_S)
-        time.sleep(STANDSTILL / 2)
+        time.sleep(PAUSE_S / 2)
         cluster.start()
         for waiter in waiters:
             waiter.join(TIMEOUT_S)

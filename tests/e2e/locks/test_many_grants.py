@@ -1,5 +1,6 @@
-"""Locks of all kinds under programs and leaders that are stopped, cut off and killed, operators that release locks, and wall clocks
-that jump. COORDD_GRANTS=5000 makes it a longer run.
+"""Tests locks of all kinds under pauses, partitions, kills, forced releases and jumps of wall clocks.
+
+COORDD_GRANTS=5000 makes a longer run.
 """
 
 import mmap
@@ -22,9 +23,9 @@ from coordd.messages.lock import ForceLockRelease
 from coordd.testing import Cluster
 from coordd.testing.links import Link
 from tests.e2e.agents import AgentProcess
-from tests.e2e.locks import lock_diary
-from tests.e2e.locks.contender import HANDS, NAMES, TTL
-from tests.e2e.locks.lock_diary import Claim, Write
+from tests.e2e.locks import history
+from tests.e2e.locks.contender import NAMES, TASKS, TTL
+from tests.e2e.locks.history import Claim, Write
 from tests.support import fork_server
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -38,24 +39,24 @@ shifts = mmap.mmap(os.open(os.environ["COORDD_CLOCKS"], os.O_RDWR), {8 * CLOCKS}
 right = time.time
 time.time = lambda: right() + struct.unpack_from("d", shifts, os.getpid() % {CLOCKS} * 8)[0]
 """
-"""Python runs `sitecustomize` before a program: each process has one of the clocks."""
+"""A `sitecustomize` module that gives each process one of the shifted clocks."""
 
 
-class Program:
-    """One `contender` after the other. `link`: its only way to the cluster."""
+class Contender:
+    """A restartable `contender` process. If `link` is given, it is the process's only path to the cluster."""
 
-    def __init__(self, diary: Path, environment: dict[str, str], link: Link | None = None) -> None:
-        self.diary, self.link = diary, link
+    def __init__(self, history_file: Path, environment: dict[str, str], link: Link | None = None) -> None:
+        self.history_file, self.link = history_file, link
         self._environment = environment
-        self._lives = 0
-        diary.touch()
+        self._starts = 0
+        history_file.touch()
         self.start()
 
     def start(self) -> None:
-        self._lives += 1
-        self.name = f"{self.diary.name}-{self._lives}"
+        self._starts += 1
+        self.name = f"{self.history_file.name}-{self._starts}"
         code = f"import sys; sys.path.append({ROOT!r}); from tests.e2e.locks import contender"
-        run = f"contender.run({str(self.diary)!r}, {self.name!r})"
+        run = f"contender.run({str(self.history_file)!r}, {self.name!r})"
         self.process = fork_server.start("coordctl", [], self._environment, first=f"{code}; {run}")
 
     def kill(self) -> None:
@@ -63,62 +64,64 @@ class Program:
         self.process.wait()
 
 
-class Storm:
-    """Hurts one server and some programs at a time, and undoes it after a while."""
+class Nemesis:
+    """Injects faults into one server and several contenders at a time, and heals each after a random delay."""
 
-    def __init__(self, cluster: Cluster, programs: list[Program], clocks: mmap.mmap, rng: random.Random) -> None:
+    def __init__(self, cluster: Cluster, programs: list[Contender], clocks: mmap.mmap, rng: random.Random) -> None:
         self._cluster, self._programs, self._clocks, self._rng = cluster, programs, clocks, rng
         self._client = cluster.client(timeout=2)
         self._ends: dict[object, tuple[float, Callable[[], None]]] = {}
         self.counts: Counter[str] = Counter()
 
-    def blow(self) -> None:
-        self._end(time.monotonic())
+    def inject(self) -> None:
+        self._heal_due(time.monotonic())
         act = self._rng.choice(
-            [self._hurt_server, self._hurt_program, self._hurt_program, self._set_clock, self._force]
+            [self._disrupt_server, self._disrupt_contender, self._disrupt_contender, self._set_clock, self._force]
         )
         act()
         time.sleep(self._rng.uniform(0, 2))
 
-    def calm(self) -> None:
-        self._end(float("inf"))
+    def heal_all(self) -> None:
+        self._heal_due(float("inf"))
         self._client.close()
         self._cluster.heal()
 
-    def _end(self, now: float) -> None:
-        for hurt, (due, undo) in list(self._ends.items()):
+    def _heal_due(self, now: float) -> None:
+        for victim, (due, undo) in list(self._ends.items()):
             if due <= now:
-                del self._ends[hurt]
+                del self._ends[victim]
                 undo()
 
-    def _hurt(self, whom: object, what: str, undo: Callable[[], None], seconds: float) -> None:
-        self.counts[what] += 1
-        self._ends[whom] = time.monotonic() + self._rng.uniform(0, seconds), undo
+    def _schedule_heal(self, victim: object, fault: str, undo: Callable[[], None], seconds: float) -> None:
+        self.counts[fault] += 1
+        self._ends[victim] = time.monotonic() + self._rng.uniform(0, seconds), undo
 
-    def _hurt_server(self) -> None:
-        """The leader as often as all others together."""
+    def _disrupt_server(self) -> None:
+        """Disrupt the leader or a random server, with equal probability."""
         if "server" in self._ends:
             return
         server = self._cluster.leader() if self._rng.random() < 0.5 else self._rng.choice(self._cluster.servers)
-        what = self._rng.choice(["kill", "pause", "pause", "cut", "cut"])
-        getattr(server, what)()
-        self._hurt("server", f"servers: {what}", server.heal, TTL)
+        fault = self._rng.choice(["kill", "pause", "pause", "cut", "cut"])
+        getattr(server, fault)()
+        self._schedule_heal("server", f"servers: {fault}", server.heal, TTL)
 
-    def _hurt_program(self) -> None:
+    def _disrupt_contender(self) -> None:
         program = self._rng.choice(self._programs)
         if program in self._ends:
             return
-        what = self._rng.choice(["kill", "pause", "cut"])
-        if what == "kill":
+        fault = self._rng.choice(["kill", "pause", "cut"])
+        if fault == "kill":
             program.kill()
-            self._hurt(program, "programs: kill", program.start, 1.0)
-        elif what == "cut" and program.link is not None:
+            self._schedule_heal(program, "programs: kill", program.start, 1.0)
+        elif fault == "cut" and program.link is not None:
             link, links = program.link, self._cluster.links
             links.cut([link], cut=True)
-            self._hurt(program, "programs: cut", lambda: links.cut([link], cut=False), 2 * TTL)
+            self._schedule_heal(program, "programs: cut", lambda: links.cut([link], cut=False), 2 * TTL)
         else:
             program.process.send_signal(signal.SIGSTOP)
-            self._hurt(program, "programs: pause", lambda: program.process.send_signal(signal.SIGCONT), 2 * TTL)
+            self._schedule_heal(
+                program, "programs: pause", lambda: program.process.send_signal(signal.SIGCONT), 2 * TTL
+            )
 
     def _set_clock(self) -> None:
         shift = self._rng.choice([-3e8, -3600.0, -5.0, 0.0, 5.0, 3600.0, 3e8])
@@ -133,7 +136,7 @@ class Storm:
 
 @pytest.fixture
 def clocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[mmap.mmap]:
-    """How wrong the wall clocks of all processes are that begin now, in seconds."""
+    """Yield the offsets, in seconds, of the wall clocks of all processes that start from now on."""
     file, code = tmp_path / "clocks", tmp_path / "code"
     file.write_bytes(bytes(8 * CLOCKS))
     code.mkdir()
@@ -142,14 +145,12 @@ def clocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[mmap.mma
     monkeypatch.setenv("PYTHONPATH", str(code))
     with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 8 * CLOCKS) as shifts:
         yield shifts
-        shifts[:] = bytes(
-            8 * CLOCKS
-        )  # the process that forks programs may have begun here, and goes on for other tests
+        shifts[:] = bytes(8 * CLOCKS)  # the fork server may inherit them, and outlives this test
 
 
-def begin_programs(cluster: Cluster, agent: AgentProcess, directory: Path) -> list[Program]:
-    """Half of them reach the cluster through an agent."""
-    found = []
+def start_contenders(cluster: Cluster, agent: AgentProcess, directory: Path) -> list[Contender]:
+    """Start the contenders, half of them behind an agent."""
+    contenders = []
     for number in range(PROGRAMS):
         environment, link = cluster.environment, None
         if number % 2:
@@ -158,52 +159,52 @@ def begin_programs(cluster: Cluster, agent: AgentProcess, directory: Path) -> li
             listening.bind(str(path))
             link = cluster.links.add(listening, agent.directory / "agent.sock")
             environment = {**environment, "COORD_SERVERS": "", "COORD_AGENT": f"ipc://{path}"}
-        found.append(Program(directory / f"p{number}", environment, link))
-    return found
+        contenders.append(Contender(directory / f"p{number}", environment, link))
+    return contenders
 
 
 @pytest.mark.timeout(300 + GRANTS)
 def test_exclusive_holders_never_overlap(tmp_path: Path, clocks: mmap.mmap) -> None:
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
-    with Cluster(3) as cluster, ExitStack() as at_end:
+    with Cluster(3) as cluster, ExitStack() as stack:
         agent = AgentProcess(cluster, "a")
-        at_end.callback(agent.kill)
+        stack.callback(agent.kill)
         agent.start()
-        programs = begin_programs(cluster, agent, tmp_path)
+        programs = start_contenders(cluster, agent, tmp_path)
         for program in programs:
-            at_end.callback(program.kill)
-        diaries = [program.diary for program in programs]
+            stack.callback(program.kill)
+        history_files = [program.history_file for program in programs]
 
         def grants() -> list[Claim]:
-            return lock_diary.read(diaries)[0]
+            return history.read(history_files)[0]
 
         wait_for(grants, "a grant")
-        storm = Storm(cluster, programs, clocks, random.Random(seed))
+        nemesis = Nemesis(cluster, programs, clocks, random.Random(seed))
         while len(grants()) < GRANTS:
-            storm.blow()
-        storm.calm()
-        calm_at = clock()
+            nemesis.inject()
+        nemesis.heal_all()
+        healed_at = clock()
 
         def served() -> bool:
-            hands = {claim.id.rsplit(".", 2)[0] for claim in grants() if claim.since > calm_at}
-            return all(f"{program.name}.{hand}" in hands for program in programs for hand in range(HANDS))
+            tasks = {claim.id.rsplit(".", 2)[0] for claim in grants() if claim.since > healed_at}
+            return all(f"{program.name}.{task}" in tasks for program in programs for task in range(TASKS))
 
-        wait_for(served, "a grant for each who waits", timeout_s=2 * TIMEOUT_S)
-    claims, writes = lock_diary.read(diaries)
-    print(f"{len(claims)} grants, {len(writes)} writes under them; {dict(storm.counts)}")
-    longest = max(claims, key=lambda claim: claim.since - claim.asked)
+        wait_for(served, "a grant for each waiter", timeout_s=2 * TIMEOUT_S)
+    claims, writes = history.read(history_files)
+    print(f"{len(claims)} grants, {len(writes)} writes under them; {dict(nemesis.counts)}")
+    longest = max(claims, key=lambda claim: claim.since - claim.requested_at)
     unbroken = max(claim.since - claim.queued_at for claim in claims if "/again/" not in claim.id)
     print(
-        f"longest wait {longest.since - longest.asked:.1f} s, the last {longest.since - longest.queued_at:.1f} s in the queue"
+        f"longest wait {longest.since - longest.requested_at:.1f} s, queued {longest.since - longest.queued_at:.1f} s"
     )
     print(f"longest wait without a break {unbroken:.1f} s")
-    assert not lock_diary.faults(claims, writes)
+    assert not history.violations(claims, writes)
 
 
-def claim(id: str, since: float, until: float, token: int, **more: object) -> Claim:
-    found = {"shared": False, "places": 0, "asked": since - 0.5} | more
-    return Claim(id, "a", token, since=since, until=until, **found)  # type: ignore[arg-type]
+def claim(id: str, since: float, until: float, token: int, **overrides: object) -> Claim:
+    fields = {"shared": False, "limit": 0, "requested_at": since - 0.5} | overrides
+    return Claim(id, "a", token, since=since, until=until, **fields)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -211,17 +212,17 @@ def claim(id: str, since: float, until: float, token: int, **more: object) -> Cl
     [
         ([claim("x/", 1, 3, 10), claim("y/", 2, 4, 11)], []),
         ([claim("x/", 1, 3, 10, shared=True), claim("y/", 2, 4, 11)], []),
-        ([claim(f"{n}/", 1 + n / 10, 4, 10 + n, places=2) for n in range(3)], []),
+        ([claim(f"{n}/", 1 + n / 10, 4, 10 + n, limit=2) for n in range(3)], []),
         ([claim("x/", 1, 2, 11), claim("y/", 3, 4, 10)], []),
         ([claim("x/", 1, 2, 11, shared=True), claim("y/", 3, 4, 10, shared=True)], []),
         ([claim("x/", 1, 2, 10), claim("y/", 3, 4, 12)], [Write("x/", 13, False)]),
         ([claim("x/", 1, 2, 10)], [Write("x/", 11, True)]),
-        ([claim("y/", 1, 2, 10, came=9), claim("x/", 3, 4, 12, queued=8)], []),
-        ([claim("y/", 1, 2, 10, came=9, places=2), claim("x/", 3, 4, 12, queued=8, places=2)], []),
+        ([claim("y/", 1, 2, 10, first_index=9), claim("x/", 3, 4, 12, queued=8)], []),
+        ([claim("y/", 1, 2, 10, first_index=9, limit=2), claim("x/", 3, 4, 12, queued=8, limit=2)], []),
     ],
 )
 def test_checker_detects_each_violation(claims: list[Claim], writes: list[Write]) -> None:
-    assert lock_diary.faults(claims, writes)
+    assert history.violations(claims, writes)
 
 
 def test_checker_accepts_valid_histories() -> None:
@@ -231,11 +232,11 @@ def test_checker_accepts_valid_histories() -> None:
         claim("z/", 4, 5, 14),
         claim("z/again/", 5, 6, 14, shared=True),
         claim("v/", 5.5, 6, 16, shared=True),
-        claim("early/", 7, 8, 18, shared=True, came=17, queued=17),
-        claim("late/", 7, 8, 19, shared=True, came=16, queued=16),
-        claim("early/alone/", 9, 10, 21, came=17, queued=20),
-        claim("w/", 10, 11, 22, came=19, queued=19),
-        claim("learned of it too late/", 10.5, 10.5, 20, came=19, queued=19),
+        claim("early/", 7, 8, 18, shared=True, first_index=17, queued=17),
+        claim("late/", 7, 8, 19, shared=True, first_index=16, queued=16),
+        claim("early/alone/", 9, 10, 21, first_index=17, queued=20),
+        claim("w/", 10, 11, 22, first_index=19, queued=19),
+        claim("learned of it too late/", 10.5, 10.5, 20, first_index=19, queued=19),
     ]
     writes = [Write("x/", 13, False), Write("y/", 13, False), Write("z/", 15, False), Write("z/again/", 18, False)]
-    assert not lock_diary.faults(claims, writes)
+    assert not history.violations(claims, writes)

@@ -1,15 +1,15 @@
 """Check on real processes that each feature survives each event that happens to clusters.
 
-    python -m tests.e2e.matrix                                         every pair, three at a time: an hour
-    python -m tests.e2e.matrix --part 3/40                             a fortieth of them
-    python -m tests.e2e.matrix --thing lease-freed --event imported    one pair
-    python -m tests.e2e.matrix --event upgraded --old 61c3528b         from that version; skipped without one
-    python -m tests.e2e.matrix --past all --old 44653a7d               the manual's procedures after each past
-    python -m tests.e2e.matrix --past grown --event disk-replaced      one such drill
+    python -m tests.e2e.matrix                                           all pairs, three at a time: an hour
+    python -m tests.e2e.matrix --part 3/40                               a fortieth of them
+    python -m tests.e2e.matrix --feature lease-freed --event imported    one pair
+    python -m tests.e2e.matrix --event upgraded --old 61c3528b           from that version; skipped without one
+    python -m tests.e2e.matrix --initial all --old 44653a7d              all drills from each initial state
+    python -m tests.e2e.matrix --initial grown --event disk-replaced     one drill
 
-After the event, the user must see the same as before, or the command must have been refused with a
-reason and without effect. Anything else is a failure, unless `accepted.py` names the page that
-documents it. A drill must also end with one cluster that has its access control. The command exits with 1 if there is a failure.
+After the event, the user must observe the same as before, or the command must have been refused with a reason and
+without effect. Anything else is a failure, unless `accepted.py` names the page that documents it. A drill must also
+end with a single cluster that still has its ACLs. The command exits with 1 if there is a failure.
 """
 
 import argparse
@@ -21,43 +21,42 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.e2e.cluster import wait_for
 from tests.e2e.matrix.accepted import page
+from tests.e2e.matrix.datacenter import Datacenter
 from tests.e2e.matrix.events import ACL, EVENTS
-from tests.e2e.matrix.features import THINGS
-from tests.e2e.matrix.pasts import DRILLS, PASTS, Past
+from tests.e2e.matrix.features import FEATURES
+from tests.e2e.matrix.initial_states import DRILLS, INITIAL_STATES, InitialState
 from tests.e2e.matrix.procedures import Procedures
-from tests.e2e.matrix.sites import PATIENCE, Site
-from tests.e2e.matrix.steps import RefusedError, Steps
+from tests.e2e.matrix.steps import SETTLE_S, RefusedError, Steps
 from tests.support import fork_server
 from tests.support.released import unpack
 from tests.support.runner.needs import is_there
+from tests.support.waiting import wait_for
 
 STEADY_S = {"held": 10.5, "host": 3.0}
-"""What a living program holds must still be so after that: longer than its TTL. So must what an agent compares with the
-catalog every two seconds."""
-_ENDS_PAST = ("restored-elsewhere", "upgrade-rolled-back", "upgrade-finalized")
+"""How long the observation must stay the same, by kind: longer than a TTL, or than the anti-entropy interval."""
+_LEAVES_INITIAL_STATE = ("restored-elsewhere", "upgrade-rolled-back", "upgrade-finalized")
 
 
-def differs(look: Callable[[], str], want: str, steady_s: float) -> str:
-    """What the user sees in place of that, at last; "" if it comes within PATIENCE and stays."""
-    until = time.monotonic() + PATIENCE
-    while (seen := look()) != want:
+def final_difference(observe: Callable[[], str], want: str, steady_s: float) -> str:
+    """Return "" if the expected observation appears in time and stays, or else the last observation."""
+    until = time.monotonic() + SETTLE_S
+    while (seen := observe()) != want:
         if time.monotonic() > until:
             return seen
         time.sleep(0.3)
     time.sleep(steady_s)
-    return "" if (seen := look()) == want else f"right at first, then {seen}"
+    return "" if (seen := observe()) == want else f"right at first, then {seen}"
 
 
-def settled(steps: Steps, lines: str) -> str:
-    seen = steps.look(lines)
+def stable_observation(steps: Steps, lines: str) -> str:
+    seen = steps.observe(lines)
     time.sleep(1)
-    return seen if steps.look(lines) == seen else ""
+    return seen if steps.observe(lines) == seen else ""
 
 
-def drill_fault(steps: Steps, procedures: Procedures, refused: str, check: str) -> str:
-    """Return what is wrong after a drill, or "". The manual's steps must not be refused."""
+def drill_failure(steps: Steps, procedures: Procedures, refused: str, check: str) -> str:
+    """Describe what is wrong after a drill, or return "". The manual's steps must not be refused."""
     try:
         if not refused:
             procedures.assert_one_protected_cluster()
@@ -67,38 +66,44 @@ def drill_fault(steps: Steps, procedures: Procedures, refused: str, check: str) 
     return refused
 
 
-def run(name: str, event_name: str, old: str, past: Past | None = None) -> tuple[str, str]:
-    """The verdict, and what was seen."""
-    thing, event, begin = THINGS[name], EVENTS[event_name], past or Past()
+def run(name: str, event_name: str, old: str, initial_state: InitialState | None = None) -> tuple[str, str]:
+    """Run one feature through one event, and return the verdict and the observation."""
+    feature, event, start = FEATURES[name], EVENTS[event_name], initial_state or InitialState()
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="seam-", ignore_cleanup_errors=True)))
-        servers, source = max(event.servers, begin.servers), old if event.old or begin.old else ""
-        site = Site(directory / "dc1", servers=servers, source=source, disk_mib=event.disk_mib, expect=begin.expect)
-        steps = Steps(stack.enter_context(site), stack, {})
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="matrix-", ignore_cleanup_errors=True)))
+        servers, source = max(event.servers, start.servers), old if event.old or start.old else ""
+        datacenter = Datacenter(
+            directory / "dc1", servers=servers, source=source, disk_mib=event.disk_mib, expect=start.expect
+        )
+        steps = Steps(stack.enter_context(datacenter), stack, {})
         procedures = Procedures(steps, event.servers, old)
-        steps.words |= procedures.words
+        steps.commands |= procedures.commands
         steps.run('until serfHealth GET /v1/health/node/h1 \n until {} POST /v3/kv/range {"key": "b64:none"}')
-        if past or thing.acl or thing.kind == "rights":
+        if initial_state or feature.acl or feature.kind == "acl":
             steps.run(ACL.format("deny"))
-        steps.run(begin.lines)
+        steps.run(start.lines)
         steps.run(event.first)
-        want = steps.look(thing.look) if thing.kind == "freed" else ""
-        steps.source = site.agent.source
-        steps.run(thing.make)
+        want = steps.observe(feature.observe) if feature.kind == "freed" else ""
+        steps.source = datacenter.agent.source
+        steps.run(feature.make)
         steps.source = steps.other.source = ""
-        want = want or wait_for(lambda: settled(steps, thing.look), "the same to be seen twice")
-        due = ["" if thing.kind == "held" else thing.meanwhile]  # who holds it lives, unless it is to be freed
-        mistake = "coordctl kv delete --recurse seam/" if thing.kind in ("keys", "held", "freed") else ""
-        steps.words |= {"meanwhile": lambda: steps.run(due.pop()), "mistake": lambda: steps.run(mistake)}
+        want = want or wait_for(lambda: stable_observation(steps, feature.observe), "a stable observation")
+        due = ["" if feature.kind == "held" else feature.meanwhile]  # a holder stays alive, except in the "freed" row
+        mistake = "coordctl kv delete --recurse test/" if feature.kind in ("keys", "held", "freed") else ""
+        steps.commands |= {"meanwhile": lambda: steps.run(due.pop()), "mistake": lambda: steps.run(mistake)}
         refused = ""
         try:
             steps.run(event.lines)
         except (RefusedError, AssertionError) as error:
             refused = str(error)
             steps.run("\n".join(due))
-        seen = differs(lambda: steps.where.look(thing.look), want, STEADY_S.get(thing.kind, 1))
-        if past and (fault := drill_fault(steps, procedures, refused, "" if event_name in _ENDS_PAST else past.check)):
-            return "FAULT", fault
+        seen = final_difference(lambda: steps.where.observe(feature.observe), want, STEADY_S.get(feature.kind, 1))
+        if initial_state and (
+            failure := drill_failure(
+                steps, procedures, refused, "" if event_name in _LEAVES_INITIAL_STATE else initial_state.check
+            )
+        ):
+            return "FAULT", failure
         if documented := page(name, event_name, seen or refused):
             return "accepted", f"{seen or refused} ({documented})"
         if seen:
@@ -106,66 +111,68 @@ def run(name: str, event_name: str, old: str, past: Past | None = None) -> tuple
         return ("refused" if refused else "right"), refused
 
 
-def chosen(things: list[str], events: list[str], part: str, old: str) -> list[tuple[str, str]]:
-    """The pairs that concern each other, or every so many-th of them."""
+def select_pairs(features: list[str], events: list[str], part: str, old: str) -> list[tuple[str, str]]:
+    """Return the given part of the pairs in which the event affects the feature's kind."""
     pairs = [
-        (thing, event)
+        (feature, event)
         for event in events
-        for thing in things
-        if THINGS[thing].kind in EVENTS[event].kinds.split() and not EVENTS[event].is_drill_only
+        for feature in features
+        if FEATURES[feature].kind in EVENTS[event].kinds.split() and not EVENTS[event].is_drill_only
         if (old or not EVENTS[event].old) and (is_there("mounts") or not EVENTS[event].disk_mib)
     ]
     number, parts = map(int, part.split("/"))
     return pairs[number - 1 :: parts]
 
 
-def drills(things: list[str], events: list[str], pasts: list[str], old: str) -> list[tuple[str, str, str]]:
-    """Return thing, event and past of each drill. By default the thing is a key."""
+def drills(features: list[str], events: list[str], initial_states: list[str], old: str) -> list[tuple[str, str, str]]:
+    """Return the feature, event and initial state of each drill. The default feature is a key."""
     return [
-        (thing, event, past)
-        for past in (PASTS if "all" in pasts else pasts)
-        for event in events or [*DRILLS, *PASTS[past].drills.split()]
-        for thing in things or ["key"]
-        if old or not PASTS[past].old
+        (feature, event, initial_state)
+        for initial_state in (INITIAL_STATES if "all" in initial_states else initial_states)
+        for event in events or [*DRILLS, *INITIAL_STATES[initial_state].drills.split()]
+        for feature in features or ["key"]
+        if old or not INITIAL_STATES[initial_state].old
     ]
 
 
 def main() -> int:
-    options = argparse.ArgumentParser(
+    parser = argparse.ArgumentParser(
         prog="python -m tests.e2e.matrix", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    options.add_argument("--thing", action="append", choices=THINGS, help="may be repeated; all if left out")
-    options.add_argument("--event", action="append", choices=EVENTS, help="likewise")
-    options.add_argument("--past", action="append", choices=[*PASTS, "all"], help="run drills after these pasts")
-    options.add_argument("--part", default="1/1", metavar="N/M", help="only these pairs")
-    options.add_argument("--jobs", type=int, default=3, help="pairs at a time")
-    options.add_argument("--old", default="", metavar="REVISION", help="the version before, for `upgraded`")
-    given = options.parse_args()
-    things, events = given.thing or list(THINGS), given.event or list(EVENTS)
-    fork_server.run("coordctl", ["--version"])  # begins the process that all others are forked from
-    with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(given.jobs) as pool:
-        old = unpack(Path(directory), given.old) if given.old else ""
+    parser.add_argument("--feature", action="append", choices=FEATURES, help="may be repeated; all if left out")
+    parser.add_argument("--event", action="append", choices=EVENTS, help="likewise")
+    parser.add_argument(
+        "--initial", action="append", choices=[*INITIAL_STATES, "all"], help="run drills from these initial states"
+    )
+    parser.add_argument("--part", default="1/1", metavar="N/M", help="only these pairs")
+    parser.add_argument("--jobs", type=int, default=3, help="pairs at a time")
+    parser.add_argument("--old", default="", metavar="REVISION", help="the previous version, for `upgraded`")
+    options = parser.parse_args()
+    features, events = options.feature or list(FEATURES), options.event or list(EVENTS)
+    fork_server.run("coordctl", ["--version"])  # starts the fork server before there are threads
+    with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(options.jobs) as pool:
+        old = unpack(Path(directory), options.old) if options.old else ""
 
-        def one(pair: tuple[str, ...]) -> str:
+        def run_and_report(pair: tuple[str, ...]) -> str:
             began = time.monotonic()
             try:
-                verdict, text = run(pair[0], pair[1], old, PASTS[pair[2]] if given.past else None)
+                verdict, text = run(pair[0], pair[1], old, INITIAL_STATES[pair[2]] if options.initial else None)
             except Exception as error:
                 verdict, text = "not tried", f"{type(error).__name__}: {error}"
-            told = f"{' '.join(pair)}, {time.monotonic() - began:.0f} s: {' '.join(text.split())}"
-            print(f"{verdict}: {told}", flush=True)
+            summary = f"{' '.join(pair)}, {time.monotonic() - began:.0f} s: {' '.join(text.split())}"
+            print(f"{verdict}: {summary}", flush=True)
             return verdict
 
-        pairs: Sequence[tuple[str, ...]] = chosen(things, events, given.part, given.old)
-        if given.past:
-            number, parts = map(int, given.part.split("/"))
-            pairs = drills(given.thing, given.event, given.past, given.old)[number - 1 :: parts]
-        verdicts = dict(zip(pairs, pool.map(one, pairs), strict=True))
-    if given.part == "1/1" and not given.past:
+        pairs: Sequence[tuple[str, ...]] = select_pairs(features, events, options.part, options.old)
+        if options.initial:
+            number, parts = map(int, options.part.split("/"))
+            pairs = drills(options.feature, options.event, options.initial, options.old)[number - 1 :: parts]
+        verdicts = dict(zip(pairs, pool.map(run_and_report, pairs), strict=True))
+    if options.part == "1/1" and not options.initial:
         events = [event for event in events if not EVENTS[event].is_drill_only]
         print(f"| | {' | '.join(events)} |\n|---|{'---|' * len(events)}")
-        for thing in things:
-            print(f"| {thing} | {' | '.join(verdicts.get((thing, event), '-') for event in events)} |")
+        for feature in features:
+            print(f"| {feature} | {' | '.join(verdicts.get((feature, event), '-') for event in events)} |")
     return int(not {*verdicts.values()} <= {"right", "refused", "accepted"})
 
 

@@ -1,11 +1,11 @@
-"""Outcomes that differ from what the user saw before, and are right, because a page of the docs says so."""
+"""Outcomes that differ from the observation before the event, and are accepted because the docs describe them."""
 
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 
 class Page(NamedTuple):
-    """What a page in `docs` says, word for word."""
+    """A quotation from a page in `docs`."""
 
     name: str
     words: str
@@ -15,8 +15,8 @@ LOST = Page("backup.md", "every holder of a lock or a key has lost it")
 VALUE = Page("backup.md", "locks and sessions stay as they are")
 ENDED = Page("backup.md", "Ephemeral keys (tied to a process, session or lease) are not restored")
 SAME = Page("from-consul.md", "behave the same, including expiry at twice the TTL and the lock delay")
-AWAY = Page("locks.md", "before another client could acquire the lock")
-ANEW = Page("watches.md", "A restore resets the history")
+EXPIRED = Page("locks.md", "before another client could acquire the lock")
+RESET = Page("watches.md", "A restore resets the history")
 BOOTSTRAPPED = Page("watches.md", "bootstrapped again in the meantime, the watch exits with an error")
 LEVEL = Page("upgrade.md", "automatic address changes, the timeline")
 ACROSS = Page("upgrade.md", "transactions and fenced writes across Raft groups")
@@ -27,13 +27,13 @@ TAKEN = Page("locks.md", "restoring these keys revokes the slots: the holders no
 UNREAD = Page("locks.md", "Holders whose token may no longer read these keys stop too")
 FILES = Page("agents.md", "only the `data_dir` had them")
 JOIN = Page("datacenters.md", "`leave` on both sides, then join again")
-BOOTSTRAP = "restored-elsewhere founded-anew clock-was-wrong"
-"""After these events the servers are another cluster."""
+BOOTSTRAP = "restored-elsewhere bootstrapped-again clock-was-wrong"
+"""After these events the servers form a new cluster."""
 RESTORED = f"restored restored-to-moment {BOOTSTRAP}"
 COPIED = "prefix-restored imported"
 GROUPS = "group-added group-merged"
-SILENT = f"{BOOTSTRAP} upgraded server-restarted servers-killed disk-full agent-restarted agent-killed agent-lost"
-"""Here nobody answers for a while, on a busy machine for longer than the TTL."""
+OUTAGES = f"{BOOTSTRAP} upgraded server-restarted servers-killed disk-full agent-restarted agent-killed agent-lost"
+"""These events cause an outage, which can exceed a TTL on a busy machine."""
 ACCEPTED = (
     ("lease", RESTORED, "{}*", LOST),
     ("consul-lock", RESTORED, "* | [[]]", LOST),
@@ -51,13 +51,13 @@ ACCEPTED = (
     ("consul-lock", "agent-killed agent-lost", "* | [[]]", SAME),
     ("ttl-service", "agent-lost", "*[[]] | refused: *no such name", FILES),
     ("maintenance", "agent-lost", "NODE SERVICE REASON | refused: *no such name | [[]]", FILES),
-    ("*", SILENT, "*ended: no renewal was answered in time*", AWAY),
-    ("lock-next", SILENT, "*runs | *", AWAY),
+    ("*", OUTAGES, "*ended: no renewal was answered in time*", EXPIRED),
+    ("lock-next", OUTAGES, "*runs | *", EXPIRED),
     ("watch", "overtaken", "lost *coordctl: the cluster was bootstrapped again*", BOOTSTRAPPED),
-    ("watch", RESTORED, "lost *coordctl: *", ANEW),  # it ends with a word
-    ("etcd-watch", RESTORED, "lost *'canceled': True*", ANEW),
+    ("watch", RESTORED, "lost *coordctl: *", RESET),  # it exits with an error message
+    ("etcd-watch", RESTORED, "lost *'canceled': True*", RESET),
     ("etcd-watch", f"{BOOTSTRAP} overtaken", "lost [[][!,]], twice [[]]: *", PASSED),
-    ("history", f"{RESTORED} overtaken", "[[]]", ANEW),
+    ("history", f"{RESTORED} overtaken", "[[]]", RESET),
     ("history", GROUPS, '*"what": "moved"*', MOVED),
     ("timeline", "upgraded", "*", LEVEL),
     ("history", "upgraded", "*", LEVEL),
@@ -70,13 +70,13 @@ ACCEPTED = (
     ("*", "acl-denies", "ended: *", TOKENS),
     ("process-key", "acl-denies", "refused: *there is no key*", TOKENS),
 )
-"""Thing, events, what is seen afterwards, and the page. The thing and what is seen are patterns."""
+"""A pattern for the feature, the events, a pattern for the observation, and the quotation."""
 
 
-def page(thing: str, event: str, seen: str) -> str:
-    """Where the docs say so, or ""."""
+def page(feature: str, event: str, seen: str) -> str:
+    """Return the quotation that documents this observation, or ""."""
     seen = " ".join(seen.split())
-    for things, events, text, said in ACCEPTED:
-        if event in events.split() and fnmatchcase(thing, things) and fnmatchcase(seen, text):
-            return f"docs/{said.name}: {said.words}"
+    for features, events, text, quotation in ACCEPTED:
+        if event in events.split() and fnmatchcase(feature, features) and fnmatchcase(seen, text):
+            return f"docs/{quotation.name}: {quotation.words}"
     return ""

@@ -1,12 +1,14 @@
-"""What people type, and what happens around them, as lines of text. Things and events are made of them.
+"""The interpreter for the scripts of features and events. Each line has one of these forms:
 
-    coordctl …, PUT /v1/… BODY, POST /v3/… BODY    typed on the agent's host; may be refused
-    NAME = LINE                                    notes the id or secret in its answer, for which $NAME stands later
-    LINE &, NAME = LINE &                          a program that goes on; the latter has begun once it says something
-    $NAME: LINE, servers: LINE, dc2: LINE          with that token; past the agent; at the other datacenter
-    until WORD LINE                                again and again, until its answer has the word
+    coordctl …, PUT /v1/… BODY, POST /v3/… BODY    a request on the agent's host, which may be refused
+    NAME = LINE                                    stores the id or secret of the response as $NAME
+    LINE &, NAME = LINE &                          runs in the background; with a name, waits for its first output
+    $NAME: LINE, servers: LINE, dc2: LINE          runs with that token, without the agent, or in the other
+    datacenter
+    until WORD LINE                                repeats until the output contains the word
 
-Other lines begin with one of `Steps.words`. FOLDER is a folder of the site, b64:TEXT what etcd's API wants.
+Any other line begins with one of `Steps.commands`. DIRECTORY is the datacenter's directory, and b64:TEXT is TEXT in
+base64.
 """
 
 import base64
@@ -26,74 +28,83 @@ from typing import Any
 
 from coordd.client import EphemeralKey
 from coordd.errors import CoorddError
-from tests.e2e.cluster import wait_for
-from tests.e2e.matrix.sites import PATIENCE, Process, Site, from_source
+from tests.e2e.launchers import exec_statement, python_command
+from tests.e2e.matrix.datacenter import Datacenter, Process
 from tests.support import fork_server
 from tests.support.small_disk import BALLAST, fill
+from tests.support.waiting import TIMEOUT_S, wait_for
 
-NOTED = ("ID", "SecretID", "secret", "token", "key", "addresses")
+ID_FIELDS = ("ID", "SecretID", "secret", "token", "key", "addresses")
 VARIES = re.compile(r'"(\w*(?i:index|revision)|header|version|TTL|time)": ?("[^"]*"|\d+|{[^}]*}),?\s*')
-"""Fields of answers that users don't compare."""
+"""Fields of responses that are not compared."""
 WAITS = re.compile("^waiting for lock .*\n", re.MULTILINE)
-"""What `coordctl lock` says if the answer takes some seconds."""
-OF_THIS_HOST = re.compile("POST /v3/|coordctl (maint|resolve)")
-"""What can't be asked of another datacenter in the same words."""
+"""The line that `coordctl lock` prints if a reply is slow."""
+LOCAL_ONLY = re.compile("POST /v3/|coordctl (maint|resolve)")
+"""Requests that can't be forwarded to another datacenter."""
+
+
+SETTLE_S = TIMEOUT_S / 2
+"""How long an expected outcome may take. Each accepted difference uses up all of this time."""
 
 
 class RefusedError(Exception):
-    """What a user typed has failed. The text is what he was told."""
+    """A request has failed. The message is the error that the user sees."""
 
 
 class Steps:
-    def __init__(self, site: Site, ends: contextlib.ExitStack, known: dict[str, str], source: str = "") -> None:
+    def __init__(
+        self, datacenter: Datacenter, stack: contextlib.ExitStack, variables: dict[str, str], source: str = ""
+    ) -> None:
         self.source = source
-        """The PYTHONPATH of the version of `coordctl` that is typed, or "" for this one."""
-        self.site, self.ends, self.known = site, ends, known
-        self.number, self.first, self.told_in = 0, 0, site.directory / "output"
+        """The PYTHONPATH of the version of `coordctl` to run, or "" for this one."""
+        self.datacenter, self.stack, self.variables = datacenter, stack, variables
+        self.number, self.first, self.watcher_output = 0, 0, datacenter.directory / "output"
         self.other, self.where = self, self
-        """The other datacenter, once there is one; where the user looks after the event."""
-        self.door = site
-        """The site whose agent the user asks. At another one he names this datacenter."""
-        self.words: dict[str, Callable[..., Any]] = {
+        """The other datacenter, once there is one, and the datacenter in which the user observes after the event."""
+        self.entry_point = datacenter
+        """The datacenter whose agent gets the requests. If it is the other one, they are forwarded."""
+        self.commands: dict[str, Callable[..., Any]] = {
             "wait": lambda seconds: time.sleep(float(seconds)),
-            "until": lambda word, line: wait_for(lambda: word in self.look(line), f"{word} in: {line}"),
-            "now": lambda name: known.update({name: datetime.datetime.now(datetime.UTC).isoformat()}),
-            "write": lambda name, text: (site.directory / name).write_text(text.replace(";", "\n")),
-            "file": lambda name: (site.directory / name).read_text(),
-            "export": lambda name: (site.directory / name).write_text(self.run("coordctl kv export seam/")),
+            "until": lambda word, line: wait_for(lambda: word in self.observe(line), f"{word} in: {line}"),
+            "now": lambda name: variables.update({name: datetime.datetime.now(datetime.UTC).isoformat()}),
+            "write": lambda name, text: (datacenter.directory / name).write_text(text.replace(";", "\n")),
+            "file": lambda name: (datacenter.directory / name).read_text(),
+            "export": lambda name: (datacenter.directory / name).write_text(self.run("coordctl kv export test/")),
             "process": self._keep_key,
-            "end": lambda name: self._process(name).close(),
+            "stop": lambda name: self._process(name).close(),
             "kill": lambda name: self._process(name).close(signal.SIGKILL),
             "start": lambda name: self._process(name).start(),
             "upgrade": lambda name: self._process(name).upgrade(),
-            "anew": site.found_anew,
-            "anew-with-clock": site.found_with_clock,
-            "move": site.move,
-            "readdress": site.readdress,
-            "lose": site.lose,
-            "fill": lambda name: fill(site.directory / name),
-            "free": lambda name: (site.directory / name / BALLAST).unlink(),
+            "bootstrap": datacenter.bootstrap_again,
+            "bootstrap-with-clock": datacenter.bootstrap_with_clock_offset,
+            "move": datacenter.move,
+            "readdress": datacenter.readdress,
+            "lose": datacenter.lose,
+            "fill": lambda name: fill(datacenter.directory / name),
+            "free": lambda name: (datacenter.directory / name / BALLAST).unlink(),
             "rotate": self._rotate,
             "prefer": self._prefer,
             "snapshot": self._snapshot,
-            "upload": lambda name: self._open(f"{site.http}/v1/snapshot", "PUT", (site.directory / name).read_bytes()),
-            "as": lambda token: setattr(site, "token", known[token]),
+            "upload": lambda name: self._open(
+                f"{datacenter.http}/v1/snapshot", "PUT", (datacenter.directory / name).read_bytes()
+            ),
+            "as": lambda token: setattr(datacenter, "token", variables[token]),
             "dc2": self._join,
-            "change": self._told_change,
+            "change": self._change_and_wait,
             "follow": self._follow,
             "followed": self._followed,
             "arrives": self._arrives,
             "etcd-watch": self._etcd_watch,
             "elsewhere": lambda: setattr(self, "where", self.other),
-            "from-dc2": lambda: setattr(self, "door", self.other.site),
+            "from-dc2": lambda: setattr(self, "entry_point", self.other.datacenter),
         }
 
     def run(self, lines: str) -> str:
-        """Raises: RefusedError."""
+        """Run a script, and return its output. Raise RefusedError if a line fails."""
         return " | ".join(filter(None, [self._line(line.strip()) for line in lines.splitlines()]))
 
-    def look(self, lines: str) -> str:
-        """The same for a user who goes on when something is refused."""
+    def observe(self, lines: str) -> str:
+        """Run a script, and return its output including any errors, without the fields that vary."""
         seen = []
         for line in lines.splitlines():
             try:
@@ -104,165 +115,178 @@ class Steps:
 
     def type_literally(self, command: str) -> str:
         """Run a command without substitutions, which could alter a key in it. Raises: RefusedError."""
-        return self._typed(command, self.site.token, straight=True)
+        return self._request(command, self.datacenter.token, direct=True)
 
     def _line(self, line: str) -> str:
-        line = re.sub(r"\$([a-z]+)", lambda name: self.known.get(name[1], name[0]), line)
+        line = re.sub(r"\$([a-z]+)", lambda name: self.variables.get(name[1], name[0]), line)
         line = re.sub(r"b64:([^\"]*)", lambda text: base64.b64encode(text[1].encode()).decode(), line)
-        line = line.replace("FOLDER", str(self.site.directory)).replace("HTTP", self.site.http)
+        line = line.replace("DIRECTORY", str(self.datacenter.directory)).replace("HTTP", self.datacenter.http)
         if program := re.fullmatch(r"(?:([a-z]+) = )?(coordctl .*) &", line):
-            return self._begin(program[1] or "", program[2])
-        if noted := re.fullmatch(r"([a-z]+) = (.*)", line):
-            found = json.loads(self._line(noted[2].replace("coordctl ", "coordctl -o json ")))
-            found = found[0] if isinstance(found, list) else found
-            value = next(found[one] for one in NOTED if one in found)
-            self.known[noted[1]] = value[0] if isinstance(value, list) else value
+            return self._start_background(program[1] or "", program[2])
+        if assignment := re.fullmatch(r"([a-z]+) = (.*)", line):
+            document = json.loads(self._line(assignment[2].replace("coordctl ", "coordctl -o json ")))
+            document = document[0] if isinstance(document, list) else document
+            value = next(document[field] for field in ID_FIELDS if field in document)
+            self.variables[assignment[1]] = value[0] if isinstance(value, list) else value
             return ""
         word, _, rest = line.partition(" ")
-        if word in self.words:
-            answer = self.words[word](*filter(None, rest.split(" ", 1)))
-            return answer if isinstance(answer, str) else ""
+        if word in self.commands:
+            output = self.commands[word](*filter(None, rest.split(" ", 1)))
+            return output if isinstance(output, str) else ""
         if word == "dc2:":
             return self.other.run(rest)
         if word == "servers:":
-            return self._typed(rest, self.site.token, straight=True)
-        return self._typed(rest, word[:-1]) if word.endswith(":") else self._typed(line, self.site.token)
+            return self._request(rest, self.datacenter.token, direct=True)
+        return self._request(rest, word[:-1]) if word.endswith(":") else self._request(line, self.datacenter.token)
 
-    def _typed(self, line: str, token: str, straight: bool = False) -> str:
-        door = self.site if straight or OF_THIS_HOST.match(line) else self.door
+    def _request(self, line: str, token: str, direct: bool = False) -> str:
+        entry_point = self.datacenter if direct or LOCAL_ONLY.match(line) else self.entry_point
         if line.startswith("coordctl "):
-            environment = door.environment(token, straight)
-            if door is not self.site:
-                environment["COORD_DATACENTER"] = self.site.name
+            environment = entry_point.environment(token, direct)
+            if entry_point is not self.datacenter:
+                environment["COORD_DATACENTER"] = self.datacenter.name
             words, first = shlex.split(line)[1:], ""
             if self.source:
-                environment["PYTHONPATH"], first = self.source, from_source("coordctl", words)
-            done = fork_server.run("coordctl", words, environment, timeout=4 * PATIENCE, first=first)
+                environment["PYTHONPATH"], first = self.source, exec_statement(python_command("coordctl", words))
+            done = fork_server.run("coordctl", words, environment, timeout=4 * TIMEOUT_S, first=first)
             if done.returncode:
                 raise RefusedError(WAITS.sub("", done.stderr).strip() or f"exit code {done.returncode}, without a word")
             return str(done.stdout).strip()
         method, path, body = f"{line}  ".split(" ", 2)
         etcd = path.startswith("/v3/")
-        if door is not self.site:
-            path += f"{'&' if '?' in path else '?'}dc={self.site.name}"
+        if entry_point is not self.datacenter:
+            path += f"{'&' if '?' in path else '?'}dc={self.datacenter.name}"
         headers = {"Authorization" if etcd else "X-Consul-Token": token} if token else {}
-        connection = http.client.HTTPConnection("127.0.0.1", door.first_port + 21 + etcd, timeout=15)
+        connection = http.client.HTTPConnection("127.0.0.1", entry_point.first_port + 21 + etcd, timeout=15)
         connection.request(method, path, body.strip().encode() or None, headers)
-        answer = connection.getresponse()
-        text = answer.read().decode()
+        response = connection.getresponse()
+        text = response.read().decode()
         connection.close()
-        if answer.status >= 300:
-            raise RefusedError(f"{answer.status} {text[:300]}")
+        if response.status >= 300:
+            raise RefusedError(f"{response.status} {text[:300]}")
         return text
 
-    def _begin(self, name: str, line: str) -> str:
-        output = self.site.directory / (name or "output")
+    def _start_background(self, name: str, line: str) -> str:
+        output = self.datacenter.directory / (name or "output")
         with output.open("ab") as file:
-            words, environment = shlex.split(line)[1:], self.site.environment(self.site.token)
+            words, environment = shlex.split(line)[1:], self.datacenter.environment(self.datacenter.token)
             program = fork_server.start("coordctl", words, environment, stdout=file.fileno(), stderr=file.fileno())
-        self.ends.callback(program.kill)
+        self.stack.callback(program.kill)
         if name:
-            self.words |= {
+            self.commands |= {
                 f"kill-{name}": program.kill,
                 f"{name}?": lambda: f"ended: {output.read_text()[-300:]}" if program.poll() is not None else "runs",
             }
-            wait_for(lambda: output.stat().st_size, f"a word of: {line}")
+            wait_for(lambda: output.stat().st_size, f"the first output of: {line}")
         return ""
 
     def _keep_key(self, name: str, key: str) -> None:
-        """A program with a key that lives as long as it does."""
-        client = self.ends.enter_context(self.site.client())
+        """Create an ephemeral key, and commands that end its holder."""
+        client = self.stack.enter_context(self.datacenter.client())
         kept = EphemeralKey(client, key, name, ttl=3)
         kept.__enter__()
-        self.words |= {f"kill-{name}": client.close, f"end-{name}": lambda: kept.__exit__(None, None, None)}
+        self.commands |= {f"kill-{name}": client.close, f"end-{name}": lambda: kept.__exit__(None, None, None)}
 
     def _process(self, name: str) -> Process:
-        return self.site.agent if name == "agent" else self.site.servers[name]
+        return self.datacenter.agent if name == "agent" else self.datacenter.servers[name]
 
     def _rotate(self, name: str) -> None:
         """docs/cluster.md, "Change a server's key pair"."""
-        pair = self.site.directory / f"{name}.new"
+        pair = self.datacenter.directory / f"{name}.new"
         public = shlex.quote(self.run(f"coordctl keys generate --out {pair}").split()[-1])
         self.run(f"coordctl operator raft change-key {name} --public-key {public}")
-        pair.rename(self.site.directory / name / "server.key")
-        self.run(f"end {name} \n start {name}")
+        pair.rename(self.datacenter.directory / name / "server.key")
+        self.run(f"stop {name} \n start {name}")
 
     def _prefer(self, name: str) -> None:
-        config = self.site.servers[name].config
+        config = self.datacenter.servers[name].config
         config.write_text(config.read_text().replace("[raft]", "[raft]\npriority = 200"))
 
     def _snapshot(self, api: str) -> None:
         """Save all.snap through Consul's or etcd's API."""
         if api == "consul":
-            content = self._open(f"{self.site.http}/v1/snapshot", "GET")
+            content = self._open(f"{self.datacenter.http}/v1/snapshot", "GET")
         else:
-            lines = self._open(f"{self.site.etcd}/v3/maintenance/snapshot", "POST", b"{}").splitlines()
+            lines = self._open(f"{self.datacenter.etcd}/v3/maintenance/snapshot", "POST", b"{}").splitlines()
             content = b"".join(base64.b64decode(json.loads(line)["result"]["blob"]) for line in lines)
-        (self.site.directory / "all.snap").write_bytes(content)
+        (self.datacenter.directory / "all.snap").write_bytes(content)
 
     def _open(self, url: str, method: str, body: bytes | None = None) -> bytes:
-        headers = {"Authorization" if "/v3/" in url else "X-Consul-Token": self.site.token}
+        headers = {"Authorization" if "/v3/" in url else "X-Consul-Token": self.datacenter.token}
         with urllib.request.urlopen(
-            urllib.request.Request(url, body, headers, method=method), timeout=PATIENCE
+            urllib.request.Request(url, body, headers, method=method), timeout=TIMEOUT_S
         ) as reply:
             return bytes(reply.read())
 
     def _join(self) -> None:
-        other = self.ends.enter_context(Site(self.site.directory / "dc2", "dc2", source=self.source))
-        self.other = Steps(other, self.ends, self.known, self.source)
+        other = self.stack.enter_context(Datacenter(self.datacenter.directory / "dc2", "dc2", source=self.source))
+        self.other = Steps(other, self.stack, self.variables, self.source)
 
     def _change(self) -> list[int]:
         self.number += 1
-        self.run(f"servers: coordctl kv put seam/a n{self.number}n")
-        return self._told()
+        self.run(f"servers: coordctl kv put test/a n{self.number}n")
+        return self._reported()
 
-    def _told_change(self) -> None:
-        """What comes next may undo the change: who follows sees it before, unless the way is cut."""
+    def _change_and_wait(self) -> None:
+        """Change the key, and give the watcher time to see it before the next step can undo it."""
         self._change()
         with contextlib.suppress(AssertionError):
-            wait_for(lambda: self.number in self._told(), "the change", 5)
+            wait_for(lambda: self.number in self._reported(), "the change", timeout_s=5)
 
     def _follow(self, file: str) -> None:
-        """A program begins to write into this file what it is told of seam/a, which gets one number after the other."""
-        self.told_in = self.site.directory / file
-        wait_for(self._change, "the first change to be told")
-        self.first = self._told()[0]
+        """Change test/a until the watcher that writes to this file reports a change."""
+        self.watcher_output = self.datacenter.directory / file
+        wait_for(self._change, "the watcher's first event")
+        self.first = self._reported()[0]
 
-    def _told(self) -> list[int]:
-        return [int(one) for one in re.findall(r"n(\d+)n", self.told_in.read_text())] if self.told_in.exists() else []
+    def _reported(self) -> list[int]:
+        return (
+            [int(digits) for digits in re.findall(r"n(\d+)n", self.watcher_output.read_text())]
+            if self.watcher_output.exists()
+            else []
+        )
 
     def _followed(self) -> str:
-        self._told_change()
-        told = self._told()
-        lost = {*range(self.first, self.number + 1)} - {*told}
-        if self.told_in.name == "made":  # a template shows the present alone
+        self._change_and_wait()
+        reported = self._reported()
+        lost = {*range(self.first, self.number + 1)} - {*reported}
+        if self.watcher_output.name == "made":  # a template shows only the latest value
             lost &= {self.number}
-        twice = [one for one, after in itertools.pairwise(told) if one == after]
+        twice = [number for number, after in itertools.pairwise(reported) if number == after]
         return (
-            f"lost {sorted(lost)}, twice {twice}: {self.told_in.read_text()[-200:]}" if lost or twice else "each once"
+            f"lost {sorted(lost)}, twice {twice}: {self.watcher_output.read_text()[-200:]}"
+            if lost or twice
+            else "each once"
         )
 
     def _arrives(self) -> str:
-        """What is written here can soon be read in the other datacenter."""
+        """Write here, and report whether the value reaches the other datacenter."""
         self.number += 1
-        self.run(f"servers: coordctl kv put seam/a n{self.number}")
+        self.run(f"servers: coordctl kv put test/a n{self.number}")
         with contextlib.suppress(AssertionError):
-            wait_for(lambda: self.other.look("coordctl kv get seam/a") == f"n{self.number}", "the copy", PATIENCE)
+            wait_for(
+                lambda: self.other.observe("coordctl kv get test/a") == f"n{self.number}",
+                "the mirror",
+                timeout_s=SETTLE_S,
+            )
             return "arrives"
-        return self.other.look("coordctl kv get seam/a \n coordctl kv copies")
+        return self.other.observe("coordctl kv get test/a \n coordctl kv copies")
 
     def _etcd_watch(self) -> None:
-        """As etcd's clients do, it goes on behind the last revision that it has seen when a connection ends."""
+        """Watch in a thread, and resume after the last revision when the connection ends, as etcd's clients do."""
         ending, after = threading.Event(), 0
 
         def read() -> None:
             nonlocal after
             while not ending.wait(0.2):
                 start = {"start_revision": after + 1} if after else {}
-                body = json.dumps({"create_request": {"key": "c2VhbS9h"} | start}).encode()  # seam/a
-                token = {"Authorization": self.site.token} if self.site.token else {}
-                request = urllib.request.Request(f"{self.site.etcd}/v3/watch", body, token)
-                with contextlib.suppress(OSError, ValueError), (self.site.directory / "etcd").open("a", 1) as output:
+                body = json.dumps({"create_request": {"key": "dGVzdC9h"} | start}).encode()  # test/a
+                token = {"Authorization": self.datacenter.token} if self.datacenter.token else {}
+                request = urllib.request.Request(f"{self.datacenter.etcd}/v3/watch", body, token)
+                with (
+                    contextlib.suppress(OSError, ValueError),
+                    (self.datacenter.directory / "etcd").open("a", 1) as output,
+                ):
                     for line in urllib.request.urlopen(request, timeout=300):
                         result = json.loads(line).get("result", {})
                         output.write(f"{result}\n" if result.get("canceled") else "")
@@ -270,5 +294,5 @@ class Steps:
                             after = int(event["kv"]["mod_revision"])
                             output.write(base64.b64decode(event["kv"].get("value", "")).decode() + "\n")
 
-        self.ends.callback(ending.set)
+        self.stack.callback(ending.set)
         threading.Thread(target=read, daemon=True).start()

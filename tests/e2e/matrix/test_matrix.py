@@ -1,14 +1,14 @@
-"""The tables agree with the docs and with each other. `python -m tests.e2e.matrix` runs them."""
+"""Tests that the tables of the feature matrix agree with the docs and with each other."""
 
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.matrix.__main__ import chosen, drills
+from tests.e2e.matrix.__main__ import drills, select_pairs
 from tests.e2e.matrix.accepted import ACCEPTED, Page, page
 from tests.e2e.matrix.events import EVENTS
-from tests.e2e.matrix.features import THINGS
+from tests.e2e.matrix.features import FEATURES
 
 DOCS = Path(__file__).parents[3] / "docs"
 
@@ -20,11 +20,13 @@ def test_accepted_results_are_documented(accepted: Page) -> None:
     assert accepted.words in text
 
 
-def test_the_parts_together_have_each_pair_once() -> None:
-    things, events = list(THINGS), list(EVENTS)
-    pairs = chosen(things, events, "1/1", "old")
-    assert sorted(pairs) == sorted(pair for part in range(1, 8) for pair in chosen(things, events, f"{part}/7", "old"))
-    assert {thing for thing, _ in pairs} == {*things}
+def test_parts_cover_each_pair_once() -> None:
+    features, events = list(FEATURES), list(EVENTS)
+    pairs = select_pairs(features, events, "1/1", "old")
+    assert sorted(pairs) == sorted(
+        pair for part in range(1, 8) for pair in select_pairs(features, events, f"{part}/7", "old")
+    )
+    assert {feature for feature, _ in pairs} == {*features}
     assert {event for _, event in pairs} >= {
         name for name, event in EVENTS.items() if not (event.disk_mib or event.is_drill_only)
     }
@@ -35,10 +37,10 @@ def test_drills_use_each_procedure() -> None:
     assert {name for name, event in EVENTS.items() if event.is_drill_only} <= events <= {*EVENTS}
 
 
-def test_accepted_outcomes_name_things_and_events_that_there_are() -> None:
-    for things, events, _, _ in ACCEPTED:
+def test_accepted_outcomes_name_existing_features_and_events() -> None:
+    for features, events, _, _ in ACCEPTED:
         assert {*events.split()} <= {*EVENTS}
-        assert any(fnmatchcase(thing, things) for thing in THINGS)
+        assert any(fnmatchcase(feature, features) for feature in FEATURES)
 
 
 def test_undocumented_result_is_a_failure() -> None:

@@ -1,1 +1,1 @@
-"""Real servers bootstrap a cluster, move, die and are replaced."""
+"""Tests of bootstrap and membership changes on real servers."""

@@ -1,4 +1,4 @@
-"""Names for the processes of a test, in place of the machine's: a file like /etc/hosts, which may change while they run."""
+"""Replaces name resolution in a test's processes with a hosts file that may change while they run."""
 
 import socket
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def use(file: str) -> None:
-    """To be called in the process that is to know these names, and no others."""
+    """Make this process resolve only the names in `file`."""
 
     def look_up(host: str, port: int, *_: object, **__: object) -> list[Any]:
         for line in Path(file).read_text().splitlines():

@@ -1,4 +1,4 @@
-"""Servers that come back with empty disks, as real processes: they are taken in if the operator has allowed it."""
+"""Tests that servers with empty disks rejoin automatically if `admit` is enabled."""
 
 import re
 import shutil
@@ -9,56 +9,58 @@ import pytest
 
 from coordd.messages import levels
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
-from coordd.messages.client import AddServerRequest, TransferRequest
+from coordd.messages.client import TransferRequest
 from coordd.transport.security import ClusterSecret
-from tests.e2e.cluster import ServerCluster, ServerProcess, await_log
-from tests.e2e.members.test_bootstrap import follows, share_secret
-from tests.e2e.members.test_servers import is_voter
-from tests.e2e.processes.test_kills import read_all
+from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for_log
+from tests.e2e.members.shared_secret import all_know_a_leader, share_secret
 from tests.e2e.writers import Writers, violations
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-def found(cluster: ServerCluster, *, admit: bool) -> None:
-    """The first leader takes the setting from its file."""
+def bootstrap(cluster: ServerCluster, *, admit: bool) -> None:
+    """Bootstrap with `admit` in the files, from which the first leader copies it."""
     share_secret(cluster)
     for server in cluster.servers:
         server.config.write_text(f"admit = {str(admit).lower()}\n{server.config.read_text()}")
     cluster.start()
-    wait_for(lambda: follows(cluster), "all servers to know a leader")
+    wait_for(lambda: all_know_a_leader(cluster), "all servers to know a leader")
     with cluster.client() as client:
         wait_for(
             lambda: client.read(GetAutopilot()).value == AutopilotInfo(Autopilot(), ANY, ANY, admit), "the setting"
         )
 
 
-def empty(server: ServerProcess) -> None:
-    """It keeps its key pair, and nothing else."""
+def restart_empty(server: ServerProcess) -> None:
+    """Restart the server with only its key pair."""
     if server.running:
         server.kill()
     shutil.rmtree(server.data)
     server.start()
 
 
+def wait_for_new_incarnation(cluster: ServerCluster, server: ServerProcess, old_id: str) -> None:
+    def has_replaced() -> bool:
+        member = cluster.members().get(server.name)
+        return member is not None and member.voter and member.id != old_id
+
+    wait_for(has_replaced, "the new incarnation to vote in place of the old one", timeout_s=3 * TIMEOUT_S)
+
+
 def test_server_with_an_empty_disk_rejoins_and_nothing_is_lost(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
-        found(cluster, admit=True)
-        writers = Writers([(one.client_address, one.keys.public) for one in cluster.servers], each=1)
+        bootstrap(cluster, admit=True)
+        writers = Writers(cluster.seeds, each=1)
         writers.start()
         lost = cluster.leader()
         before = cluster.members()[lost.name].id
-        empty(lost)
+        restart_empty(lost)
 
-        def votes_again() -> bool:
-            now = cluster.members().get(lost.name)
-            return now is not None and now.voter and now.id != before
-
-        wait_for(votes_again, "the new life to vote in the place of the old one", timeout_s=3 * TIMEOUT_S)
-        next(one for one in cluster.followers() if one is not lost).kill()  # now the new disk is needed for a majority
-        books = writers.finish()
-        assert sum(len(book.acknowledged) for book in books.values()) > 0
-        assert not violations(books, read_all(cluster))
+        wait_for_new_incarnation(cluster, lost, before)
+        next(server for server in cluster.followers() if server is not lost).kill()  # the quorum now needs the new disk
+        records = writers.finish()
+        assert sum(len(record.acknowledged) for record in records.values()) > 0
+        assert not violations(records, cluster.read_all())
 
 
 def test_server_with_a_new_name_becomes_a_standby(tmp_path: Path) -> None:
@@ -68,7 +70,7 @@ def test_server_with_a_new_name_becomes_a_standby(tmp_path: Path) -> None:
         for server in cluster.servers:
             server.config.write_text(f"admit = true\n{server.config.read_text()}")
         cluster.start()
-        wait_for(lambda: follows(cluster), "all servers to know a leader")
+        wait_for(lambda: all_know_a_leader(cluster), "all servers to know a leader")
         late.start()
         cluster.servers.append(late)
         wait_for(lambda: late.name in cluster.members(), "the new server to be a member")
@@ -76,9 +78,9 @@ def test_server_with_a_new_name_becomes_a_standby(tmp_path: Path) -> None:
 
 
 def test_earlier_incarnation_learns_that_it_was_removed(tmp_path: Path) -> None:
-    """Its disk comes back in another host."""
+    """The old disk returns on another host."""
     with ServerCluster(tmp_path) as cluster:
-        found(cluster, admit=True)
+        bootstrap(cluster, admit=True)
         lost = cluster.followers()[0]
         before = cluster.members()[lost.name].id
         lost.kill()
@@ -86,48 +88,44 @@ def test_earlier_incarnation_learns_that_it_was_removed(tmp_path: Path) -> None:
         old = ServerProcess(tmp_path / "elsewhere", lost.name, raft_port, client_port)
         shutil.copytree(lost.data, old.data)
         shutil.copy(lost.directory / "key", old.directory / "key")
-        empty(lost)
+        restart_empty(lost)
 
-        def votes_again() -> bool:
-            now = cluster.members().get(lost.name)
-            return now is not None and now.voter and now.id != before
-
-        wait_for(votes_again, "the new life to vote in the place of the old one", timeout_s=3 * TIMEOUT_S)
+        wait_for_new_incarnation(cluster, lost, before)
         text = lost.config.read_text().replace(str(lost.directory), str(old.directory))
         text = text.replace(lost.raft_address, old.raft_address).replace(lost.client_address, old.client_address)
         old.config.write_text(re.sub('meeting_address = ".*"', f'meeting_address = "127.0.0.1:{meeting_port}"', text))
         cluster.servers.append(old)
         old.start()
-        await_log(old, "was removed from this cluster")
+        wait_for_log(old, "was removed from this cluster")
 
 
-def test_without_the_operators_word_it_is_refused_with_the_command_to_type(tmp_path: Path) -> None:
+def test_rejoin_without_admit_is_refused_with_the_add_peer_command(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
-        found(cluster, admit=False)
+        bootstrap(cluster, admit=False)
         lost = cluster.followers()[0]
-        empty(lost)
+        restart_empty(lost)
         others = [server for server in cluster.servers if server is not lost]
-        for told in ("Admit is off", f"add-peer {lost.name} --replaces {lost.name} --raft {lost.raft_address}"):
-            # Whoever leads by then: on a busy machine that may change.
-            wait_for(lambda told=told: any(told in server.log for server in others), f"the leader to log {told!r}")
-        await_log(lost, "Admit is off")
+        for text in ("Admit is off", f"add-peer {lost.name} --replaces {lost.name} --raft {lost.raft_address}"):
+            # The leader may change on a busy machine.
+            wait_for(lambda text=text: any(text in server.log for server in others), f"the leader to log {text!r}")
+        wait_for_log(lost, "Admit is off")
 
 
-def test_when_most_disks_are_lost_the_way_is_to_recover(tmp_path: Path) -> None:
+def test_loss_of_most_disks_advises_recovery(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
-        found(cluster, admit=True)
+        bootstrap(cluster, admit=True)
         left, *lost = cluster.servers
         for server in lost:
             server.kill()
         for server in lost:
-            empty(server)
+            restart_empty(server)
         for server in [left, *lost]:
-            await_log(server, f"`coordctl operator recover` on {left.name}")
+            wait_for_log(server, f"`coordctl operator recover` on {left.name}")
 
 
 @pytest.mark.parametrize("same_port", [True, False])
 def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_path: Path, same_port: bool) -> None:
-    """All servers have one file, which names only the first three."""
+    """All servers share one configuration, which names only the first three."""
     # A listed server that wins an election on a busy machine would admit the fifth.
     with ServerCluster(tmp_path, 5, "[raft]\nelection_ms = 3000") as cluster:
         *initial, later, newest = cluster.servers
@@ -146,8 +144,8 @@ def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_pa
         wait_for(lambda: (cluster.info(initial[0]) or {}).get("feature_level") == levels.SUPPORTED, "the newest level")
         later.start()
         cluster.servers.append(later)
-        cluster.operate(AddServerRequest(later.name, later.raft_address, later.client_address, later.keys.public))
-        wait_for(lambda: is_voter(cluster, later), "the fourth server to vote")
+        cluster.operate(later.add_request())
+        wait_for(lambda: cluster.is_voter(later), "the fourth server to vote")
         with cluster.client() as client:
             client.write(SetAutopilot(Autopilot(), admit=True))
         cluster.operate(TransferRequest(later.name))
@@ -157,4 +155,4 @@ def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_pa
         if same_port:
             wait_for(lambda: newest.name in cluster.members(), "the fifth server to be a member")
         else:
-            await_log(newest, f"can't reach the leader {later.name}")
+            wait_for_log(newest, f"can't reach the leader {later.name}")

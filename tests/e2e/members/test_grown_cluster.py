@@ -9,9 +9,9 @@ import pytest
 
 from coordd.client import Client
 from coordd.messages.autopilot import Autopilot, SetAutopilot
-from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest
+from coordd.messages.client import ClusterHealth, HealthRequest, RemoveServersRequest
 from coordd.transport.security import ClusterSecret
-from tests.e2e.agents import coordctl
+from tests.e2e.agents import run_coordctl
 from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -31,7 +31,7 @@ def configure(cluster: ServerCluster, **settings: object) -> str:
 
 
 def add(cluster: ServerCluster, server: ServerProcess) -> None:
-    cluster.operate(AddServerRequest(server.name, server.raft_address, server.client_address, server.public_key))
+    cluster.operate(server.add_request())
     wait_for(lambda: cluster.members()[server.name].voter, f"{server.name} to vote")
 
 
@@ -45,7 +45,7 @@ def restart_empty(server: ServerProcess) -> int:
     return position
 
 
-def await_advice(server: ServerProcess, position: int, advice: str) -> str:
+def wait_for_advice(server: ServerProcess, position: int, advice: str) -> str:
     wait_for(lambda: re.search(f"event=founded|{advice}", server.log[position:]), "advice or a bootstrap")
     assert "event=founded" not in server.log[position:]
     return server.log[position:]
@@ -66,12 +66,11 @@ def test_first_server_with_an_empty_disk_waits_to_be_added(tmp_path: Path, is_re
                 assert isinstance(health, ClusterHealth)
             if is_removed:
                 cluster.operate(RemoveServersRequest(("s1",)))
-            log = await_advice(first, restart_empty(first), "add-peer")
+            log = wait_for_advice(first, restart_empty(first), "add-peer")
             early.kv_put("b", "2")
         assert any("s1 would bootstrap a second cluster" in text for text in health.advice)
         command = re.findall(r"`coordctl (operator raft add-peer [^`]*'[^']{40}')`", log)[-1]
-        done = coordctl(cluster, *shlex.split(command))
-        assert done.returncode == 0, done.stderr
+        run_coordctl(cluster, *shlex.split(command))
         wait_for(lambda: (info := cluster.info(first)) and info["role"] == "follower", "s1 to follow")
         with cluster.client(only=first) as client:
             assert [pair.value for pair in client.kv_list("")] == [b"1", b"2"]
@@ -89,7 +88,7 @@ def test_first_server_with_an_empty_disk_is_admitted(tmp_path: Path) -> None:
 
         wait_for(lambda: len(voters()) == 3, "three voters")
         before, first = voters(), cluster.servers[0]
-        await_advice(first, restart_empty(first), "event=follow")
+        wait_for_advice(first, restart_empty(first), "event=follow")
         wait_for(lambda: len(voters() - before) == 1, "the new s1 to vote")
 
 
@@ -100,4 +99,4 @@ def test_first_server_without_a_secret_does_not_bootstrap_again(tmp_path: Path) 
         first.start()
         cluster.leader()
         add(cluster, cluster.join("s2"))
-        await_advice(first, restart_empty(first), "not bootstrapping")
+        wait_for_advice(first, restart_empty(first), "not bootstrapping")

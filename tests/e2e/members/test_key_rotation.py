@@ -1,4 +1,4 @@
-"""All servers of a cluster get new key pairs, one after the other, while a client and an agent write."""
+"""Tests replacing the key pairs of real servers."""
 
 import threading
 import time
@@ -15,11 +15,11 @@ from coordd.messages.client import ChangeKeyRequest
 from coordd.transport.security import KeyPair, generate, secure_client, write_key_file
 from coordd.transport.sockets import close_context, endpoint, open_context, open_socket, writable
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, ServerProcess, await_log
+from tests.e2e.cluster import ServerCluster, ServerProcess, get_value, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 WRITE_SECONDS = TIMEOUT_S
-"""A write that takes longer fails. A change of the leader takes less, also on a busy machine."""
+"""Longer than a leader change takes, even on a busy machine."""
 
 
 def use_pair(server: ServerProcess, pair: KeyPair) -> None:
@@ -28,7 +28,7 @@ def use_pair(server: ServerProcess, pair: KeyPair) -> None:
 
 
 def change_key(cluster: ServerCluster, server: ServerProcess) -> KeyPair:
-    """As docs/cluster.md has it. The list of servers in the files stays as it was. Gives the old pair back."""
+    """Rotate a key pair as in docs/cluster.md, without updating [[servers]], and return the old pair."""
     old, new = server.keys, generate()
     cluster.operate(ChangeKeyRequest(server.name, new.public))
     assert server.stop() == 0
@@ -46,7 +46,7 @@ def keys(cluster: ServerCluster, server: ServerProcess) -> tuple[str, str]:
 
 @contextmanager
 def writing(client: Client, key: str, errors: list[CoorddError]) -> Iterator[None]:
-    """One write after the other, until the end of the block."""
+    """Write continuously during the block, and collect the errors."""
     done = threading.Event()
 
     def write() -> None:
@@ -68,8 +68,8 @@ def writing(client: Client, key: str, errors: list[CoorddError]) -> Iterator[Non
         thread.join()
 
 
-def lets_in(server: ServerProcess, pair: KeyPair) -> bool:
-    """Whether a connection to its Raft port comes up under this pair; if not, its log tells. An earlier refusal does not count."""
+def accepts_peer(server: ServerProcess, pair: KeyPair) -> bool:
+    """Return whether the server's Raft port accepts a new connection with this key pair."""
     known = len(server.log)
     context = open_context()
     try:
@@ -82,11 +82,11 @@ def lets_in(server: ServerProcess, pair: KeyPair) -> bool:
         close_context(context)
 
 
-def test_all_servers_get_new_keys_while_others_write(cluster: ServerCluster) -> None:
-    wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+def test_key_rotation_of_all_servers_fails_no_write(cluster: ServerCluster) -> None:
+    cluster.wait_for_feature_level(2)
     agent = AgentProcess(cluster, "web1")
     errors: list[CoorddError] = []
-    try:
+    with agent:
         agent.start()
         local = Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_SECONDS)
         with (
@@ -100,10 +100,10 @@ def test_all_servers_get_new_keys_while_others_write(cluster: ServerCluster) -> 
         cluster.converged()
 
         first, second, third = cluster.servers
-        await_log(first, "another key in [[servers]] than the cluster has")
-        await_log(agent, f"{second.client_address} has another key than the one in [[servers]]")
-        assert lets_in(first, second.keys)
-        assert not lets_in(first, old[1])
+        wait_for_log(first, "another key in [[servers]] than the cluster has")
+        wait_for_log(agent, f"{second.client_address} has another key than the one in [[servers]]")
+        assert accepts_peer(first, second.keys)
+        assert not accepts_peer(first, old[1])
         third.stop()
         use_pair(third, old[2])
         third.start()
@@ -114,20 +114,18 @@ def test_all_servers_get_new_keys_while_others_write(cluster: ServerCluster) -> 
         agent.start()  # its file still has the old keys
         with Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_SECONDS) as local:
             local.kv_put("after", b"x")
-    finally:
-        agent.kill()
 
 
-def test_the_only_server_gets_a_new_key(tmp_path: Path) -> None:
+def test_key_rotation_of_a_sole_server(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "one", count=1) as cluster:
         cluster.bootstrap()
-        wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+        cluster.wait_for_feature_level(2)
         (server,) = cluster.servers
         change_key(cluster, server)
 
 
 def test_server_absent_during_key_rotation_finds_the_others_by_its_file(cluster: ServerCluster) -> None:
-    wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+    cluster.wait_for_feature_level(2)
     away, *others = cluster.servers
     assert away.stop() == 0
     for server in others:
@@ -138,14 +136,14 @@ def test_server_absent_during_key_rotation_finds_the_others_by_its_file(cluster:
 
 
 def lose_pair(server: ServerProcess) -> None:
-    """Its data stay whole."""
+    """Replace the server's key pair, but keep its data."""
     server.kill()
     server.keys = generate()
     use_pair(server, server.keys)
 
 
-def test_a_server_whose_pair_is_lost_comes_back_with_its_data_and_another_one(cluster: ServerCluster) -> None:
-    wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+def test_server_with_a_lost_key_pair_rejoins_with_its_data(cluster: ServerCluster) -> None:
+    cluster.wait_for_feature_level(2)
     lost = cluster.followers()[0]
     identity = cluster.members()[lost.name].id
     lose_pair(lost)
@@ -163,10 +161,10 @@ def test_a_server_whose_pair_is_lost_comes_back_with_its_data_and_another_one(cl
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_servers_that_have_all_lost_their_pairs_find_together_by_their_files(tmp_path: Path, count: int) -> None:
+def test_servers_that_all_lost_their_key_pairs_reconnect_by_their_files(tmp_path: Path, count: int) -> None:
     with ServerCluster(tmp_path / "lost", count=count) as cluster:
         cluster.bootstrap()
-        wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+        cluster.wait_for_feature_level(2)
         with cluster.client() as client:
             client.kv_put("before", b"x")
         for server in cluster.servers:
@@ -182,6 +180,4 @@ def test_servers_that_have_all_lost_their_pairs_find_together_by_their_files(tmp
             assert server.stop() == 0
             server.start()
         with cluster.client(timeout=WRITE_SECONDS) as client:
-            pair = client.kv_get("before")
-            assert pair is not None
-            assert pair.value == b"x"
+            assert get_value(client, "before") == b"x"

@@ -1,26 +1,25 @@
-"""Servers whose addresses have changed: all at once, with nobody left to agree on it, and one at a time."""
+"""Tests address changes of one server, and of all servers at once."""
 
 from coordd.messages.client import MoveServerRequest
 from tests.e2e.cluster import ServerCluster, ServerProcess
-from tests.e2e.members.test_servers import lead
 from tests.support.waiting import wait_for
 
 
 def renumber(cluster: ServerCluster, servers: list[ServerProcess]) -> None:
-    """Their host gives them other ports."""
+    """Give these servers new ports."""
     ports = cluster.new_ports(2 * len(servers))
     for server, raft_port, client_port in zip(servers, ports[::2], ports[1::2], strict=True):
         server.raft_address, server.client_address = f"127.0.0.1:{raft_port}", f"127.0.0.1:{client_port}"
 
 
-def clients_are_told(cluster: ServerCluster) -> None:
-    """Where the servers are now; one that was elected meanwhile, or is behind, may tell it a little later."""
+def wait_for_new_addresses(cluster: ServerCluster) -> None:
+    """Wait until the leader reports the current addresses of all servers."""
     now = {server.name: (server.raft_address, server.client_address) for server in cluster.servers}
 
-    def told() -> bool:
-        return {name: (one.raft_address, one.client_address) for name, one in cluster.members().items()} == now
+    def is_current() -> bool:
+        return {name: (member.raft_address, member.client_address) for name, member in cluster.members().items()} == now
 
-    wait_for(told, f"the addresses {now}")
+    wait_for(is_current, f"the addresses {now}")
 
 
 def put(cluster: ServerCluster, key: str) -> None:
@@ -28,7 +27,7 @@ def put(cluster: ServerCluster, key: str) -> None:
         client.kv_put(key, b"x")
 
 
-def test_rule_78_a_cluster_whose_addresses_have_all_changed_comes_together_again(cluster: ServerCluster) -> None:
+def test_rule_78_cluster_reconnects_after_all_addresses_change(cluster: ServerCluster) -> None:
     put(cluster, "before")
     for server in cluster.servers:
         assert server.stop() == 0
@@ -37,7 +36,7 @@ def test_rule_78_a_cluster_whose_addresses_have_all_changed_comes_together_again
     cluster.start()
     cluster.leader()
     put(cluster, "by the file")
-    clients_are_told(cluster)
+    wait_for_new_addresses(cluster)
     for server in cluster.servers:
         cluster.operate(MoveServerRequest(server.name, server.raft_address, server.client_address))
 
@@ -47,7 +46,7 @@ def test_rule_78_a_cluster_whose_addresses_have_all_changed_comes_together_again
     cluster.start()
     cluster.leader()
     put(cluster, "by the configuration")
-    clients_are_told(cluster)
+    wait_for_new_addresses(cluster)
     with cluster.client(timeout=60) as client:
         assert client.kv_keys("") == ("before", "by the configuration", "by the file")
 
@@ -60,33 +59,33 @@ def test_one_server_moves_while_the_others_work(cluster: ServerCluster) -> None:
     follower.start()
     put(cluster, "meanwhile")
     cluster.operate(MoveServerRequest(follower.name, follower.raft_address, follower.client_address))
-    clients_are_told(cluster)
+    wait_for_new_addresses(cluster)
     put(cluster, "after")
     cluster.converged()
 
 
-def test_a_server_with_another_client_port_is_found_once_it_leads(cluster: ServerCluster) -> None:
-    """Another program had taken the old one. Nobody types `move-peer`."""
+def test_changed_client_port_is_advertised_once_the_server_leads(cluster: ServerCluster) -> None:
+    """No `move-peer` command is needed."""
     moving = cluster.followers()[0]
     assert moving.stop() == 0
     moving.client_address = f"127.0.0.1:{cluster.new_ports(1)[0]}"
     cluster.configure()
     moving.start()
-    lead(cluster, moving)
+    cluster.make_leader(moving)
     put(cluster, "after")
-    clients_are_told(cluster)
+    wait_for_new_addresses(cluster)
 
 
 def test_rule_78_moved_server_is_answered_by_servers_that_did_not_know_its_address(cluster: ServerCluster) -> None:
-    """First by the one with which it is a majority, then by one that was away meanwhile."""
+    """The replies come first from the server that completes its quorum, and then from one that was down."""
     moving, other, away = cluster.servers
     away.stop()
     moving.stop()
-    renumber(cluster, [moving])  # the file of the one that is away stays as it was
+    renumber(cluster, [moving])  # the stopped server keeps its old file
     moving.configure("test", {"servers": cluster.entries})
     moving.start()
     cluster.operate(MoveServerRequest(moving.name, moving.raft_address, moving.client_address, force=True))
-    lead(cluster, moving)
+    cluster.make_leader(moving)
     away.start()
     cluster.converged()
     other.kill()

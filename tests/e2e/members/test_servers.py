@@ -1,6 +1,5 @@
-"""Three real servers: founded once, in every operator's hands, and what clients notice of it."""
+"""Tests bootstrap, shutdown and membership changes of three real servers, as clients and operators see them."""
 
-import contextlib
 import dataclasses
 import shutil
 import signal
@@ -31,36 +30,13 @@ from coordd.messages.client import (
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvList, KvPairs
 from coordd.transport.security import generate
-from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, Straight
+from tests.e2e.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess, get_value, put, retry
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 T = TypeVar("T")
 
 
-def put(client: Client, key: str, value: bytes) -> None:
-    """Written, whatever elections there are."""
-
-    def attempt() -> bool:
-        try:
-            return client.kv_put(key, value).ok
-        except FOR_NOW:
-            return False
-
-    wait_for(attempt, f"a put of {key}")
-
-
-def addition(server: ServerProcess, replaces: str = "") -> AddServerRequest:
-    return AddServerRequest(
-        server.name, server.raft_address, server.client_address, server.keys.public, replaces=replaces
-    )
-
-
-def is_voter(cluster: ServerCluster, server: ServerProcess) -> bool:
-    member = cluster.members().get(server.name)
-    return member is not None and member.voter and member.public_key == server.keys.public
-
-
-# --- a cluster comes to be ------------------------------------------------------------------------------------------
+# --- bootstrap ---
 
 
 def test_cluster_is_bootstrapped_once(cluster: ServerCluster) -> None:
@@ -77,9 +53,7 @@ def test_cluster_is_bootstrapped_once(cluster: ServerCluster) -> None:
             retried(client, again)
     with cluster.client() as client:
         assert client.servers().cluster_id == bootstrapped.cluster_id
-        pair = client.kv_get("a")
-        assert pair is not None
-        assert pair.value == b"1"
+        assert get_value(client, "a") == b"1"
 
 
 def test_no_leader_before_bootstrap_which_waits_for_all_servers(tmp_path: Path) -> None:
@@ -91,16 +65,16 @@ def test_no_leader_before_bootstrap_which_waits_for_all_servers(tmp_path: Path) 
         with cluster.client(only=first) as client:
 
             def only_s3_is_missing() -> bool:
-                with pytest.raises(FOR_NOW) as told:
+                with pytest.raises(TRANSIENT_ERRORS) as raised:
                     client.request(BootstrapRequest(), timeout=3.0, server=first.client_address)
-                return "hello of: s3;" in str(told.value)
+                return "hello of: s3;" in str(raised.value)
 
-            wait_for(only_s3_is_missing, "the founding to wait for s3 alone")
+            wait_for(only_s3_is_missing, "the bootstrap to wait only for s3")
             with pytest.raises((NoLeaderError, TimedOutError)):
                 client.write(KvPut("a", b"x"), timeout=1.0)
-            assert wait_for(lambda: cluster.info(first), "figures")["last_index"] == 0
+            assert cluster.metrics(first)["last_index"] == 0
             third.start()
-            wait_for(lambda: client.servers().cluster_id, "the founding, which was asked for")
+            wait_for(lambda: client.servers().cluster_id, "the requested bootstrap")
             put(client, "a", b"1")
 
 
@@ -111,67 +85,57 @@ def test_put_and_get_through_each_server(cluster: ServerCluster) -> None:
     for server in cluster.servers:
         with cluster.client(only=server) as client:
             for other in cluster.servers:
-                ask = request_types.read(KvGet(f"by-{other.name}"), consistency="consistent")
-                found = retried(client, dataclasses.replace(ask, server=server.client_address))
-                assert isinstance(found.value, KvPairs)
-                assert [pair.value for pair in found.value.pairs] == [other.name.encode()]
+                request = request_types.read(KvGet(f"by-{other.name}"), consistency="consistent")
+                result = retried(client, dataclasses.replace(request, server=server.client_address))
+                assert isinstance(result.value, KvPairs)
+                assert [pair.value for pair in result.value.pairs] == [other.name.encode()]
 
 
-def retried(client: Client, ask: ClientRequest[T]) -> T:
-    """The answer, whatever elections there are."""
-
-    def attempt() -> T | None:
-        try:
-            return client.ask(ask)
-        except FOR_NOW:
-            return None
-
-    found = wait_for(attempt, "an answer")
-    assert found is not None
-    return found
+def retried(client: Client, request: ClientRequest[T]) -> T:
+    return retry(lambda: client.ask(request))
 
 
-def test_a_follower_names_the_leader(cluster: ServerCluster) -> None:
-    def named() -> bool:
+def test_follower_names_the_leader(cluster: ServerCluster) -> None:
+    def redirects() -> bool:
         leader = cluster.leader()
-        with Straight(cluster.followers()[0]) as straight:
-            answer = straight.ask(Read(KvGet("a")))
-        return isinstance(answer, Error) and answer.code == "not-leader" and answer.hint == leader.client_address
+        with DirectConnection(cluster.followers()[0]) as connection:
+            reply = connection.ask(Read(KvGet("a")))
+        return isinstance(reply, Error) and reply.code == "not-leader" and reply.hint == leader.client_address
 
-    wait_for(named, "the leader's address from a follower")
+    wait_for(redirects, "the leader's address from a follower")
 
 
-# --- and stops, and comes back --------------------------------------------------------------------------------------
+# --- shutdown and restart ---
 
 
 def test_sigterm_hands_leadership_over(cluster: ServerCluster) -> None:
     def handed_over() -> bool:
-        """Not by one that has just lost leadership, nor if nobody can take over in time."""
+        """Return False if the server had just lost leadership, or no follower could take over in time."""
         leader = cluster.leader()
         before = len(leader.log)
         assert leader.stop(TIMEOUT_S) == 0
-        told = leader.log[before:]
-        assert "event=stopped" in told
+        log = leader.log[before:]
+        assert "event=stopped" in log
         cluster.leader()
         leader.start()
-        return "event=transfer" in told
+        return "event=transfer" in log
 
     wait_for(handed_over, "a leader to hand over")
     with cluster.client() as client:
         put(client, "a", b"1")
 
 
-def test_a_follower_stops_cleanly_and_hands_nothing_over(cluster: ServerCluster) -> None:
+def test_follower_stops_cleanly_and_hands_nothing_over(cluster: ServerCluster) -> None:
     before = {server: len(server.log) for server in cluster.servers}
     follower = cluster.followers()[0]
     assert follower.stop(TIMEOUT_S) == 0
-    told = follower.log[before[follower] :]
-    assert "event=stopped" in told
-    assert "event=transfer" not in told.partition("event=leader")[0]  # it may have been elected meanwhile
+    log = follower.log[before[follower] :]
+    assert "event=stopped" in log
+    assert "event=transfer" not in log.partition("event=leader")[0]  # it may have been elected meanwhile
 
 
-def test_a_second_sigterm_ends_a_server_at_once(cluster: ServerCluster) -> None:
-    """Both signals come while it is stopped, so that it meets the second before it is done with the first."""
+def test_second_signal_exits_at_once(cluster: ServerCluster) -> None:
+    """The server is paused so that the second signal arrives before it has handled the first."""
     leader = cluster.leader()
     leader.signal(signal.SIGSTOP)
     leader.signal(signal.SIGTERM)
@@ -191,49 +155,35 @@ def test_all_servers_stop_and_start_again(cluster: ServerCluster) -> None:
     cluster.start()
     cluster.leader()
     with cluster.client() as client:
-        found = retried(client, request_types.read(KvList("k")))
-        assert {pair.key: pair.value for pair in found.value.pairs} == {f"k{n}": str(n).encode() for n in range(20)}
+        result = retried(client, request_types.read(KvList("k")))
+        assert {pair.key: pair.value for pair in result.value.pairs} == {f"k{n}": str(n).encode() for n in range(20)}
         assert client.servers().cluster_id == bootstrapped
-    metrics = cluster.converged()
-    assert len({each["state_digest"] for each in metrics}) == 1
+    cluster.assert_equal_states()
 
 
-# --- members come and go --------------------------------------------------------------------------------------------
+# --- membership ---
 
 
-def test_a_server_joins_and_learns_and_votes(cluster: ServerCluster) -> None:
+def test_added_server_is_promoted_from_learner_to_voter(cluster: ServerCluster) -> None:
     with cluster.client() as client:
         put(client, "before", b"1")
         joining = cluster.join("s4")
-        answer = cluster.operate(addition(joining))
-        assert "learner" in answer.text or "member already" in answer.text
-        wait_for(lambda: is_voter(cluster, joining), "the learner to become a voter")
+        reply = cluster.operate(joining.add_request())
+        assert "learner" in reply.text or "member already" in reply.text
+        wait_for(lambda: cluster.is_voter(joining), "the learner to become a voter")
         cluster.converged()
         put(client, "after", b"2")
-        lead(cluster, joining)
-        # The client was told of three servers: when the fourth leads, it must have learned of that one.
+        cluster.make_leader(joining)
+        # The client was configured with three servers, and must have discovered the fourth.
         put(client, "later", b"3")
     with cluster.client(only=joining) as client:
-        found = retried(client, request_types.read(KvList("")))
-    assert {pair.key: pair.value for pair in found.value.pairs} == {"before": b"1", "after": b"2", "later": b"3"}
+        result = retried(client, request_types.read(KvList("")))
+    assert {pair.key: pair.value for pair in result.value.pairs} == {"before": b"1", "after": b"2", "later": b"3"}
 
 
-def lead(cluster: ServerCluster, server: ServerProcess) -> None:
-    """Have this server lead."""
-
-    def led() -> bool:
-        if cluster.leader() is server:
-            return True
-        with contextlib.suppress(ConflictError):  # it leads already
-            cluster.operate(TransferRequest(server.name))
-        return cluster.leader() is server
-
-    wait_for(led, f"{server.name} to lead")
-
-
-def test_a_member_is_not_added_again(cluster: ServerCluster) -> None:
+def test_member_is_not_added_again(cluster: ServerCluster) -> None:
     with cluster.client() as client, pytest.raises(ConflictError, match="is a member already"):
-        retried(client, request_types.request(addition(cluster.servers[0])))
+        retried(client, request_types.request(cluster.servers[0].add_request()))
 
 
 def test_server_that_sends_no_hello_is_not_added(cluster: ServerCluster) -> None:
@@ -254,27 +204,27 @@ def test_removed_server_logs_it_and_does_not_disrupt_the_cluster(cluster: Server
         put(client, "a", b"1")
         cluster.operate(RemoveServersRequest((leaving.name,)))
         wait_for(lambda: "event=removed" in leaving.log, "the removed server to say so")
-        said = leaving.log
+        log_at_removal = leaving.log
         stay = [server for server in cluster.servers if server is not leaving]
         wait_for(lambda: leads_among(cluster, stay), "a leader among those that stay")
-        wait_for(lambda: leaving.name not in cluster.members(), "the others to tell of themselves alone")
+        wait_for(lambda: leaving.name not in cluster.members(), "the member list without it")
         for number in range(20):
             put(client, f"k{number}", b"2")
         with pytest.raises(NotFoundError):
             retried(client, request_types.request(RemoveServersRequest((leaving.name,))))
     assert leaving.running
-    assert "event=candidate" not in leaving.log[len(said) :]
-    assert "event=leader" not in leaving.log[len(said) :]
+    assert "event=candidate" not in leaving.log[len(log_at_removal) :]
+    assert "event=leader" not in leaving.log[len(log_at_removal) :]
 
 
 def leads_among(cluster: ServerCluster, servers: list[ServerProcess]) -> bool:
     return any((metrics := cluster.info(server)) and metrics["role"] == "leader" for server in servers)
 
 
-def test_leadership_goes_to_whom_it_is_given(cluster: ServerCluster) -> None:
+def test_leadership_transfer_reaches_its_target(cluster: ServerCluster) -> None:
     for _ in range(3):
         target = cluster.followers()[0]
-        lead(cluster, target)
+        cluster.make_leader(target)
         with cluster.client() as client:
             put(client, "a", target.name.encode())
     with cluster.client() as client, pytest.raises(NotFoundError, match="no server s9"):
@@ -282,20 +232,20 @@ def test_leadership_goes_to_whom_it_is_given(cluster: ServerCluster) -> None:
 
 
 def test_client_configured_with_one_server_outlives_it(cluster: ServerCluster) -> None:
-    told = cluster.servers[0]
-    with cluster.client(only=told) as client:
+    seed = cluster.servers[0]
+    with cluster.client(only=seed) as client:
         put(client, "a", b"1")
-        told.kill()
+        seed.kill()
         put(client, "a", b"2")
         pair = retried(client, request_types.kv_get("a", "consistent"))
         assert pair is not None
         assert (pair.value, pair.version) == (b"2", 2)
 
 
-# --- a wiped disk is no old friend ----------------------------------------------------------------------------------
+# --- wiped disks ---
 
 
-def test_a_wiped_server_is_not_taken_for_the_old_one(cluster: ServerCluster) -> None:
+def test_wiped_server_is_a_new_incarnation(cluster: ServerCluster) -> None:
     with cluster.client() as client:
         put(client, "a", b"1")
         cluster.converged()
@@ -305,29 +255,31 @@ def test_a_wiped_server_is_not_taken_for_the_old_one(cluster: ServerCluster) -> 
         wiped.start()
         wait_for(lambda: "message of another cluster or life" in wiped.log, "the wiped server to be addressed")
         advice = f"add-peer {wiped.name} --replaces {wiped.name}"
-        wait_for(lambda: advice in wiped.log, "it to say how it gets back")
-        metrics = wait_for(lambda: cluster.info(wiped), "figures")
+        wait_for(lambda: advice in wiped.log, "advice in its log")
+        metrics = cluster.metrics(wiped)
         assert (metrics["last_index"], metrics["role"]) == (0, "follower")
         old = cluster.members()[wiped.name].id
         assert old != metrics["server"]
-        # Its vote and its acknowledgements must not count: with one more server away there is no quorum.
+        # Its votes and acknowledgements must not count, so there is no quorum without `other`.
         other.kill()
         with pytest.raises((NoLeaderError, OutcomeUnknownError, TimedOutError, BusyError)):
             client.write(KvPut("b", b"2"), timeout=4.0)
-        assert wait_for(lambda: cluster.info(wiped), "figures")["last_index"] == 0
+        assert cluster.metrics(wiped)["last_index"] == 0
         other.start()
-        cluster.operate(addition(wiped, replaces=wiped.name))
-        wait_for(lambda: is_voter(cluster, wiped) and cluster.members()[wiped.name].id != old, "its new life to vote")
+        cluster.operate(wiped.add_request(replaces=wiped.name))
+        wait_for(
+            lambda: cluster.is_voter(wiped) and cluster.members()[wiped.name].id != old, "the new incarnation to vote"
+        )
         put(client, "c", b"3")
     digests = {each["state_digest"] for each in cluster.converged()}
     assert len(digests) == 1
 
 
-# --- those who wait for changes -------------------------------------------------------------------------------------
+# --- blocking queries and subscriptions ---
 
 
 @pytest.mark.parametrize("exists", [True, False])
-def test_a_blocking_read_wakes_when_its_key_changes(cluster: ServerCluster, exists: bool) -> None:
+def test_blocking_read_wakes_when_its_key_changes(cluster: ServerCluster, exists: bool) -> None:
     with cluster.client() as client, cluster.client() as reader:
         if exists:
             put(client, "a", b"1")
@@ -343,11 +295,11 @@ def test_a_blocking_read_wakes_when_its_key_changes(cluster: ServerCluster, exis
 
 
 def test_subscription_sees_changes_whichever_server_dies(cluster: ServerCluster) -> None:
-    """Each server is killed once, so the leader and the one at which the subscription lives are among them."""
+    """Each server is killed once, so the victims include the leader and the server of the subscription."""
     seen: dict[str, bytes] = {}
     errors: list[CoorddError] = []
 
-    def look(view: View | CoorddError) -> None:
+    def on_view(view: View | CoorddError) -> None:
         if isinstance(view, CoorddError):
             errors.append(view)
             return
@@ -356,7 +308,7 @@ def test_subscription_sees_changes_whichever_server_dies(cluster: ServerCluster)
         seen.update({pair.key: pair.value for pair in view.value.pairs})
 
     with cluster.client() as client:
-        client.subscribe(KvList("watched/"), look)
+        client.subscribe(KvList("watched/"), on_view)
         expected = {}
         for round_, server in enumerate(cluster.servers):
             for key in ("before", "after"):

@@ -1,4 +1,4 @@
-"""A server that was away for long is refilled by a snapshot; and what lies on disk can be read with SQL, also meanwhile."""
+"""Tests catching up by snapshot, and reading the files of a real server with SQL."""
 
 import json
 import sqlite3
@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess
+from tests.e2e.cluster import ServerCluster, ServerProcess, get_value
+from tests.e2e.state_files import compact_past, fill, state_file
 from tests.support.waiting import wait_for
 
 SMALL = """
@@ -24,61 +25,25 @@ state_checkpoint_ms = 100
 
 KEPT = {"raft.db", "raft.db-wal", "journal", "high_water", "identity.json", "founding.json", "lock", "reserve"}
 DROP_SOON = "import functools, coordd.server.daemon as d; d.Deps = functools.partial(d.Deps, snapshot_keep_seconds=0.5)"
-"""Snapshots that nobody needs any more do not lie around for a minute."""
+"""Deletes unused snapshots after half a second instead of a minute."""
 
 
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[ServerCluster]:
-    """Three servers that soon drop what they have applied."""
+    """Yield three servers that compact their logs early."""
     with ServerCluster(tmp_path / "cluster", extra=SMALL) as cluster:
         cluster.bootstrap(preload=[DROP_SOON])
         yield cluster
 
 
-def fill(cluster: ServerCluster, prefix: str, count: int) -> None:
-    with cluster.client() as client:
-        for number in range(count):
-
-            def attempt(key: str = f"{prefix}{number}") -> bool:
-                try:
-                    return client.kv_put(key, key.encode() * 10).ok
-                except FOR_NOW:
-                    return False
-
-            wait_for(attempt, "a put")
-
-
-def cut_behind(cluster: ServerCluster, index: int) -> None:
-    """Wait until all running servers have dropped their logs beyond this index. A cut follows writes, not time."""
-
-    def cut() -> bool:
-        metrics = [cluster.info(server) for server in cluster.servers if server.running]
-        if all(each is not None and int(each["base_index"]) > index for each in metrics):
-            return True
-        fill(cluster, "more", 5)
-        return False
-
-    wait_for(cut, f"logs cut behind {index}")
-
-
-def metric(cluster: ServerCluster, server: ServerProcess, name: str) -> int:
-    return int(wait_for(lambda: cluster.info(server), f"figures of {server.name}")[name])
-
-
 def read(path: Path, query: str) -> list[tuple[object, ...]]:
-    """As `sqlite3 -readonly` would."""
+    """Run a query on a read-only connection."""
     with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as database:
         return database.execute(query).fetchall()
 
 
-def state_file(server: ServerProcess) -> Path:
-    """The only one, but while another is put in its place."""
-    found = wait_for(lambda: len(files := list(server.data.glob("state-*.db"))) == 1 and files, "one state file")
-    return found[0]
-
-
-def shown(server: ServerProcess) -> int:
-    """Keys in the state file. It lags behind: several batches share a transaction."""
+def count_keys(server: ServerProcess) -> int:
+    """Count the keys in the state file, which lags because several batches share a transaction."""
     [(count,)] = read(state_file(server), "SELECT count(*) FROM kv")
     assert isinstance(count, int)
     return count
@@ -88,16 +53,16 @@ def test_server_that_missed_too_much_gets_a_snapshot(small: ServerCluster) -> No
     fill(small, "early", 20)
     small.converged()
     absent = small.followers()[0]
-    last = metric(small, absent, "last_index")
+    last = small.metrics(absent)["last_index"]
     absent.kill()
     fill(small, "missed", 300)
-    cut_behind(small, last)
+    compact_past(small, last)
     absent.start(preload=[DROP_SOON])
-    wait_for(lambda: metric(small, absent, "snapshots_installed") >= 1, "a snapshot to be installed")
+    wait_for(lambda: small.metrics(absent)["snapshots_installed"] >= 1, "a snapshot to be installed")
     fill(small, "later", 100)
     metrics = small.converged()
     assert len({each["state_digest"] for each in metrics}) == 1
-    wait_for(lambda: not list(small.directory.glob("*/data/snapshot-*")), "what was built for the server to be dropped")
+    wait_for(lambda: not list(small.directory.glob("*/data/snapshot-*")), "the snapshot to be deleted")
     for server in small.servers:
         assert server.stop() == 0
     for server in small.servers:
@@ -106,14 +71,11 @@ def test_server_that_missed_too_much_gets_a_snapshot(small: ServerCluster) -> No
     small.named(next(server.name for server in small.servers if server is not absent)).start()
     small.leader()
     with small.client() as client:
-        pair = client.kv_get("missed7", consistency="consistent")
-        assert pair is not None
-        assert pair.value == b"missed7" * 10
+        assert get_value(client, "missed7", consistency="consistent") == b"missed7" * 10
 
 
 def check_files(server: ServerProcess, applied: int) -> None:
-    """What a stopped server leaves behind is what an operator would expect, and nothing else. A write-ahead log and its index are
-    left where it was stopped during a checkpoint."""
+    """Check the files of a stopped server. A WAL and its index remain if it was stopped during a checkpoint."""
     state = state_file(server)
     names = {path.name for path in server.data.iterdir()}
     assert names <= {*KEPT, state.name, f"{state.name}-wal", f"{state.name}-shm"}
@@ -128,7 +90,7 @@ def check_files(server: ServerProcess, applied: int) -> None:
     assert last >= applied
     assert len(json.loads(str(configuration))["members"]) == 3
     [(held, cluster)] = read(state, "SELECT applied, json_extract(configuration, '$.cluster_name') FROM meta")
-    assert applied <= held <= last  # an entry that came while the servers stopped may never have been committed
+    assert applied <= held <= last  # an entry appended during the shutdown may be uncommitted
     assert cluster == "test"
     assert read(state, "SELECT count(*) FROM kv WHERE key LIKE 'missed%' AND version = 1") == [(300,)]
     assert read(state, "SELECT CAST(value AS TEXT) FROM kv WHERE key = 'missed7'") == [("missed7" * 10,)]
@@ -137,45 +99,45 @@ def check_files(server: ServerProcess, applied: int) -> None:
 def test_server_killed_during_a_snapshot_transfer_starts_again(small: ServerCluster) -> None:
     fill(small, "early", 20)
     absent = small.followers()[0]
-    last = metric(small, absent, "last_index")
+    last = small.metrics(absent)["last_index"]
     absent.kill()
     fill(small, "missed", 200)
-    cut_behind(small, last)
+    compact_past(small, last)
     for _ in range(3):
         before = len(absent.log)
         absent.start()
 
-        def begun(before: int = before) -> bool:
-            return "snapshot coming" in absent.log[before:] or metric(small, absent, "base_index") > last
+        def has_begun(before: int = before) -> bool:
+            return "snapshot coming" in absent.log[before:] or small.metrics(absent)["base_index"] > last
 
-        wait_for(begun, "a snapshot on its way")
+        wait_for(has_begun, "a snapshot on its way")
         absent.kill()
     absent.start()
     fill(small, "later", 10)
-    assert len({each["state_digest"] for each in small.converged()}) == 1
+    small.assert_equal_states()
     assert absent.stop() == 0
     assert read(state_file(absent), "PRAGMA integrity_check") == [("ok",)]
     assert not list(absent.data.glob("incoming-*"))
 
 
-def test_a_running_server_can_be_looked_into(small: ServerCluster) -> None:
-    """While one reader comes and goes, and one keeps a transaction open, the servers go on."""
+def test_sql_readers_do_not_block_a_running_server(small: ServerCluster) -> None:
+    """One reader reconnects constantly, and another keeps a transaction open."""
     fill(small, "early", 20)
     small.converged()
     stop = threading.Event()
     counts: list[int] = []
     failures: list[Exception] = []
     server = small.leader()
-    wait_for(lambda: shown(server) == 20, "the file to show what was written")
+    wait_for(lambda: count_keys(server) == 20, "the keys in the state file")
 
-    def look() -> None:
+    def read_repeatedly() -> None:
         try:
             while not stop.wait(0.01):
-                counts.append(shown(server))
+                counts.append(count_keys(server))
         except Exception as error:
             failures.append(error)
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=read_repeatedly)
     thread.start()
     try:
         with closing(sqlite3.connect(f"{state_file(server).as_uri()}?mode=ro", uri=True)) as held:
@@ -190,4 +152,4 @@ def test_a_running_server_can_be_looked_into(small: ServerCluster) -> None:
     assert not failures
     assert counts == sorted(counts)
     small.converged()
-    wait_for(lambda: shown(server) == 270, "the file to show what was written")
+    wait_for(lambda: count_keys(server) == 270, "the keys in the state file")

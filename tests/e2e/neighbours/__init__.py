@@ -2,7 +2,7 @@
 
     pytest tests/e2e/neighbours -k revoke
 
-manual.py  reads the limits from the manual's tables
-noise.py   one operation at each limit
-quiet.py   the other client, which holds leases, sessions, locks and watches at the same agent
+- `manual.py` reads the limits from the manual's tables.
+- `noise.py` has one operation at each limit.
+- `quiet.py` is the other client, which holds leases, sessions, locks and watches at the same agent.
 """

@@ -1,4 +1,4 @@
-"""A client that holds one of everything that another client's load could cost it."""
+"""The quiet client, which holds leases, sessions, locks and watches that another client's load must not affect."""
 
 import http.client
 import json

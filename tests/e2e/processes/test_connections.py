@@ -1,4 +1,4 @@
-"""Thousands of connections that say nothing, or stop in their handshake, cost a cluster neither its leader nor its speed."""
+"""Tests that thousands of idle or half-open connections cause no election and don't slow writes down."""
 
 import contextlib
 import socket
@@ -13,21 +13,21 @@ from coordd.client import Client
 from coordd.transport.security import generate, secure_client
 from coordd.transport.sockets import close_context, open_context, open_socket
 from tests.e2e.cluster import ServerCluster, ServerProcess
-from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.waiting import TIMEOUT_S
 
 IDLE, HALF_DONE = 1_000, 500
 AT_ONCE = 50
-"""Of a thousand at once, a busy machine might not be done with one in the time of a handshake."""
+"""With more concurrent handshakes, some could time out on a busy machine."""
 GREETING = b"\xff\x00\x00\x00\x00\x00\x00\x00\x01\x7f\x03"
-"""Of ZMTP: the signature and the version. The rest never comes."""
+"""The start of a ZMTP greeting: the signature and the version."""
 WRITES = 200
 ROUNDS = 5
-"""On a busy machine there may be an election at any time, and a write may cost more than the one before."""
+"""One clean round is enough, since a busy machine can cause elections and noise in CPU time."""
 
 
 @contextlib.contextmanager
 def idle(server: ServerProcess) -> Iterator[None]:
-    """Clients that have shaken hands and ask for nothing."""
+    """Hold connections that have completed their handshake and send nothing."""
     context = open_context()
     try:
         many = open_socket(context, zmq.ROUTER, queue=10)  # a DEALER connects once to an address
@@ -50,13 +50,13 @@ def half_done(addresses: list[str]) -> Iterator[None]:
     with contextlib.ExitStack() as held:
         for number in range(HALF_DONE):
             host, _, port = addresses[number % len(addresses)].rpartition(":")
-            one = held.enter_context(socket.create_connection((host, int(port)), timeout=TIMEOUT_S))
-            one.sendall(GREETING)
+            connection = held.enter_context(socket.create_connection((host, int(port)), timeout=TIMEOUT_S))
+            connection.sendall(GREETING)
         yield
 
 
 def cost(client: Client, leader: ServerProcess) -> float:
-    """Processor time that the leader needs for some writes: what a busy machine does to their speed does not count."""
+    """Return the leader's CPU time for a batch of writes. Unlike wall time, it hardly depends on other load."""
     process = psutil.Process(leader.process.pid)
     before = process.cpu_times()
     for number in range(WRITES):
@@ -65,21 +65,20 @@ def cost(client: Client, leader: ServerProcess) -> float:
     return after.user + after.system - before.user - before.system
 
 
-def seen(cluster: ServerCluster, leader: ServerProcess) -> tuple[str, int]:
-    """Its role and its term."""
-    metrics = wait_for(lambda: cluster.info(leader), "figures of the leader")
+def role_and_term(cluster: ServerCluster, leader: ServerProcess) -> tuple[str, int]:
+    metrics = cluster.metrics(leader)
     return metrics["role"], metrics["term"]
 
 
-def is_burdened(cluster: ServerCluster, client: Client) -> bool:
-    """By all these connections."""
-    leader = cluster.whole()
-    before = seen(cluster, leader)
+def is_disturbed(cluster: ServerCluster, client: Client) -> bool:
+    """Return whether the connections cause an election or double the cost of writes."""
+    leader = cluster.wait_until_caught_up()
+    before = role_and_term(cluster, leader)
     quiet = cost(client, leader)
     with idle(leader):
         with half_done([leader.raft_address, leader.client_address]):
             busy = cost(client, leader)
-        after = seen(cluster, leader)
+        after = role_and_term(cluster, leader)
     print(f"{WRITES} writes cost {quiet:.2f} s, beside the connections {busy:.2f} s; {before}, {after}")
     return before != after or busy >= 2 * quiet
 
@@ -88,4 +87,4 @@ def is_burdened(cluster: ServerCluster, client: Client) -> bool:
 def test_idle_and_half_done_connections_cost_no_election(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster") as cluster, cluster.client() as client:
         cluster.bootstrap()
-        assert not all(is_burdened(cluster, client) for _ in range(ROUNDS))
+        assert not all(is_disturbed(cluster, client) for _ in range(ROUNDS))

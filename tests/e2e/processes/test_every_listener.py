@@ -1,7 +1,7 @@
-"""Odd requests of every kind through every door of real programs, with rights and without: all of them live, and answer.
+"""Tests that real servers and agents survive malformed requests on every listener, with and without a token.
 
-What the servers and the agent make of each is judged where it costs less: `tests/unit/server/requests/test_every_request.py` and
-`tests/unit/agent/consul/test_every_endpoint.py`. Nothing is sent here that would have a program connect to an address.
+`tests/unit/server/requests/test_every_request.py` and `tests/unit/agent/consul/test_every_endpoint.py` check the
+responses. No request here makes a program connect to an address.
 """
 
 import contextlib
@@ -26,7 +26,7 @@ from coordd.messages import local
 from coordd.messages.command import AclBootstrap, Command, RaiseFeatureLevel, encode
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, ask_once
+from tests.e2e.cluster import ServerCluster, request_once
 from tests.support.odd import STRINGS, of_type
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.agent.consul.test_every_endpoint import ENDLESS, body_for
@@ -41,21 +41,21 @@ CHANGES_MEMBERS = (
 )
 COMMANDS = st.one_of(*(of_type(kind) for kind in get_args(Command) if kind is not RaiseFeatureLevel))
 REQUESTS = st.one_of(
-    COMMANDS.map(lambda one: wire.Write(msgspec.Raw(encode(one)))),
+    COMMANDS.map(lambda command: wire.Write(msgspec.Raw(encode(command)))),
     *(of_type(kind) for kind in get_args(wire.Body) if kind not in (wire.Write, *CHANGES_MEMBERS)),
 )
 LOCAL = st.one_of(
     *(of_type(kind) for kind in get_args(local.LocalBody) if kind not in (local.RegisterService, local.Leave))
 )
-"""`Leave` ends the agent, as it should."""
+"""`Leave` is excluded because it stops the agent."""
 ADDRESSED = ("register", "/agent/join", "/agent/leave", "/agent/force-leave", "/raft/", "/agent/check", "/snapshot")
 
 
 def over_http(agent: AgentProcess, rng: random.Random, strings: list[str], token: str) -> None:
-    endpoint = rng.choice([one for one in ENDPOINTS if not any(part in one.path for part in (*ADDRESSED, *ENDLESS))])
+    endpoint = rng.choice([row for row in ENDPOINTS if not any(part in row.path for part in (*ADDRESSED, *ENDLESS))])
     parts = endpoint.path.replace("}", "{").split("{")
     path = "".join(quote(rng.choice(strings), safe="") if number % 2 else part for number, part in enumerate(parts))
-    ask(
+    http_status(
         agent,
         endpoint.method,
         f"{path}?{urlencode({'filter': rng.choice(strings)})}",
@@ -64,7 +64,7 @@ def over_http(agent: AgentProcess, rng: random.Random, strings: list[str], token
     )
 
 
-def ask(agent: AgentProcess, method: str, target: str, body: bytes | None = None, token: str = ROOT) -> int:
+def http_status(agent: AgentProcess, method: str, target: str, body: bytes | None = None, token: str = ROOT) -> int:
     headers = {"X-Consul-Token": token} if token else {}
     request = urllib.request.Request(agent.http + target, body, headers, method=method)
     try:
@@ -89,7 +89,7 @@ def agent(cluster: ServerCluster) -> Iterator[AgentProcess]:
     agent.kill()
 
 
-def test_all_programs_live_and_answer(cluster: ServerCluster, agent: AgentProcess) -> None:
+def test_programs_survive_malformed_requests_on_every_listener(cluster: ServerCluster, agent: AgentProcess) -> None:
     processes = (*cluster.servers, agent)
     with cluster.client() as client:
         client.ask(request_types.write(AclBootstrap("root", sha256(ROOT.encode()).digest())))
@@ -104,23 +104,25 @@ def test_all_programs_live_and_answer(cluster: ServerCluster, agent: AgentProces
         rng=st.randoms(use_true_random=False),
         token=st.sampled_from([ROOT, "", "unknown"]),
     )
-    def through_every_door(
+    def send_to_every_listener(
         body: Any, own: Any, packet: bytes, texts: list[str], rng: random.Random, token: str
     ) -> None:
-        ask_once(rng.choice(cluster.servers), body, token, timeout=0.2)
-        for one in (body, own):
+        request_once(rng.choice(cluster.servers), body, token, timeout=0.2)
+        for request in (body, own):
             with contextlib.suppress(CoorddError):
-                agent.ask(one, timeout=1.0)  # some have no answer
+                agent.ask(request, timeout=1.0)  # some requests get no reply
         over_http(agent, rng, texts, token)
-        ask(agent, "GET", f"/ui/{quote(texts[0], safe='')}", token=token)
+        http_status(agent, "GET", f"/ui/{quote(texts[0], safe='')}", token=token)
         over_dns(agent, packet)
-        assert all(one.running for one in processes)
+        assert all(process.running for process in processes)
 
-    through_every_door()
+    send_to_every_listener()
     for server in cluster.servers:
-        found = wait_for(lambda one=server: ask_once(one, wire.ServersRequest(), "", 5), f"an answer of {server.name}")
-        assert isinstance(found, wire.Servers)
-    wait_for(lambda: ask(agent, "GET", "/v1/status/leader") == 200, "an answer of the agent")
-    for one in processes:
-        assert one.running
-        assert "request failed" not in one.log
+        reply = wait_for(
+            lambda server=server: request_once(server, wire.ServersRequest(), "", 5), f"an answer of {server.name}"
+        )
+        assert isinstance(reply, wire.Servers)
+    wait_for(lambda: http_status(agent, "GET", "/v1/status/leader") == 200, "an answer of the agent")
+    for process in processes:
+        assert process.running
+        assert "request failed" not in process.log

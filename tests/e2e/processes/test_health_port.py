@@ -1,4 +1,4 @@
-"""A real server answers probes, and says that it is ready once it leads."""
+"""Tests the liveness and readiness probes of a real server."""
 
 import urllib.error
 import urllib.request
@@ -10,13 +10,13 @@ from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-def test_a_server_says_when_it_is_ready(tmp_path: Path) -> None:
+def test_server_is_ready_only_after_bootstrap(tmp_path: Path) -> None:
     (port,) = own_ports(1)
 
     def status(path: str) -> int:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=30) as answer:
-                return int(answer.status)
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=30) as response:
+                return int(response.status)
         except urllib.error.HTTPError as error:
             with error:
                 return error.code

@@ -1,98 +1,39 @@
-"""The promise: whoever is killed and whenever, an acknowledged write is there, and each took effect at most once.
+"""Tests that acknowledged writes are durable and take effect exactly once, while servers get SIGKILL.
 
-Eight clients with default settings write while servers get SIGKILL. COORDD_KILLS=30,5 makes it a longer run: thirty
-kills of one server, five of all three.
+Eight clients with default settings write. COORDD_KILLS=30,5 makes a longer run: 30 kills of one server, and 5 of all
+three.
 """
 
 import os
-import random
-import time
 from pathlib import Path
 
 import pytest
 
-from coordd.messages.query import KvPair
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.e2e.cluster import ServerCluster, seeded_rng
+from tests.e2e.kill_workload import KillWorkload
 from tests.e2e.logs import differences
-from tests.e2e.writers import Book, Writers, violations
-from tests.support.waiting import wait_for
+from tests.e2e.writers import violations
 
 ONE, ALL = (int(number) for number in os.environ.get("COORDD_KILLS", "6,1").split(","))
-EXACTLY_ONCE_OFF = "from coordd.state.dedup import Clients; Clients.known_result = lambda self, header: None"
-
-
-class Storm:
-    """Writers at work on a cluster whose servers are killed by chance."""
-
-    def __init__(
-        self, cluster: ServerCluster, rng: random.Random, preload: list[str] | None = None, prefix: str = ""
-    ) -> None:
-        """`prefix`: of the keys that are written."""
-        self._cluster = cluster
-        self._rng = rng
-        self._preload = preload
-        servers = [(server.client_address, server.keys.public) for server in cluster.servers]
-        self._writers = Writers(servers, prefix=prefix)
-
-    def begin(self) -> None:
-        self._writers.start()
-        self.progress()
-
-    def kill(self, victims: list[ServerProcess]) -> None:
-        """At some moment; they come back at some later one."""
-        self._pause(0.3)
-        for server in victims:
-            server.kill()
-        self._pause(0.5)
-        for server in victims:
-            server.start(preload=self._preload)
-        self.progress()
-
-    def victim(self) -> ServerProcess:
-        """The leader as often as all others together."""
-        leader = self._cluster.leader()
-        return self._rng.choice([leader, self._rng.choice(self._cluster.followers())])
-
-    def end(self) -> dict[str, Book]:
-        return self._writers.finish()
-
-    def abandon(self) -> None:
-        """End the writers, whatever their writes came to."""
-        self._writers.stop()
-
-    def progress(self) -> None:
-        """The cluster takes writes again."""
-        before = self._writers.count
-        wait_for(lambda: self._writers.count >= before + 50, "acknowledged writes")
-
-    def _pause(self, seconds: float) -> None:
-        """The moment is random: nothing is waited for."""
-        time.sleep(self._rng.uniform(0, seconds))
-
-
-def read_all(cluster: ServerCluster, prefix: str = "") -> tuple[KvPair, ...]:
-    with cluster.client() as client:
-        return client.kv_list(prefix, consistency="consistent")
+NO_DEDUPLICATION = "from coordd.state.dedup import Clients; Clients.known_result = lambda self, header: None"
 
 
 @pytest.mark.promised
 @pytest.mark.timeout(300 + 12 * (ONE + ALL))
 def test_no_kill_loses_or_doubles_a_write(cluster: ServerCluster) -> None:
-    seed = random.SystemRandom().getrandbits(32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
-    storm = Storm(cluster, rng)
-    storm.begin()
+    rng = seeded_rng()
+    workload = KillWorkload(cluster, rng)
+    workload.begin()
     kills = ["one"] * ONE + ["all"] * ALL
     rng.shuffle(kills)
     for kill in kills:
-        storm.kill(list(cluster.servers) if kill == "all" else [storm.victim()])
-    books = storm.end()
+        workload.kill(list(cluster.servers) if kill == "all" else [workload.victim()])
+    records = workload.writers.finish()
     metrics = cluster.converged()
-    assert not violations(books, read_all(cluster))
+    assert not violations(records, cluster.read_all())
     assert len({each["state_digest"] for each in metrics}) == 1
-    written = sum(len(book.acknowledged) for book in books.values())
-    unknown = sum(len(book.unknown) for book in books.values())
+    written = sum(len(record.acknowledged) for record in records.values())
+    unknown = sum(len(record.unknown) for record in records.values())
     print(f"{written} writes acknowledged, {unknown} unknown")
     committed = min(int(each["commit_index"]) for each in cluster.converged())
     for server in cluster.servers:
@@ -101,21 +42,20 @@ def test_no_kill_loses_or_doubles_a_write(cluster: ServerCluster) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_the_check_sees_a_cluster_that_does_not_remember_numbers(tmp_path: Path) -> None:
-    """Exactly-once is planted off: a write that is sent again after a lost answer takes effect again."""
-    seed = random.SystemRandom().getrandbits(32)
-    print(f"seed {seed}")
-    rng, found = random.Random(seed), list[str]()
+def test_checker_detects_missing_deduplication(tmp_path: Path) -> None:
+    """Without deduplication, a write that is retried after a lost reply takes effect twice."""
+    rng = seeded_rng()
+    problems = list[str]()
     with ServerCluster(tmp_path) as cluster:
-        cluster.bootstrap(preload=[EXACTLY_ONCE_OFF])
-        for number in range(10):  # a few kills may come when no answer is on its way
-            storm = Storm(cluster, rng, [EXACTLY_ONCE_OFF], f"{number}/")
-            storm.begin()
+        cluster.bootstrap(preload=[NO_DEDUPLICATION])
+        for number in range(10):  # a few kills may not lose any reply
+            workload = KillWorkload(cluster, rng, [NO_DEDUPLICATION], f"{number}/")
+            workload.begin()
             for _ in range(8):
-                storm.kill([cluster.leader()])
-            books = storm.end()
+                workload.kill([cluster.leader()])
+            records = workload.writers.finish()
             cluster.converged()
-            if found := violations(books, read_all(cluster, f"{number}/")):
+            if problems := violations(records, cluster.read_all(f"{number}/")):
                 break
-    print("\n".join(found))
-    assert found
+    print("\n".join(problems))
+    assert problems

@@ -10,8 +10,8 @@ import zmq
 
 from coordd.transport.clients import Connection, close_context, open_context
 from coordd.transport.security import generate
-from tests.e2e.agents import coordctl
-from tests.e2e.cluster import ServerCluster, await_log
+from tests.e2e.agents import run_coordctl
+from tests.e2e.cluster import ServerCluster, wait_for_log
 from tests.support.waiting import wait_for
 
 MIB = 1 << 20
@@ -28,7 +28,7 @@ def memory(pid: int, field: str) -> int:
 def test_endless_messages_are_cut_off_below_a_memory_cap(tmp_path: Path, offenders: int) -> None:
     with ServerCluster(tmp_path / "cluster", 1) as cluster, ExitStack() as stack:
         cluster.bootstrap()
-        assert coordctl(cluster, "acl", "bootstrap", "--out", str(tmp_path / "token")).returncode == 0
+        run_coordctl(cluster, "acl", "bootstrap", "--out", str(tmp_path / "token"))
         (server,) = cluster.servers
         pid = server.process.pid
         psutil.Process(pid).rlimit(psutil.RLIMIT_DATA, (memory(pid, "VmData") + CAP_BYTES,) * 2)
@@ -55,4 +55,4 @@ def test_endless_messages_are_cut_off_below_a_memory_cap(tmp_path: Path, offende
         wait_for(all_are_disconnected, "the server to disconnect the senders")
         assert memory(pid, "VmHWM") - before < CAP_BYTES * 3 // 4
         assert bystander.up
-        await_log(server, "connection closed at a limit")
+        wait_for_log(server, "connection closed at a limit")

@@ -9,7 +9,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordd_agent.metrics.definitions import TABLES
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.agents import AgentProcess, run_coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
@@ -81,6 +81,5 @@ def test_promtool_objects_only_to_deprecated_names(running: tuple[ServerCluster,
 def test_hold_set_through_an_agent_shows_in_the_metrics(running: tuple[ServerCluster, AgentProcess]) -> None:
     cluster, agent = running
     for action, value in (("hold", 1.0), ("finalize", 0.0)):
-        done = coordctl(cluster, "operator", "upgrade", action, agent=agent)
-        assert done.returncode == 0, done.stderr
+        run_coordctl(cluster, "operator", "upgrade", action, agent=agent)
         assert f'coordd_upgrade_held{{name="s1"}} {value}' in scrape(agent, "/metrics/servers")

@@ -1,4 +1,4 @@
-"""Signals that daemons and containers send to a server."""
+"""Tests how servers and coordctl handle signals, closed streams, and being process 1 of a container."""
 
 import signal
 import subprocess
@@ -15,7 +15,7 @@ from tests.e2e.launchers import command_launcher
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-NO_MEANING = [signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGIO, signal.SIGRTMIN]
+UNUSED_SIGNALS = [signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGIO, signal.SIGRTMIN]
 LOCK = ["lock", "a", "--ttl", "1h", "--"]
 
 
@@ -32,7 +32,7 @@ def hang_up(server: ServerProcess, *expected: str) -> None:
     wait_for(lambda: all(text in server.log[before:] for text in expected), f"{expected} in the log")
 
 
-def test_hup_uses_what_can_change_and_names_what_needs_a_restart(cluster: ServerCluster) -> None:
+def test_sighup_applies_reloadable_settings_and_names_the_others(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
     text = server.config.read_text().replace('log_level = "warning"', 'log_level = "info"')
     server.config.write_text(text + "[clients]\nbeat_interval_ms = 1500\n[raft]\nelection_ms = 400\npriority = 7\n")
@@ -47,12 +47,12 @@ def test_hup_uses_what_can_change_and_names_what_needs_a_restart(cluster: Server
         assert client.kv_put("a", b"b").ok
 
 
-def test_hup_with_a_wrong_file_changes_nothing(cluster: ServerCluster) -> None:
+def test_sighup_with_an_invalid_file_changes_nothing(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
     server.config.write_text(server.config.read_text() + "[limits]\nwatches = 1\n")
     hang_up(server, "not reloaded", "limits.watches")
     text = server.config.read_text().partition("[limits]")[0]
-    server.config.write_text(text + "[audit]\nfile = 'none/audit.log'\n")  # with this one it would not start again
+    server.config.write_text(text + "[audit]\nfile = 'none/audit.log'\n")  # this would prevent the next start
     hang_up(server, "not reloaded", "audit.file")
     assert cluster.leader() is server
 
@@ -64,9 +64,9 @@ def test_sighup_logs_that_a_new_key_pair_needs_a_restart(cluster: ServerCluster)
     hang_up(server, "only after a restart", "another key pair")
 
 
-def test_signals_without_meaning_end_no_server(cluster: ServerCluster) -> None:
+def test_unused_signals_do_not_stop_a_server(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
-    for number in NO_MEANING:
+    for number in UNUSED_SIGNALS:
         server.signal(number)
     with cluster.client(timeout=TIMEOUT_S) as client:
         assert client.kv_put("a", b"b").ok
@@ -74,8 +74,7 @@ def test_signals_without_meaning_end_no_server(cluster: ServerCluster) -> None:
 
 
 @pytest.mark.needs("mounts")
-def test_the_first_process_of_a_container_collects_orphans(cluster: ServerCluster, tmp_path: Path) -> None:
-    """The locked command leaves a child to process 1, which must not keep it as a zombie."""
+def test_coordctl_as_pid_1_reaps_orphans(cluster: ServerCluster, tmp_path: Path) -> None:
     orphan = "(sleep 0.1 & echo $! >orphan); while test -e /proc/$(cat orphan); do sleep 0.05; done; echo collected"
     unshare = [*OWN_MOUNTS, "--pid", "--fork", "--mount-proc", "--kill-child"]
     done = subprocess.run(
@@ -91,7 +90,7 @@ def test_the_first_process_of_a_container_collects_orphans(cluster: ServerCluste
 
 
 @pytest.mark.needs("mounts")
-def test_a_server_is_stopped_as_the_first_process_of_a_container(cluster: ServerCluster) -> None:
+def test_server_as_pid_1_stops_on_sigterm(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
     assert server.stop() == 0
     before = len(server.log)
@@ -109,17 +108,17 @@ def test_a_server_is_stopped_as_the_first_process_of_a_container(cluster: Server
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
-def test_a_locked_command_runs_with_closed_streams(cluster: ServerCluster, tmp_path: Path, closed: str) -> None:
+def test_locked_command_runs_with_closed_streams(cluster: ServerCluster, tmp_path: Path, closed: str) -> None:
     command = [*program("coordctl"), *LOCK, "sh", "-c", "echo done >file"]
     script = f'exec "$@" {closed}'
-    ended = subprocess.run(
+    result = subprocess.run(
         ["sh", "-c", script, "sh", *command], env=cluster.environment, cwd=tmp_path, timeout=TIMEOUT_S
     )
-    assert (ended.returncode, (tmp_path / "file").read_text()) == (0, "done\n")
+    assert (result.returncode, (tmp_path / "file").read_text()) == (0, "done\n")
 
 
-def test_a_server_starts_with_closed_streams(cluster: ServerCluster) -> None:
-    """Else a database gets the number of standard error, and log lines are written into it."""
+def test_server_starts_with_closed_streams(cluster: ServerCluster) -> None:
+    """Otherwise a database would get file descriptor 2, and log lines would be written into it."""
     (server,) = cluster.servers
     assert server.stop() == 0
     command = [*program("coordd"), "--config", str(server.config)]

@@ -1,4 +1,4 @@
-"""No server stops, waits or loses leadership because of its log."""
+"""Tests that a full or unread log neither blocks nor stops a server."""
 
 import os
 import signal
@@ -11,7 +11,7 @@ from tests.support.unread import full_pipe
 from tests.support.waiting import TIMEOUT_S
 
 
-def test_a_full_log_disk_ends_no_server_and_no_election(tmp_path: Path) -> None:
+def test_full_log_disk_stops_no_server_and_no_election(tmp_path: Path) -> None:
     full = os.open("/dev/full", os.O_WRONLY)
     with ServerCluster(tmp_path / "cluster") as cluster:
         for server in cluster.servers:

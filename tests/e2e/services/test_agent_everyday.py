@@ -1,4 +1,4 @@
-"""What happens to an agent in the years of a host's life: a full disk, restarts, reloads, and files as people save them."""
+"""Tests a real agent with a full disk, restarts, reloads, and service files as editors leave them."""
 
 import http.client
 import http.server
@@ -22,50 +22,45 @@ from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 TEN_MINUTES = 600_000
-PATIENT = "[clients]\nbeat_timeout_ms = 600000\n"
-"""A node does not count as failed because the machine is busy."""
+LONG_HEARTBEAT_TIMEOUT = "[clients]\nbeat_timeout_ms = 600000\n"
+"""Keeps a busy machine from failing the node."""
 
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[AgentProcess]:
-    """`h1`, beside one server. It is not started."""
-    with ServerCluster(tmp_path / "cluster", 1, PATIENT) as cluster:
+    """Yield the agent `h1`, not yet started, of a single server."""
+    with ServerCluster(tmp_path / "cluster", 1, LONG_HEARTBEAT_TIMEOUT) as cluster:
         cluster.bootstrap()
-        agent = AgentProcess(cluster, "h1")
-        try:
+        with AgentProcess(cluster, "h1") as agent:
             yield agent
-        finally:
-            agent.kill()
 
 
 def services(agent: AgentProcess) -> set[str]:
-    """What the catalog has of the node."""
+    """Return the node's services in the catalog."""
     with agent.cluster.client() as client:
         value = client.read(NodeCatalog("h1")).value
     assert isinstance(value, Catalog)
-    return {one.service.id for entry in value.entries for one in entry.services}
+    return {instance.service.id for entry in value.entries for instance in entry.services}
 
 
 def checks(agent: AgentProcess) -> dict[str, str]:
-    """The same for checks: id → status."""
+    """Return the status of each of the node's checks in the catalog."""
     with agent.cluster.client() as client:
         value = client.read(ListChecks(node="h1")).value
     assert isinstance(value, Checks)
-    return {one.check.id: one.check.status for one in value.checks}
+    return {entry.check.id: entry.check.status for entry in value.checks}
 
 
 # --- disks and restarts -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.needs("mounts")
-def test_with_a_full_disk_nothing_is_half_done(agent: AgentProcess) -> None:
+def test_registration_on_a_full_disk_fails_atomically(agent: AgentProcess) -> None:
     with small_disk(agent.data, 1):
         agent.start()
         agent.register("web")
         wait_for(lambda: (agent.data / "configured-servers.json").exists(), "the last of the agent's own files")
-        agent.register(
-            "web", port=1
-        )  # written behind all others: no file takes another one's place later, and frees space
+        agent.register("web", port=1)  # written last, so that no later replacement of a file frees space
         ballast = fill(agent.data)
         for body in (RegisterService(ServiceDefinition("db", "db")), DeregisterService("web")):
             with pytest.raises(RequestError, match=r"the disk of .* on this host is full") as caught:
@@ -73,7 +68,7 @@ def test_with_a_full_disk_nothing_is_half_done(agent: AgentProcess) -> None:
             assert str(agent.data) in caught.value.text
         assert set(agent.services()) == {"web"}
         agent.kill()
-        agent.start()  # also while it is full
+        agent.start()  # on the full disk
         assert set(agent.services()) == {"web"}
         ballast.unlink()
         agent.ask(DeregisterService("web"))
@@ -85,8 +80,7 @@ def test_with_a_full_disk_nothing_is_half_done(agent: AgentProcess) -> None:
         agent.kill()
 
 
-def test_the_services_of_a_stopped_agent_are_out_at_once(agent: AgentProcess) -> None:
-    """Not only when the node counts as failed. What its programs hold stays theirs, as it does over a quick restart."""
+def test_stopped_agent_enters_maintenance_and_keeps_its_sessions(agent: AgentProcess) -> None:
     agent.start()
     agent.register("web", status="passing")
     wait_for(lambda: checks(agent).get("serfHealth") == "passing", "the node to live")
@@ -94,7 +88,7 @@ def test_the_services_of_a_stopped_agent_are_out_at_once(agent: AgentProcess) ->
         client.write(CreateSession("s1", "h1", ttl_ms=600_000))
 
     def stopped_in_time() -> bool:
-        """It gives the server two seconds to take the news, and else says what follows."""
+        """Return whether the server heard of the stop within the two seconds that the agent waits."""
         before = len(agent.log)
         assert agent.stop() == 0
         if "are found until its node counts as failed" not in agent.log[before:]:
@@ -109,10 +103,10 @@ def test_the_services_of_a_stopped_agent_are_out_at_once(agent: AgentProcess) ->
     with agent.cluster.client() as client:
         sessions = client.read(ListSessions()).value
     assert isinstance(sessions, Sessions)
-    assert [one.id for one in sessions.sessions] == ["s1"]
+    assert [session.id for session in sessions.sessions] == ["s1"]
 
 
-class _Page(http.server.BaseHTTPRequestHandler):
+class _HealthyHandler(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
         self.end_headers()
@@ -123,32 +117,32 @@ class _Page(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def page() -> Iterator[str]:
-    """URL of a page that is well."""
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Page) as server:
+    """Yield the URL of a healthy endpoint."""
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _HealthyHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_address[1]}/"
         server.shutdown()
 
 
-def test_a_healthy_service_stays_so_over_restarts_and_changes(agent: AgentProcess, page: str) -> None:
-    """Its check runs every ten minutes only: the first result comes soon, and stands until the next one."""
+def test_passing_check_stays_passing_across_restarts_and_changes(agent: AgentProcess, page: str) -> None:
+    """The interval is ten minutes, so the first result must come early and must be kept."""
     agent.start()
     agent.register("web", CheckSpec(http=page, interval_ms=TEN_MINUTES, timeout_ms=TEN_MINUTES))
     wait_for(lambda: checks(agent).get("service:web") == "passing", "the first result")
     seen: set[str] = set()
 
-    def look(seconds: float) -> None:
+    def observe(seconds: float) -> None:
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             seen.add(checks(agent)["service:web"])
 
     agent.register("web", CheckSpec(http=page, interval_ms=TEN_MINUTES, timeout_ms=TEN_MINUTES // 2))
-    look(0.5)
+    observe(0.5)
     saved = agent.data / "ttl-reports.json"
     wait_for(lambda: saved.exists() and "passing" in saved.read_text(), "the result on disk")
     agent.kill()
     agent.start()
-    look(1.0)
+    observe(1.0)
     assert seen == {"passing"}
 
 
@@ -160,8 +154,8 @@ def test_long_output_is_truncated_and_the_status_counts(agent: AgentProcess) -> 
     wait_for(lambda: checks(agent).get("service:web") == "critical", "the state")
 
 
-def test_what_the_catalog_refuses_holds_up_no_other_service(agent: AgentProcess) -> None:
-    """Version 0.1 took more tags than the catalog does, and kept them on disk."""
+def test_service_refused_by_the_catalog_blocks_no_other(agent: AgentProcess) -> None:
+    """Version 0.1 accepted and saved more tags than the catalog allows."""
     agent.data.mkdir()
     definition = ["many", "many", [str(number) for number in range(600)]]
     saved = {"version": 1, "services": [{"definition": definition, "checks": []}]}
@@ -169,35 +163,39 @@ def test_what_the_catalog_refuses_holds_up_no_other_service(agent: AgentProcess)
     agent.start()
     wait_for(lambda: agent.metrics().get("servers_connected"), "the agent to have a server")
 
-    def taken() -> bool:
+    def is_registered() -> bool:
         reply = agent.register("web")
         assert isinstance(reply, Ok)
         return reply.index > 0 and not reply.text
 
-    wait_for(taken, "the catalog to take web")
+    wait_for(is_registered, "the catalog to take web")
     assert services(agent) == {"web"}
 
     def refused() -> dict[str, str]:
         listed = coordctl(agent.cluster, "services", "list", "--local", "--output", "json", agent=agent)
-        return {one["id"]: one["refused"] for one in json.loads(listed.stdout)}
+        return {row["id"]: row["refused"] for row in json.loads(listed.stdout)}
 
-    # The agent may just be about to try all of it again.
+    # The agent may be about to retry.
     wait_for(lambda: refused() == {"web": "", "many": "a service has at most 512 tags"}, "the reason")
-    told = "the catalog does not take many: a service has at most 512 tags"
-    wait_for(lambda: told in coordctl(agent.cluster, "services", "list", "--local", agent=agent).stderr, "it in words")
+    message = "the catalog does not take many: a service has at most 512 tags"
+    wait_for(
+        lambda: message in coordctl(agent.cluster, "services", "list", "--local", agent=agent).stderr,
+        "the reason on standard error",
+    )
 
 
-def test_a_name_that_dns_cannot_find_is_registered_with_a_warning(agent: AgentProcess) -> None:
+def test_name_that_dns_cannot_find_is_registered_with_a_warning(agent: AgentProcess) -> None:
     agent.start()
     done = coordctl(agent.cluster, "services", "register", "my.app", "--port", "80", agent=agent)
     assert (done.returncode, done.stdout) == (0, "service my.app is registered\n")
     assert "DNS can't find 'my.app'" in done.stderr
-    wait_for(lambda: any("DNS can't find 'my.app'" in line for line in agent.events("warning")), "it in the log")
+    wait_for(
+        lambda: any("DNS can't find 'my.app'" in line for line in agent.events("warning")), "the warning in the log"
+    )
     assert "DNS" not in coordctl(agent.cluster, "services", "register", "my-app", agent=agent).stderr
 
 
-def test_what_operators_do_over_http(agent: AgentProcess) -> None:
-    """A reload that names a wrong file, log lines as they come, and leaving the cluster for good."""
+def test_reload_monitor_and_leave_over_http(agent: AgentProcess) -> None:
 
     def put(path: str) -> tuple[int, str]:
         with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S)) as connection:
@@ -213,7 +211,7 @@ def test_what_operators_do_over_http(agent: AgentProcess) -> None:
         lines = watching.getresponse()
         assert put("reload") == (200, "")
         while b"reloaded: services=1" not in (line := lines.readline()):
-            assert line, "the end, without a word of the reload"
+            assert line, "the stream ended without the reload"
         assert b"[INFO]" in line
         lines.close()
     (agent.services_dir / "x.toml").write_text("x")
@@ -222,24 +220,23 @@ def test_what_operators_do_over_http(agent: AgentProcess) -> None:
     assert put("leave") == (200, "")
     assert agent.process.wait(60) == 0
     with agent.cluster.client() as client:
-        found = client.read(NodeCatalog("h1")).value
-    # It gives the server five seconds to take the news.
-    assert found == Catalog(()) or "the node stays in the catalog" in agent.log
+        catalog = client.read(NodeCatalog("h1")).value
+    # The agent waits only five seconds for the server.
+    assert catalog == Catalog(()) or "the node stays in the catalog" in agent.log
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_service_belongs_to_its_file(agent: AgentProcess) -> None:
-    """Registered by hand, taken over by a file, and gone with it for good."""
+def test_service_file_takes_over_and_removes_a_registered_service(agent: AgentProcess) -> None:
     file = agent.services_dir / "web.toml"
     agent.start()
     agent.register("web", port=1)
     file.write_text('[[services]]\nname = "web"\nport = 2\n')
     agent.reload()
     wait_for(lambda: agent.services()["web"].file == str(file), "the file to have it")
-    shown = coordctl(agent.cluster, "services", "list", "--local", agent=agent).stdout
-    assert shown.splitlines()[1].split() == ["web", "web", "2", str(file)]
+    table = coordctl(agent.cluster, "services", "list", "--local", agent=agent).stdout
+    assert table.splitlines()[1].split() == ["web", "web", "2", str(file)]
     file.unlink()
     agent.reload()
     wait_for(lambda: not agent.services(), "the service to go")
@@ -250,12 +247,12 @@ def test_a_service_belongs_to_its_file(agent: AgentProcess) -> None:
 
 
 def test_reloads_queue_and_the_last_files_win(agent: AgentProcess) -> None:
-    """Each moves a check's id from one service to the other."""
+    """Each version of the file moves a check id to the other service."""
     agent.start()
     with_check, without = "[[services.checks]]\nid = 'c'\nttl_ms = 60000\n", ""
     for number in range(30):
-        one, other = (with_check, without) if number % 2 else (without, with_check)
-        text = f"[[services]]\nname = 'a'\n{one}[[services]]\nname = 'b'\nport = {number}\n{other}"
+        a_checks, b_checks = (with_check, without) if number % 2 else (without, with_check)
+        text = f"[[services]]\nname = 'a'\n{a_checks}[[services]]\nname = 'b'\nport = {number}\n{b_checks}"
         (agent.services_dir / "both.new").write_text(text)
         (agent.services_dir / "both.new").rename(agent.services_dir / "both.toml")
         agent.reload()
@@ -264,8 +261,7 @@ def test_reloads_queue_and_the_last_files_win(agent: AgentProcess) -> None:
     assert not agent.events("error")
 
 
-def test_files_as_people_leave_them(agent: AgentProcess) -> None:
-    """Copies and drafts of editors are passed over; one wrong file is named, and the others load."""
+def test_editor_files_are_ignored_and_an_invalid_file_blocks_no_other(agent: AgentProcess) -> None:
     good = '[[services]]\nname = "{}"\n'
     directory = agent.services_dir
     (directory / "plain.toml").write_text(good.format("plain"))
@@ -285,5 +281,5 @@ def test_files_as_people_leave_them(agent: AgentProcess) -> None:
     agent.reload()
     wait_for(lambda: "half" in agent.services(), "the whole file")
     assert set(agent.services()) == {"plain", "windows", "notepad", "loud", "half"}, (
-        "what the broken file said before is gone"
+        "the broken file's earlier service was removed"
     )

@@ -1,4 +1,4 @@
-"""Which agent a node belongs to, on real processes: restarted, renamed, replaced, copied, and two with one name."""
+"""Tests which agent owns a node when agents are restarted, renamed, replaced, cloned or share a name."""
 
 import hashlib
 import json
@@ -16,20 +16,22 @@ from tests.e2e.agents import AgentProcess, coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-TABLES = "[clients]\nbeat_interval_ms = 200\nbeat_timeout_ms = 600000\n"
-"""An agent that is away keeps its node for the time of a whole test, unless `hurry` is called."""
+SETTINGS = "[clients]\nbeat_interval_ms = 200\nbeat_timeout_ms = 600000\n"
+"""A stopped agent keeps its node for the whole test, unless `shorten_timeout` is called."""
 LEVEL = 2
 
 
-class Hosts:
-    """One server, and agents on hosts of their own."""
+class AgentFleet:
+    """One server, and agents that act as separate hosts."""
 
     def __init__(self, cluster: ServerCluster) -> None:
         self.cluster = cluster
         self.agents: list[AgentProcess] = []
 
-    def agent(self, name: str, node: str, address: str, compare_s: int = 5) -> AgentProcess:
-        self.agents.append(AgentProcess(self.cluster, name, node=node, address=address, compare_s=compare_s))
+    def agent(self, name: str, node: str, address: str, sync_interval_s: int = 5) -> AgentProcess:
+        self.agents.append(
+            AgentProcess(self.cluster, name, node=node, address=address, sync_interval_s=sync_interval_s)
+        )
         return self.agents[-1]
 
     def catalog(self, node: str) -> CatalogEntry | None:
@@ -43,35 +45,35 @@ class Hosts:
         return (
             entry is not None
             and entry.node.address == address
-            and {one.service.id for one in entry.services} == set(services)
+            and {instance.service.id for instance in entry.services} == set(services)
         )
 
     def passes(self, node: str) -> bool:
         with self.cluster.client() as client:
             value = client.read(ListChecks(node=node)).value
         assert isinstance(value, Checks)
-        return any(one.check.id == "serfHealth" and one.check.status == "passing" for one in value.checks)
+        return any(entry.check.id == "serfHealth" and entry.check.status == "passing" for entry in value.checks)
 
     def nodes(self) -> set[str]:
         with self.cluster.client() as client:
             value = client.read(ListNodes()).value
         assert isinstance(value, Nodes)
-        return {one.node for one in value.nodes}
+        return {entry.node for entry in value.nodes}
 
-    def hurry(self) -> None:
-        """Who is silent now counts as dead soon."""
+    def shorten_timeout(self) -> None:
+        """Reduce the heartbeat timeout to two seconds."""
         (server,) = self.cluster.servers
         server.config.write_text(server.config.read_text().replace("600000", "2000"))
         server.signal(signal.SIGHUP)
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Hosts]:
-    with ServerCluster(tmp_path, 1, TABLES) as cluster:
+def hosts(tmp_path: Path) -> Iterator[AgentFleet]:
+    with ServerCluster(tmp_path, 1, SETTINGS) as cluster:
         cluster.bootstrap()
         server = cluster.servers[0]
         wait_for(lambda: (cluster.info(server) or {}).get("feature_level", 0) >= LEVEL, "the cluster's level")
-        hosts = Hosts(cluster)
+        hosts = AgentFleet(cluster)
         try:
             yield hosts
         finally:
@@ -79,17 +81,17 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
                 agent.kill()
 
 
-def a_host(hosts: Hosts, compare_s: int = 5) -> AgentProcess:
-    """`h1` with the service `web`, both passing. `compare_s`: how often it compares itself with the catalog."""
-    first = hosts.agent("first", "h1", "10.0.0.1", compare_s)
+def start_first_host(hosts: AgentFleet, sync_interval_s: int = 5) -> AgentProcess:
+    """Start the node `h1` with the service `web`, and wait until both pass."""
+    first = hosts.agent("first", "h1", "10.0.0.1", sync_interval_s)
     first.start()
     first.register("web", status="passing")
     wait_for(lambda: hosts.has("h1", "10.0.0.1", "web") and hosts.passes("h1"), "h1 in the catalog")
     return first
 
 
-def test_a_restarted_and_a_renamed_host_keep_their_services(hosts: Hosts) -> None:
-    first = a_host(hosts)
+def test_restarted_and_a_renamed_host_keep_their_services(hosts: AgentFleet) -> None:
+    first = start_first_host(hosts)
     first.kill()
     first.address = "10.0.0.9"
     first.configure()
@@ -103,9 +105,9 @@ def test_a_restarted_and_a_renamed_host_keep_their_services(hosts: Hosts) -> Non
     assert hosts.nodes() == {"h2"}
 
 
-def test_recreated_container_takes_over_from_its_predecessor(hosts: Hosts) -> None:
-    """It has an empty folder. While the first one lives, neither touches the other's services; its heartbeats count for nothing."""
-    first = a_host(hosts)
+def test_recreated_container_takes_over_from_its_predecessor(hosts: AgentFleet) -> None:
+    """The new agent has an empty directory. While the old one lives, the new one's services and heartbeats are ignored."""
+    first = start_first_host(hosts)
     second = hosts.agent("second", "h1", "10.0.0.2")
     second.start()
     second.register("db")
@@ -113,19 +115,19 @@ def test_recreated_container_takes_over_from_its_predecessor(hosts: Hosts) -> No
     wait_for(lambda: any("10.0.0.2" in line for line in first.events("error")), "the first to say so")
     assert hosts.has("h1", "10.0.0.1", "web")
 
-    def told() -> bool:
-        """The second says it once a minute, and the first takes it out of the catalog meanwhile."""
+    def members_shows_conflict() -> bool:
+        """The second agent reports the conflict once a minute, and the first removes the report in between."""
         text = coordctl(hosts.cluster, "members").stderr
         return "10.0.0.1" in text and "10.0.0.2" in text
 
-    wait_for(told, "operators to hear of it", timeout_s=2 * TIMEOUT_S)
+    wait_for(members_shows_conflict, "operators to hear of it", timeout_s=2 * TIMEOUT_S)
     first.kill()
-    hosts.hurry()
+    hosts.shorten_timeout()
     wait_for(lambda: hosts.has("h1", "10.0.0.2", "db") and hosts.passes("h1"), "the second in its place")
 
 
-def test_cloned_machine_does_not_affect_its_original(hosts: Hosts) -> None:
-    first = a_host(hosts)
+def test_cloned_machine_does_not_affect_its_original(hosts: AgentFleet) -> None:
+    first = start_first_host(hosts)
     copy = hosts.agent("copy", "h1", "10.0.0.2")
     copy.copy_data_of(first)
     copy.start()
@@ -143,16 +145,16 @@ def test_cloned_machine_does_not_affect_its_original(hosts: Hosts) -> None:
     assert hosts.has("h1", "10.0.0.1", "web", "other")
 
 
-def test_a_node_that_was_deregistered_by_mistake_is_back_at_its_next_heartbeat(hosts: Hosts) -> None:
-    """Long before the agent compares itself with the catalog."""
-    a_host(hosts, compare_s=3600)
+def test_deregistered_node_returns_at_the_next_heartbeat(hosts: AgentFleet) -> None:
+    """The periodic anti-entropy would take an hour."""
+    start_first_host(hosts, sync_interval_s=3600)
     with hosts.cluster.client() as client:
         client.write(Deregister("h1"))
     wait_for(lambda: hosts.has("h1", "10.0.0.1", "web") and hosts.passes("h1"), "h1 is back")
 
 
-def test_service_is_registered_with_its_owners_permission(hosts: Hosts) -> None:
-    """As Consul's documentation advises, the agent's own token may write its node alone."""
+def test_service_is_registered_with_its_owners_permission(hosts: AgentFleet) -> None:
+    """As Consul's documentation advises, the agent's own token may write only its node."""
 
     def token(secret: str, rules: dict[str, object]) -> None:
         with hosts.cluster.client(token="root") as client:
@@ -187,7 +189,7 @@ def test_service_is_registered_with_its_owners_permission(hosts: Hosts) -> None:
         with hosts.cluster.client(token="root") as client:
             value = client.read(ListChecks(node="h1")).value
         assert isinstance(value, Checks)
-        return {one.check.id: one.check.status for one in value.checks if one.check.service_id}
+        return {entry.check.id: entry.check.status for entry in value.checks if entry.check.service_id}
 
     put("service/register", {"Name": "web", "Check": {"TTL": "10m"}})
     wait_for(lambda: in_catalog() == {"service:web": "critical"}, "the service")
@@ -200,8 +202,10 @@ def test_service_is_registered_with_its_owners_permission(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize("by", ["this version", "an earlier one"])
-def test_an_agent_whose_file_names_another_cluster_goes_there_alone(hosts: Hosts, tmp_path: Path, by: str) -> None:
-    """It has learned of the old one's servers, which live."""
+def test_agent_reconfigured_for_another_cluster_ignores_discovered_servers(
+    hosts: AgentFleet, tmp_path: Path, by: str
+) -> None:
+    """The servers of the old cluster are still running."""
     agent = hosts.agent("web1", "h1", "127.0.0.1")
     agent.start()
     agent.register("web")
@@ -210,15 +214,15 @@ def test_an_agent_whose_file_names_another_cluster_goes_there_alone(hosts: Hosts
     agent.stop()
     if by == "an earlier one":
         (agent.data / "configured-servers.json").unlink()
-    with ServerCluster(tmp_path / "other", 1, TABLES) as other:
+    with ServerCluster(tmp_path / "other", 1, SETTINGS) as other:
         other.bootstrap()
         agent.cluster = other
         agent.configure()
         agent.start()
-        wait_for(lambda: Hosts(other).has("h1", "127.0.0.1", "web"), "the service in the other cluster")
+        wait_for(lambda: AgentFleet(other).has("h1", "127.0.0.1", "web"), "the service in the other cluster")
 
 
-def test_an_agent_of_an_earlier_version_finds_servers_that_its_file_does_not_name(hosts: Hosts) -> None:
+def test_agent_uses_servers_saved_by_an_earlier_version(hosts: AgentFleet) -> None:
     agent = hosts.agent("web1", "h1", "127.0.0.1")
     (server,) = hosts.cluster.servers
     agent.data.mkdir(mode=0o700)

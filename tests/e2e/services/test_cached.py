@@ -15,7 +15,7 @@ import pytest
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.testing import Cluster
 from coordd_agent.consul.routes import ENDPOINTS, Routes
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.agents import AgentProcess, run_coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.access.permission_matrix import PUBLIC_KEY
@@ -212,9 +212,9 @@ def stack() -> Iterator[ExitStack]:
 def test_cached_reads_survive_the_loss_of_the_quorum_and_of_all_servers(
     cluster: ServerCluster, tmp_path: Path, stack: ExitStack
 ) -> None:
-    assert coordctl(cluster, "operator", "history", "on").returncode == 0
+    run_coordctl(cluster, "operator", "history", "on")
     root_file = tmp_path / "root.token"
-    assert coordctl(cluster, "acl", "bootstrap", "--out", str(root_file)).returncode == 0
+    run_coordctl(cluster, "acl", "bootstrap", "--out", str(root_file))
     agent = AgentProcess(cluster, "h1", address="10.9.9.9")
     agent.configure(f'token_file = "{root_file}"')
     stack.callback(agent.kill)
@@ -235,8 +235,8 @@ def test_cached_reads_survive_the_loss_of_the_quorum_and_of_all_servers(
 
 def test_cached_reads_of_another_datacenter_survive_the_loss_of_the_servers(tmp_path: Path, stack: ExitStack) -> None:
     here, there = (stack.enter_context(Cluster(1, settings={"cluster_name": name})) for name in ("dc1", "dc2"))
-    assert coordctl(here, "datacenter", "invite", "--out", str(tmp_path / "invitation")).returncode == 0
-    assert coordctl(there, "datacenter", "join", str(tmp_path / "invitation")).returncode == 0
+    run_coordctl(here, "datacenter", "invite", "--out", str(tmp_path / "invitation"))
+    run_coordctl(there, "datacenter", "join", str(tmp_path / "invitation"))
     with there.client(timeout=TIMEOUT_S) as client:
         client.write(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=80),)))
     agent = AgentProcess(here, "h1")

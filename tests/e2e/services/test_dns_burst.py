@@ -24,7 +24,7 @@ def test_burst_of_uncached_names_loses_no_query(tmp_path: Path) -> None:
                 client.write(Register(f"n{first}", "10.0.0.1", services=services))
         agent = AgentProcess(cluster, "h1")
         agent.configure(f'[dns]\naddress = "127.0.0.1:{agent.dns_port}"\nmax_wait_ms = 30000')
-        try:
+        with agent:
             agent.start()
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
             udp.settimeout(TIMEOUT_S)
@@ -38,7 +38,5 @@ def test_burst_of_uncached_names_loses_no_query(tmp_path: Path) -> None:
             assert wait_for(agent.metrics, "the metrics")["dns_dropped"] == 0
             cluster.servers[0].resume()
             replies = [dns.message.from_wire(udp.recv(4096)) for _ in range(NAMES)]
-        finally:
-            agent.kill()
     assert {reply.id for reply in replies} == set(range(NAMES))
     assert {(reply.rcode(), len(reply.answer)) for reply in replies} == {(dns.rcode.NOERROR, 1)}

@@ -10,7 +10,7 @@ from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster
-from tests.e2e.services.test_outage import call, resolve
+from tests.e2e.services.support import call, resolve
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 NODES, CHECKS, OUTPUT = 22, 100, "x" * 4_000
@@ -32,8 +32,7 @@ def test_service_larger_than_a_frame(tmp_path: Path) -> None:
     views: queue.SimpleQueue[View | CoorddError] = queue.SimpleQueue()
     with ServerCluster(tmp_path / "cluster", 1) as cluster:
         cluster.bootstrap()
-        agent = AgentProcess(cluster, "h1")
-        try:
+        with AgentProcess(cluster, "h1") as agent:
             agent.start()
             with Client(agent=f"ipc://{agent.socket}", timeout=TIMEOUT_S) as client, ThreadPoolExecutor() as pool:
                 index = max(client.write(instance(node, "passing")).index for node in range(NODES))
@@ -48,5 +47,3 @@ def test_service_larger_than_a_frame(tmp_path: Path) -> None:
                 assert len(blocked.result()) == NODES - 1
                 assert passing(views.get(timeout=TIMEOUT_S)) == NODES - 1
                 wait_for(lambda: len(resolve(agent, "web.service.coord")) == NODES - 1, "DNS to follow the change")
-        finally:
-            agent.kill()

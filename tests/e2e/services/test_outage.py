@@ -1,21 +1,15 @@
-"""What an agent does about its own host while the catalog is unreachable, or refuses a service."""
+"""Tests what an agent serves about its own host while the catalog is unreachable or refuses a service."""
 
-import http.client
-import json
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
-from typing import Any
 
-import dns.message
-import dns.query
-import dns.rdatatype
 import pytest
 
 from coordd.messages.command import Register, ServiceDefinition
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
 from tests.e2e.cluster import ServerCluster
-from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.e2e.services.support import call, connect, resolve
+from tests.support.waiting import wait_for
 
 OWN, OTHER = "10.1.0.1", "10.2.0.2"
 WEB = {"Name": "web", "Address": OWN, "Port": 80, "Tags": ["v1"], "Check": {"TTL": "10h", "Status": "passing"}}
@@ -42,28 +36,8 @@ def agent(tmp_path: Path) -> Iterator[AgentProcess]:
             cluster.servers[0].kill()
 
 
-def connect(agent: AgentProcess) -> "closing[http.client.HTTPConnection]":
-    return closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S))
-
-
-def call(agent: AgentProcess, method: str, path: str, body: object = None) -> Any:
-    with connect(agent) as connection:
-        connection.request(method, path, None if body is None else json.dumps(body))
-        response = connection.getresponse()
-        content = response.read()
-    assert response.status == 200, content
-    return json.loads(content or b"null")
-
-
-def resolve(agent: AgentProcess, name: str, qtype: str = "A") -> set[str]:
-    """Return the data of the answer's records, and for SRV those of the additional addresses."""
-    reply = dns.query.tcp(dns.message.make_query(name, qtype), "127.0.0.1", TIMEOUT_S, agent.dns_port)
-    section = reply.additional if qtype == "SRV" else reply.answer
-    return {str(record) for rrset in section for record in rrset if rrset.rdtype != dns.rdatatype.TXT}
-
-
-def answers(agent: AgentProcess) -> list[set[str]]:
-    """Return the addresses of `web` by each way to find them."""
+def addresses_by_each_api(agent: AgentProcess) -> list[set[str]]:
+    """Return the addresses of `web` from each kind of DNS name and from the cached HTTP API."""
     cached = call(agent, "GET", "/v1/health/service/web?cached&passing")
     return [
         resolve(agent, "web.service.coord"),
@@ -74,8 +48,10 @@ def answers(agent: AgentProcess) -> list[set[str]]:
     ]
 
 
-def await_addresses(agent: AgentProcess, *addresses: str) -> None:
-    wait_for(lambda: all(answer == set(addresses) for answer in answers(agent)), f"the addresses {addresses}")
+def wait_for_addresses(agent: AgentProcess, *addresses: str) -> None:
+    wait_for(
+        lambda: all(answer == set(addresses) for answer in addresses_by_each_api(agent)), f"the addresses {addresses}"
+    )
 
 
 @pytest.mark.parametrize("outage", ["kill", "pause"])
@@ -91,22 +67,22 @@ def test_dns_and_cached_reads_follow_the_own_host_during_an_outage(agent: AgentP
         client.write(Register("h2", OTHER, services=(ServiceDefinition("web", "web", ("v1",), OTHER, 80),)))
     call(agent, "PUT", "/v1/agent/service/register", WEB)
     call(agent, "POST", "/v1/query", {"Name": "best", "Service": {"Service": "web"}})
-    await_addresses(agent, OWN, OTHER)
+    wait_for_addresses(agent, OWN, OTHER)
     wait_for(lambda: reverse() and not critical(), "the other views")
 
     getattr(agent.cluster.servers[0], outage)()
     call(agent, "PUT", "/v1/agent/check/fail/service:web")
-    await_addresses(agent, OTHER)
+    wait_for_addresses(agent, OTHER)
     assert critical() == ["service:web"]
     call(agent, "PUT", "/v1/agent/check/pass/service:web")
-    await_addresses(agent, OWN, OTHER)
+    wait_for_addresses(agent, OWN, OTHER)
     call(agent, "PUT", "/v1/agent/service/maintenance/web?enable=true")
-    await_addresses(agent, OTHER)
+    wait_for_addresses(agent, OTHER)
     call(agent, "PUT", "/v1/agent/service/deregister/web")
     assert (reverse(), critical()) == (set(), [])
-    await_addresses(agent, OTHER)
+    wait_for_addresses(agent, OTHER)
     call(agent, "PUT", "/v1/agent/service/register", WEB | {"Address": "10.1.0.9"})
-    await_addresses(agent, "10.1.0.9", OTHER)
+    wait_for_addresses(agent, "10.1.0.9", OTHER)
 
 
 def test_ttl_reports_do_not_wait_for_a_hung_server(agent: AgentProcess) -> None:
@@ -132,12 +108,11 @@ def test_reload_fails_if_the_catalog_refuses_a_service(agent: AgentProcess, tmp_
         ("acl", "bootstrap", "--out", str(root)),
         ("--token-file", str(root), "acl", "token", "create", *identities, "--out", str(token)),
     ):
-        done = coordctl(agent.cluster, *command)
-        assert done.returncode == 0, done.stderr
+        run_coordctl(agent.cluster, *command)
     agent.configure(f'token_file = "{token}"')
     agent.start()
     (agent.services_dir / "web.json").write_text('{"service": {"name": "web"}}')
-    assert coordctl(agent.cluster, "reload", agent=agent).returncode == 0
+    run_coordctl(agent.cluster, "reload", agent=agent)
 
     (agent.services_dir / "db.json").write_text('{"service": {"name": "db"}}')
     # On a busy machine the catalog may answer too late for one attempt.

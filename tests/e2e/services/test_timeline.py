@@ -1,45 +1,42 @@
-"""What happened to a service is told after the leader was killed, and every server tells the same."""
+"""Tests that the timeline of a service survives the loss of the leader."""
 
 import json
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.agents import coordctl
+from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
 from tests.e2e.cluster import ServerCluster
-from tests.e2e.saved_data_dirs import SavedCluster
 from tests.support.waiting import wait_for
 
 
-def test_what_happened_to_web_in_the_last_minutes(tmp_path: Path) -> None:
+def test_timeline_survives_a_leader_kill(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         cluster.bootstrap()
-        agent = SavedCluster.agent(cluster)  # type: ignore[arg-type]
+        agent = AgentProcess(cluster, "web1", address="10.1.0.2")
         agent.start()
 
-        def ask(*arguments: str) -> Any:
-            done = coordctl(cluster, *arguments, "--output", "json", agent=agent)
-            assert done.returncode == 0, done.stderr
-            return json.loads(done.stdout)
+        def run_json(*arguments: str) -> Any:
+            return json.loads(run_coordctl(cluster, *arguments, "--output", "json", agent=agent))
 
-        def told(*arguments: str) -> list[tuple[str, str, str]]:
-            return [(one["kind"], one["name"], one["what"]) for one in ask("timeline", *arguments)]
+        def events(*arguments: str) -> list[tuple[str, str, str]]:
+            return [(row["kind"], row["name"], row["what"]) for row in run_json("timeline", *arguments)]
 
         try:
             coordctl(cluster, "services", "register", "web", "--port", "80", "--ttl", "24h", agent=agent)
-            wait_for(lambda: ask("checks", "list", "--service", "web"), "its check in the catalog")
-            (check,) = ask("checks", "list", "--service", "web")
+            wait_for(lambda: run_json("checks", "list", "--service", "web"), "its check in the catalog")
+            (check,) = run_json("checks", "list", "--service", "web")
             for result in ("pass", "fail"):
                 coordctl(cluster, "checks", result, check["check"], "--note", f"it did {result}", agent=agent)
                 status = {"pass": "passing", "fail": "critical"}[result]
-                wait_for(lambda: ("check", check["check"], status) in told("--service", "web"), status)  # noqa: B023
+                wait_for(lambda: ("check", check["check"], status) in events("--service", "web"), status)  # noqa: B023
             killed = cluster.leader()
             killed.kill()
             leader = cluster.leader()
-            wait_for(lambda: ("server", leader.name, "leads") in told("--last", "10m"), "the new leader")
-            web = ask("timeline", "--service", "web", "--last", "10m")
-            assert [one["what"] for one in web if one["kind"] == "check"] == ["critical", "passing"]
+            wait_for(lambda: ("server", leader.name, "leads") in events("--last", "10m"), "the new leader")
+            web = run_json("timeline", "--service", "web", "--last", "10m")
+            assert [row["what"] for row in web if row["kind"] == "check"] == ["critical", "passing"]
             assert web[0]["text"] == "it did fail"
-            (critical,) = ask("checks", "list", "--status", "critical")
+            (critical,) = run_json("checks", "list", "--status", "critical")
             assert critical["since"] == web[0]["time"]
             killed.start()
             cluster.converged()

@@ -1,6 +1,6 @@
-"""Hosts with a systemd of their own: containers on one network, each with a copy of this machine's files that is thrown away.
+"""Hosts for tests: systemd-nspawn containers on one private network, each on an overlay of this machine's files.
 
-`systemd-nspawn` starts them in a network namespace made for them, so that nothing reaches the machine's own network. Needs root.
+The containers have their own network namespace, so they can't reach this machine's network. They need root.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from tests.support.mounts import OWN_MOUNTS
 
 BOOT_SECONDS = 300.0
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-"""Of a login of root. What a developer's shell has in it is not there."""
+"""The PATH of a root login, without a developer's additions."""
 
 
 def run(*command: str) -> None:
@@ -24,7 +24,7 @@ def run(*command: str) -> None:
 
 @contextlib.contextmanager
 def layer(directory: Path, below: Sequence[str] = ("/",)) -> Iterator[Path]:
-    """A tree of files that begins as those `below`, the uppermost first, and keeps its changes in memory."""
+    """Mount an overlay of the directories in `below`, uppermost first, that keeps its changes in memory."""
     directory.mkdir(parents=True)
     run("mount", "-t", "tmpfs", "tmpfs", str(directory))
     try:
@@ -41,7 +41,7 @@ def layer(directory: Path, below: Sequence[str] = ("/",)) -> Iterator[Path]:
 
 
 def chrooted(root: Path, script: str, **environment: str) -> None:
-    """Run shell lines with another root folder, on this machine's network."""
+    """Run a shell script in a chroot, on this machine's network."""
     kept = {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "http", "no_proxy", "SSL_"))}
     done = subprocess.run(
         [*OWN_MOUNTS, "--pid", "--fork", "--kill-child", "chroot", str(root), "/bin/bash", "-euc", script],
@@ -54,8 +54,8 @@ def chrooted(root: Path, script: str, **environment: str) -> None:
     assert done.returncode == 0, f"{script}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
 
 
-class Host:
-    """One of them. `shell` types lines in a shell that stays open, as an operator's does."""
+class Container:
+    """A container with systemd, and a persistent shell in it."""
 
     def __init__(self, name: str, root: Path, namespace: str, number: int) -> None:
         self.name = name
@@ -84,9 +84,9 @@ class Host:
         self._shell: subprocess.Popen[str] | None = None
 
     def wait(self) -> None:
-        """Until its systemd has started, and its network is up."""
+        """Wait until systemd has started, then open the shell and configure the network."""
         deadline = time.monotonic() + BOOT_SECONDS
-        while (init := self._init()) is None or not self._answers(init):
+        while (init := self._init()) is None or not self._has_booted(init):
             assert self._container.poll() is None, self._log.read_text(errors="replace")[-4000:]
             assert time.monotonic() < deadline, self._log.read_text(errors="replace")[-4000:]
             time.sleep(0.1)
@@ -101,11 +101,11 @@ class Host:
         self.shell(f"ip address add {self.address}/24 dev host0; ip link set host0 up; ip link set lo up")
 
     def network(self) -> list[str]:
-        """Begins a command that runs on this machine, but with the host's network."""
+        """Return a prefix that runs a command of this machine in the container's network."""
         return ["nsenter", "--target", str(self._init()), "--net"]
 
     def _init(self) -> int | None:
-        """Its process 1, which is the child of systemd-nspawn."""
+        """Return the pid of the container's init process."""
         children = Path(f"/proc/{self._container.pid}/task/{self._container.pid}/children")
         with contextlib.suppress(OSError):
             for child in children.read_text().split():
@@ -113,17 +113,17 @@ class Host:
                     return int(child)
         return None
 
-    def _answers(self, init: int) -> bool:
-        asked = ["nsenter", "--target", str(init), "--all", "--root", "systemctl", "is-active", "basic.target"]
-        return subprocess.run(asked, capture_output=True, timeout=60, check=False).returncode == 0
+    def _has_booted(self, init: int) -> bool:
+        command = ["nsenter", "--target", str(init), "--all", "--root", "systemctl", "is-active", "basic.target"]
+        return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 0
 
     def shell(self, lines: str, status: int = 0) -> str:
-        """Type the lines; what they print. Each must succeed."""
+        """Run lines in the shell, check their exit status, and return their output."""
         assert self._shell is not None
         assert self._shell.stdin is not None
         assert self._shell.stdout is not None
         end = uuid.uuid4().hex
-        # A subshell would lose what `export` sets. `set -e` would end this shell: the first failure is kept instead.
+        # A subshell would lose exported variables, and `set -e` would exit this shell, so a trap records a failure.
         self._shell.stdin.write(f"failed=0; trap 'failed=$?' ERR\n{lines}\ntrap - ERR; echo; echo {end} $failed\n")
         self._shell.stdin.flush()
         printed: list[str] = []
@@ -137,7 +137,7 @@ class Host:
 
     def journal(self) -> str:
         init = self._init()
-        asked = [
+        command = [
             "nsenter",
             "--target",
             str(init),
@@ -150,7 +150,7 @@ class Host:
             "-u",
             "coordd*",
         ]
-        return subprocess.run(asked, capture_output=True, text=True, timeout=60, check=False).stdout
+        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
 
     def close(self) -> None:
         if self._shell is not None:
@@ -163,19 +163,19 @@ class Host:
 
 
 @contextlib.contextmanager
-def hosts(directory: Path, below: Sequence[str], numbers: dict[str, int]) -> Iterator[dict[str, Host]]:
-    """`numbers`: name → last part of its address in 10.0.0.0/24."""
+def hosts(directory: Path, below: Sequence[str], numbers: dict[str, int]) -> Iterator[dict[str, Container]]:
+    """Start the containers. `numbers` has the last byte of each host's address in 10.0.0.0/24."""
     namespace = f"c{uuid.uuid4().hex[:8]}"
     run("ip", "netns", "add", namespace)
     with contextlib.ExitStack() as stack:
         stack.callback(run, "ip", "netns", "delete", namespace)
         run("ip", "-n", namespace, "link", "add", namespace, "type", "bridge")
         run("ip", "-n", namespace, "link", "set", namespace, "up")
-        found = {}
+        containers = {}
         for name, number in numbers.items():
             root = stack.enter_context(layer(directory / name, below))
-            found[name] = Host(name, root, namespace, number)
-            stack.callback(found[name].close)
-        for host in found.values():
+            containers[name] = Container(name, root, namespace, number)
+            stack.callback(containers[name].close)
+        for host in containers.values():
             host.wait()
-        yield found
+        yield containers

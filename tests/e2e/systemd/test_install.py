@@ -1,4 +1,4 @@
-"""docs/install.md, followed word for word on four hosts with systemd, and what the units promise there."""
+"""Runs docs/install.md verbatim on four hosts with systemd, and tests the installed units."""
 
 import re
 import shlex
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd.hosts import Host
+from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, blocks, installed_hosts
 from tests.support.waiting import wait_for
 
@@ -21,45 +21,45 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]:
-    """The hosts, once all that stands on the page was typed."""
+def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Container]]:
+    """Yield the hosts after all commands of the guide have run."""
     (everywhere, _), *rest = blocks()
     assert everywhere == list(NUMBERS)
     replaced: dict[str, str] = {}
-    with installed_hosts(tmp_path_factory.mktemp("install") / "hosts", programs, NUMBERS) as found:
+    with installed_hosts(tmp_path_factory.mktemp("install") / "hosts", programs, NUMBERS) as hosts:
         for names, lines in rest:
             for placeholder, value in replaced.items():
                 lines = lines.replace(placeholder, value)
             for name in names:
                 if "acl bootstrap" in lines:
-                    await_feature_level(found[name])
-                printed = found[name].shell(lines)
+                    wait_for_feature_level(hosts[name])
+                printed = hosts[name].shell(lines)
                 if "keygen cluster" in lines:
                     replaced["SECRET OF THE CLUSTER"] = secret_in(printed)
                     replaced["PUBLIC KEY OF THE SECRET"] = re.findall(r"cluster_key\s+(\S+)", printed)[0]
                 if "acl join-token" in lines:
                     replaced["SECRET OF THE JOIN TOKEN"] = secret_in(printed)
-        yield found
+        yield hosts
 
 
-def await_feature_level(host: Host) -> None:
-    """A new cluster is at level 1 until its leader has heard from every server, which is sooner than a person types."""
+def wait_for_feature_level(host: Container) -> None:
+    """Wait until the new cluster has left feature level 1, which is faster than a person types."""
     risen = re.compile(r"^feature_level +(?!1$)\d+$", re.MULTILINE)
     wait_for(lambda: risen.search(host.shell("coordctl info || true")), "the feature level to rise")
 
 
 def secret_in(printed: str) -> str:
-    """Of a token that was created."""
+    """Return the secret from the output of a command that creates one."""
     return str(re.findall(r"secret\S*\s+(\S+)", printed)[-1])
 
 
-def leader(host: Host) -> str:
-    """Name of the leader, as this host's shell is told."""
-    found = re.search(r"^(\S+) .* leader ", host.shell("coordctl operator raft list-peers || true"), re.MULTILINE)
-    return found[1] if found else ""
+def leader(host: Container) -> str:
+    """Return the leader's name, or "" if there is none."""
+    match = re.search(r"^(\S+) .* leader ", host.shell("coordctl operator raft list-peers || true"), re.MULTILINE)
+    return match[1] if match else ""
 
 
-def test_install_guide_leads_to_a_cluster_with_a_service(installed: dict[str, Host]) -> None:
+def test_install_guide_leads_to_a_cluster_with_a_service(installed: dict[str, Container]) -> None:
     h1, alpha = installed["h1"], installed["alpha"]
     wait_for(lambda: "10.0.0.21" in h1.shell("coordctl resolve web.service.coord || true"), "web to be found")
 
@@ -70,8 +70,8 @@ def test_install_guide_leads_to_a_cluster_with_a_service(installed: dict[str, Ho
     wait_for(lambda: roles() == ["leader", "voter", "voter"], "three servers, of which one leads")
 
 
-def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Host]) -> None:
-    """He can't use the agent's socket."""
+def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Container]) -> None:
+    """An ordinary user can't access the agent's socket."""
     h1 = installed["h1"]
     h1.shell("useradd --create-home --shell /bin/bash ann")
 
@@ -84,13 +84,13 @@ def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Host]) ->
         return set(re.findall(r"^(\S+) +(\S+) .* alive ", ann("coordctl members"), re.MULTILINE))
 
     wait_for(lambda: alive() == servers, "the servers alone")
-    for told in (
+    for output in (
         ann("coordctl members"),
         ann("coordctl services"),
         ann("coordctl kv get a", 4),
         ann("coordctl lock a -- true", 4),
     ):
-        assert "coordctl acl token create" in told, "it says how to get a token"
+        assert "coordctl acl token create" in output, "it says how to get a token"
     assert "10.0.0.21" in ann("coordctl resolve web.service.coord")
     secret = secret_in(installed["alpha"].shell("coordctl acl token create --policy builtin/global-read-only"))
     settings = "mkdir -p ~/.config/coordd; cd ~/.config/coordd; echo 'token_file = \"token\"' > coordctl.toml"
@@ -99,11 +99,11 @@ def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Host]) ->
     wait_for(lambda: re.search(r"^web +passing", ann("coordctl services"), re.MULTILINE), "its service")
 
 
-def test_a_stop_hands_leadership_over(installed: dict[str, Host]) -> None:
+def test_stop_hands_leadership_over(installed: dict[str, Container]) -> None:
     alpha = installed["alpha"]
 
     def handed_over() -> bool:
-        """Another one may have been elected just before the stop."""
+        """Return False if another server was elected just before the stop."""
         stopped = installed[wait_for(lambda: leader(alpha), "a leader")]
         stopped.shell("systemctl stop coordd")
         assert "Result=success" in stopped.shell("systemctl show -p Result coordd")
@@ -115,14 +115,14 @@ def test_a_stop_hands_leadership_over(installed: dict[str, Host]) -> None:
     wait_for(lambda: leader(alpha), "a leader")
 
 
-def test_a_reload_uses_the_changed_file(installed: dict[str, Host]) -> None:
+def test_reload_uses_the_changed_file(installed: dict[str, Container]) -> None:
     alpha = installed["alpha"]
     alpha.shell("sed -i '1i log_level = \"debug\"' /etc/coordd/server.toml; systemctl reload coordd")
     wait_for(lambda: "changed=log_level" in alpha.journal(), "the reload in the journal")
     wait_for(lambda: "active" in alpha.shell("systemctl is-active coordd || true").split(), "it to be ready again")
 
 
-def test_stalled_server_is_restarted(installed: dict[str, Host]) -> None:
+def test_stalled_server_is_restarted(installed: dict[str, Container]) -> None:
     beta = installed["beta"]
     beta.shell(
         "mkdir -p /run/systemd/system/coordd.service.d\n"
@@ -136,17 +136,17 @@ def test_stalled_server_is_restarted(installed: dict[str, Host]) -> None:
 
 
 @pytest.mark.parametrize(("unit", "file"), [("coordd", "server.toml"), ("coordd-agent", "agent.toml")])
-def test_a_wrong_file_is_tried_once(installed: dict[str, Host], unit: str, file: str) -> None:
+def test_invalid_configuration_is_not_restarted(installed: dict[str, Container], unit: str, file: str) -> None:
     host = installed["gamma" if unit == "coordd" else "h1"]
     host.shell(f"cp /etc/coordd/{file} ~/; echo 'wrong = 1' > /etc/coordd/{file}; systemctl restart {unit} || true")
     assert host.shell(f"systemctl is-failed {unit}").strip() == "failed"
-    shown = host.shell(f"systemctl show -p NRestarts -p ExecMainStatus {unit}")
-    assert {"NRestarts=0", "ExecMainStatus=2"} <= set(shown.split())
+    properties = host.shell(f"systemctl show -p NRestarts -p ExecMainStatus {unit}")
+    assert {"NRestarts=0", "ExecMainStatus=2"} <= set(properties.split())
     host.shell(f"cp ~/{file} /etc/coordd/; systemctl restart {unit}")
 
 
-def test_the_timer_saves_and_each_change_is_kept(installed: dict[str, Host]) -> None:
-    """docs/backup.md, on a host with an agent."""
+def test_backup_units_allow_point_in_time_restore(installed: dict[str, Container]) -> None:
+    """The commands come from docs/backup.md."""
     h1, directory = installed["h1"], "/var/lib/coordd-backups"
     root = f"export COORD_TOKEN={installed['alpha'].shell('cat ~/root.token').strip()}\n"
     page = (ROOT / "docs/backup.md").read_text()

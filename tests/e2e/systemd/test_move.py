@@ -1,4 +1,4 @@
-"""The three commands of docs/from-consul.md, typed on a host with systemd where a real Consul 1.8.7 has served a team."""
+"""Runs the three migration commands of docs/from-consul.md on a systemd host with a real Consul 1.8.7."""
 
 import re
 import shutil
@@ -11,7 +11,7 @@ import pytest
 
 from tests.compat.clients.packages import LeftOutError, debian_program
 from tests.compat.clients.team import MANAGEMENT, TEAM, copy_for_consul
-from tests.e2e.systemd.hosts import Host
+from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for
 
@@ -29,7 +29,7 @@ echo 'DAEMON_ARGS="-data-dir=/var/lib/consul -config-dir=/srv/utf-8"' > /etc/def
 systemctl daemon-reload
 systemctl enable --now consul
 """
-"""The package's own programs and unit. Its scripts need packages that have nothing to do with it."""
+"""Installs the package's programs and unit without its scripts, which depend on unrelated packages."""
 
 
 AGENTS = (ROOT / "docs/agents.md").read_text(encoding="utf-8")
@@ -37,39 +37,39 @@ AGENTS = (ROOT / "docs/agents.md").read_text(encoding="utf-8")
 
 def commands() -> list[str]:
     page = (ROOT / "docs/from-consul.md").read_text(encoding="utf-8")
-    found = re.search(r"^```sh\n((?:.*\n)*?)```$", page, re.MULTILINE)
-    assert found is not None
-    return found[1].splitlines()
+    match = re.search(r"^```sh\n((?:.*\n)*?)```$", page, re.MULTILINE)
+    assert match is not None
+    return match[1].splitlines()
 
 
-def ask_team(host: Host, when: str, answers: Path) -> None:
-    asked = [*host.network(), sys.executable, "-m", "tests.compat.clients.team", when, str(answers)]
-    done = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
+def query_as_team(host: Container, when: str, answers: Path) -> None:
+    command = [*host.network(), sys.executable, "-m", "tests.compat.clients.team", when, str(answers)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr[-4000:]}\n{host.journal()}"
 
 
 @pytest.fixture(scope="module")
 def answers(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What Consul has answered."""
+    """Return the file for Consul's responses before the migration."""
     return tmp_path_factory.mktemp("answers") / "before"
 
 
 @pytest.fixture(scope="module")
-def moved(programs: Path, answers: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
-    """The host after the commands."""
+def moved(programs: Path, answers: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
+    """Yield the host after the migration."""
     try:
         package = next(debian_program("consul", "bullseye").parents[2].glob("*.deb"))
     except LeftOutError as gone:
         pytest.skip(str(gone))
-    with installed_hosts(tmp_path_factory.mktemp("move") / "hosts", programs, {"shop-1": 1}) as found:
-        host = found["shop-1"]
+    with installed_hosts(tmp_path_factory.mktemp("move") / "hosts", programs, {"shop-1": 1}) as hosts:
+        host = hosts["shop-1"]
         directories = [TEAM / "consul.d", TEAM / "services"]
         for directory in directories:
             shutil.copytree(directory, host.root / "etc" / "consul.d", dirs_exist_ok=True)
         copy_for_consul(directories, host.root / "srv" / "utf-8")
         shutil.copyfile(package, host.root / "srv" / "consul.deb")
         host.shell(CONSUL)
-        ask_team(host, "before", answers)
+        query_as_team(host, "before", answers)
         host.shell(f"export CONSUL_HTTP_TOKEN={MANAGEMENT[0][1]}")
         first, *others = commands()
         assert len(others) == 2
@@ -79,22 +79,22 @@ def moved(programs: Path, answers: Path, tmp_path_factory: pytest.TempPathFactor
         yield host
 
 
-def test_dns_and_http_answer_as_consul_did(moved: Host, answers: Path) -> None:
+def test_dns_and_http_answer_as_consul_did(moved: Container, answers: Path) -> None:
     assert "Consul v" not in moved.shell("curl --silent http://127.0.0.1:8500/v1/agent/self")
-    ask_team(moved, "after", answers)
+    query_as_team(moved, "after", answers)
 
 
-def test_an_ordinary_user_asks_over_http(moved: Host) -> None:
-    """The agent's socket is not for him, nor are the settings in /etc/coordd."""
+def test_ordinary_user_runs_coordctl_over_http(moved: Container) -> None:
+    """The user can access neither the agent's socket nor /etc/coordd."""
 
     def alive() -> list[str]:
-        shown = moved.shell("runuser -u nobody -- coordctl members")
-        return re.findall(r"^shop-1 +(server|agent) .* alive ", shown, re.MULTILINE)
+        members = moved.shell("runuser -u nobody -- coordctl members")
+        return re.findall(r"^shop-1 +(server|agent) .* alive ", members, re.MULTILINE)
 
     wait_for(lambda: alive() == ["server", "agent"], "both to be shown as alive")
 
 
-def test_the_units_may_write_audit_logs(moved: Host) -> None:
+def test_units_may_write_audit_logs(moved: Container) -> None:
     for unit, file in (("coordd", "server.toml"), ("coordd-agent", "agent.toml")):
         log = f"/var/log/coordd/{unit}.log"
         moved.shell(
@@ -105,25 +105,25 @@ def test_the_units_may_write_audit_logs(moved: Host) -> None:
     wait_for(lambda: moved.shell("grep audited /var/log/coordd/coordd.log || true").strip(), "the line in the log")
 
 
-def test_the_agent_reads_certificates_that_root_has_made(moved: Host) -> None:
-    """docs/agents.md, in the folder that its settings name."""
-    found = re.search(r"^(coordctl tls ca create\n.*\n)```\n(?:.*\n)*?```toml\n((?:.*\n)*?)```", AGENTS, re.MULTILINE)
-    assert found is not None
-    make, settings = (text.replace("10.0.0.21", moved.address) for text in found.groups())
+def test_agent_reads_certificates_created_by_root(moved: Container) -> None:
+    """The commands and settings come from docs/agents.md."""
+    match = re.search(r"^(coordctl tls ca create\n.*\n)```\n(?:.*\n)*?```toml\n((?:.*\n)*?)```", AGENTS, re.MULTILINE)
+    assert match is not None
+    make, settings = (text.replace("10.0.0.21", moved.address) for text in match.groups())
     moved.shell(f"cd /etc/coordd; {make}cat >> agent.toml <<'EOF'\n{settings}EOF\nsystemctl restart coordd-agent")
-    ask = f"curl --silent --fail --cacert ca.pem https://{moved.address}:8501/v1/status/leader"
-    wait_for(lambda: moved.shell(f"{ask} || true").strip(), "an answer over HTTPS")
+    curl = f"curl --silent --fail --cacert ca.pem https://{moved.address}:8501/v1/status/leader"
+    wait_for(lambda: moved.shell(f"{curl} || true").strip(), "an answer over HTTPS")
     moved.shell("cd")
 
 
-def test_an_agent_joins_with_a_token_that_root_has_fetched(moved: Host) -> None:
-    """The same page. For a while the host is another one, without a token and a past."""
-    found = re.search(r"^(coordctl acl join-token .*?) +# and in agent.toml: (.*)$", AGENTS, re.MULTILINE)
-    assert found is not None
+def test_agent_joins_with_a_token_created_by_root(moved: Container) -> None:
+    """The commands come from docs/agents.md. The host temporarily acts as a new one, without a token or data."""
+    match = re.search(r"^(coordctl acl join-token .*?) +# and in agent.toml: (.*)$", AGENTS, re.MULTILINE)
+    assert match is not None
     moved.shell(
-        f"{found[1]}; systemctl stop coordd-agent; cp -a /var/lib/coordd-agent /etc/coordd/agent.toml /srv\n"
+        f"{match[1]}; systemctl stop coordd-agent; cp -a /var/lib/coordd-agent /etc/coordd/agent.toml /srv\n"
         "rm -r /var/lib/coordd-agent/*; cd /etc/coordd\n"
-        f"sed -i -e '0,/^token_file/{{/^token_file/d}}' -e 's/^node = .*/node = \"new\"/' -e '1i {found[2]}' agent.toml\n"
+        f"sed -i -e '0,/^token_file/{{/^token_file/d}}' -e 's/^node = .*/node = \"new\"/' -e '1i {match[2]}' agent.toml\n"
         "systemctl start coordd-agent; cd"
     )
     wait_for(lambda: re.search(r"^new +agent .* alive ", moved.shell("coordctl members"), re.MULTILINE), "it to join")

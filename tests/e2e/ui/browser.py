@@ -1,4 +1,4 @@
-"""Debian's chromium, driven by selenium, and a small cluster to look at."""
+"""Drives Debian's Chromium with Selenium, and starts a development cluster for it."""
 
 import contextlib
 import json
@@ -20,12 +20,12 @@ from tests.support import fork_server
 from tests.support.dev_ports import dev_ports, told_by
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-__all__ = ["HOSTILE", "Dev", "Page", "browser", "dev", "drawn", "resize"]
+__all__ = ["HOSTILE", "DevCluster", "Page", "browser", "dev", "resize", "retry_stale"]
 
 T = TypeVar("T")
 
 HOSTILE = "<img src=x onerror=alert(1)>"
-"""What must stay text wherever it is shown."""
+"""An XSS payload, which the UI must always show as text."""
 
 _FLAGS = [
     "--headless=new",
@@ -42,7 +42,7 @@ _FLAGS = [
 def browser(width: int = 1100, height: int = 720) -> Iterator[webdriver.Chrome]:
     options = webdriver.ChromeOptions()
     options.binary_location = shutil.which("chromium") or ""
-    # As root chromium does not start with its sandbox.
+    # Chromium's sandbox does not work as root.
     for flag in [*_FLAGS, f"--window-size={width},{height}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]:
         options.add_argument(flag)
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
@@ -59,8 +59,8 @@ def resize(driver: webdriver.Chrome, width: int, height: int, *, phone: bool) ->
     driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
 
 
-def drawn(use: Callable[[], T]) -> T:
-    """What `use` makes of elements that it finds: again, if the page has drawn one anew before it was done."""
+def retry_stale(use: Callable[[], T]) -> T:
+    """Call `use`, and retry if the UI has re-rendered one of its elements meanwhile."""
     while True:
         with contextlib.suppress(StaleElementReferenceException):
             return use()
@@ -76,26 +76,28 @@ class Page:
         self.driver.get(f"{self.address}#/{view}")
 
     def go(self, view: str) -> None:
-        """Without loading the page anew."""
+        """Navigate to a view without reloading the page."""
         self.driver.execute_script("location.hash = arguments[0]", f"#/{view}")
 
     def text(self, selector: str = "main") -> str:
-        return drawn(lambda: "\n".join(each.text for each in self.driver.find_elements(By.CSS_SELECTOR, selector)))
+        return retry_stale(
+            lambda: "\n".join(each.text for each in self.driver.find_elements(By.CSS_SELECTOR, selector))
+        )
 
-    def sees(self, *words: str, where: str = "main") -> None:
+    def wait_for_text(self, *words: str, where: str = "main") -> None:
         wait_for(lambda: all(word in self.text(where) for word in words), f"{words} on the page")
 
     def click(self, words: str) -> None:
-        drawn(lambda: self.driver.find_element(By.XPATH, f"//button[normalize-space()='{words}']").click())
+        retry_stale(lambda: self.driver.find_element(By.XPATH, f"//button[normalize-space()='{words}']").click())
 
-    def complaints(self) -> list[str]:
-        """What the browser's console says, but for answers that were refused."""
+    def console_errors(self) -> list[str]:
+        """Return the browser's console messages, except for failed requests."""
         lines = [entry["message"] for entry in self.driver.get_log("browser")]
         return [line for line in lines if "Failed to load resource" not in line]
 
 
-class Dev:
-    """What `coordctl dev` has started."""
+class DevCluster:
+    """A cluster started by `coordctl dev`."""
 
     def __init__(self, process: "subprocess.Popen[str]", agent: str, http: str) -> None:
         self.process = process
@@ -111,7 +113,7 @@ class Dev:
         return done.stdout
 
     def put(self, path: str, document: object) -> None:
-        """Ask the agent's HTTP API for a change."""
+        """Send a PUT request to the agent's HTTP API."""
         address = f"{self.page.removesuffix('/ui/')}{path}"
         request = urllib.request.Request(address, json.dumps(document).encode(), method="PUT")
         with urllib.request.urlopen(request, timeout=TIMEOUT_S):
@@ -119,7 +121,7 @@ class Dev:
 
 
 @contextlib.contextmanager
-def dev(directory: Path, *arguments: str) -> Iterator[Dev]:
+def dev(directory: Path, *arguments: str) -> Iterator[DevCluster]:
     command = [
         sys.executable,
         "-m",
@@ -135,6 +137,6 @@ def dev(directory: Path, *arguments: str) -> Iterator[Dev]:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             where = told_by(process)
-            yield Dev(process, where["agent"], where["http"])
+            yield DevCluster(process, where["agent"], where["http"])
         finally:
             process.terminate()

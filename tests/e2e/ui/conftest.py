@@ -1,4 +1,4 @@
-"""A small cluster with its page in a browser, for the tests of one module. Selenium may be missing, so it is imported late."""
+"""Fixtures for a development cluster and a browser. Selenium is imported late, since it may be missing."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -8,11 +8,11 @@ import pytest
 if TYPE_CHECKING:
     from selenium import webdriver
 
-    from tests.e2e.ui.browser import Dev, Page
+    from tests.e2e.ui.browser import DevCluster, Page
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[Dev]":
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[DevCluster]":
     from tests.e2e.ui.browser import HOSTILE, dev
 
     with dev(tmp_path_factory.mktemp("dev")) as started:
@@ -33,9 +33,9 @@ def driver() -> "Iterator[webdriver.Chrome]":
 
 
 @pytest.fixture
-def page(driver: "webdriver.Chrome", cluster: "Dev") -> "Iterator[Page]":
+def page(driver: "webdriver.Chrome", cluster: "DevCluster") -> "Iterator[Page]":
     from tests.e2e.ui.browser import Page
 
     page = Page(driver, cluster.page)
     yield page
-    assert page.complaints() == []
+    assert page.console_errors() == []

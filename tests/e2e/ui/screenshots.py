@@ -1,4 +1,4 @@
-"""`make screenshots`: draws the pictures in docs/web-ui.md anew, from a small cluster with something to see."""
+"""Regenerates the screenshots of docs/web-ui.md from a sample cluster: `make screenshots`."""
 
 import tempfile
 import time
@@ -6,7 +6,7 @@ from itertools import product
 from pathlib import Path
 
 from coordd.client import Client
-from tests.e2e.ui.browser import Dev, browser, dev, resize
+from tests.e2e.ui.browser import DevCluster, browser, dev, resize
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "images"
 VIEWS = {
@@ -21,7 +21,7 @@ WRITING_SECONDS = 60
 DRAWN_SECONDS = 2
 
 
-def fill(cluster: Dev) -> None:
+def fill(cluster: DevCluster) -> None:
     services = (
         ("web", ("v2", "public")),
         ("api", ("v2",)),
@@ -54,7 +54,7 @@ def main() -> None:
 
 
 def _write(agent: str) -> None:
-    """More and more, for the plots."""
+    """Write at an increasing rate, to give the plots some data."""
     began = time.monotonic()
     with Client(agent=agent) as client:
         while (passed := time.monotonic() - began) < WRITING_SECONDS:

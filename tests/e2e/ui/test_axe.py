@@ -1,4 +1,4 @@
-"""axe-core, which looks for what hinders people with a disability, finds nothing on the page."""
+"""Tests the accessibility of the web UI with axe-core."""
 
 import subprocess
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ VIEWS = {
     "access": "Access control is off",
     "happened": "Timeline",
 }
-"""And what each shows once it is drawn."""
+"""Each view, with a text that it shows once it is rendered."""
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver", "npm"),
@@ -58,19 +58,19 @@ def page(axe: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
 
 
 def findings(driver: webdriver.Chrome, axe: str) -> set[str]:
-    """At each size, light and dark. Also what axe-core leaves to a person to judge."""
+    """Run axe-core at each size and colour scheme. The result includes items that need manual review."""
     driver.execute_script(axe)
-    found = set()
+    problems = set()
     for (kind, (width, height)), scheme in product(SIZES.items(), ("light", "dark")):
         resize(driver, width, height, phone=bool(kind))
-        wanted = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
-        driver.execute_cdp_cmd("Emulation.setEmulatedMedia", wanted)
-        seen = looked_through(driver) and looked_through(driver)  # the page may have been drawn anew meanwhile
-        found |= {f"{width} {scheme} {one}" for one in seen}
-    return found
+        media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
+        driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
+        seen = run_axe(driver) and run_axe(driver)  # a re-render during one run can cause false findings
+        problems |= {f"{width} {scheme} {problem}" for problem in seen}
+    return problems
 
 
-def looked_through(driver: webdriver.Chrome) -> set[str]:
+def run_axe(driver: webdriver.Chrome) -> set[str]:
     result = driver.execute_async_script("axe.run().then(arguments[0])")
     assert result["passes"]
     return {
@@ -81,37 +81,37 @@ def looked_through(driver: webdriver.Chrome) -> set[str]:
 
 
 @pytest.mark.parametrize("view", VIEWS)
-def test_a_view(page: Page, axe: str, view: str) -> None:
+def test_view_is_accessible(page: Page, axe: str, view: str) -> None:
     page.open(view)
-    page.sees(VIEWS[view])
+    page.wait_for_text(VIEWS[view])
     assert findings(page.driver, axe) == set()
 
 
-def test_a_comparison_and_the_dialog_for_a_token(page: Page, axe: str) -> None:
+def test_diff_and_token_dialog_are_accessible(page: Page, axe: str) -> None:
     page.open("keys/config/web/limits")
-    page.sees("Changed at index")
+    page.wait_for_text("Changed at index")
     page.driver.find_element(By.TAG_NAME, "textarea").clear()
     page.click("Compare and save…")
-    page.sees("Save it")
+    page.wait_for_text("Save it")
     assert findings(page.driver, axe) == set()
     page.click("Token")
     assert findings(page.driver, axe) == set()
 
 
-def test_a_question_before_something_is_deleted(page: Page, axe: str) -> None:
+def test_delete_confirmation_is_accessible(page: Page, axe: str) -> None:
     page.open("keys/config/web/")
-    page.sees("limits")
+    page.wait_for_text("limits")
     page.click("Delete directory…")
-    page.sees("This deletes", where="dialog")
+    page.wait_for_text("This deletes", where="dialog")
     assert findings(page.driver, axe) == set()
 
 
-def test_the_last_known_state_once_the_agent_is_lost(page: Page, axe: str) -> None:
+def test_offline_view_is_accessible(page: Page, axe: str) -> None:
     page.open("servers")
-    page.sees("Elections")
+    page.wait_for_text("Elections")
     page.driver.set_network_conditions(offline=True, latency=0, throughput=0)
     try:
-        page.sees("The agent has been unreachable", where="#state")
+        page.wait_for_text("The agent has been unreachable", where="#state")
         assert findings(page.driver, axe) == set()
     finally:
         page.driver.delete_network_conditions()

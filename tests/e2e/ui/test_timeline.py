@@ -1,5 +1,7 @@
-"""What happened, as the page tells it. The browser is given the rows, so that there are enough of them, and odd ones. The first
-page is empty, as if this token may not see what has happened last."""
+"""Tests the timeline view with a stubbed API.
+
+The stub's first page is empty, as if the token could not see the latest events.
+"""
 
 import json
 
@@ -28,7 +30,7 @@ ROWS = [
     }
     for number in range(150)
 ]
-ANSWER = """
+FETCH_STUB = """
 const [rows, ask] = [JSON.parse(arguments[0]), fetch];
 fetch = async (path, options) => {
   if (!path.includes("/v1/coordd/timeline")) return ask(path, options);
@@ -44,24 +46,24 @@ fetch = async (path, options) => {
 """
 
 
-def test_what_happened_to_everything_and_to_one_service(page: Page) -> None:
+def test_timeline_pages_and_filters_by_service(page: Page) -> None:
     page.open("services")
-    page.sees("web")
-    page.driver.execute_script(ANSWER, json.dumps(ROWS))
+    page.wait_for_text("web")
+    page.driver.execute_script(FETCH_STUB, json.dumps(ROWS))
     page.driver.find_element(By.LINK_TEXT, "Timeline").click()
-    page.sees("check-000", "check-099", HOSTILE, "Show older")
+    page.wait_for_text("check-000", "check-099", HOSTILE, "Show older")
     assert "check-100" not in page.text()
     page.click("Show older")
-    page.sees("check-000", "check-149")
+    page.wait_for_text("check-000", "check-149")
     wait_for(lambda: "Show older" not in page.text(), "nothing older to be offered")
 
     page.go("services/web")
-    page.sees("Services / web")
+    page.wait_for_text("Services / web")
     page.driver.find_element(By.LINK_TEXT, "Show timeline").click()
-    page.sees("check-001", "critical")
+    page.wait_for_text("check-001", "critical")
     assert "check-000" not in page.text()
     page.driver.find_element(By.CSS_SELECTOR, "main form input").send_keys(Keys.CONTROL, "a", Keys.BACKSPACE)
     page.driver.switch_to.active_element.send_keys("db", Keys.ENTER)
-    page.sees("check-000", "passing")
+    page.wait_for_text("check-000", "passing")
     assert "check-001" not in page.text()
     wait_for(lambda: "service=db" in page.driver.current_url, "the service in the address")

@@ -24,7 +24,6 @@ from coordd.errors import RequestError
 from coordd.messages.levels import SUPPORTED
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster
-from tests.e2e.members.test_servers import lead
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -43,7 +42,7 @@ def _base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-class Agent:
+class VersionedAgent:
     """An agent of one version, with a way to put a key through each of its APIs."""
 
     def __init__(self, stack: ExitStack, cluster: ServerCluster, name: str, source: str = "") -> None:
@@ -70,7 +69,7 @@ class Agent:
 
 
 class Writer:
-    def __init__(self, key: str, put: Callable[[str, str], object], reader: Agent) -> None:
+    def __init__(self, key: str, put: Callable[[str, str], object], reader: VersionedAgent) -> None:
         self.key, self._put, self._reader = key, put, reader
         self.acknowledged = self.failed = self.verified = 0
 
@@ -94,7 +93,7 @@ class Writer:
 
 
 @contextmanager
-def _load(agents: tuple[Agent, Agent]) -> Iterator[Callable[[str], None]]:
+def _load(agents: tuple[VersionedAgent, VersionedAgent]) -> Iterator[Callable[[str], None]]:
     """Run the writers. Yield a function that waits until each of them has made progress."""
     writers = [
         Writer(f"{agent.name}/{api}/{number}", put, other)
@@ -131,23 +130,22 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
         for server in cluster.servers:
             server.environment["PYTHONPATH"] = old_source
         cluster.bootstrap()
-        agents = Agent(stack, cluster, "old", old_source), Agent(stack, cluster, "new")
+        agents = VersionedAgent(stack, cluster, "old", old_source), VersionedAgent(stack, cluster, "new")
         with _load(agents) as progress:
             old = wait_for(partial(cluster.info, cluster.leader()), "the leader's metrics")
             progress(f"old servers that support level {old['feature_level_supported']}")
             for server in cluster.servers:
-                lead(cluster, server)
+                cluster.make_leader(server)
                 progress(f"old leader {server.name}")
                 assert server.stop() == 0
                 server.environment.clear()
                 server.start()
                 wait_for(partial(cluster.info, server), f"{server.name} to start")
-                lead(cluster, server)
+                cluster.make_leader(server)
                 progress(f"new leader {server.name}")
             wait_for(lambda: (cluster.info(server) or {}).get("feature_level") == SUPPORTED, "the new feature level")
             progress(f"feature level {SUPPORTED}")
-        metrics = cluster.converged()
-        assert len({each["state_digest"] for each in metrics}) == 1, "the servers' states differ"
+        cluster.assert_equal_states()
 
 
 def main() -> None:

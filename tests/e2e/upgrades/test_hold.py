@@ -12,7 +12,7 @@ import pytest
 from coordd.backups.log_file import log_of
 from coordd.messages import levels
 from coordd.messages.client import InfoRequest
-from tests.e2e.agents import coordctl
+from tests.e2e.agents import coordctl, run_coordctl
 from tests.e2e.cluster import ServerProcess
 from tests.e2e.groups.cluster import GroupCluster
 from tests.e2e.writers import Writers, violations
@@ -38,17 +38,14 @@ class Upgrade:
         cluster.bootstrap()
         wait_for(lambda: self.levels() == {OLD_LEVEL}, "the old version's level")
         cluster.add_group("metrics")
-        cluster.reached("metrics")
+        cluster.wait_for_group("metrics")
         self.run("group", "move", "metrics/", "--to", "metrics")
-        addresses = [(server.client_address, server.public_key) for server in cluster.servers]
-        self.writers = {prefix: Writers(addresses, each=1, prefix=prefix) for prefix in ("root/", "metrics/")}
+        self.writers = {prefix: Writers(cluster.seeds, each=1, prefix=prefix) for prefix in ("root/", "metrics/")}
         for writers in self.writers.values():
             writers.start()
 
     def run(self, *arguments: str) -> str:
-        done = coordctl(self.cluster, *arguments)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        return run_coordctl(self.cluster, *arguments)
 
     def old_coordctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-P", "-m", "coordd_cli.main", *arguments]
@@ -94,18 +91,17 @@ class Upgrade:
         server.start()
         supported = OLD_LEVEL if old else levels.SUPPORTED
         wait_for(lambda: (self.cluster.info(server) or {}).get("feature_level_supported") == supported, "the restart")
-        self.await_writes()
+        self.wait_for_writes()
 
-    def await_writes(self, count: int = 20) -> None:
+    def wait_for_writes(self, count: int = 20) -> None:
         for writers in self.writers.values():
-            target = writers.count + count
-            wait_for(lambda: writers.count >= target, "more writes")  # noqa: B023
+            writers.wait_for_progress(count)
 
     def assert_nothing_lost(self) -> None:
-        books = {prefix: writers.finish() for prefix, writers in self.writers.items()}
+        records = {prefix: writers.finish() for prefix, writers in self.writers.items()}
         with self.cluster.client() as client:
-            for prefix in books:
-                assert violations(books[prefix], client.kv_list(prefix)) == []
+            for prefix in records:
+                assert violations(records[prefix], client.kv_list(prefix)) == []
         self.cluster.converged()
 
 
@@ -124,7 +120,7 @@ def upgrade(tmp_path: Path) -> Iterator[Upgrade]:
 def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
     for server in upgrade.cluster.servers:
         upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="true")
-    upgrade.await_writes(200)
+    upgrade.wait_for_writes(200)
     assert (upgrade.levels(), upgrade.group_level()) == ({OLD_LEVEL}, OLD_LEVEL)
     assert "can be rolled back. It is held" in upgrade.run("operator", "upgrade", "status")
     (backups := tmp_path / "backups").mkdir()
@@ -157,5 +153,5 @@ def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade
     assert holds() == [(levels.SUPPORTED, False)] * 3
     assert "is final, and can't be rolled back" in upgrade.run("operator", "upgrade", "hold")
     wait_for(lambda: upgrade.group_level() == levels.SUPPORTED, "the group's level")
-    upgrade.await_writes()
+    upgrade.wait_for_writes()
     upgrade.assert_nothing_lost()

@@ -1,13 +1,13 @@
-"""A rolling upgrade of real servers: the cluster's feature level rises after the last, and no older version comes back.
+"""Tests that the feature level rises after the last server is upgraded, and that an older version then refuses to
+start.
 
-The "next version" is today's code that supports one level more, at which prefixes can be deleted. The "released version" is
-today's code that supports level 1 only; with `COORDD_RELEASED=DIRECTORY` it is the source of 7b237d0 in that folder.
+The "next version" is this code with one more level, which introduces prefix deletion. The "released version" is this
+code limited to level 1 or, with `COORDD_RELEASED=DIRECTORY`, the source of 7b237d0 in that directory.
 """
 
 import os
 import subprocess
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec import Raw
@@ -26,8 +26,7 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.query import Catalog, NodeCatalog
-from tests.e2e.cluster import FOR_NOW, ServerCluster, ServerProcess, Straight
-from tests.e2e.members.test_servers import lead
+from tests.e2e.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 OLD, NEW = features.SUPPORTED, features.SUPPORTED + 1
@@ -44,19 +43,15 @@ RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
 def upgrade(cluster: ServerCluster, server: ServerProcess) -> None:
     assert server.stop() == 0
     server.start(preload=NEXT_VERSION)
-    wait_for(lambda: metrics(cluster, server).get("feature_level_supported") == NEW, f"{server.name} is up")
-
-
-def metrics(cluster: ServerCluster, server: ServerProcess) -> dict[str, Any]:
-    return wait_for(lambda: cluster.info(server), f"figures of {server.name}")
+    wait_for(lambda: cluster.metrics(server).get("feature_level_supported") == NEW, f"{server.name} is up")
 
 
 def levels(cluster: ServerCluster) -> list[int]:
-    return [metrics(cluster, server).get("feature_level", 0) for server in cluster.servers]
+    return [cluster.metrics(server).get("feature_level", 0) for server in cluster.servers]
 
 
 def delete_tree(cluster: ServerCluster, prefix: str) -> str:
-    """How it ended: "" or the reason."""
+    """Delete a prefix once the level allows it, and return "done" or the error text."""
 
     def attempt() -> str | None:
         with cluster.client() as client:
@@ -64,7 +59,7 @@ def delete_tree(cluster: ServerCluster, prefix: str) -> str:
                 client.ask(request_types.write(KvDeleteTree(prefix)))
             except ConflictError as error:
                 return error.text if "is not reached" not in error.text else None
-            except FOR_NOW:
+            except TRANSIENT_ERRORS:
                 return None
         return "done"
 
@@ -72,14 +67,14 @@ def delete_tree(cluster: ServerCluster, prefix: str) -> str:
 
 
 def refusal_of(cluster: ServerCluster, server: ServerProcess, prefix: str) -> str:
-    """Why this server, as leader, does not delete the tree. No other one is asked: one of the old version would do it."""
-    lead(cluster, server)
-    with Straight(server) as straight:
-        answer = straight.ask(Write(Raw(encode(KvDeleteTree(prefix)))))
-    return answer.text if isinstance(answer, Error) else ""
+    """Make this server the leader, and return its refusal to delete the prefix. A server of the old version would accept."""
+    cluster.make_leader(server)
+    with DirectConnection(server) as connection:
+        reply = connection.ask(Write(Raw(encode(KvDeleteTree(prefix)))))
+    return reply.text if isinstance(reply, Error) else ""
 
 
-def test_rule_95_a_rolling_upgrade(cluster: ServerCluster) -> None:
+def test_rule_95_rolling_upgrade_raises_the_level_after_the_last_server(cluster: ServerCluster) -> None:
     first, second, third = cluster.servers
     with cluster.client(timeout=60) as client:
         for number in range(3):
@@ -124,18 +119,18 @@ def start_released(server: ServerProcess) -> None:
 
 
 def details(cluster: ServerCluster) -> tuple[str, str]:
-    """What the catalog has of them after the same registration once more."""
+    """Register the proxy again, and return its kind and check definition from the catalog."""
     with cluster.client(timeout=60) as client:
         client.ask(request_types.write(PROXY, timeout=60))
-        found = client.read(NodeCatalog("n1")).value
-    assert isinstance(found, Catalog)
-    (entry,) = found.entries
+        catalog = client.read(NodeCatalog("n1")).value
+    assert isinstance(catalog, Catalog)
+    (entry,) = catalog.entries
     assert entry.services[0].service == PROXY.services[0]
     return entry.services[0].kind, entry.checks[0].definition
 
 
-def test_details_of_the_catalog_wait_for_the_last_released_server(tmp_path: Path) -> None:
-    """Meanwhile a server of the new version takes registrations that have some, without them."""
+def test_catalog_details_are_stored_only_after_the_last_server_is_upgraded(tmp_path: Path) -> None:
+    """Until then an upgraded leader accepts such registrations, but drops the details."""
     with ServerCluster(tmp_path) as cluster:
         for server in cluster.servers:
             start_released(server)
@@ -145,7 +140,7 @@ def test_details_of_the_catalog_wait_for_the_last_released_server(tmp_path: Path
         for server in cluster.servers:
             wait_for(lambda: set(levels(cluster)) == {1}, "the level of the released version everywhere")
             if server is not cluster.servers[0]:
-                lead(cluster, cluster.servers[0])
+                cluster.make_leader(cluster.servers[0])
                 assert details(cluster) == ("", "")
             assert server.stop() == 0
             server.environment = {}

@@ -1,7 +1,7 @@
-"""New programs through an agent that was not restarted yet: an upgrade begins with the servers.
+"""Tests new clients with an agent that has not been upgraded yet.
 
-The "released agent" is today's code that knows the locks of feature level 1 only; with `COORDD_RELEASED=DIRECTORY` it is the source
-of 6a3db44 in that folder.
+The old agent is this code limited to the locks of feature level 1 or, with `COORDD_RELEASED=DIRECTORY`, the source
+of 6a3db44 in that directory.
 """
 
 import os
@@ -13,7 +13,7 @@ import pytest
 from coordd.client import Client
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConflictError
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
 
@@ -56,7 +56,7 @@ def agent(cluster: ServerCluster) -> Iterator[AgentProcess]:
     agent.kill()
 
 
-def test_locks_are_taken_through_an_agent_of_an_earlier_version(agent: AgentProcess) -> None:
+def test_exclusive_locks_work_through_an_old_agent(agent: AgentProcess) -> None:
     done = coordctl(agent.cluster, "lock", "nightly", "--", "echo", "worked", agent=agent)
     assert (done.returncode, done.stdout) == (0, "worked\n"), done.stderr
     for client in (Client(agent=str(agent.socket), timeout=TIMEOUT_S), HttpClient(agent.http, timeout=TIMEOUT_S)):
@@ -69,7 +69,7 @@ def test_locks_are_taken_through_an_agent_of_an_earlier_version(agent: AgentProc
                 next(client.changes())
 
 
-def test_fields_that_an_earlier_agent_would_leave_out_are_refused(agent: AgentProcess) -> None:
+def test_fields_that_an_old_agent_would_drop_are_refused(agent: AgentProcess) -> None:
     refused = coordctl(agent.cluster, "services", "register", "web", "--zone", "a", agent=agent)
     assert (refused.returncode, "restart coordd-agent" in refused.stderr) == (1, True)
-    assert coordctl(agent.cluster, "services", "register", "web", "--port", "80", agent=agent).returncode == 0
+    run_coordctl(agent.cluster, "services", "register", "web", "--port", "80", agent=agent)

@@ -1,4 +1,4 @@
-"""A data folder of each released version opens whole: what was stored is there, the agent has its services, writes go on."""
+"""Tests that the data directories of each released version open with all their data, and accept writes."""
 
 from pathlib import Path
 
@@ -14,14 +14,14 @@ FILES = sorted(DIRECTORY.glob("*.tar.xz"))
 
 
 @pytest.mark.parametrize("file", FILES, ids=[file.name.partition(".")[0] for file in FILES])
-@pytest.mark.xdist_group("saved folders")  # their addresses stand in them
+@pytest.mark.xdist_group("saved folders")  # the saved data contains fixed addresses
 def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, file: Path) -> None:
     with SavedCluster(tmp_path) as cluster:
         cluster.unpack(file)
         cluster.start()
         cluster.leader()
         with cluster.client(timeout=60) as client:
-            _is_whole(client)
+            _assert_has_all_data(client)
             client.kv_put("written", b"later")
         cluster.converged()
         agent = cluster.agent()
@@ -35,7 +35,7 @@ def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, file: Path) 
             agent.stop()
 
 
-def _is_whole(client: Client) -> None:
+def _assert_has_all_data(client: Client) -> None:
     stored = {pair.key: pair.value for pair in client.kv_list()}
     stored.pop(f"{LOCK}/.lock", None)  # from level 2 on a lock is a key
     assert stored == KEYS | {"leader": b"db1"}

@@ -1,4 +1,4 @@
-"""The fixtures that users have, and a client."""
+"""The public fixtures of `coordd.testing`, and a client."""
 
 from collections.abc import Iterator
 

@@ -1,10 +1,10 @@
-"""The Python programs in the docs, for a busy machine."""
+"""Adapts the Python programs in the docs to a busy machine."""
 
 import re
 
 
-def patient(program: str, ttl: int) -> str:
-    """With a minute for each request, and this TTL for its locks."""
+def with_long_timeouts(program: str, ttl: int) -> str:
+    """Return the program with a request timeout of a minute, and this TTL for its locks."""
     program = program.replace("from_environment()", "from_environment(timeout=60)").replace(
         ".client()", ".client(timeout=60)"
     )

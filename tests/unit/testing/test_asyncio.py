@@ -1,4 +1,4 @@
-"""The recipes for asyncio: their source, of which the blocking ones are made."""
+"""Tests the asyncio recipes, from which the blocking ones are generated."""
 
 import asyncio
 from contextlib import aclosing
@@ -22,7 +22,7 @@ TTL = 600.0
 
 
 @pytest.mark.asyncio
-async def test_the_recipes_in_one_loop(coordd_server: Cluster) -> None:
+async def test_recipes_share_one_event_loop(coordd_server: Cluster) -> None:
     async with AsyncClient(coordd_server.addresses, timeout=60) as client:
         done: list[str] = []
 
@@ -44,7 +44,7 @@ async def test_the_recipes_in_one_loop(coordd_server: Cluster) -> None:
         with pytest.raises(ZeroDivisionError):
             async with await queue.take():
                 raise ZeroDivisionError
-        async with await queue.take() as job:  # the one that failed
+        async with await queue.take() as job:  # the failed job
             assert job.value == b"to Ann"
         with pytest.raises(TimedOutError):
             await queue.take(wait=0.1)
@@ -60,7 +60,7 @@ async def test_the_recipes_in_one_loop(coordd_server: Cluster) -> None:
             await eventually(lambda: [limit.members for limit in limits] == [2, 2])
             began = asyncio.get_running_loop().time()
             await asyncio.gather(*(limit.wait() for limit in limits for _ in range(5)))
-            assert asyncio.get_running_loop().time() - began > 0.39  # each has ten a second
+            assert asyncio.get_running_loop().time() - began > 0.39  # each member gets ten per second
 
         async with AsyncShards(client, "index", 4, ttl=TTL) as shards, aclosing(shards.changes()) as changes:
             first = await anext(changes)

@@ -1,4 +1,4 @@
-"""Real servers as tests of other projects use them, also through the fixtures in a project of their own."""
+"""Tests `coordd.testing.Cluster` and its pytest fixtures."""
 
 import subprocess
 import sys
@@ -41,7 +41,7 @@ def test_programs_find_it(coordd_server: Cluster) -> None:
 """
 
 
-def test_a_project_uses_the_fixtures(tmp_path: Path) -> None:
+def test_fixtures_work_in_another_project(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["coordd.testing.fixtures"]\n')
     (tmp_path / "test_it.py").write_text(PROJECT)
     command = [
@@ -59,13 +59,13 @@ def test_a_project_uses_the_fixtures(tmp_path: Path) -> None:
     assert "3 passed" in done.stdout, done.stdout
 
 
-def test_an_agent_keeps_its_services_for_its_next_run(coordd_server: Cluster) -> None:
+def test_agent_keeps_its_services_for_its_next_run(coordd_server: Cluster) -> None:
     for expected in (), ("web",):
         with coordd_server.agent("web1") as agent, Client(agent=str(agent.socket), timeout=60) as client:
             reply = client.ask(request_types.request(ListLocalServices(with_owners=True)))  # type: ignore[arg-type]
             assert isinstance(reply, ReadResult)
             assert isinstance(reply.value, Registered)
-            assert tuple(one.service.id for one in reply.value.services) == expected
+            assert tuple(entry.service.id for entry in reply.value.services) == expected
             client.ask(request_types.request(RegisterService(ServiceDefinition("web", "web"))))  # type: ignore[arg-type]
         assert not agent.running
 
@@ -79,7 +79,7 @@ def test_groups_can_be_added() -> None:
         assert done.stdout == "1"
 
 
-def test_a_small_range_of_ports_is_enough() -> None:
+def test_small_range_of_ports_is_enough() -> None:
     with Cluster(ports=range(TEST_PORTS[-20], TEST_PORTS[-1])) as cluster, cluster.client(timeout=60) as client:
         client.kv_put("a", "1")
 
@@ -101,18 +101,18 @@ def test_ports_of_a_starting_agent_stay_reserved(monkeypatch: pytest.MonkeyPatch
 
 def test_leader_is_killed_paused_and_partitioned() -> None:
     with Cluster(servers=3) as cluster, cluster.client(timeout=60) as client:
-        for hurt in ("kill", "pause", "cut"):
+        for fault in ("kill", "pause", "cut"):
             leader = cluster.leader()
-            getattr(leader, hurt)()
-            assert client.kv_put("after", hurt).ok
+            getattr(leader, fault)()
+            assert client.kv_put("after", fault).ok
             assert cluster.leader() is not leader
             leader.heal()
         cluster.heal()
-        wait_for(lambda: all(answers(client, server) for server in cluster.servers), "all servers answering")
+        wait_for(lambda: all(responds(client, server) for server in cluster.servers), "all servers answering")
 
 
-def answers(client: Client, server: Server) -> bool:
-    """Not if the connection from before it was hurt ends just now."""
+def responds(client: Client, server: Server) -> bool:
+    """Return whether the server responds. A connection from before the fault may just be closing."""
     with suppress(TimedOutError):
         return bool(client.info(server.client_address))
     return False
@@ -130,6 +130,6 @@ def test_partitioned_server_is_reachable_after_healing() -> None:
         assert client.kv_get("a")
 
 
-def test_a_server_that_can_not_start_says_why() -> None:
+def test_start_failure_includes_the_servers_error() -> None:
     with pytest.raises(ProcessError, match="nonsense"), Cluster(settings={"nonsense": 1}):
         pass

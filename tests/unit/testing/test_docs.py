@@ -1,4 +1,4 @@
-"""The Python programs in the docs run as they stand there, one after the other, against a real server."""
+"""Runs and type-checks the Python programs in the docs against a real server."""
 
 import re
 import subprocess
@@ -9,34 +9,34 @@ from pathlib import Path
 import pytest
 
 from coordd.testing import Cluster
-from tests.unit.testing.programs import patient
+from tests.unit.testing.programs import with_long_timeouts
 
 DOCS = Path(__file__).parents[3] / "docs"
 PROGRAM = re.compile(r"```python\n(.*?)```", re.S)
-REMOTE = ("SECRET", "pytest_plugins", "sys.argv", "Shards(", "Service(")
-"""A piece with one of these is not a program, or needs others beside it: see test_recipes.py and test_ephemeral.py."""
+NOT_STANDALONE = ("SECRET", "pytest_plugins", "sys.argv", "Shards(", "Service(")
+"""Marks fragments, and programs that need peers. test_recipes.py and test_ephemeral.py run the latter."""
 FOLLOWS = "client.changes("
-"""It goes on until somebody ends it, and needs something to tell."""
+"""Marks a program that follows changes until it is killed."""
 
 
 def programs() -> list[object]:
-    found = [
+    snippets = [
         (page, number, code)
         for page in ("kv", "locks", "python", "recipes")
         for number, code in enumerate(PROGRAM.findall((DOCS / f"{page}.md").read_text(encoding="utf-8")), start=1)
     ]
     return [
         pytest.param(code, id=f"{page}-{number}")
-        for page, number, code in found
-        if not any(word in code for word in REMOTE)
+        for page, number, code in snippets
+        if not any(word in code for word in NOT_STANDALONE)
     ]
 
 
 @pytest.mark.timeout(900)  # mypy begins without a cache
 @pytest.mark.parametrize("code", programs())
-def test_a_program_in_the_docs_runs(code: str, coordd_server: Cluster, tmp_path: Path) -> None:
+def test_documented_program_runs_and_type_checks(code: str, coordd_server: Cluster, tmp_path: Path) -> None:
     program = tmp_path / "test_program.py"
-    program.write_text(patient(code, ttl=600), encoding="utf-8")
+    program.write_text(with_long_timeouts(code, ttl=600), encoding="utf-8")
     command = [sys.executable, "-W", "error", str(program)]
     if "\ndef test_" in code:
         (tmp_path / "conftest.py").write_text('pytest_plugins = ["coordd.testing.fixtures"]\n', encoding="utf-8")
@@ -51,7 +51,7 @@ def test_a_program_in_the_docs_runs(code: str, coordd_server: Cluster, tmp_path:
 
 
 def first_line(command: list[str], server: Cluster) -> str:
-    """What it prints of the first order that it sees."""
+    """Write orders until the program prints a line, and return that line."""
     command = [command[0], "-u", *command[1:]]
     seen = threading.Event()
 

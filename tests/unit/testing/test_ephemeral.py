@@ -1,4 +1,4 @@
-"""Keys and services that exist for as long as their process."""
+"""Tests ephemeral keys and services, which exist as long as their process."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.testing import Cluster
 from tests.e2e.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, eventually, wait_for
-from tests.unit.testing.programs import patient
+from tests.unit.testing.programs import with_long_timeouts
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
 TTL = 600.0
@@ -28,15 +28,15 @@ with Client.from_environment(timeout=60) as client, {kept}:
 
 @pytest.fixture
 def agent(coordd_server: Cluster) -> Iterator[AgentProcess]:
-    before = len([*coordd_server.directory.glob("agent-*")])  # tests share the server, and its folder
+    before = len([*coordd_server.directory.glob("agent-*")])  # the tests share the cluster's directory
     agent = AgentProcess(coordd_server, f"kept{before}")
     agent.start()
     yield agent
     agent.kill()
 
 
-def begin(kept: str, environment: dict[str, str]) -> "subprocess.Popen[str]":
-    command = [sys.executable, "-c", PROGRAM.format(kept=kept)]
+def start_holder(expression: str, environment: dict[str, str]) -> "subprocess.Popen[str]":
+    command = [sys.executable, "-c", PROGRAM.format(kept=expression)]
     process = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
@@ -44,17 +44,17 @@ def begin(kept: str, environment: dict[str, str]) -> "subprocess.Popen[str]":
 
 
 def value(client: Client, key: str) -> bytes | None:
-    found = client.kv_get(key)
-    return found and found.value
+    pair = client.kv_get(key)
+    return pair and pair.value
 
 
-def test_a_key_lives_as_long_as_its_block(client: Client) -> None:
+def test_ephemeral_key_is_deleted_after_its_block(client: Client) -> None:
     with EphemeralKey(client, "workers/1", "10.0.0.1", ttl=TTL):
         assert value(client, "workers/1") == b"10.0.0.1"
     assert value(client, "workers/1") is None
 
 
-def test_a_key_that_stays_is_not_taken(client: Client) -> None:
+def test_ephemeral_key_does_not_replace_a_permanent_key(client: Client) -> None:
     client.kv_put("config", "precious")
     with pytest.raises(ConflictError, match="config"), EphemeralKey(client, "config", ttl=TTL):
         pass
@@ -62,58 +62,58 @@ def test_a_key_that_stays_is_not_taken(client: Client) -> None:
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_a_key_whose_session_has_ended_or_that_was_deleted_comes_back(client: Client, deleted: bool) -> None:
+def test_ephemeral_key_is_recreated_after_session_loss_or_deletion(client: Client, deleted: bool) -> None:
     with EphemeralKey(client, "workers/1", "here", ttl=1):
-        found = client.kv_get("workers/1")
-        assert found is not None
-        client.kv_delete("workers/1") if deleted else client.destroy_session(found.session)
+        pair = client.kv_get("workers/1")
+        assert pair is not None
+        client.kv_delete("workers/1") if deleted else client.destroy_session(pair.session)
         wait_for(lambda: value(client, "workers/1") == b"here", "the key")
     assert value(client, "workers/1") is None
 
 
-def test_a_key_of_a_process_that_was_killed(client: Client, coordd_server: Cluster) -> None:
-    """Its next process has the key at once, and keeps it when the old session ends."""
-    kept = 'EphemeralKey(client, "workers/1", "{}", ttl={})'
-    first = begin(kept.format("first", 2), coordd_server.environment)
+def test_ephemeral_key_of_a_killed_process_is_taken_over_or_expires(client: Client, coordd_server: Cluster) -> None:
+    """The next process gets the key at once, and keeps it when the old session ends."""
+    expression = 'EphemeralKey(client, "workers/1", "{}", ttl={})'
+    first = start_holder(expression.format("first", 2), coordd_server.environment)
     session = client.kv_get("workers/1")
     assert session is not None
     first.kill()
     first.communicate()
-    second = begin(kept.format("second", TTL), coordd_server.environment)
+    second = start_holder(expression.format("second", TTL), coordd_server.environment)
     assert value(client, "workers/1") == b"second"
     client.destroy_session(session.session)
     assert value(client, "workers/1") == b"second"
     second.communicate("\n")
     assert value(client, "workers/1") is None
-    third = begin(kept.format("third", 2), coordd_server.environment)
+    third = start_holder(expression.format("third", 2), coordd_server.environment)
     third.kill()
     third.communicate()
     wait_for(lambda: value(client, "workers/1") is None, "the end of the key")
 
 
 @pytest.mark.asyncio
-async def test_a_key_of_a_coroutine(coordd_server: Cluster) -> None:
+async def test_async_ephemeral_key_is_recreated_and_deleted(coordd_server: Cluster) -> None:
     async with AsyncClient(coordd_server.addresses, timeout=TIMEOUT_S) as client:
         async with AsyncEphemeralKey(client, "workers/1", ttl=1):
-            found = await client.kv_get("workers/1")
-            assert found is not None
-            await client.destroy_session(found.session)
+            pair = await client.kv_get("workers/1")
+            assert pair is not None
+            await client.destroy_session(pair.session)
             await eventually(lambda: client.kv_get("workers/1"))
         assert await client.kv_get("workers/1") is None
 
 
-def test_the_program_in_the_docs_registers_a_service(agent: AgentProcess) -> None:
+def test_documented_program_registers_a_service(agent: AgentProcess) -> None:
     program = re.search(r"```python\n([^`]*Service\(.*?)```", PAGE.read_text(encoding="utf-8"), re.S)
     assert program
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
-    command = [sys.executable, "-c", patient(program[1], ttl=600)]
+    command = [sys.executable, "-c", with_long_timeouts(program[1], ttl=600)]
     assert subprocess.check_output(command, env=environment, text=True) == "serving\n"
     assert "web-8080" in agent.log
 
 
-def test_a_service_lives_as_long_as_its_process(client: Client, agent: AgentProcess) -> None:
-    def found() -> list[tuple[str, int]]:
-        return sorted((one.service.service.id, one.port) for one in client.instances("web"))
+def test_service_lives_as_long_as_its_process(client: Client, agent: AgentProcess) -> None:
+    def instances() -> list[tuple[str, int]]:
+        return sorted((instance.service.service.id, instance.port) for instance in client.instances("web"))
 
     for through in (Client(agent=str(agent.socket), timeout=TIMEOUT_S), HttpClient(agent.http, timeout=TIMEOUT_S)):
         with through:
@@ -121,20 +121,20 @@ def test_a_service_lives_as_long_as_its_process(client: Client, agent: AgentProc
                 Service(through, "web", port=80, tags=["v1"], meta={"a": "b"}, ttl=TTL),
                 Service(through, "web", port=81, ttl=TTL),
             ):
-                wait_for(lambda: found() == [("web-80", 80), ("web-81", 81)], "both")
-            wait_for(lambda: found() == [], "the end of both")
+                wait_for(lambda: instances() == [("web-80", 80), ("web-81", 81)], "both")
+            wait_for(lambda: instances() == [], "the end of both")
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
-    process = begin('Service(client, "web", port=80, ttl=3)', environment)
-    wait_for(lambda: found() == [("web-80", 80)], "the service")
+    process = start_holder('Service(client, "web", port=80, ttl=3)', environment)
+    wait_for(lambda: instances() == [("web-80", 80)], "the service")
     with Client(agent=str(agent.socket), timeout=TIMEOUT_S) as other:
         Service(other, "web", port=80)._end()
-    wait_for(lambda: found() == [("web-80", 80)], "the service, registered anew")
+    wait_for(lambda: instances() == [("web-80", 80)], "the service, registered anew")
     process.kill()
     process.communicate()
-    wait_for(lambda: found() == [], "the end of the service")
+    wait_for(lambda: instances() == [], "the end of the service")
 
 
-def test_what_can_not_be_kept_is_refused(client: Client) -> None:
+def test_service_without_an_agent_and_invalid_ttls_are_refused(client: Client) -> None:
     with pytest.raises(ConfigError, match="agent"):
         Service(client, "web")
     for ttl in (0.5, float("nan"), 1e9):

@@ -1,4 +1,4 @@
-"""The relays of a cluster, without its servers."""
+"""Tests the TCP relays of `coordd.testing`."""
 
 import socket
 import threading
@@ -8,8 +8,10 @@ from contextlib import suppress
 from coordd.testing.links import Links
 
 
-def test_a_connection_that_comes_at_the_very_end_is_closed() -> None:
-    """Both reach the relays in one turn of their loop. A socket that they forget is a warning, and thus an error."""
+def test_connection_that_arrives_during_close_is_closed() -> None:
+    """The connection and the close arrive in one loop iteration. A leaked socket would cause a warning, which fails
+    the test.
+    """
     busy = threading.Event()
 
     def be_busy() -> None:
@@ -23,5 +25,5 @@ def test_a_connection_that_comes_at_the_very_end_is_closed() -> None:
         assert busy.wait(60)
         with socket.create_connection(address, timeout=60) as near:
             links.close()
-            with suppress(ConnectionResetError):  # it was not even accepted
+            with suppress(ConnectionResetError):  # the connection was never accepted
                 assert near.recv(1) == b""

@@ -1,4 +1,4 @@
-"""`coordctl lock`, `elect` and `txn` against a real server: shared and several locks, forced release, and leaders that die."""
+"""Tests locks, elections and transactions of the library and of coordctl against a real server."""
 
 import json
 import shlex
@@ -19,12 +19,13 @@ from coordd.messages.command import CreateSession, DestroySession, KvPut, Step
 from coordd.messages.keyspace import lease_session
 from coordd.messages.query import Transacted
 from coordd.testing import Cluster
+from tests.e2e.cluster import get_value
 from tests.support import fork_server
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import coordctl
 
 TTL = 600.0
-"""None runs out, also on a machine that stands still."""
+"""Long enough not to expire on a stalled machine."""
 
 Run = Callable[..., tuple[int, str]]
 
@@ -34,9 +35,9 @@ def run(coordd_server: Cluster) -> Run:
     def begin(*arguments: str, stdin: bytes = b"") -> tuple[int, str]:
         environment = coordd_server.environment | {"COORD_TIMEOUT_S": "60"}
         done = coordctl(*arguments, environment=environment, stdin=stdin)
-        # Of a lock that is free, too, it may say so on a busy machine.
-        said = [line for line in done.stderr.splitlines(keepends=True) if not line.startswith("waiting for lock")]
-        return done.returncode, done.stdout + "".join(said)
+        # On a busy machine this line can appear even for a free lock.
+        errors = [line for line in done.stderr.splitlines(keepends=True) if not line.startswith("waiting for lock")]
+        return done.returncode, done.stdout + "".join(errors)
 
     return begin
 
@@ -74,7 +75,7 @@ def test_several_locks_are_taken_together_or_not_at_all(client: Client, run: Run
         assert set(both.tokens) == {"a", "b"}
         status, output = run("lock", "list", "-o", "json")
         assert status == 0
-        assert [(one["name"], one["holders"][0]["purpose"]) for one in json.loads(output)] == [
+        assert [(row["name"], row["holders"][0]["purpose"]) for row in json.loads(output)] == [
             ("a", "moving"),
             ("b", "moving"),
         ]
@@ -101,7 +102,7 @@ def test_only_locks_of_one_client_share_a_session(client: Client, coordd_server:
         other.lock("y", same_session_as=held)
 
 
-def test_a_lock_is_held_when_the_one_beside_it_is_given_back(client: Client) -> None:
+def test_lock_outlives_another_lock_of_its_session(client: Client) -> None:
     first = client.lock("x", ttl=TTL)
     with pytest.raises(LockLostError):
         client.lock("y", same_session_as=first)
@@ -118,8 +119,8 @@ def test_a_lock_is_held_when_the_one_beside_it_is_given_back(client: Client) -> 
         client.renew_session(second.session)
 
 
-def test_a_session_has_each_lock_once(client: Client) -> None:
-    """The end of the inner block would free the lock of the outer one, which would not hear of it."""
+def test_session_cannot_acquire_a_lock_twice(client: Client) -> None:
+    """Otherwise the inner block would release the lock without the outer block noticing."""
     with client.lock("x", ttl=TTL) as held:
         for again in (client.lock("x", same_session_as=held), client.lock("x", same_session_as=held, shared=True)):
             with pytest.raises(InvalidError, match="already held by this session"):
@@ -138,22 +139,22 @@ def test_semaphore_shared_with_consul_has_no_fencing_token(client: Client) -> No
         lock.check()
 
 
-def test_a_fence_that_is_refused_in_a_transaction_is_a_loss_at_once(client: Client, run: Run) -> None:
+def test_fence_refused_in_a_transaction_marks_the_lock_lost(client: Client, run: Run) -> None:
     held = client.lock("job", ttl=TTL)
     held.acquire()
     fence = held.fence
     for refused_for_another_reason in (
-        (Step(change=DestroySession(held.session)), put("a", "1", fence=fence)),  # it is undone
+        (Step(change=DestroySession(held.session)), put("a", "1", fence=fence)),  # rolled back
         (if_key("a", exists=True), put("a", "1", fence=fence)),
         (Step(if_key("a", exists=True).expect, KvPut("a", b"1", fence=fence)),),
         (Step(change=KvPut("a", b"1", cas=7, fence=fence)),),
     ):
-        answer = client.transact(refused_for_another_reason)
-        assert isinstance(answer, Transacted)
-        assert answer.errors
+        result = client.transact(refused_for_another_reason)
+        assert isinstance(result, Transacted)
+        assert result.errors
         held.check()
     assert run("lock", "release", "job", "--reason", "repair")[0] == 0
-    held.check()  # nobody has told it yet
+    held.check()  # the holder has not been notified yet
     client.transact((get("a"), put("b", "1"), put("a", "1", fence=fence)))
     with pytest.raises(LockLostError, match="was refused"):
         held.check()
@@ -170,7 +171,7 @@ def test_wait_that_would_deadlock_is_refused(client: Client, run: Run) -> None:
         with pytest.raises(TimedOutError):
             client.lock("y", same_session_as=x, wait=0.3).acquire()
         closing = threads.submit(client.lock("y", same_session_as=x, wait=300).acquire)
-        wait_for(lambda: "they wait for each other" in run("lock", "graph")[1], "a circle")
+        wait_for(lambda: "they wait for each other" in run("lock", "graph")[1], "a deadlock")
         x.release()
         crossing.result()
         y.release()
@@ -197,32 +198,32 @@ def test_forced_release_reports_its_reason_to_the_holder(client: Client, run: Ru
     assert run("lock", "info", "nobody")[0] == 3
 
 
-def test_a_command_that_waits_says_for_whom(client: Client, coordd_server: Cluster) -> None:
+def test_waiting_command_reports_the_holder(client: Client, coordd_server: Cluster) -> None:
     command = [sys.executable, "-m", "coordd_cli.main", "lock", "list", "--", "echo", "mine"]
     with client.lock("list", purpose="cleaning", ttl=TTL):
         waiting = subprocess.Popen(
             command, env=coordd_server.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
         assert waiting.stderr is not None
-        said = next(line for line in waiting.stderr if "place 1 of 1" in line)
-        assert "waiting for lock 'list': place 1 of 1, held by " in said
-        assert "(cleaning)" in said
+        status = next(line for line in waiting.stderr if "place 1 of 1" in line)
+        assert "waiting for lock 'list': place 1 of 1, held by " in status
+        assert "(cleaning)" in status
     assert waiting.communicate()[0] == "mine\n"
 
 
 def test_holder_of_a_semaphore_shared_with_consul_is_not_denied(client: Client, run: Run) -> None:
-    """The servers know them as keys, and no holders."""
+    """The servers store these holders only as keys."""
     where = "`coordctl kv get pool/.lock` shows the sessions that have a place"
     with client.lock("pool", ttl=TTL):
         pass
     with client.lock("pool", limit=2, ttl=TTL):
         for command in (["info", "pool"], ["release", "pool", "--reason", "repair"]):
-            status, said = run("lock", *command)
-            assert (status, where in said) == (1, True), said
+            status, output = run("lock", *command)
+            assert (status, where in output) == (1, True), output
     assert run("lock", "info", "pool")[0] == 0
 
 
-def test_work_of_a_turn_is_done_once(run: Run) -> None:
+def test_lock_once_runs_each_turn_once(run: Run) -> None:
     line = ("lock", "nightly", "--once", "monday", "--", "sh", "-c")
     assert run(*line, "exit 3")[0] == 1
     assert run(*line, "echo done") == (0, "done\n")
@@ -230,7 +231,7 @@ def test_work_of_a_turn_is_done_once(run: Run) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_the_next_leads_when_a_leader_is_gone(
+def test_election_fails_over_when_the_leader_dies_or_stalls(
     client: Client, coordd_server: Cluster, run: Run, number: signal.Signals
 ) -> None:
     seen: list[bytes | None] = []
@@ -263,20 +264,20 @@ def test_the_next_leads_when_a_leader_is_gone(
 
 
 @pytest.mark.parametrize("value", ["10.0.0.1:4000", ""])
-def test_a_leader_whose_key_is_deleted_is_found_again(client: Client, value: str) -> None:
+def test_leader_proclaims_again_after_its_key_is_deleted(client: Client, value: str) -> None:
     with client.election("main", value, ttl=TTL) as election:
         for _ in range(2):
             client.kv_delete("main/.lock")
-            found = wait_for(lambda: client.leader("main"), "the leader to proclaim again")
-            assert found == (value.encode(), election.session)
+            leader = wait_for(lambda: client.leader("main"), "the leader to proclaim again")
+            assert leader == (value.encode(), election.session)
         election.check()
     assert client.leader("main") is None
 
 
 @pytest.fixture
 def lease(client: Client) -> str:
-    """One of etcd's clients."""
-    client.follow(begin("", None))  # the history, without which they have no locks
+    """Return the session of an etcd lease."""
+    client.follow(begin("", None))  # etcd's locks need the key history
     session = lease_session("5")
     client.write(CreateSession(session, "", "etcd", int(TTL * 1000), 0, "delete", node_checks=()))
     return session
@@ -291,7 +292,7 @@ def test_leader_among_etcd_clients_is_shown(client: Client, lease: str, run: Run
 
 
 def test_semaphore_shared_with_consul_excludes_etcd_clients(client: Client, lease: str) -> None:
-    """These wait for older keys alone, and have the lock when there are none."""
+    """etcd's clients wait only for older keys, and hold the lock if there are none."""
     with client.lock("pool", limit=3, ttl=TTL) as first:
         assert client.kv_put("pool/5", "", acquire=lease).ok
         with client.lock("pool", limit=3, wait=0, ttl=TTL):
@@ -301,7 +302,7 @@ def test_semaphore_shared_with_consul_excludes_etcd_clients(client: Client, leas
     assert client.kv_keys("pool/") == ("pool/5",)
 
 
-def test_a_transaction_changes_all_or_nothing(client: Client, run: Run) -> None:
+def test_txn_command_is_atomic_and_validates_its_input(client: Client, run: Run) -> None:
     index = client.kv_put("limit", "10").index
     good = (f"if key limit {index}", "if service h1/web absent", "put limit 11", 'put other "two words"', "get limit")
     status, output = run("txn", *good, "-o", "json")
@@ -309,9 +310,7 @@ def test_a_transaction_changes_all_or_nothing(client: Client, run: Run) -> None:
     status, output = run("txn", *good)
     assert status == 1
     assert "'if key limit" in output
-    found = client.kv_get("other")
-    assert found is not None
-    assert found.value == b"two words"
+    assert get_value(client, "other") == b"two words"
     assert run("txn", "if key new 0", "put new 1")[0] == 0
     assert run("txn", "if key new 0", "put new 2")[0] == 1
     with client.lock("l", ttl=TTL) as lock:
@@ -346,9 +345,9 @@ def test_a_transaction_changes_all_or_nothing(client: Client, run: Run) -> None:
         ('{"limit": 5}', None),
     ],
 )
-def test_a_transaction_stores_a_value_as_it_was_typed_or_refuses_it(
+def test_txn_command_stores_a_value_verbatim_or_refuses_it(
     client: Client, run: Run, typed: str, stored: str | None
 ) -> None:
     assert run("txn", f"put typed {typed}")[0] == (0 if stored is not None else 2)
-    found = client.kv_get("typed")
-    assert (None if found is None else found.value.decode()) == stored
+    pair = client.kv_get("typed")
+    assert (None if pair is None else pair.value.decode()) == stored

@@ -1,14 +1,14 @@
-"""What a recipe has taken before an error is told later, or given back: nobody else could have it."""
+"""Tests that recipes validate their arguments, and leak no lock or job after an error."""
 
 import threading
 from collections.abc import Callable
 from contextlib import closing
 
 import pytest
-from coordd.client._sync.lock import Lock
-from coordd.client._sync.members import Members
 
 from coordd.client import Barrier, Client, RateLimit, Shards, WorkQueue
+from coordd.client._sync.lock import Lock
+from coordd.client._sync.members import Members
 from coordd.errors import (
     ConflictError,
     InvalidError,
@@ -28,17 +28,21 @@ NOTHING = KvPair("", b"", 0, 0, 0, 0, 0)
 
 
 def fail_once(
-    monkeypatch: pytest.MonkeyPatch, of: type, name: str, error: Exception, when: Callable[..., bool] = lambda *_: True
+    monkeypatch: pytest.MonkeyPatch,
+    owner: type,
+    name: str,
+    error: Exception,
+    when: Callable[..., bool] = lambda *_: True,
 ) -> None:
-    """The first call of this method for which `when` holds."""
-    work, left = getattr(of, name), [error]
+    """Make the first call of a method that satisfies `when` raise `error`."""
+    original, left = getattr(owner, name), [error]
 
-    def call(*arguments: object, **more: object) -> object:
+    def call(*arguments: object, **options: object) -> object:
         if left and when(*arguments):
             raise left.pop()
-        return work(*arguments, **more)
+        return original(*arguments, **options)
 
-    monkeypatch.setattr(of, name, call)
+    monkeypatch.setattr(owner, name, call)
 
 
 @pytest.mark.parametrize("error", [TimedOutError("late"), OutcomeUnknownError("lost")])
@@ -50,7 +54,7 @@ def test_shards_taken_before_an_error_are_reported(
         assert sorted(next(changes).gained) == [0, 1, 2, 3]
 
 
-def test_a_job_that_could_not_be_read_is_given_to_the_next(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_is_released_if_reading_it_fails(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue = WorkQueue(client, "mails", ttl=TTL)
     queue.put("to Ann")
     fail_once(monkeypatch, Client, "kv_get", TimedOutError("late"))
@@ -68,7 +72,7 @@ def test_member_that_could_not_join_a_rate_limit_has_no_share(client: Client, mo
         assert limit.members == 1
 
 
-def test_numbers_that_make_no_sense_are_refused(client: Client) -> None:
+def test_invalid_rate_and_party_count_are_refused(client: Client) -> None:
     for rate in (0.0, -1.0, float("nan")):
         with pytest.raises(InvalidError, match="api"):
             RateLimit(client, "api", rate)
@@ -76,8 +80,8 @@ def test_numbers_that_make_no_sense_are_refused(client: Client) -> None:
         Barrier(client, "import", 0)
 
 
-def test_the_longest_name_of_a_queue(client: Client) -> None:
-    """Jobs below a longer one could be put, and never be taken."""
+def test_queue_name_is_limited_to_98_characters(client: Client) -> None:
+    """With a longer name, jobs could be added but never locked."""
     queue = WorkQueue(client, "q" * 98)
     queue.put("x")
     with queue.take() as job:
@@ -103,12 +107,12 @@ def test_timed_out_wait_says_what_was_missing(client: Client, coordd_server: Clu
     assert all(issubclass(kind, TimedOutError) for kind in (LockTakenError, NoJobError, NoAnswerError))
 
 
-def test_server_deadline_is_not_taken_for_a_lock_or_a_job() -> None:
+def test_server_deadline_is_reported_as_no_answer() -> None:
     assert type(request_error(TimedOutError.code, "late")) is NoAnswerError
 
 
 def test_member_with_another_count_is_refused(client: Client) -> None:
-    """And what has the same name and another purpose is no member."""
+    """A different recipe with the same name does not count as a member."""
     with RateLimit(client, "index", 20, ttl=TTL) as limit, Shards(client, "index", 4, ttl=TTL) as shards:
         with pytest.raises(ConflictError, match="20 per second"), RateLimit(client, "index", 21, ttl=TTL):
             pass
@@ -120,18 +124,18 @@ def test_member_with_another_count_is_refused(client: Client) -> None:
             assert (limit.per_second, second.members) == (20, 2)
 
 
-def test_a_permission_is_not_waited_for_too_long(client: Client) -> None:
+def test_rate_limit_wait_honours_its_timeout(client: Client) -> None:
     with RateLimit(client, "api", 0.001, ttl=TTL) as limit:
         limit.wait(timeout=0)
         for _ in range(2):
             with pytest.raises(TimedOutError, match="api"):
                 limit.wait(timeout=500)
         limit.per_second = 1e9
-        with pytest.raises(TimedOutError):  # the first one is paid for at the old rate
+        with pytest.raises(TimedOutError):  # the first permit was taken at the old rate
             limit.wait(timeout=0)
 
 
-def test_parties_on_one_host_are_two(client: Client) -> None:
+def test_barrier_counts_parties_on_one_host_separately(client: Client) -> None:
     first, second, other = (Barrier(client, "import", parties) for parties in (2, 2, 3))
     with pytest.raises(TimedOutError):
         first.arrive(wait=0)

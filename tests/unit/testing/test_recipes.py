@@ -1,4 +1,4 @@
-"""The recipes of docs/recipes.md as they stand there, on several hosts, of which some are killed or stand still."""
+"""Runs the recipes of docs/recipes.md in several processes, of which some are killed or paused."""
 
 import json
 import re
@@ -13,21 +13,21 @@ import pytest
 
 from coordd.testing import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.testing.programs import patient
+from tests.unit.testing.programs import with_long_timeouts
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
 
-Start = Callable[..., "Host"]
+Start = Callable[..., "RecipeProcess"]
 
 
-class Host:
-    """One process that runs a program of the page. Work that would take a second lasts until `end_work`."""
+class RecipeProcess:
+    """A process that runs one recipe. Its one-second sleep for work lasts until `end_work` is called."""
 
     def __init__(self, heading: str, directory: Path, environment: dict[str, str], *arguments: str) -> None:
         section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}")[2].partition("\n## ")[0]
-        found = re.search(r"```python\n(.*?)```", section, re.S)
-        assert found, heading
-        program = patient(found[1], ttl=12).replace("time.sleep(1)", "input()")
+        match = re.search(r"```python\n(.*?)```", section, re.S)
+        assert match, heading
+        program = with_long_timeouts(match[1], ttl=12).replace("time.sleep(1)", "input()")
         self._output = directory / f"output-{time.monotonic_ns()}"
         with self._output.open("wb") as file:
             command = [sys.executable, "-u", "-c", program, *arguments]
@@ -37,7 +37,7 @@ class Host:
 
     @property
     def lines(self) -> list[str]:
-        """Whole ones: `print` writes its arguments one by one."""
+        """The complete lines of output so far."""
         return self._output.read_text(encoding="utf-8").rpartition("\n")[0].splitlines()
 
     def end_work(self) -> None:
@@ -46,17 +46,17 @@ class Host:
         self.process.stdin.flush()
 
     def ended(self) -> list[str]:
-        """What it has printed, when it has ended well."""
+        """Wait for a successful exit, and return the output."""
         assert self.process.wait(TIMEOUT_S) == 0, self.lines
         return self.lines
 
 
 @pytest.fixture
 def start(coordd_server: Cluster, tmp_path: Path) -> Iterator[Start]:
-    hosts: list[Host] = []
+    hosts: list[RecipeProcess] = []
 
-    def begin(heading: str, *arguments: str) -> Host:
-        hosts.append(Host(heading, tmp_path, coordd_server.environment, *arguments))
+    def begin(heading: str, *arguments: str) -> RecipeProcess:
+        hosts.append(RecipeProcess(heading, tmp_path, coordd_server.environment, *arguments))
         return hosts[-1]
 
     yield begin
@@ -65,7 +65,7 @@ def start(coordd_server: Cluster, tmp_path: Path) -> Iterator[Start]:
         host.process.communicate()
 
 
-def test_a_nightly_job_is_done_once_though_its_host_dies(start: Start) -> None:
+def test_run_once_job_completes_once_although_its_host_dies(start: Start) -> None:
     hosts = [start("Run a job once") for _ in range(3)]
     wait_for(lambda: any("working" in host.lines for host in hosts), "one working")
     worker = next(host for host in hosts if "working" in host.lines)
@@ -84,7 +84,7 @@ def test_all_jobs_of_a_queue_are_done(start: Start, coordd_server: Cluster) -> N
         assert client.kv_keys("mails/") == ()
 
 
-def test_a_barrier_opens_when_all_have_arrived(start: Start) -> None:
+def test_barrier_opens_when_all_have_arrived(start: Start) -> None:
     first = [start("Barrier", name) for name in ("a", "b")]
     wait_for(lambda: all(host.lines for host in first), "two having begun")
     assert [host.lines for host in first] == [["load"], ["load"]]
@@ -92,37 +92,37 @@ def test_a_barrier_opens_when_all_have_arrived(start: Start) -> None:
     assert [host.ended() for host in (*first, last)] == [["load", "check"]] * 3
 
 
-def owned(host: Host) -> dict[int, int]:
-    """Shard → generation."""
-    found = {}
+def owned(host: RecipeProcess) -> dict[int, int]:
+    """Return the generation of each shard that the process owns."""
+    generations = {}
     for line in host.lines:
         word, shard, *generation = line.split()
         if word == "begin":
-            found[int(shard)] = int(generation[0])
+            generations[int(shard)] = int(generation[0])
         else:
-            del found[int(shard)]
-    return found
+            del generations[int(shard)]
+    return generations
 
 
-def shared(hosts: list[Host]) -> bool:
-    """Whether the hosts have all shards, each a part."""
+def is_balanced(hosts: list[RecipeProcess]) -> bool:
+    """Return whether all shards are owned, in equal parts."""
     sizes = [len(owned(host)) for host in hosts]
     return sum(sizes) == 12 and max(sizes) == 12 // len(hosts)
 
 
-def test_shards_are_handed_over_and_taken_from_the_dead(start: Start) -> None:
+def test_shards_are_rebalanced_when_members_join_die_or_stall(start: Start) -> None:
     hosts = [start("Shard assignment")]
-    wait_for(lambda: shared(hosts), "one owner of all")
+    wait_for(lambda: is_balanced(hosts), "one owner of all")
     before = owned(hosts[0])
     hosts += [start("Shard assignment"), start("Shard assignment")]
-    wait_for(lambda: shared(hosts), "three owners")
+    wait_for(lambda: is_balanced(hosts), "three owners")
     assert all(generation > before[shard] for host in hosts[1:] for shard, generation in owned(host).items())
     hosts.pop().process.kill()
-    wait_for(lambda: shared(hosts), "the rest having all")
+    wait_for(lambda: is_balanced(hosts), "the rest having all")
     stopped = hosts.pop()
     lost = owned(stopped)
     stopped.process.send_signal(signal.SIGSTOP)
-    wait_for(lambda: shared(hosts), "one having all")
+    wait_for(lambda: is_balanced(hosts), "one having all")
     assert all(owned(hosts[0])[shard] > generation for shard, generation in lost.items())
 
 

@@ -1,4 +1,4 @@
-"""Work of `run_once` and `coordctl lock --once`: each turn once, whoever comes late, and whichever version has done the others."""
+"""Tests that `run_once` and `coordctl lock --once` run each turn once, even for late hosts and across versions."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from coordd.testing import Cluster
 from tests.unit.cli.small_cluster import coordctl
 
 
-def test_a_host_that_comes_late_does_no_turn_again(client: Client, coordd_server: Cluster) -> None:
+def test_late_host_repeats_no_turn(client: Client, coordd_server: Cluster) -> None:
     done = []
     for turn in ("21", "22", "21", "22", "20", "22", "21", "20"):
         run_once(client, "nightly", turn, lambda _, turn=turn: done.append(turn), ttl=600)  # type: ignore[misc]
@@ -22,7 +22,7 @@ def test_a_host_that_comes_late_does_no_turn_again(client: Client, coordd_server
         done.append(turn)
 
 
-def test_a_turn_that_can_not_be_written_down_is_not_begun(client: Client, coordd_server: Cluster) -> None:
+def test_turn_that_cannot_be_encoded_is_not_run(client: Client, coordd_server: Cluster) -> None:
     line = ("lock", "nightly", "--once", "\udcff", "--", "echo", "working")
     ran = coordctl(*line, environment=coordd_server.environment)
     assert (ran.returncode > 0, ran.stdout) == (True, ""), ran.stderr
@@ -30,8 +30,8 @@ def test_a_turn_that_can_not_be_written_down_is_not_begun(client: Client, coordd
         run_once(client, "nightly", "\udcff", lambda _: pytest.fail("begun"))
 
 
-def test_turns_of_an_earlier_version_count_and_it_sees_the_last(client: Client) -> None:
-    """It knows the key NAME/.done alone."""
+def test_turns_are_compatible_with_an_earlier_version(client: Client) -> None:
+    """The earlier version knows only the key NAME/.done."""
 
     def run(turn: str) -> bool:
         return run_once(client, "job", turn, lambda _: None, ttl=600)
@@ -47,7 +47,7 @@ def test_turns_of_an_earlier_version_count_and_it_sees_the_last(client: Client) 
     assert not run_earlier_version("3")
 
 
-def test_turns_are_forgotten_with_the_key_of_the_last_one(client: Client) -> None:
+def test_deleting_the_done_key_forgets_all_turns(client: Client) -> None:
     for _ in range(2):
         assert run_once(client, "job", "1", lambda _: None, ttl=600)
         assert run_once(client, "job", "2", lambda _: None, ttl=600)
@@ -55,7 +55,7 @@ def test_turns_are_forgotten_with_the_key_of_the_last_one(client: Client) -> Non
         client.kv_delete("job/.done")
 
 
-def test_what_is_remembered_has_a_limit() -> None:
+def test_remembered_turns_are_bounded() -> None:
     done: tuple[str, ...] = ()
     for number in range(1500):
         done = remembered(done, str(number))

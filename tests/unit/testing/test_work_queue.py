@@ -1,4 +1,4 @@
-"""Queues beside each other and beside other keys, and jobs that fail."""
+"""Tests the isolation of work queues, and the retries of failed jobs."""
 
 import time
 
@@ -12,13 +12,13 @@ AT_ONCE = 0.0
 
 
 def fail(queue: WorkQueue, wait: float = 60) -> int:
-    """Take a job, and do not get it done. Returns how often it has failed before."""
+    """Take a job and fail it. Return the number of its earlier failures."""
     with pytest.raises(ZeroDivisionError), queue.take(wait=wait) as job:
         raise ZeroDivisionError
     return job.failures
 
 
-def test_a_queue_sees_its_own_jobs_alone(client: Client) -> None:
+def test_queue_ignores_other_keys_and_nested_queues(client: Client) -> None:
     others = ("jobs/config", "jobs/high/limit", "jobs/2026-12-22", "jobs/00000000000000000001-zz")
     for key in others:
         client.kv_put(key, "x")
@@ -62,7 +62,7 @@ def test_job_that_always_fails_is_dead_lettered(client: Client) -> None:
     assert client.kv_keys("mails") == ()
 
 
-def test_a_job_whose_worker_is_stopped_is_free_at_once(client: Client) -> None:
+def test_interrupted_job_is_available_without_backoff(client: Client) -> None:
     queue = WorkQueue(client, "mails", ttl=TTL, backoff=300)
     queue.put("to Ann")
     with pytest.raises(KeyboardInterrupt), queue.take(wait=60):
@@ -85,6 +85,6 @@ def test_backoff_beyond_the_maximum_is_blamed_on_a_wrong_clock() -> None:
 
 
 @pytest.mark.parametrize("settings", [{"tries": 0}, {"pause": -1}, {"pause": 301}, {"pause": float("nan")}])
-def test_settings_that_make_no_sense_are_refused(client: Client, settings: dict[str, int]) -> None:
+def test_invalid_settings_are_refused(client: Client, settings: dict[str, int]) -> None:
     with pytest.raises(InvalidError, match="mails"):
         WorkQueue(client, "mails", **settings)  # type: ignore[arg-type]

@@ -1,6 +1,7 @@
-"""A day of an ordinary host in a minute: each hour something happens to its agent, and DNS goes on telling the truth.
+"""Tests that DNS stays correct through a random sequence of everyday events on a host.
 
-A healthy service is never missing, and a dead one is out as soon as its check has failed. `COORDD_DAY_SEED` repeats a day.
+A healthy service is never missing, and a failed one disappears as soon as its check fails. `COORDD_DAY_SEED` repeats
+a sequence.
 """
 
 import http.server
@@ -31,30 +32,30 @@ from tests.support.waiting import wait_for
 
 HOURS = 24
 INTERVAL_MS = 200
-PATIENT = "[clients]\nbeat_timeout_ms = 600000\n"
-"""On a busy machine an agent may take longer to start than a host may usually be silent."""
+LONG_HEARTBEAT_TIMEOUT = "[clients]\nbeat_timeout_ms = 600000\n"
+"""On a busy machine an agent's restart may exceed the default heartbeat timeout."""
 NAME_SERVER = "127.0.53.2"
-"""An address of loopback alone that nobody else uses."""
-LOOK_UPS = "options timeout:30 attempts:5\n"
-"""Of resolv.conf: one that is not answered takes longer than anything that is waited for here."""
+"""A loopback address that no other test uses."""
+RESOLVER_OPTIONS = "options timeout:30 attempts:5\n"
+"""Makes an unanswered lookup outlast every timeout of this test."""
 
 
-class Pages:
-    """One page for each service; it is well unless its path is in `sick`."""
+class HealthEndpoints:
+    """An HTTP server whose paths return 200 unless they are in `failing`."""
 
     def __init__(self) -> None:
-        self.sick: set[str] = set()
-        pages = self
+        self.failing: set[str] = set()
+        endpoints = self
 
-        class Page(http.server.BaseHTTPRequestHandler):
+        class Handler(http.server.BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                self.send_response(500 if self.path in pages.sick else 200)
+                self.send_response(500 if self.path in endpoints.failing else 200)
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
                 pass
 
-        self._server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Page)
+        self._server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
 
     def check(self, path: str) -> CheckSpec:
@@ -67,7 +68,7 @@ class Pages:
 
 
 def addresses(agent: AgentProcess, service: str) -> set[str] | None:
-    """What DNS says; None: no answer, as while the agent starts."""
+    """Return the addresses in DNS, or None if there is no valid response, as while the agent starts."""
     query = dns.message.make_query(f"{service}.service.coord", "A")
     try:
         reply = dns.query.udp(query, "127.0.0.1", port=agent.dns_port, timeout=0.5)
@@ -85,7 +86,7 @@ def results_are_kept(agent: AgentProcess) -> bool:
 
 @contextmanager
 def watched(agent: AgentProcess, service: str) -> Iterator[list[float]]:
-    """Times at which DNS said that the service is missing."""
+    """Query DNS during the block, and collect the times at which the service was missing."""
     missing: list[float] = []
     over = threading.Event()
 
@@ -103,11 +104,11 @@ def watched(agent: AgentProcess, service: str) -> Iterator[list[float]]:
         thread.join()
 
 
-class Day:
+class HostEvents:
     def __init__(
-        self, agent: AgentProcess, pages: Pages, silent_name_server: socket.socket, rng: random.Random
+        self, agent: AgentProcess, endpoints: HealthEndpoints, silent_name_server: socket.socket, rng: random.Random
     ) -> None:
-        self.agent, self.pages, self.silent_name_server, self.rng = agent, pages, silent_name_server, rng
+        self.agent, self.endpoints, self.silent_name_server, self.rng = agent, endpoints, silent_name_server, rng
         self.server = agent.cluster.servers[0]
         self.hours: list[Callable[[], None]] = [
             self.rotate_logs,
@@ -116,7 +117,7 @@ class Day:
             self.crash,
             self.edit_files,
             self.fill_disk,
-            self.move,
+            self.change_address,
             self.change_check,
             self.restart_server,
             self.one_service_fails,
@@ -125,7 +126,7 @@ class Day:
 
     def rotate_logs(self) -> None:
         log = self.agent.directory / "log"
-        if log.exists():  # it begins anew with the next start
+        if log.exists():  # only the next start recreates it
             log.rename(self.agent.directory / f"log.{time.monotonic_ns()}")
         self.agent.reload()
 
@@ -142,7 +143,7 @@ class Day:
         self.agent.start()
 
     def edit_files(self) -> None:
-        """An editor leaves its draft, and somebody saves half a file."""
+        """Leave an editor's swap file and a half-written file."""
         (self.agent.services_dir / ".web.toml.swp").write_bytes(os.urandom(64))
         (self.agent.services_dir / "half.toml").write_text('[[services]]\nname = "ha')
         self.agent.reload()
@@ -151,7 +152,7 @@ class Day:
         service = RegisterService(ServiceDefinition(f"new{self.rng.random()}", "new"))
 
         def refused() -> bool:
-            """A file that the agent is just writing frees space when it takes the place of the one before."""
+            """Fill the disk again, since a file that the agent replaces frees some space."""
             fill(self.agent.data)
             try:
                 self.agent.ask(service)
@@ -159,18 +160,17 @@ class Day:
                 return "is full" in error.text
             return False
 
-        wait_for(refused, "a refusal for want of space")
+        wait_for(refused, "a refusal because the disk is full")
         (self.agent.data / BALLAST).unlink()
 
-    def move(self) -> None:
-        """The host has another address."""
+    def change_address(self) -> None:
         self.agent.address = f"10.0.0.{self.rng.randrange(1, 255)}"
         self.agent.configure()
         self.restart()
         wait_for(lambda: addresses(self.agent, "web") == {self.agent.address}, "the new address in DNS")
 
     def change_check(self) -> None:
-        self.agent.register("web", self.pages.check(f"/web?{self.rng.random()}"))
+        self.agent.register("web", self.endpoints.check(f"/web?{self.rng.random()}"))
 
     def restart_server(self) -> None:
         self.server.stop()
@@ -179,13 +179,13 @@ class Day:
 
     def one_service_fails(self) -> None:
         wait_for(lambda: addresses(self.agent, "frail"), "the frail service")
-        self.pages.sick.add("/frail")
+        self.endpoints.failing.add("/frail")
         wait_for(lambda: addresses(self.agent, "frail") == set(), "it to leave DNS")
-        self.pages.sick.clear()
+        self.endpoints.failing.clear()
         wait_for(lambda: addresses(self.agent, "frail"), "it to come back")
 
     def look_up_names(self) -> None:
-        """The name server says nothing, for the rest of the day. That is no reason to notice later that a service fails."""
+        """Add checks whose name lookups hang from now on, which must not delay the other checks."""
         name = f"n{self.rng.randrange(1 << 32)}"
         urls = [f"http://{name}.host{n}.example/" for n in range(8)]
         self.agent.register("named", *(CheckSpec(http=url, interval_ms=INTERVAL_MS, timeout_ms=60_000) for url in urls))
@@ -195,27 +195,27 @@ class Day:
 
 
 @pytest.mark.needs("mounts")
-def test_a_day_of_an_ordinary_host(tmp_path: Path) -> None:
+def test_dns_stays_correct_through_everyday_host_events(tmp_path: Path) -> None:
     seed = int(os.environ.get("COORDD_DAY_SEED", random.randrange(1 << 32)))
     print(f"COORDD_DAY_SEED={seed}")  # shown when the test fails
-    pages = Pages()
-    with ServerCluster(tmp_path / "cluster", 1, PATIENT) as cluster:
+    endpoints = HealthEndpoints()
+    with ServerCluster(tmp_path / "cluster", 1, LONG_HEARTBEAT_TIMEOUT) as cluster:
         cluster.bootstrap()
-        # What is news must reach the catalog at once, not with the next comparison.
-        agent = AgentProcess(cluster, "h1", address="10.0.0.1", compare_s=3600)
+        # Changes must reach the catalog without the periodic anti-entropy.
+        agent = AgentProcess(cluster, "h1", address="10.0.0.1", sync_interval_s=3600)
         agent.wrapper = ask_names_at(NAME_SERVER, tmp_path / "resolv.conf")
         with (tmp_path / "resolv.conf").open("a") as resolv_conf:
-            resolv_conf.write(LOOK_UPS)
+            resolv_conf.write(RESOLVER_OPTIONS)
         with small_disk(agent.data, 1), socket.socket(type=socket.SOCK_DGRAM) as silent_name_server:
             silent_name_server.bind((NAME_SERVER, 53))
             silent_name_server.settimeout(60)
             try:
                 agent.start()
-                agent.register("web", pages.check("/web"))
-                agent.register("frail", pages.check("/frail"))
+                agent.register("web", endpoints.check("/web"))
+                agent.register("frail", endpoints.check("/frail"))
                 wait_for(lambda: addresses(agent, "web") == {"10.0.0.1"}, "the service in DNS")
-                wait_for(lambda: results_are_kept(agent), "results that outlive a crash: they are saved once a second")
-                day = Day(agent, pages, silent_name_server, random.Random(seed))
+                wait_for(lambda: results_are_kept(agent), "the check results to be saved")
+                day = HostEvents(agent, endpoints, silent_name_server, random.Random(seed))
                 order = day.hours + day.rng.choices(day.hours, k=HOURS - len(day.hours))
                 day.rng.shuffle(order)
                 for number, event in enumerate(order):
@@ -225,4 +225,4 @@ def test_a_day_of_an_ordinary_host(tmp_path: Path) -> None:
                     assert not missing, f"web was missing in hour {number}: {event.__name__}, seed {seed}"
             finally:
                 agent.kill()
-                pages.close()
+                endpoints.close()

@@ -1,6 +1,6 @@
-"""What a cluster has been through before a drill: lines for `Steps`, run with access control on.
+"""The initial states of drills, as scripts for `Steps` that run with ACLs enabled.
 
-A drill is an event that follows a procedure of docs/repair.md, backup.md or upgrade.md.
+A drill is an event that follows a procedure of the manual: a repair, a restore or an upgrade.
 """
 
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from tests.e2e.matrix.events import GROUP, RESTORE, SAVE
 
 
 @dataclass(frozen=True)
-class Past:
+class InitialState:
     lines: str = ""
     """Ends with at least as many servers as the event needs; `grow` adds the missing ones."""
     servers: int = 1
@@ -21,7 +21,7 @@ class Past:
     check: str = ""
     """Must succeed after each event that keeps the cluster."""
     drills: str = ""
-    """Drills for this past only."""
+    """Additional drills for this initial state."""
 
 
 DRILLS = (
@@ -29,16 +29,16 @@ DRILLS = (
     *("keys-rotated", "restored", "restored-to-moment", "prefix-restored", "restored-elsewhere"),
 )
 
-PASTS = {
-    "grown": Past("add s2 \n add s3", servers=3, expect=1),
-    "shrunk": Past("remove s2 \n remove s3 \n grow", servers=3),
-    "restored": Past(f"{SAVE} end agent \n anew \n servers: {RESTORE} \n start agent \n delete all.snap"),
-    "held": Past(
+INITIAL_STATES = {
+    "grown": InitialState("add s2 \n add s3", servers=3, expect=1),
+    "shrunk": InitialState("remove s2 \n remove s3 \n grow", servers=3),
+    "restored": InitialState(f"{SAVE} stop agent \n bootstrap \n servers: {RESTORE} \n start agent \n delete all.snap"),
+    "held": InitialState(
         "upgrade s1 \n coordctl operator upgrade hold \n upgrade-all",
         servers=3,
         old=True,
         check="until finalize coordctl operator upgrade status",
         drills="upgrade-rolled-back upgrade-finalized",
     ),
-    "group": Past(GROUP, check="until busy coordctl group list"),
+    "group": InitialState(GROUP, check="until busy coordctl group list"),
 }

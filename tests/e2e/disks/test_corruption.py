@@ -1,5 +1,6 @@
-"""Files that were hurt are refused, refilled or harmless; a server never tells what was not written. COORDD_CUTOFFS=9 truncates
-at more lengths; more flips: `python -m tests.e2e.disks.bitflips`.
+"""Tests that a server with corrupted or truncated files never returns a wrong value.
+
+COORDD_CUTOFFS=9 truncates at more lengths, and `python -m tests.e2e.disks.bitflips` flips more bits.
 """
 
 import os
@@ -12,16 +13,16 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.query import KvPair, KvPairs
-from tests.e2e.disks import injuries
-from tests.e2e.disks.bitflips import KINDS, SETTINGS, UNCHECKED, Campaign, NothingToHurtError, snapshot_patient
+from tests.e2e.cluster import seeded_rng
+from tests.e2e.disks import corruption
+from tests.e2e.disks.bitflips import KINDS, SETTINGS, UNCHECKED, Campaign, NoBytesInUseError, snapshot_harness
+from tests.e2e.disks.corruption import KNOWN, Corruption, CorruptionHarness, Verdict, are_older, value_of
 from tests.e2e.disks.flips import allocated, choose, flip
-from tests.e2e.disks.injuries import KNOWN, Injury, Patient, Verdict, are_older, value_of
-from tests.e2e.disks.test_damage import flip as damage
-from tests.e2e.disks.test_damage import into_file
+from tests.e2e.state_files import checkpoint, corrupt
 from tests.unit.storage.support import copy_of, filled
 
 CUTOFFS = int(os.environ.get("COORDD_CUTOFFS", "1"))
-"""Lengths of chance, beside nothing and all but one byte."""
+"""The number of random lengths, in addition to zero and all but one byte."""
 FLIPS = {
     "raft.db": 2,
     "raft.db-wal": 2,
@@ -34,76 +35,74 @@ FLIPS = {
 }
 IN_SNAPSHOTS = 2
 REFUSING = (
-    "import coordd.server.requests.reads as reads; go = reads.Reads._go; reads.Reads._go = lambda self, asked, now: "
-    "reads.error_body(reads.BusyError('planted')) "
-    "if asked.read.consistency == '{}' else go(self, asked, now)"
+    "from coordd.errors import BusyError; from coordd.server.rpc.replies import error_body; "
+    "import coordd.server.requests.reads as reads; go = reads.Reads._dispatch; reads.Reads._dispatch = lambda self, request, now: "
+    "error_body(BusyError('planted')) "
+    "if request.read.consistency == '{}' else go(self, request, now)"
 )
-"""For the victim's process: all reads of one consistency are refused."""
+"""Makes the victim refuse all reads of one consistency level."""
 
-pytestmark = [pytest.mark.xdist_group("injuries")]
+pytestmark = [pytest.mark.xdist_group("corruption")]
 
 
 @pytest.fixture(scope="module")
 def rng() -> random.Random:
-    seed = random.SystemRandom().getrandbits(32)
-    print(f"seed {seed}")
-    return random.Random(seed)
+    return seeded_rng()
 
 
 @pytest.fixture(scope="module")
-def patient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Patient]:
-    with Patient.bootstrapped(tmp_path_factory.mktemp("injuries") / "cluster", SETTINGS) as patient:
-        patient.keep()
-        yield patient
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CorruptionHarness]:
+    with CorruptionHarness.bootstrapped(tmp_path_factory.mktemp("corruption") / "cluster", SETTINGS) as harness:
+        harness.save_files()
+        yield harness
 
 
 @pytest.mark.timeout(600)
-def test_bit_flips_never_cause_a_wrong_answer(patient: Patient, rng: random.Random) -> None:
-    campaign = Campaign(patient, rng)
+def test_bit_flips_never_cause_a_wrong_answer(harness: CorruptionHarness, rng: random.Random) -> None:
+    campaign = Campaign(harness, rng)
     for kind, count in FLIPS.items():
         campaign.flip(kind, count)
-    assert not patient.contagion()
+    assert not harness.check_peers()
     print(campaign.table())
     assert campaign.errors == 0
 
 
 @pytest.mark.timeout(600)
 def test_bit_flips_in_a_snapshot_never_cause_a_wrong_answer(rng: random.Random, tmp_path: Path) -> None:
-    with snapshot_patient(tmp_path / "snapshots", rng) as patient:
-        campaign = Campaign(patient, rng)
+    with snapshot_harness(tmp_path / "snapshots", rng) as harness:
+        campaign = Campaign(harness, rng)
         campaign.flip_snapshots(IN_SNAPSHOTS)
-        assert not patient.contagion()
+        assert not harness.check_peers()
     print(campaign.table())
     assert campaign.errors == 0
 
 
-def test_bit_flip_is_detected_where_nothing_is_checksummed(tmp_path: Path) -> None:
-    """The digest of the state's rows is planted off: what the disk made of them is served."""
+def test_checker_detects_a_bit_flip_when_checksums_are_disabled(tmp_path: Path) -> None:
 
     def flip_a_value(directory: Path) -> str:
-        """In the file itself, once nothing in the write-ahead log hides it."""
+        """Checkpoint first, so that no WAL frame hides the corrupted value."""
         [path] = directory.glob(KINDS["state"])
-        into_file(path)
-        damage(path, value_of("new", 5))
+        checkpoint(path)
+        corrupt(path, value_of("new", 5))
         return path.name
 
-    with Patient.bootstrapped(tmp_path / "cluster", SETTINGS, [UNCHECKED]) as patient:
-        patient.keep()
-        assert patient.hurt_stopped(flip_a_value).outcome == "wrong"
+    with CorruptionHarness.bootstrapped(tmp_path / "cluster", SETTINGS, [UNCHECKED]) as harness:
+        harness.save_files()
+        assert harness.corrupt_stopped(flip_a_value).outcome == "wrong"
 
 
 @pytest.mark.parametrize("consistency", ["stale", "default"])
-def test_a_server_that_answers_for_no_key_is_not_harmless(
-    patient: Patient, monkeypatch: pytest.MonkeyPatch, consistency: str
+def test_checker_reports_a_server_that_refuses_all_reads(
+    harness: CorruptionHarness, monkeypatch: pytest.MonkeyPatch, consistency: str
 ) -> None:
-    monkeypatch.setattr(injuries, "_PATIENCE", 3.0)
-    monkeypatch.setattr(patient, "_preload", [REFUSING.format(consistency)])
-    verdict = patient.hurt_stopped(lambda _: "unhurt")
+    monkeypatch.setattr(corruption, "_RETRY_S", 3.0)
+    monkeypatch.setattr(harness, "_preload", [REFUSING.format(consistency)])
+    verdict = harness.corrupt_stopped(lambda _: "intact")
     assert verdict.outcome == "refused"
     assert f"151 of 151 {consistency} reads" in verdict.detail
 
 
-def test_only_values_that_a_key_has_had_are_older_ones() -> None:
+def test_are_older_accepts_only_earlier_values() -> None:
     def pairs(*values: bytes) -> KvPairs:
         return KvPairs(
             tuple(KvPair(f"{KNOWN}{number:04}", value, 0, 1, 1, 0, 1) for number, value in enumerate(values))
@@ -115,29 +114,29 @@ def test_only_values_that_a_key_has_had_are_older_ones() -> None:
     assert not are_older(pairs(value_of("old", 0), value_of("new", 2)), known)
 
 
-def test_a_trial_in_which_nothing_was_flipped_is_none(
-    patient: Patient, rng: random.Random, monkeypatch: pytest.MonkeyPatch
+def test_trial_without_a_flip_is_not_counted(
+    harness: CorruptionHarness, rng: random.Random, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attempts = iter([False, True])
 
-    def hurt(_: Injury) -> Verdict:
+    def corrupt_stopped(_: Corruption) -> Verdict:
         if next(attempts):
             return Verdict("harmless", "")
-        raise NothingToHurtError
+        raise NoBytesInUseError
 
-    monkeypatch.setattr(patient, "hurt_stopped", hurt)
-    monkeypatch.setattr(patient, "outdated", patient.outdated)
-    campaign = Campaign(patient, rng)
+    monkeypatch.setattr(harness, "corrupt_stopped", corrupt_stopped)
+    monkeypatch.setattr(harness, "outdated", harness.outdated)
+    campaign = Campaign(harness, rng)
     campaign.flip_snapshots(1)
     assert campaign.counts == {"snapshot": {"harmless": 1}}
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_truncated_file(patient: Patient, rng: random.Random, kind: str) -> None:
-    campaign = Campaign(patient, rng)
+def test_truncated_file_never_causes_a_wrong_answer(harness: CorruptionHarness, rng: random.Random, kind: str) -> None:
+    campaign = Campaign(harness, rng)
     for length in (0, -1, *[None] * CUTOFFS):
 
-        def cut(directory: Path, length: int | None = length) -> str:
+        def truncate(directory: Path, length: int | None = length) -> str:
             [path] = directory.glob(KINDS[kind])
             size = path.stat().st_size
             if not size:
@@ -146,16 +145,16 @@ def test_truncated_file(patient: Patient, rng: random.Random, kind: str) -> None
             os.truncate(path, left)
             return f"{path.name} cut to {left} of {size} bytes"
 
-        campaign.note(kind, "cut", patient.hurt_stopped(cut))
-    assert not patient.contagion()
+        campaign.record(kind, "cut", harness.corrupt_stopped(truncate))
+    assert not harness.check_peers()
     assert campaign.errors == 0
 
 
-# --- which bits are flipped -------------------------------------------------------------------------------------------
+# --- choice of bits ---
 
 
 def test_only_bytes_in_use_are_flipped(tmp_path: Path) -> None:
-    """Every cell of every row lies in them; free pages and gaps do not."""
+    """The ranges include every cell of every row, but no free pages or gaps."""
     path = tmp_path / "some.db"
     with closing(sqlite3.connect(path)) as database:
         database.execute("CREATE TABLE kept (id INTEGER PRIMARY KEY, text TEXT)")
@@ -170,11 +169,11 @@ def test_only_bytes_in_use_are_flipped(tmp_path: Path) -> None:
     used = b"".join(content[start:end] for start, end in allocated(path))
     assert all(used.count(f"<{n:04}>".encode()) == 30 for n in range(200) if n % 3)
     assert b"gone" not in used
-    assert used.count(b"long") > 4900  # those that lie across two overflow pages are cut in two
+    assert used.count(b"long") > 4900  # some are split between two overflow pages
     assert len(used) < 0.8 * len(content)
 
 
-def test_a_page_that_the_write_ahead_log_replaces_is_not_in_use(tmp_path: Path) -> None:
+def test_page_superseded_by_the_wal_is_not_in_use(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 50, size=600)
     killed = copy_of(tmp_path / "data")
     store.close()

@@ -1,0 +1,27 @@
+"""Configures servers to bootstrap from a shared secret, and reads the outcome from their logs."""
+
+from coordd.transport.security import ClusterSecret
+from tests.e2e.cluster import ServerCluster
+from tests.support.ports import own_ports
+
+
+def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], ClusterSecret]:
+    """Give all servers the same settings apart from their addresses, and return the `join` list and the secret."""
+    ports = own_ports(len(cluster.servers))
+    names = [f"{server.name}=127.0.0.1:{port}" for server, port in zip(cluster.servers, ports, strict=True)]
+    secret, text = cluster.directory / "secret", ClusterSecret.generate()
+    secret.write_text(text)
+    for server, port in zip(cluster.servers, ports, strict=True):
+        own = {"secret_file": secret, "expect": expect, "join": names, "meeting_address": f"127.0.0.1:{port}"}
+        server.configure("test", own | cluster.settings)
+    return names, ClusterSecret(text)
+
+
+def bootstrapped_ids(cluster: ServerCluster) -> set[str]:
+    """Return the ids of all clusters that the servers have bootstrapped."""
+    lines = [line for server in cluster.servers for line in server.log.splitlines() if "event=founded" in line]
+    return {word for line in lines for word in line.split() if word.startswith("cluster=")}
+
+
+def all_know_a_leader(cluster: ServerCluster) -> bool:
+    return all("event=leader" in server.log or "leader=s" in server.log for server in cluster.servers)
