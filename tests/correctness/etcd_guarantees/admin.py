@@ -1,5 +1,4 @@
-"""What a run does through coordd's own protocol: writes that bypass the agents, permission changes,
-restores, and counting the reads that the agents' replicas have answered."""
+"""Operations in coordd's own protocol: direct writes, permission changes, restores and the agents' replica metrics."""
 
 import asyncio
 import hashlib
@@ -16,14 +15,14 @@ from coordd.messages.archive import ArchiveInfo
 from coordd.messages.client import Info, InfoRequest, Written
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.messages.keyspace import GetHistory, HistoryInfo, KvChange, KvOutcome, Put, SetHistory
+from tests.support.waiting import TIMEOUT_S
 
 ADMIN_TOKEN, READER_TOKEN = "admin-secret", "reader-secret"
-_TIMEOUT_S = 60.0
 
 
 class Admin:
     def __init__(self, servers: Sequence[str], agent_sockets: Sequence[str]) -> None:
-        self._client = AsyncClient(servers, token=ADMIN_TOKEN, timeout=_TIMEOUT_S)
+        self._client = AsyncClient(servers, token=ADMIN_TOKEN, timeout=TIMEOUT_S)
         self._agents = [AsyncClient(agent=path, token=ADMIN_TOKEN, timeout=1) for path in agent_sockets]
         self._replica_reads = [0] * len(self._agents)
         self._archive: tuple[ArchiveInfo, list[bytes]] | None = None

@@ -35,8 +35,10 @@ def lease_ends(history: History, log: ChangeLog) -> dict[int, int]:
 
 
 def valid_until(lease: Lease, timeline: Timeline | None = None) -> float:
-    """Return the time before which a lease must not end. Acknowledged renewals count, and with a
-    timeline also those that were sent in time."""
+    """Return the time before which a lease must not end.
+
+    Acknowledged renewals count. With a timeline, so do renewals that were sent in time.
+    """
     until = lease.requested_at + lease.ttl
     for renewal in sorted(lease.renewals, key=attrgetter("start")):
         is_lost = renewal.ttl is None and renewal.end is not None

@@ -48,7 +48,7 @@ class Sizes(NamedTuple):
     keys_per_lease: int
     visitors: int = 3
     contenders: int = 3
-    """For the lock, and as many for the election."""
+    """The number of clients for the lock, and also for the election."""
     probe_pause_s: float = 0.05
 
 
@@ -175,7 +175,7 @@ class LeaseClients:
             await self._client.call(endpoint, "etcdserverpb.Lease/LeaseRevoke", wire.LeaseRevokeRequest(ID=lease.id))
 
     async def _hold(self) -> None:
-        """Take the held leases, and replace those that a fault has cost."""
+        """Grant the held leases, and replace any that expired during a fault."""
         random, holder, sizes = self._random("holder"), self._holder, self._sizes
         while not self._stopping.is_set():
             if missing := min(sizes.held_leases - len(holder.leases), _CONCURRENT_GRANTS):

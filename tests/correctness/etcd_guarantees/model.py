@@ -50,8 +50,11 @@ class ChangeLog:
         return state
 
     def state_before(self, revision: int) -> State:
-        """Return the state on which the write of a revision runs. Leases that expire in the same
-        revision are gone by then, so that the write's ranges equal a read at its revision."""
+        """Return the state on which the write of a revision runs.
+
+        Leases that expire in the same revision are gone by then, so that the write's ranges equal a read at its
+        revision.
+        """
         state = dict(self.state_at(revision - 1))
         for event in filter(ended_lease, self.events.get(revision, ())):
             del state[event.key]

@@ -25,8 +25,8 @@ from tests.correctness.sim.agents.grpc import GrpcError
 from tests.correctness.sim.agents.host import Host
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.simulation import FAILOVER_S
-from tests.correctness.sim.parallel import in_children
-from tests.correctness.sim.randomness import Chance
+from tests.correctness.sim.parallel import map_forked
+from tests.correctness.sim.randomness import SeededRandom, parse_seeds
 
 COMMAND = "python -m tests.correctness.etcd_guarantees.simulated"
 HEALTHY_S, FAULTS_S = 8.0, 10.0
@@ -108,7 +108,7 @@ def run(seed: int, *, faults: bool = True) -> dict[str, list[str]]:
 
 
 async def _run(seed: int, history: History, *, faults: bool) -> None:
-    rng = Chance(f"leases/{seed}")
+    rng = SeededRandom(f"leases/{seed}")
     async with Cluster(3 if faults else 1, seed=seed) as cluster:
         await cluster.enable_acls()
         await cluster.put_token(_TOKEN, _RULES)
@@ -133,12 +133,11 @@ async def _run(seed: int, history: History, *, faults: bool) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
-    parser.add_argument("--seeds", default="1..10", help="A..B, or one seed")
-    parser.add_argument("--jobs", type=int, default=1, help="runs at once (default 1)")
+    parser.add_argument("--seeds", type=parse_seeds, default="1..10", help="A..B, or one seed")
+    parser.add_argument("--jobs", type=int, default=1, help="parallel runs (default 1)")
     options = parser.parse_args()
-    first, _, last = options.seeds.partition("..")
-    seeds, failed = range(int(first), int(last or first) + 1), 0
-    for seed, result in in_children(run, seeds, options.jobs):
+    seeds, failed = options.seeds, 0
+    for seed, result in map_forked(run, seeds, options.jobs):
         failures = {"run": ["raised an exception"]} if result is None else result
         for name, messages in failures.items():
             print(f"seed {seed} FAILED {name} ({len(messages)}): {messages[0]}", flush=True)

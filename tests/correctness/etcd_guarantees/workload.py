@@ -67,8 +67,11 @@ class Workload:
         """The revision that all watches must reach before they stop."""
 
     async def run(self, seconds: float) -> None:
-        """Run for `seconds`, or longer until there was enough activity. Raises: an ExceptionGroup
-        with StalledError or ProcessError."""
+        """Run for `seconds`, or longer until there was enough activity.
+
+        Raises:
+            ExceptionGroup: with StalledError or ProcessError.
+        """
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
@@ -323,9 +326,11 @@ class Workload:
                 await inject(self._target, kind, random)
 
     async def _restore(self, target: Coordd) -> None:
-        """Restore an archive without keys while reads and watches continue. The history records that
-        as a deletion of all keys and a compaction. Writes pause, because a restore discards the
-        events that the change log has not received yet."""
+        """Restore an archive without keys while reads and watches continue.
+
+        The history records that as a deletion of all keys and a compaction. Writes pause, because a restore discards
+        the events that the change log has not received yet.
+        """
         self._writes_allowed.clear()
         while self._writes_in_flight:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -347,8 +352,10 @@ class Workload:
         self._writes_allowed.set()
 
     async def _lag_replicas(self) -> None:
-        """Provoke stale reads: pause a follower and an agent, write past them, and resume them while
-        reads wait. Large values make catching up take several round trips."""
+        """Provoke stale reads: pause a follower and an agent, write without them, and resume them while reads wait.
+
+        Large values make catching up take several round trips.
+        """
         target, execute = self._target, self._client.execute
         leader = await find_leader(target)
         followers = [server for server in target.servers if server is not leader]

@@ -1,6 +1,6 @@
 """Mutation tests: remove each rule of docs/dev/rules.md from the code, and check that a test fails.
 
-Each line of `removals.tsv` has the rule's number, the function, the source fragment to replace, its
+Each line of `mutations.tsv` has the rule's number, the function, the source fragment to replace, its
 replacement, and the tests that must then fail. `sim/mutation.py` applies it in memory.
 `python -m tests.correctness.mutation [NUMBER…]` reports surviving mutants. The bugs that the
 simulator must find are in `sim/bugs.tsv`.
@@ -18,7 +18,7 @@ class Removal(NamedTuple):
     rule: int
     edits: tuple[Edit, ...]
     tests: tuple[str, ...]
-    """Node ids below `tests/`. Each of them must fail; of a test with parameters, one case."""
+    """Node IDs below `tests/`. Each test must fail, a parametrized one in at least one case."""
 
 
 REMOVALS = tuple(

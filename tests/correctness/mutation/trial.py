@@ -1,4 +1,4 @@
-"""Does a test notice that something was taken out of the product?"""
+"""Runs one test against one mutation."""
 
 import contextlib
 import gc
@@ -14,26 +14,14 @@ from tests.correctness.sim.mutation import Edit, planted
 from tests.support.runner.examples import take_examples
 from tests.support.runner.installed_copy import find_difference
 
-__all__ = ["load", "notices"]
+__all__ = ["is_detected_by", "preload"]
 
-OPTIONS = [
-    "-x",
-    "-q",
-    "--assert=plain",
-    "--tb=no",
-    "-p",
-    "no:cacheprovider",
-    "-p",
-    "no:xdist",
-    "-p",
-    "no:hypothesispytest",
-    "-p",
-    "no:left-behind",
-]
+_DISABLED_PLUGINS = ("cacheprovider", "xdist", "hypothesispytest", "left-behind")
+OPTIONS = ["-x", "-q", "--assert=plain", "--tb=no", *(f"-pno:{plugin}" for plugin in _DISABLED_PLUGINS)]
 
 
 class _Count:
-    """A pytest plugin."""
+    """A pytest plugin that counts results."""
 
     def __init__(self) -> None:
         self.passed = 0
@@ -44,28 +32,30 @@ class _Count:
         self.passed += report.passed and report.when == "call"
 
 
-def load(tests: Iterable[str]) -> None:
-    """Do what every child would spend more time on than on its test: import the tests with what they test, and pytest's
-    plugins, and compare what is installed with the source."""
-    take_examples(300)  # a random test ends with the first that fails
+def preload(tests: Iterable[str]) -> None:
+    """Do the slow setup once, before forking: import the tests and pytest's plugins, and check the installation."""
+    take_examples(300)  # a property test stops at its first failure
     find_difference()
     for plugin in importlib.metadata.entry_points(group="pytest11"):
-        plugin.load()
+        plugin.preload()
     for path in sorted({test.partition(".py::")[0] for test in tests}):
         importlib.import_module(f"tests.{path.replace('/', '.')}")
     gc.freeze()
 
 
-def notices(edits: Sequence[Edit], test: str) -> bool:
-    """Whether the test, a node id below `tests/`, fails with these edits. To be asked in a child process of its own
-    (`sim/children.py`): a test that fails may leave much behind.
+def is_detected_by(edits: Sequence[Edit], test: str) -> bool:
+    """Return whether a test, given as a node ID below `tests/`, fails with these edits.
 
-    Raises: LookupError if an edit does not fit any more, RuntimeError if there was no such test to run.
+    Call this in a child process, because a failing test may leave threads and files behind.
+
+    Raises:
+        LookupError: if an edit no longer matches the source.
+        RuntimeError: if the test did not run.
     """
     count = _Count()
     silence = os.open(os.devnull, os.O_WRONLY)
-    loud = os.dup(1), os.dup(2)
-    # A folder of its own: pytest's runs at the same time disturb each other while they choose the next free number.
+    saved = os.dup(1), os.dup(2)
+    # Parallel pytest runs would race for the next numbered temporary directory.
     with planted(*edits), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         os.dup2(silence, 1)
         os.dup2(silence, 2)
@@ -73,8 +63,8 @@ def notices(edits: Sequence[Edit], test: str) -> bool:
             with contextlib.suppress(SystemExit):
                 pytest.main([*OPTIONS, f"--basetemp={directory}/tests", f"tests/{test}"], [count])
         finally:
-            os.dup2(loud[0], 1)
-            os.dup2(loud[1], 2)
+            os.dup2(saved[0], 1)
+            os.dup2(saved[1], 2)
     if not count.passed and not count.failed:
         raise RuntimeError(f"tests/{test} was not run")
     return count.failed > 0

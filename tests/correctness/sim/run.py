@@ -1,10 +1,7 @@
 """Run one seed of the simulator, and report the outcome."""
 
-import contextlib
-import gc
 import time
 import traceback
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TextIO
 from unittest import mock
@@ -12,11 +9,12 @@ from unittest import mock
 from coordd.server.leader import auto_join
 from tests.correctness.sim.checkers.violation import Violation
 from tests.correctness.sim.disk_wipes import SILENT_SECONDS
+from tests.correctness.sim.gc_pause import gc_disabled
 from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.world import Simulation, memory_directory
 
-__all__ = ["Outcome", "gc_disabled", "replay_line", "run"]
+__all__ = ["Outcome", "replay_line", "run"]
 
 
 @dataclass
@@ -55,16 +53,6 @@ def run(options: Options, trace_file: TextIO | None = None, simulation_class: ty
             report += "\n".join(sim.env.trace.newest())
     summary = Summary(sim.env.counts, 1, sim.env.schedule.now, time.process_time() - started)
     return Outcome(options, summary, failure, report)
-
-
-@contextlib.contextmanager
-def gc_disabled() -> Iterator[None]:
-    """Disable the garbage collector, because a run creates few cycles and collecting them is slow."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
 
 
 def replay_line(options: Options) -> str:

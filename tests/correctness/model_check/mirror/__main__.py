@@ -1,17 +1,17 @@
-"""Search every order of events while two clusters copy a prefix from each other:
+"""Search every order of events while two clusters mirror a prefix from each other:
 
-    python -m tests.correctness.model_check.mirror                        every scope, with one more write than the tests have
-    python -m tests.correctness.model_check.mirror restore --seconds 600  this one, for ten minutes at most
+    python -m tests.correctness.model_check.mirror                          all scopes, with one extra write
+    python -m tests.correctness.model_check.mirror restore --seconds 600    one scope, for up to ten minutes
 
-The command ends with 1 if it finds a violation, and prints the events that lead there.
+The command exits with 1 if it finds a violation, and prints the events that lead there.
 """
 
 import argparse
 import sys
 
-from tests.correctness.model_check.mirror.moving import MOVES, MovingWorld
-from tests.correctness.model_check.mirror.search import search
-from tests.correctness.model_check.mirror.world import SCOPES, World
+from tests.correctness.model_check.mirror.model import SCOPES, MirrorModel
+from tests.correctness.model_check.mirror.move_model import MOVES, MoveModel
+from tests.correctness.model_check.search import search
 
 
 def main() -> int:
@@ -20,8 +20,8 @@ def main() -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("scopes", nargs="*", metavar="SCOPE", help=f"of {', '.join(map(repr, [*SCOPES, *MOVES]))}")
-    parser.add_argument("--seconds", type=float, default=300, help="of the processor, for each scope (300)")
+    parser.add_argument("scopes", nargs="*", metavar="SCOPE", help=f"any of {', '.join(map(repr, [*SCOPES, *MOVES]))}")
+    parser.add_argument("--seconds", type=float, default=300, help="CPU time for each scope (300)")
     options = parser.parse_args()
     if unknown := set(options.scopes) - SCOPES.keys() - MOVES.keys():
         parser.error(f"no such scope: {', '.join(sorted(unknown))}")
@@ -29,8 +29,8 @@ def main() -> int:
     for name in options.scopes or [*SCOPES, *MOVES]:
         budgets, own = SCOPES.get(name) or (MOVES[name], False)
         budgets = budgets | {"write": budgets["write"] + 1}
-        world = World(budgets, own) if name in SCOPES else MovingWorld(budgets)
-        result = search(world, options.seconds)
+        model = MirrorModel(budgets, own) if name in SCOPES else MoveModel(budgets)
+        result = search(model, options.seconds)
         print(name, "-", result, flush=True)
         violated |= bool(result.violation)
     return int(violated)

@@ -1,96 +1,95 @@
-"""No order of events loses or invents a change of a copied prefix, and the search finds planted faults."""
+"""Checks that no order of events loses or invents a change of a mirrored prefix, and that planted bugs are found."""
 
 import pytest
 
 from coordd.state.datacenters import mirror_rules
-from tests.correctness.model_check.mirror.moving import MOVES, MovingWorld
-from tests.correctness.model_check.mirror.search import search
-from tests.correctness.model_check.mirror.world import SCOPES, Side, Tables, World
-from tests.correctness.model_check.raft.search import Result
+from tests.correctness.model_check.mirror.model import SCOPES, MirrorModel, Side, Tables
+from tests.correctness.model_check.mirror.move_model import MOVES, MoveModel
+from tests.correctness.model_check.search import Result, search
 from tests.correctness.sim.mutation import Edit, planted
 
 SECONDS = 60.0
 
 
-def searched(scope: str) -> Result:
-    return search(MovingWorld(MOVES[scope]) if scope in MOVES else World(*SCOPES[scope]), SECONDS)
+def search_scope(scope: str) -> Result:
+    return search(MoveModel(MOVES[scope]) if scope in MOVES else MirrorModel(*SCOPES[scope]), SECONDS)
 
 
 @pytest.mark.parametrize("scope", [*SCOPES, *MOVES])
 def test_every_order_of_events(scope: str) -> None:
-    result = searched(scope)
+    result = search_scope(scope)
     assert not result.violation, str(result)
     assert result.complete, str(result)
 
 
-def test_no_answer_to_an_earlier_comparison_fits_the_next_one() -> None:
+def test_position_differs_after_each_restart_of_the_mirror() -> None:
     first, second = (mirror_rules.begun("p", "dc1", Tables(Side(index=index))) for index in (1, 2))
     assert mirror_rules.position(first) != mirror_rules.position(second)
 
 
-def test_few_keys_may_go_without_a_question(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_few_inferred_deletions_need_no_confirmation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_rules, "MAX_PARTS", 2)
-    result = searched("copies")
+    result = search_scope("copies")
     assert result.complete, str(result)
 
 
-FAULTS = {
-    "a part is applied wherever the copy has got to": (
+BUGS = {
+    "a part is applied at any position": (
         "late answers",
         Edit("coordd.state.datacenters.mirror_rules:_taken", "or part.after != position(copy)", ""),
-        "no state there was so",
+        "never had that state",
     ),
-    "the next keys are sent without the changes of the first": (
+    "a page is sent without the changes of earlier pages": (
         "copies",
         Edit("coordd.state.datacenters.mirror_rules:next_part", "(*changes, *keys)", "keys"),
-        "no state there was so",
+        "never had that state",
     ),
-    "keys that are missing there are deleted without a question": (
+    "keys that the primary lacks are deleted without confirmation": (
         "own keys",
         Edit("coordd.state.datacenters.mirror_rules:_with_page", "and not copy.agreed", "and False"),
-        "has concluded",
+        "has inferred",
     ),
-    "nothing is set aside": (
+    "conflicts are not saved": (
         "promotion",
         Edit("coordd.state.datacenters.mirror_rules:_replace", "if copy.is_only_here(written)", "if False"),
-        "has thrown away",
+        "has lost",
     ),
     "a restore on the other side goes unnoticed": (
         "restore",
         Edit("coordd.state.datacenters.mirror_rules:_taken", "if part.forked and copy.lineage", "if False"),
-        "has thrown away",
+        "has lost",
     ),
-    "numbers that are used again go unnoticed": (
+    "reused revisions go unnoticed": (
         "lost history",
         Edit("coordd.state.datacenters.mirror_rules:next_part", "or not there.has_had(after)", ""),
-        "no state there was so",
+        "never had that state",
     ),
     "a promotion keeps the epoch": (
         "two promotions",
         Edit("coordd.state.datacenters.mirror_rules:promoted", "epoch=copy.epoch + 1, ", ""),
-        "writes, but was told",
+        "writes despite",
     ),
-    "the next holder does not wait for the last keys": (
-        "there",
+    "the next owner does not wait for the last keys": (
+        "one move",
         Edit("coordd.state.datacenters.mirror_rules:take", "new.whole and not part.more", "new.whole"),
-        "lacks what was written",
+        "lacks an acknowledged write",
     ),
-    "whoever copies everything is in charge": (
-        "there",
+    "any complete mirror becomes the owner": (
+        "one move",
         Edit("coordd.state.datacenters.mirror_rules:take", "or new.holder != cluster", ""),
         "both clusters write",
     ),
-    "a claim to an earlier time counts": (
-        "and there again",
+    "a claim of an earlier epoch counts": (
+        "three moves",
         Edit("coordd.state.groups:has_taken", " and claim.epoch >= home.epoch", ""),
-        "lets go too early",
+        "gives up ownership too early",
     ),
 }
 
 
-@pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_found(name: str) -> None:
-    scope, edit, found = FAULTS[name]
+    scope, edit, violation = BUGS[name]
     with planted(edit):
-        result = searched(scope)
-    assert found in result.violation, str(result)
+        result = search_scope(scope)
+    assert violation in result.violation, str(result)

@@ -1,1 +1,11 @@
-"""Model checking of the production Raft core in a small cluster. See docs/guarantees.md."""
+"""Model checking of the production Raft core: every order of events in a small cluster, within small budgets.
+
+    scopes     the events of each search, and their budgets
+    model      states and their successors
+    history    the safety properties, beyond those of `tests/unit/raft/checks.py`
+    canonical  the canonical form by which equal servers are recognized
+    search     breadth-first search with symmetry and partial-order reduction
+    bugs       planted bugs that the search must find
+
+docs/guarantees.md has the results and their limits.
+"""

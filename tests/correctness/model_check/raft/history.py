@@ -1,4 +1,8 @@
-"""What the past forbids: the properties of Raft that concern more than one server, or more than one moment."""
+"""The safety properties that involve several servers or several moments.
+
+These are election safety, leader completeness, state machine safety, durability on a quorum, exclusive leases and
+linearizable reads.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -6,7 +10,7 @@ from typing import NamedTuple
 from coordd.raft.output import Role
 from coordd.raft.quorum import VoterSets
 from coordd.types import Index, ServerId, Term
-from tests.correctness.model_check.raft.frozen import NOW
+from tests.correctness.model_check.raft.canonical import NOW
 from tests.unit.raft.server import RaftServer
 
 __all__ = ["History", "View", "check_durable", "view_of"]
@@ -15,7 +19,7 @@ Entry = tuple[Term, bytes]
 
 
 class View(NamedTuple):
-    """What others may know of a server, and what the checks compare."""
+    """The part of a server's state that the checks compare."""
 
     id: ServerId
     boot: int
@@ -24,17 +28,17 @@ class View(NamedTuple):
     voter_sets: VoterSets
     base: Index
     log: list[Entry]
-    """The entries behind `base`."""
+    """The entries after `base`."""
     commit: Index
     reported: Index
-    """Up to here clients may have seen results."""
+    """The highest index whose result clients may have seen."""
     lease: bool
     writing: bool
     saved_term: Term
     disk_base: Index
     disk: list[Entry]
-    asked: tuple[int, ...]
-    """Reads that it has sent on to its leader."""
+    forwarded: tuple[int, ...]
+    """The reads that the server has forwarded to its leader."""
 
 
 def view_of(server: RaftServer) -> View:
@@ -55,7 +59,7 @@ def view_of(server: RaftServer) -> View:
         saved_term=disk.hard_state.term,
         disk_base=disk.base.index,
         disk=list(disk.entries),
-        asked=tuple(r.forwarded),
+        forwarded=tuple(r.forwarded),
     )
 
 
@@ -63,55 +67,57 @@ class History(NamedTuple):
     committed: tuple[tuple[Entry, Term], ...] = ()
     """Each committed entry, with the term in which it was committed."""
     leaders: tuple[tuple[Term, tuple[ServerId, int]], ...] = ()
-    """Who led each term, with the boot in which it did."""
-    shown: Index = 0
-    """Up to here clients may have seen results."""
+    """The leader of each term, with its boot number."""
+    visible: Index = 0
+    """The highest index whose result clients may have seen."""
     reads: tuple[tuple[int, ServerId, Index], ...] = ()
-    """Reads without an answer: number, who was asked, and what clients may have seen before."""
+    """The pending reads: their number, their server, and `visible` when they began."""
 
     def after(self, view: View) -> "History":
-        """Add what a server shows. Raises: AssertionError if that contradicts the history."""
+        """Return the history extended by a server's state, or raise AssertionError if the state contradicts it."""
         committed, leaders = self.committed, self.leaders
         for at in range(view.base, view.commit):
             if at == len(committed):
                 committed += ((view.log[at - view.base], view.term),)
             same = committed[at][0] == view.log[at - view.base]
-            assert same, f"{view.id} has another entry {at + 1} committed than was before"
+            assert same, f"{view.id} has committed a different entry {at + 1}"
         if view.role is Role.LEADER:
             for at, (entry, term) in enumerate(committed):
                 has = at < view.base or term >= view.term or entry in view.log[at - view.base :][:1]
                 assert has, f"{view.id} leads term {view.term} without entry {at + 1}, committed in term {term}"
             leaders = tuple(sorted({*leaders, (view.term, (view.id, view.boot))}))
             assert len(dict(leaders)) == len(leaders), f"two leaders in one term: {leaders}"
-        shown = max(self.shown, view.reported)
+        visible = max(self.visible, view.reported)
         if view.lease:
-            newest = leaders[-1][0] == view.term and view.commit >= shown
-            assert newest, f"{view.id} has a lease in term {view.term}, but {leaders[-1]} led and {shown} were shown"
-        return History(committed, leaders, shown, self.reads)
+            newest = leaders[-1][0] == view.term and view.commit >= visible
+            assert newest, f"{view.id} has a lease in term {view.term}, but {leaders[-1]} led and clients saw {visible}"
+        return History(committed, leaders, visible, self.reads)
 
     def offers(self, index: Index, view: View) -> bool:
-        """Return whether some server may have a state up to `index` that fits the log of this one."""
-        return index <= self.shown and self.committed[index - 1][0] in view.disk[index - view.disk_base - 1 :][:1]
+        """Return whether some server may have a state at `index` that matches this server's log."""
+        return index <= self.visible and self.committed[index - 1][0] in view.disk[index - view.disk_base - 1 :][:1]
 
-    def asked(self, server: ServerId, number: int) -> "History":
-        return self._replace(reads=(*self.reads, (number, server, self.shown)))
+    def read_started(self, server: ServerId, number: int) -> "History":
+        return self._replace(reads=(*self.reads, (number, server, self.visible)))
 
-    def answered(self, answers: Mapping[int, Index | None]) -> "History":
-        """End reads. Raises: AssertionError if one misses what clients had seen before it began."""
-        for number, server, shown in self.reads:
-            index = answers.get(number)
-            assert index is None or index >= shown, f"{server} reads at {index}, {shown} had been shown before"
-        return self._replace(reads=tuple(read for read in self.reads if read[0] not in answers))
+    def reads_answered(self, indexes: Mapping[int, Index | None]) -> "History":
+        """Remove answered reads. Raise AssertionError if one misses what clients had seen before it began."""
+        for number, server, visible in self.reads:
+            index = indexes.get(number)
+            assert index is None or index >= visible, f"{server} reads at {index}, but clients had seen {visible}"
+        return self._replace(reads=tuple(read for read in self.reads if read[0] not in indexes))
 
 
 def check_durable(view: View, servers: Iterable[View]) -> None:
     """Check that a majority has the last committed entry of `view` on disk."""
     for voters in view.voter_sets:
         entry = view.log[view.commit - view.base - 1]
-        have = [
-            one.id
-            for one in servers
-            if one.id in voters
-            and (view.commit <= one.disk_base or entry in one.disk[view.commit - one.disk_base - 1 :][:1])
+        holders = [
+            server.id
+            for server in servers
+            if server.id in voters
+            and (view.commit <= server.disk_base or entry in server.disk[view.commit - server.disk_base - 1 :][:1])
         ]
-        assert 2 * len(have) > len(voters), f"{view.id} has {view.commit} committed, which only {have} have on disk"
+        assert 2 * len(holders) > len(voters), (
+            f"{view.id} has {view.commit} committed, which only {holders} have on disk"
+        )

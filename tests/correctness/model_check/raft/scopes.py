@@ -1,7 +1,6 @@
-"""What may happen in a search, and how often.
+"""The scopes of the search. Each names a few kinds of events, and gives each kind a budget.
 
-A scope names a few kinds of events and gives each a budget. The messages between the servers cost
-nothing: they may arrive late, repeatedly, in any order or never.
+Messages need no budget: they may arrive late, repeatedly, in any order or never.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,7 +24,7 @@ from tests.unit.raft.cluster import RaftCluster, member, sid
 __all__ = ["ACTIONS", "SCOPES", "WAIT", "Action", "Scope"]
 
 Action = tuple[object, ...]
-"""The name of a method of `RaftCluster`, and its arguments behind the server's name."""
+"""The name of a method of `RaftCluster`, and its arguments after the server's name."""
 
 WAIT = 0.1
 """Seconds that pass in one `wait`."""
@@ -38,7 +37,7 @@ def _remove(names: str) -> Action:
 ACTIONS: dict[str, list[Action]] = {
     "add": [("step", events.ChangeRequested(events.AddServer(member("d", promote=True)), force=True))],
     "compact": [("compact", 2)],
-    "forget": [("forget", 1)],
+    "forget": [("lose_entries", 1)],
     "lose_state": [("step", events.StateLost())],
     "leader_gone": [("step", events.Ticked(leader_gone=True))],
     "persist": [("persist", 1)],
@@ -52,7 +51,7 @@ ACTIONS: dict[str, list[Action]] = {
     "transfer": [("step", events.TransferRequested(sid("b")))],
     "wait": [("advance", WAIT)],
 }
-"""The events of each kind. `tick`: a timer rings, of an election or of a leader's heartbeat."""
+"""The events of each kind. `tick`: an election timer or a leader's heartbeat timer fires."""
 
 
 def _elect(cluster: RaftCluster) -> None:
@@ -64,9 +63,8 @@ def _join(cluster: RaftCluster) -> None:
     cluster.add("d", empty=True)
 
 
-def _stand_by(cluster: RaftCluster) -> None:
-    """Server d may take the place of a voter. The leader has a lease, but b has missed its heartbeats, so
-    its election timer rings."""
+def _add_standby(cluster: RaftCluster) -> None:
+    """Add d as a standby. The leader has a lease, but b has missed its heartbeats, so b's election timer is due."""
     _join(cluster)
     standby = msgspec.structs.replace(member("d", voter=False), standby=True)
     cluster.step("a", events.ChangeRequested(events.AddServer(standby)))
@@ -79,8 +77,8 @@ def _stand_by(cluster: RaftCluster) -> None:
     cluster.heal()
 
 
-def _half_known(cluster: RaftCluster) -> None:
-    """Server b has the last entry, c has not, and only a knows that it is committed."""
+def _unannounced_commit(cluster: RaftCluster) -> None:
+    """Commit an entry on a and b, so that c lacks it and only a knows that it is committed."""
     cluster.elect("a")
     cluster.isolate("c")
     cluster.propose("a", "x")
@@ -92,8 +90,8 @@ def _half_known(cluster: RaftCluster) -> None:
     cluster.heal()
 
 
-def _rival_entries(cluster: RaftCluster) -> None:
-    """The last entries of a and b are of different terms, and c has neither (figure 8 of the Raft paper)."""
+def _conflicting_entries(cluster: RaftCluster) -> None:
+    """Give a and b last entries of different terms, of which c has neither (figure 8 of the Raft paper)."""
     cluster.elect("a")
     cluster.propose("a", "x")
     cluster.persist("a")
@@ -114,7 +112,7 @@ def _rival_entries(cluster: RaftCluster) -> None:
 
 
 def _one_behind(cluster: RaftCluster) -> None:
-    """Server c lacks a committed entry."""
+    """Commit an entry that c lacks."""
     cluster.elect("a")
     cluster.isolate("c")
     cluster.propose("a", "x")
@@ -129,7 +127,7 @@ class Scope(NamedTuple):
     short: Mapping[str, int]
     """The budgets in the ordinary tests: how often each kind of event may happen.
 
-    With a budget for `wait`, timers ring when they are due. Without one they may ring at any time.
+    With a budget for `wait`, timers fire when they are due. Without one they may fire at any time.
     """
     long: Mapping[str, int]
     """The budgets of `python -m tests.correctness.model_check.raft`, where each can be changed."""
@@ -140,16 +138,16 @@ class Scope(NamedTuple):
     """Whether a write may become durable at any later time. Otherwise it is durable at once."""
     late_pre_votes: bool = False
     """Whether answers to pre-votes may be late. Otherwise they arrive at once."""
-    alike: str = ""
-    """Servers that begin alike. A state in which two of them have changed places is not looked at again."""
+    symmetric: str = ""
+    """Interchangeable servers. States that differ only by a permutation of them are visited once."""
     voters: str = "abc"
     joining: str = ""
-    """A server that is no member yet, or no voter. `begin` adds it."""
+    """A server that `begin` creates, and that is not a voter yet."""
     clocks: Mapping[str, float] = {}
     """How many seconds pass on a server's clock in one second, if not one."""
     priorities: Mapping[str, int] = {}
     append_entries: int = 1024
-    """The most entries in one append."""
+    """The maximum number of entries in one append."""
 
     @property
     def servers(self) -> str:
@@ -157,6 +155,7 @@ class Scope(NamedTuple):
 
 
 SCOPES = {
+    # Elections only.
     "votes": Scope(
         {"tick": 1, "restart": 1},
         {"tick": 2, "restart": 1},
@@ -164,55 +163,65 @@ SCOPES = {
         lost=(*HEARTBEATS, AppendEntries),
         late_writes=True,
         late_pre_votes=True,
-        alike="abc",
+        symmetric="abc",
     ),
-    "log": Scope({"tick": 1, "propose": 1}, {"tick": 2, "propose": 1}, lost=HEARTBEATS, alike="bc"),
+    # Entries, commits and new leaders.
+    "log": Scope({"tick": 1, "propose": 1}, {"tick": 2, "propose": 1}, lost=HEARTBEATS, symmetric="bc"),
+    # The same, with writes that become durable late.
     "disk": Scope(
         {"tick": 1, "propose": 0, "restart": 0},
         {"tick": 1, "propose": 1, "restart": 1},
         lost=HEARTBEATS,
         late_writes=True,
-        alike="bc",
+        symmetric="bc",
     ),
-    "pieces": Scope({"tick": 1}, {"tick": 2}, _rival_entries, HEARTBEATS, append_entries=1),
-    "reads": Scope({"tick": 1, "propose": 0, "read": 1}, {"tick": 1, "propose": 1, "read": 1}, alike="bc"),
+    # Entries of earlier terms, sent one by one.
+    "figure8": Scope({"tick": 1}, {"tick": 2}, _conflicting_entries, HEARTBEATS, append_entries=1),
+    # ReadIndex at any server.
+    "reads": Scope({"tick": 1, "propose": 0, "read": 1}, {"tick": 1, "propose": 1, "read": 1}, symmetric="bc"),
+    # Lease reads while time passes.
     "lease": Scope(
         {"wait": 2, "tick": 1, "leader_gone": 0, "restart": 1},
         {"wait": 3, "tick": 1, "leader_gone": 1, "restart": 1},
-        alike="bc",
+        symmetric="bc",
     ),
+    # Leadership transfer.
     "transfer": Scope({"wait": 1, "transfer": 1, "propose": 0}, {"wait": 3, "transfer": 1, "propose": 0}),
+    # One or two servers leave.
     "remove": Scope({"remove": 1, "tick": 0}, {"remove": 1, "tick": 1}, lost=HEARTBEATS),
+    # A server joins and is promoted.
     "add": Scope({"add": 1, "wait": 0, "tick": 0}, {"add": 1, "wait": 1, "tick": 0}, _join, joining="d"),
+    # Logs are compacted while c lags.
     "snapshot": Scope(
         {"compact": 1, "propose": 0, "tick": 1}, {"compact": 1, "propose": 1, "tick": 1}, _one_behind, HEARTBEATS
     ),
+    # A disk loses an acknowledged entry.
     "forget": Scope({"forget": 1, "tick": 1}, {"forget": 1, "tick": 2}, _one_behind, HEARTBEATS),
+    # Lease reads with a leader whose clock is slow.
     "clocks": Scope(
         {"wait": 3, "tick": 1, "leader_gone": 1},
         {"wait": 4, "tick": 1, "leader_gone": 2, "restart": 1},
-        alike="bc",
+        symmetric="bc",
         clocks={"a": 0.82},  # leases allow for 0.8
     ),
-    "five": Scope({"tick": 1, "propose": 0}, {"tick": 1, "propose": 1}, lost=HEARTBEATS, alike="bcde", voters="abcde"),
-    "replace": Scope(
-        {"replace": 1, "wait": 0, "tick": 1}, {"replace": 1, "wait": 3, "tick": 1}, _stand_by, joining="d"
+    "five": Scope(
+        {"tick": 1, "propose": 0}, {"tick": 1, "propose": 1}, lost=HEARTBEATS, symmetric="bcde", voters="abcde"
     ),
+    # A standby replaces a voter during a lease.
+    "replace": Scope(
+        {"replace": 1, "wait": 0, "tick": 1}, {"replace": 1, "wait": 3, "tick": 1}, _add_standby, joining="d"
+    ),
+    # A server loses its state, but not its log.
     "state": Scope(
         {"lose_state": 1, "restore_state": 1, "tick": 1},
         {"lose_state": 1, "restore_state": 1, "tick": 2, "propose": 1},
         _one_behind,
         HEARTBEATS,
     ),
+    # Transfer to a server of higher priority.
     "priorities": Scope(
         {"wait": 1, "tick": 0, "transfer": 1}, {"wait": 3, "tick": 1, "transfer": 1}, priorities={"b": 1}
     ),
-    "several": Scope({"tick": 0, "propose": 0, "read": 2}, {"tick": 1, "propose": 1, "read": 2}, _half_known),
+    # Concurrent reads.
+    "several": Scope({"tick": 0, "propose": 0, "read": 2}, {"tick": 1, "propose": 1, "read": 2}, _unannounced_commit),
 }
-"""votes: elections alone. log: entries, commits and new leaders. disk: the same with late writes.
-pieces: entries of earlier terms, sent one by one. reads: a read index, asked of any server. several: reads
-at the same time. lease: reads under a lease while time passes. clocks: the same with a leader whose clock
-is slow. transfer: leadership is handed over. priorities: to a preferred b. remove: one or two servers
-leave. add: a server joins and is promoted. replace: a standby takes the place of a voter under a lease.
-snapshot: logs are cut while c lags behind. forget: a disk loses an entry that it had acknowledged. state: a
-server loses its state, but not its log. five: five voters."""

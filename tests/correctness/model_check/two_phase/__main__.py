@@ -9,8 +9,8 @@ The command exits with 1 if it finds a violation, and prints the events that lea
 import argparse
 import sys
 
-from tests.correctness.model_check.mirror.search import search
-from tests.correctness.model_check.two_phase.world import SCOPES, World
+from tests.correctness.model_check.search import search
+from tests.correctness.model_check.two_phase.model import SCOPES, TwoPhaseModel
 
 
 def main() -> int:
@@ -24,7 +24,7 @@ def main() -> int:
     options = parser.parse_args()
     violated = False
     for name, budgets in SCOPES.items():
-        result = search(World(budgets | {options.also: budgets.get(options.also, 0) + 1}), options.seconds)
+        result = search(TwoPhaseModel(budgets | {options.also: budgets.get(options.also, 0) + 1}), options.seconds)
         print(name, "-", result, flush=True)
         violated |= bool(result.violation)
     return int(violated)

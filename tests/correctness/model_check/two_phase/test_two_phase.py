@@ -2,15 +2,15 @@
 
 import pytest
 
-from tests.correctness.model_check.mirror.search import search
-from tests.correctness.model_check.two_phase.world import BUGS, SCOPES, World
+from tests.correctness.model_check.search import search
+from tests.correctness.model_check.two_phase.model import BUGS, SCOPES, TwoPhaseModel
 
 SECONDS = 60.0
 
 
 @pytest.mark.parametrize("scope", SCOPES)
 def test_every_order_of_events(scope: str) -> None:
-    result = search(World(SCOPES[scope]), SECONDS)
+    result = search(TwoPhaseModel(SCOPES[scope]), SECONDS)
     assert not result.violation, str(result)
     assert result.complete, str(result)
 
@@ -18,5 +18,5 @@ def test_every_order_of_events(scope: str) -> None:
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_found(bug: str) -> None:
     scope, violation = BUGS[bug]
-    result = search(World(SCOPES[scope], bug), SECONDS)
+    result = search(TwoPhaseModel(SCOPES[scope], bug), SECONDS)
     assert violation in result.violation, str(result)

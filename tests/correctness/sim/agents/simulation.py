@@ -32,8 +32,8 @@ from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.readers import Reader
 from tests.correctness.sim.agents.server import ServerOptions
 from tests.correctness.sim.agents.workload import TEAM, Workload
+from tests.correctness.sim.gc_pause import gc_disabled
 from tests.correctness.sim.randomness import SeededRandom
-from tests.correctness.sim.run import gc_disabled
 
 HEALTHY_S, FAILOVER_S, BOOTSTRAP_S = 2.0, 10.0, 20.0
 """The deadlines for a view to show a change: in a healthy cluster, after the failure of a

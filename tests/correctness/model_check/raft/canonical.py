@@ -1,14 +1,13 @@
-"""Servers as bytes, so that a search recognizes a server that it has seen before.
+"""A canonical serialization of a server, by which the search recognizes a state that it has visited.
 
-Servers with equal bytes behave alike from then on. So everything that makes no difference is left
-out or made equal:
-
-- Times are counted from now. A time that comes too late for the search becomes "never", and of a
-  time in the past only the limits count that it has passed. A leader that heard a follower 0.1 s ago
-  treats it like one that it heard just now, if the search ends before the election timeout.
-- Numbers that are only compared begin anew, and sets have one order.
-- What serves an event that the scope does not have is left out. Without an added server, nobody asks
-  how quickly a follower has caught up.
+Servers with equal bytes behave identically. To merge as many states as possible, differences that can't affect the
+rest of the search are removed:
+- Times are relative to now. A deadline beyond the search's end becomes "never", and a past time keeps only the
+thresholds that it has crossed. So a leader that heard a follower 0.1 s ago equals one that heard it just now, if the
+search ends before the election timeout.
+- Counters that are only compared are renumbered, and sets are sorted.
+- Fields are cleared if they only serve events that the scope lacks. For example, catch-up times matter only if a
+server can be added.
 """
 
 import copyreg
@@ -37,11 +36,11 @@ from tests.unit.raft.server import RaftServer, runs_of
 __all__ = ["NOW", "freeze", "numbers_sessions", "renamed", "thaw"]
 
 NOW = 1000.0
-"""The time in every state. Instead of the clock, the times that a server remembers move."""
-LONG = 100.0
+"""The time in every state. The clock never moves: the times that a server has stored are shifted instead."""
+LONG_S = 100.0
 """More seconds than any limit of the core."""
-JUST = 1e-5
-"""A limit that is reached counts as passed."""
+EPSILON = 1e-5
+"""An age within this distance of a threshold counts as having crossed it."""
 DUE = (
     "leader_probe_due",
     "election_due",
@@ -52,30 +51,28 @@ DUE = (
     "lease_until",
     "deadline",
 )
-"""Fields with a time of which only matters whether it has come."""
-MEASURES = {"settings", "rng", "out", "timing", "freshness"}
-"""Fields on which no safety rests. They are new in every step."""
+"""Fields with a deadline, where it only matters whether the deadline has passed."""
+TRANSIENT = {"settings", "rng", "out", "timing", "freshness"}
+"""Fields that safety does not depend on. They are reset in every step."""
 
 
 def freeze(server: RaftServer, elapsed: float | None, left: float, kinds: Mapping[str, int]) -> bytes:
-    """Return the server as bytes after `elapsed` seconds, or after a long time.
+    """Serialize a server after `elapsed` seconds, or with None after a long time. The server is unusable afterwards.
 
-    `left` says how many seconds may pass until the search ends, and `kinds` which events it has. The
-    server can't be used afterwards.
+    `left` is the time that may still pass in the search, and `kinds` has the scope's kinds of events.
     """
-    _age(server.replica, LONG if elapsed is None else elapsed, left)
+    _age(server.replica, LONG_S if elapsed is None else elapsed, left)
     _renumber(server)
     _leave_out(server, kinds)
-    replica = {name: value for name, value in vars(server.replica).items() if name not in MEASURES}
+    replica = {name: value for name, value in vars(server.replica).items() if name not in TRANSIENT}
     pickler = _Pickler(buffer := io.BytesIO(), 5)
-    pickler.fast = True  # else the bytes would tell which parts are the same object
+    pickler.fast = True  # otherwise the bytes would depend on object identity
     pickler.dump(({**vars(server), "raft": None}, replica))
     return buffer.getvalue()
 
 
 def thaw(frozen: bytes, core: Raft, names: Mapping[str, str] | None = None) -> RaftServer:
-    """Return the server of these bytes, with other names if some are given. It takes `core` over,
-    whatever that was before."""
+    """Deserialize a server into `core`, whose state is overwritten, and optionally rename servers."""
     own, replica = pickle.loads(frozen)
     if names:
         own, replica = renamed((own, replica), names)
@@ -100,20 +97,20 @@ def _age(r: Replica, seconds: float, left: float) -> None:
         age = NOW - at + seconds
         passed = 0.0
         for limit in limits[name]:
-            if age >= limit - JUST:
-                passed = limit + JUST
-            elif age + left >= limit - JUST:
+            if age >= limit - EPSILON:
+                passed = limit + EPSILON
+            elif age + left >= limit - EPSILON:
                 return round(NOW - age, 6)  # it will be passed during the search
         return NOW - passed
 
     leading = r.leading
-    for thing in [r, leading, leading.transfer, *leading.peers.values()] if leading else [r]:
+    for holder in [r, leading, leading.transfer, *leading.peers.values()] if leading else [r]:
         for name in DUE:
-            if (at := getattr(thing, name, None)) is not None and at != math.inf:
-                setattr(thing, name, min(max(NOW, round(at - seconds, 6)), NOW + left + 0.01))
+            if (at := getattr(holder, name, None)) is not None and at != math.inf:
+                setattr(holder, name, min(max(NOW, round(at - seconds, 6)), NOW + left + 0.01))
         for name in limits:
-            if (at := getattr(thing, name, None)) is not None and name != "round_sent":
-                setattr(thing, name, since(at, name))
+            if (at := getattr(holder, name, None)) is not None and name != "round_sent":
+                setattr(holder, name, since(at, name))
     r.forwarded = {number: (read, since(at, "contact")) for number, (read, at) in r.forwarded.items()}
     if leading:
         leading.round_sent = {number: since(at, "round_sent") for number, at in leading.round_sent.items()}
@@ -121,7 +118,7 @@ def _age(r: Replica, seconds: float, left: float) -> None:
 
 
 def _limits(settings: RaftSettings) -> dict[str, tuple[float, ...]]:
-    """Return the ages at which the core changes its mind, rising, for each time in the past."""
+    """Return, for each field with a past time, the ascending ages at which the core's behaviour changes."""
     timeout, promise = settings.election_timeout, settings.promise
     return {
         "leader_contact": (promise, timeout),
@@ -132,7 +129,7 @@ def _limits(settings: RaftSettings) -> dict[str, tuple[float, ...]]:
     }
 
 
-# --- numbers, and what makes no difference ----------------------------------------------------------------------------
+# --- counters and irrelevant fields ---
 
 
 def _renumber(server: RaftServer) -> None:
@@ -155,10 +152,10 @@ def _leave_out(server: RaftServer, kinds: Mapping[str, int]) -> None:
     r, leading = server.replica, server.replica.leading
     server.deadline, server.log_events, server.reads = 0, [], {}
     r.campaign_began = NOW
-    # A server without a state counts the timers that ring in vain. Any number may have rung before.
+    # A server without a state counts its election timeouts. Any number may have passed before.
     r.timeouts_without_leader = 7 if r.stateless else 0
     if r.leader_contact < NOW - r.settings.election_timeout and not r.leader_gone:
-        r.last_leader = r.leader  # the promise to it has ended
+        r.last_leader = r.leader  # its lease grant has ended
     if "leader_gone" not in kinds:
         r.leader_probe_due = NOW
     if not numbers_sessions(kinds):
@@ -178,7 +175,7 @@ def _leave_out(server: RaftServer, kinds: Mapping[str, int]) -> None:
         r.absent = ()
     if leading is None:
         return
-    leading.confirmed_at = r.election_due = NOW  # who stops leading draws a new timer
+    leading.confirmed_at = r.election_due = NOW  # a leader that steps down draws a new timer
     for progress in leading.peers.values():
         if not numbers_sessions(kinds):
             progress.session = 1
@@ -189,8 +186,11 @@ def _leave_out(server: RaftServer, kinds: Mapping[str, int]) -> None:
 
 
 def numbers_sessions(kinds: Mapping[str, int]) -> bool:
-    """Return whether a leader may have two sessions with a follower in one term, or a follower may answer
-    in a later one. Otherwise the term tells which session an answer is for."""
+    """Return whether session numbers must be kept.
+
+    They must if a leader may have two sessions with a follower in one term, or a follower may respond in a later
+    one. Otherwise the term identifies the session.
+    """
     return not {"add", "compact", "remove", "replace"}.isdisjoint(kinds)
 
 
@@ -219,12 +219,11 @@ def _reduce_log(log: RaftLog) -> tuple[object, ...]:
 T = TypeVar("T")
 
 
-def renamed(thing: T, names: Mapping[str, str]) -> T:
-    """Return a copy in which servers have other names. Configurations stay, so the servers must be equal
-    members."""
+def renamed(value: T, names: Mapping[str, str]) -> T:
+    """Return a copy in which servers are renamed. Configurations stay, so the servers must be interchangeable members."""
     pickler = _Renamer(buffer := io.BytesIO(), 5)
     pickler.fast, pickler.names = True, names
-    pickler.dump(thing)
+    pickler.dump(value)
     buffer.seek(0)
     copy: T = _Loader(buffer).load()
     return copy
@@ -241,8 +240,8 @@ class _Pickler(pickle.Pickler):
 class _Renamer(_Pickler):
     names: Mapping[str, str]
 
-    def persistent_id(self, thing: object) -> str | None:
-        return self.names.get(thing) if type(thing) is str else None
+    def persistent_id(self, value: object) -> str | None:
+        return self.names.get(value) if type(value) is str else None
 
 
 class _Loader(pickle.Unpickler):

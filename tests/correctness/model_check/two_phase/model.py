@@ -7,7 +7,7 @@ its own search. Everything between clusters is a message that may be late, reord
 The root's leader may be deposed at any step. It keeps running with its old state, and the entries
 that it has proposed may still be applied, also in a later term.
 
-`World.following` asserts what clients rely on:
+`TwoPhaseModel.following` asserts what clients rely on:
 
 - A group applies exactly the transactions that the root has committed, once, and in that order.
 - A retried write commits once, and never under a stale fencing token.
@@ -60,15 +60,15 @@ class State(NamedTuple):
     """What the running backup, restore or snapshot read has seen so far."""
 
 
-def _with(items: tuple[Any, ...], place: int, item: Any) -> tuple[Any, ...]:
-    return (*items[:place], item, *items[place + 1 :])
+def _with(items: tuple[Any, ...], position: int, item: Any) -> tuple[Any, ...]:
+    return (*items[:position], item, *items[position + 1 :])
 
 
 def _send(state: State, *messages: Message) -> State:
     return state._replace(messages=state.messages.union(messages))
 
 
-class World:
+class TwoPhaseModel:
     """`budgets` limits how often each optional event happens. `bug` plants one of `BUGS`."""
 
     start = State()

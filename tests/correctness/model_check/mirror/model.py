@@ -1,8 +1,13 @@
-"""Two clusters that copy one prefix from each other, in a form that can be searched.
+"""A model of two clusters that mirror one prefix from each other.
 
-All decisions are those of `coordd.state.datacenters.mirror_rules`; here are only the tables around them, as tuples. Who asks and
-applies has no memory, so a crash or a new leader between any two steps is no event of its own: an answer may come
-late, or never, and it may come twice.
+All decisions are made by the production code, `mirror_rules`. The model supplies its tables as tuples. The process
+that requests and applies changes is stateless, so a crash or a new leader needs no event of its own: a response may
+arrive late, twice or never.
+
+Each step asserts:
+- A mirror that reports itself complete equals a state that the primary had, and never goes back.
+- A mirror discards no value that only it has, and infers many deletions only after confirmation.
+- A cluster accepts no writes once it knows of a later epoch.
 """
 
 from collections.abc import Iterator
@@ -13,7 +18,7 @@ from coordd.state.datacenters import mirror_rules
 from coordd.state.datacenters.mirror_rules import CopyRow, Held
 from coordd.state.limits import Refused
 
-__all__ = ["SCOPES", "State", "World"]
+__all__ = ["SCOPES", "MirrorModel", "State"]
 
 PREFIX, NAMES = "p", ("dc1", "dc2")
 KEYS = ("pa", "pb")
@@ -39,7 +44,7 @@ class Side(NamedTuple):
     lineage: int = 0
     copy: CopyRow | None = None
     doubts: frozenset[str] = frozenset()
-    aside: frozenset[tuple[str, int | None]] = frozenset()
+    conflicts: frozenset[tuple[str, int | None]] = frozenset()
 
     @property
     def writes(self) -> bool:
@@ -51,33 +56,33 @@ class Side(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """What a side knows of the other one's past."""
+    """A side's position in the other side's list of past states."""
 
-    asked: int = 0
-    """The state there when the position here last changed: whatever answers it is as young."""
+    requested: int = 0
+    """The other side's state when this side's position last changed. No response to that position is older."""
     reached: int = 0
-    """The state there that the copy had last."""
+    """The other side's state that the mirror last equalled."""
 
 
 class State(NamedTuple):
     sides: tuple[Side, Side]
     pasts: tuple[tuple[Side, ...], tuple[Side, ...]]
-    """Everything that each side ever was, in order."""
+    """All states of each side so far, in order."""
     marks: tuple[tuple[Mark, ...], tuple[Mark, ...]]
     """One for each state in `pasts`."""
     heard: tuple[tuple[int, str], tuple[int, str]]
-    """The highest epoch that each side was told of."""
+    """The highest epoch that each side has learned of."""
     lost: tuple[frozenset[tuple[str, int]], frozenset[tuple[str, int]]]
-    """What each side has lost by a restore, and does not have again."""
+    """The pairs that each side has lost in a restore, and has not regained."""
     stale: frozenset[tuple[str, int]]
-    """Old copies that a restore has brought back."""
+    """The outdated mirrored pairs that a restore has brought back."""
     left: tuple[tuple[str, int], ...]
     """How often each event may still happen."""
     stamp: int
 
 
 class Tables:
-    """One side, as `copying.FollowingSide` and `copying.PrimarySide` want it."""
+    """One side's tables, with the interfaces `FollowingSide` and `PrimarySide`."""
 
     def __init__(self, side: Side, stamp: int = 0) -> None:
         self.index = side.index + 1
@@ -88,7 +93,7 @@ class Tables:
         self.held = {key: Held(b"%d" % value, 0, at) for key, value, at in side.keys}
         self.gone = dict(side.deleted)
         self.in_doubt = set(side.doubts)
-        self.aside = set(side.aside)
+        self.conflicts = set(side.conflicts)
         self.noted: dict[str, int | None] = {}
 
     def frozen(self, **changes: object) -> Side:
@@ -99,10 +104,14 @@ class Tables:
         keys = tuple(sorted((key, int(held.value), held.modify_index) for key, held in self.held.items()))
         gone = tuple(sorted(self.gone.items()))
         return side._replace(
-            index=self.index, keys=keys, deleted=gone, doubts=frozenset(self.in_doubt), aside=frozenset(self.aside)
+            index=self.index,
+            keys=keys,
+            deleted=gone,
+            doubts=frozenset(self.in_doubt),
+            conflicts=frozenset(self.conflicts),
         )._replace(**changes)
 
-    # --- the side that follows ---
+    # --- as a mirror ---
 
     def count(self) -> int:
         return len(self.held)
@@ -128,7 +137,7 @@ class Tables:
         return sorted(key for key in self.held if key >= first and (end is None or key < end))[:maximum]
 
     def save_conflict(self, key: str, held: Held | None) -> None:
-        self.aside.add((key, int(held.value) if held is not None else None))
+        self.conflicts.add((key, int(held.value) if held is not None else None))
 
     def doubts(self, maximum: int) -> list[str]:
         return sorted(self.in_doubt)[:maximum]
@@ -142,7 +151,7 @@ class Tables:
     def settle(self, key: str) -> None:
         self.in_doubt.discard(key)
 
-    # --- the side in charge ---
+    # --- as the primary ---
 
     def latest(self) -> CopiedTo:
         return CopiedTo(self.lineage, self.side.revision, stamp=self.side.stamp)
@@ -157,27 +166,27 @@ class Tables:
         return after.revision + 1 >= self.side.begins
 
     def changes(self, after: CopiedTo) -> tuple[tuple[CopiedKey, ...], CopiedTo, bool]:
-        """One revision at a time."""
+        """Return the changes of only the next revision, so that the search covers every split into parts."""
         later = [event for event in self.side.events if event.revision > after.revision]
         if not later:
             return (), after, False
         first = later[0]
-        found = [CopiedKey(key, None if value is None else b"%d" % value) for key, value in first.changes]
-        copied = tuple(one for one in found if after.scanned or one.key < after.upto)
+        changed = [CopiedKey(key, None if value is None else b"%d" % value) for key, value in first.changes]
+        copied = tuple(change for change in changed if after.scanned or change.key < after.upto)
         to = CopiedTo(self.lineage, first.revision, 0, first.stamp, after.upto, after.scanned)
         return copied, to, len(later) > 1
 
     def page(self, first: str) -> tuple[tuple[CopiedKey, ...], str | None]:
-        """One key at a time."""
-        found = self.between(first, None, 2)
-        return tuple(CopiedKey(key, self.held[key].value) for key in found[:1]), found[1] if found[1:] else None
+        """Return a page of only one key."""
+        keys = self.between(first, None, 2)
+        return tuple(CopiedKey(key, self.held[key].value) for key in keys[:1]), keys[1] if keys[1:] else None
 
 
-class World:
-    """Every state that follows from a state. `steps` names the last event."""
+class MirrorModel:
+    """`following` yields the successors of a state, and `steps` names the event that led to the last one."""
 
     def __init__(self, budgets: dict[str, int], own: bool = False) -> None:
-        """With `own` dc2 has a key of its own below the prefix before it follows dc1."""
+        """With `own`, dc2 already has a key below the prefix when it begins to mirror dc1."""
         source = self._written(Side(), {"pa": 1, "pb": 2}, 1)
         follower = self._written(Side(), {"pb": 3}, 2) if own else Side()
         here = Tables(follower)
@@ -200,17 +209,17 @@ class World:
 
     def following(self, state: State) -> Iterator[State]:
         for me in (0, 1):
-            yield from self._copied(state, me)
-            yield from self._told(state, me)
+            yield from self._pull(state, me)
+            yield from self._receive_claim(state, me)
             for kind, number in state.left:
                 if number:
-                    left = tuple((one, count - (one == kind)) for one, count in state.left)
+                    left = tuple((name, count - (name == kind)) for name, count in state.left)
                     yield from getattr(self, f"_{kind}")(state._replace(left=left, stamp=state.stamp + 1), me)
 
     def _after(
         self, state: State, me: int, side: Side, *event: str, mark: Mark | None = None, **changes: object
     ) -> State:
-        """The state after one side has changed, which is then looked at."""
+        """Return the state after one side has changed, and check it."""
         self.steps = ((NAMES[me], *event),)
         old, other = state.sides[me], 1 - me
         pair = [*state.sides]
@@ -221,43 +230,45 @@ class World:
         )
         if mark is None:
             mark = marks[me][-1]
-            mark = mark._replace(asked=len(pasts[other]) - 1) if moved else mark
+            mark = mark._replace(requested=len(pasts[other]) - 1) if moved else mark
         if side.copy is not None and not side.copy.in_charge and side.copy.whole:
             later = range(mark.reached, len(pasts[other]))
-            had = next((at for at in later if pasts[other][at].pairs == side.pairs), None)
-            assert had is not None, f"{NAMES[me]} says that its copy is whole, but no state there was so: {side.pairs}"
-            mark = mark._replace(reached=had)
+            reached = next((at for at in later if pasts[other][at].pairs == side.pairs), None)
+            assert reached is not None, (
+                f"{NAMES[me]} reports a complete mirror, but the primary never had that state: {side.pairs}"
+            )
+            mark = mark._replace(reached=reached)
         marks[me] = (*marks[me], mark)
         state = state._replace(sides=tuple(pair), pasts=tuple(pasts), marks=tuple(marks), **changes)
-        lost = tuple(gone - one.pairs for gone, one in zip(state.lost, pair, strict=True))
-        for which, one in enumerate(pair):
-            known = (one.copy.epoch, one.copy.holder) if one.copy is not None else (0, "")
-            assert not one.writes or known >= state.heard[which], (
-                f"{NAMES[which]} writes, but was told of a later epoch"
-            )
+        lost = tuple(gone - current.pairs for gone, current in zip(state.lost, pair, strict=True))
+        for which, current in enumerate(pair):
+            known = (current.copy.epoch, current.copy.holder) if current.copy is not None else (0, "")
+            assert not current.writes or known >= state.heard[which], f"{NAMES[which]} writes despite a later epoch"
         return state._replace(lost=lost)
 
-    # --- what goes on by itself ---
+    # --- events without a budget ---
 
-    def _copied(self, state: State, me: int) -> Iterator[State]:
+    def _pull(self, state: State, me: int) -> Iterator[State]:
         copy = state.sides[me].copy
         if copy is not None and not copy.in_charge:
-            yield from self._answered(state, me, mirror_rules.position(copy), state.marks[me][-1])
+            yield from self._apply_response(state, me, mirror_rules.position(copy), state.marks[me][-1])
 
     def _repeat(self, state: State, me: int) -> Iterator[State]:
-        """An answer to an earlier question comes late, or again."""
+        """Deliver the response to an earlier request, late or again."""
         pasts = zip(state.pasts[me][:-1], state.marks[me], strict=False)
-        asked = {mirror_rules.position(past.copy): mark for past, mark in reversed([*pasts]) if past.copy is not None}
-        for position, mark in asked.items():
-            yield from self._answered(state, me, position, mark)
+        requests = {
+            mirror_rules.position(past.copy): mark for past, mark in reversed([*pasts]) if past.copy is not None
+        }
+        for position, mark in requests.items():
+            yield from self._apply_response(state, me, position, mark)
 
-    def _answered(self, state: State, me: int, after: CopiedTo, mark: Mark) -> Iterator[State]:
+    def _apply_response(self, state: State, me: int, after: CopiedTo, mark: Mark) -> Iterator[State]:
         side, other = state.sides[me], 1 - me
-        for there in state.pasts[other][mark.asked :]:
-            if not there.writes:
+        for source in state.pasts[other][mark.requested :]:
+            if not source.writes:
                 continue
-            epoch, holder = (there.copy.epoch, there.copy.holder) if there.copy else (0, "")
-            part = mirror_rules.next_part(PREFIX, after, epoch, holder, Tables(there))
+            epoch, holder = (source.copy.epoch, source.copy.holder) if source.copy else (0, "")
+            part = mirror_rules.next_part(PREFIX, after, epoch, holder, Tables(source))
             here = Tables(side, state.stamp)
             copy = mirror_rules.take(side.copy, part, here)
             if copy is None or (copy == side.copy and not here.noted):
@@ -265,20 +276,20 @@ class World:
             new = here.frozen(copy=copy)._replace(index=side.index + bool(here.noted))
             gone = {pair for pair in side.pairs if pair not in new.pairs}
             removed = {key for key, _ in gone} - {key for key, _ in new.pairs}
-            concluded = removed - {one.key for one in part.changes}
-            allowed = side.copy.agreed or len(concluded) * mirror_rules.MAX_PARTS <= copy.had
-            assert allowed, f"{NAMES[me]} has concluded that {concluded} are deleted"
+            inferred = removed - {change.key for change in part.changes}
+            allowed = side.copy.agreed or len(inferred) * mirror_rules.MAX_PARTS <= copy.had
+            assert allowed, f"{NAMES[me]} has inferred that {inferred} are deleted"
             known = {pair for past in state.pasts[other] for pair in past.pairs} - state.lost[other]
-            forgotten = gone - known - new.aside - state.stale
-            assert not forgotten, f"{NAMES[me]} has thrown away {forgotten}, which nobody else knows"
+            forgotten = gone - known - new.conflicts - state.stale
+            assert not forgotten, f"{NAMES[me]} has lost {forgotten}, which the other side does not have"
             yield self._after(state, me, new, "copies", f"{part.to.revision} {part.to.upto}")
 
-    def _told(self, state: State, me: int) -> Iterator[State]:
-        """The other side tells that it is in charge, or what it once told comes late."""
+    def _receive_claim(self, state: State, me: int) -> Iterator[State]:
+        """Deliver a current or earlier claim of the other side to be the primary."""
         side, other = state.sides[me], 1 - me
         claimed = [past for past in state.pasts[other] if past.copy is not None and past.copy.in_charge]
-        told = {mirror_rules.claim(past.copy, NAMES[other], f"{past.lineage}") for past in claimed}
-        for claim in sorted(told, key=lambda one: (one.epoch, str(one))):
+        claims = {mirror_rules.claim(past.copy, NAMES[other], f"{past.lineage}") for past in claimed}
+        for claim in sorted(claims, key=lambda candidate: (candidate.epoch, str(candidate))):
             here = Tables(side)
             copy = mirror_rules.yielded(side.copy, claim, here.lineage, here)
             heard = [*state.heard]
@@ -287,15 +298,15 @@ class World:
                 new = here.frozen(copy=copy or side.copy)
                 yield self._after(state, me, new, "hears of epoch", f"{claim.epoch}", heard=tuple(heard))
 
-    # --- what may happen ---
+    # --- events with a budget ---
 
     def _write(self, state: State, me: int) -> Iterator[State]:
         if state.sides[me].writes:
             for changes in ({"pa": 0}, {"pa": 0, "pb": 0}, {"pa": None}, {"pb": None}):
-                numbered = {key: None if value is None else state.stamp for key, value in changes.items()}
-                new = self._written(state.sides[me], numbered, state.stamp)
+                stamped = {key: None if value is None else state.stamp for key, value in changes.items()}
+                new = self._written(state.sides[me], stamped, state.stamp)
                 if new.pairs != state.sides[me].pairs:
-                    yield self._after(state, me, new, "writes", str(numbered))
+                    yield self._after(state, me, new, "writes", str(stamped))
 
     def _promote(self, state: State, me: int) -> Iterator[State]:
         side = state.sides[me]
@@ -317,10 +328,10 @@ class World:
         side = state.sides[me]
         if side.events:
             new = side._replace(events=(), begins=side.index + 1)
-            yield self._after(state, me, new, "forgets its history")
+            yield self._after(state, me, new, "compacts its history")
 
     def _restore(self, state: State, me: int) -> Iterator[State]:
-        """An archive of an earlier state is restored into the running cluster."""
+        """Restore a backup of an earlier state into the running cluster."""
         side = state.sides[me]
         for pairs in {past.pairs for past in state.pasts[me]} - {side.pairs}:
             tables = Tables(side)
@@ -335,7 +346,7 @@ class World:
             yield self._after(state, me, new, "is restored to", str(sorted(pairs)), lost=tuple(lost), stale=stale)
 
     def _rewind(self, state: State, me: int) -> Iterator[State]:
-        """All disks of a cluster are put back to an earlier state, and its numbers are used again."""
+        """Roll all disks of a cluster back to an earlier state, so that it reuses revisions."""
         side = state.sides[me]
         for past, mark in dict(zip(state.pasts[me][:-1], state.marks[me], strict=False)).items():
             lost, heard = [*state.lost], [*state.heard]
@@ -355,4 +366,4 @@ SCOPES: dict[str, tuple[dict[str, int], bool]] = {
     "restore and promotion": ({"write": 1, "restore": 1, "promote": 1, "agree": 1}, False),
     "lost history": ({"write": 1, "rewind": 1, "agree": 1}, False),
 }
-"""What may happen how often, and whether dc2 has a key of its own. `python -m tests.correctness.model_check.mirror` adds to it."""
+"""For each scope, the budget of each kind of event, and whether dc2 begins with a key of its own."""
